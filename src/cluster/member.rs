@@ -281,6 +281,7 @@ impl Member {
             tasks.spawn(phalanx_tasks::task(contexts::follow(shared.clone())));
         }
         tasks.spawn(phalanx_tasks::task(tenure::need_lease(shared.leases.clone(), agent.exclusive())));
+        tasks.spawn(phalanx_tasks::task(tenure::await_leader(shared.leases.clone(), agent.awaits_leader())));
         tasks.spawn(phalanx_tasks::task(tenure::fence(system.clone(), shared.leases.status(), agent.lease())));
         tasks.spawn(phalanx_tasks::task(tenure::share_sleep(
             shared.leases.clone(),

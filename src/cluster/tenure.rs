@@ -77,6 +77,17 @@ pub(super) async fn need_lease(leases: LeaseEndpoint, mut exclusive: watch::Rece
     }
 }
 
+/// Has a node be lost whose exclusive pods wait for a leader that it does not reach: then they run elsewhere.
+pub(super) async fn await_leader(leases: LeaseEndpoint, mut awaits: watch::Receiver<bool>) {
+    loop {
+        let now = *awaits.borrow_and_update();
+        leases.await_leader(now);
+        if awaits.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
 /// Has a machine that sleeps with all servers on it, such as a laptop, go on with its exclusive pods when it wakes up.
 pub(super) async fn share_sleep(leases: LeaseEndpoint, me: String, mut members: watch::Receiver<Vec<MemberRecord>>) {
     loop {

@@ -268,6 +268,11 @@ impl LeaseEndpoint {
         self.0.state.lock().renewal.need(is_needed);
     }
 
+    /// Says whether exclusive pods can begin here only after a session with the leader. Meanwhile no other server keeps this node from being lost.
+    pub fn await_leader(&self, awaits: bool) {
+        self.0.state.lock().renewal.await_leader(awaits);
+    }
+
     /// Leads from now on, in this Raft term: every node of `nodes` (name, boot) is granted a lease. `lost` names those that
     /// an earlier leader declared lost already; of those that it found away [`LeaseEndpoint::await_away`] is told before. Events end when another call
     /// of this, or [`LeaseEndpoint::step_down`], comes.
@@ -427,7 +432,7 @@ impl Shared {
                 self.send(&node, &LeaseDatagram::Passed { leader: peer.node.to_string(), term, seq });
             }
             LeaseDatagram::Passed { leader, term, seq } if self.is_server(&peer.node) => {
-                self.granted(leader, term, seq);
+                self.renewal(RenewalEvent::Passed { leader, term, seq });
             }
             LeaseDatagram::Grant { .. }
             | LeaseDatagram::Lapsed { .. }

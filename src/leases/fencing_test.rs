@@ -330,7 +330,10 @@ impl World {
         one.held_until = one.renewal.held_until().unwrap_or_default();
         for action in actions {
             match action {
-                RenewalAction::Fence => self.members[member].runs = false,
+                RenewalAction::Fence => {
+                    let one = &mut self.members[member];
+                    one.renewal.await_leader(mem::take(&mut one.runs));
+                }
                 RenewalAction::Renew { to, seq } => self.send(member, number(&to), Word::Renew(seq)),
                 RenewalAction::RenewAll { seq } => {
                     (0..SERVERS).for_each(|server| self.send(member, server, Word::Renew(seq)));
@@ -456,6 +459,9 @@ impl World {
                 }
             }
             Word::GrantFor(node, term, seq) => self.send(to, node, Word::Grant(from, term, seq)),
+            Word::Grant(leader, term, seq) if leader != from => {
+                self.renewal(to, RenewalEvent::Passed { leader: name(leader), term, seq });
+            }
             Word::Grant(leader, term, seq) => {
                 let mut heard = None;
                 if term <= self.members[to].led {
@@ -479,6 +485,7 @@ impl World {
                     // It has to hold at either period, and when that changes.
                     let is_needed = self.chance.coin();
                     self.members[to].renewal.need(is_needed);
+                    self.members[to].renewal.await_leader(false);
                 }
             }
         }

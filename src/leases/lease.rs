@@ -10,7 +10,8 @@
 //! ```
 //! Probing starts *before* the lease lapses, so that the answer is there when it does: a node that is gone is declared
 //! lost at [`LeaseTimes::ttl_ms`], not a probe's time-out later. A node that some peer still reaches keeps its lease:
-//! then the link to the leader is at fault, not the node.
+//! then the link to the leader is at fault, not the node. That holds for [`VOUCHED_MS`]: a node that reaches no server has stopped its exclusive pods
+//! and gets no others, and only its loss has them run again.
 //!
 //! **Why nothing exclusive runs twice.** A node asks at `s`. Its lease ends at `s + 440`, and its shims know that by themselves, also when its agent
 //! stands still (`renewal`, `runtime/shim/bound`). A leader grants only while what its quorum answered last was sent less than 160 ms ago, at `a`,
@@ -79,6 +80,9 @@ pub const EARLY_MS: Millis = 10;
 pub const RETURN_MS: Millis = 10_000;
 /// So long nodes have for their first renewal where the whole control plane was down, in milliseconds: their machines may still be starting.
 pub const RESTART_MS: Millis = 30_000;
+/// So long after its last renewal a node keeps its lease by the word of peers that reach it, in milliseconds. Longer than the transport may wait before
+/// it dials a server again.
+pub const VOUCHED_MS: Millis = 5_000;
 /// So long a node that was awaited may still be silent after its first word, in milliseconds. A real failure just then is noticed so much later.
 /// And so long one may be silent before that word, if it has not said that it ends, until it counts as away.
 const SETTLE_MS: Millis = 2_000;
@@ -187,6 +191,8 @@ pub enum LeaseState {
 struct Lease {
     incarnation: u64,
     renewed: Millis,
+    /// The same without the word of peers, and later by the time for which the leader did not listen.
+    spoke: Millis,
     state: LeaseState,
     /// Peers asked in the current round and not heard yet.
     asked: Vec<String>,
@@ -350,7 +356,7 @@ impl LeaseTable {
         if lease.state != LeaseState::Suspect || !lease.asked.iter().any(|peer| peer == by) {
             return;
         }
-        if reached {
+        if reached && now.saturating_sub(lease.spoke) < VOUCHED_MS {
             // Somebody reaches it: only the link to us is at fault. The node keeps its lease from now on.
             lease.state = LeaseState::Held;
             lease.renewed = now;
@@ -361,20 +367,22 @@ impl LeaseTable {
     }
 
     fn grant_anew(&mut self, now: Millis) {
+        let away_ms = now.saturating_sub(self.last_tick);
         self.last_tick = now;
         for lease in self.nodes.values_mut().filter(|lease| lease.state != LeaseState::Lost) {
-            *lease = lease.again(lease.incarnation, now);
+            // Not anew: a busy leader stands still often.
+            let spoke = now.min(lease.spoke.saturating_add(away_ms));
+            *lease = Lease { spoke, ..lease.again(lease.incarnation, now) };
         }
     }
 
     fn tick(&mut self, now: Millis, out: &mut Vec<LeaseAction>) {
-        let stood_still = now.saturating_sub(self.last_tick) > self.times.pause_ms;
-        self.last_tick = now;
-        if stood_still {
+        if now.saturating_sub(self.last_tick) > self.times.pause_ms {
             // The renewals are waiting in a socket that nobody read: we were away, not they.
             self.grant_anew(now);
             return;
         }
+        self.last_tick = now;
         let silent: Vec<String> = self
             .nodes
             .iter()
@@ -435,6 +443,7 @@ impl Lease {
         Self {
             incarnation,
             renewed: now,
+            spoke: now,
             state: LeaseState::Held,
             asked: Vec::new(),
             round: now,

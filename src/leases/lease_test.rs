@@ -105,19 +105,31 @@ fn nodes_that_lapse_almost_together_are_found_together_and_doubted() {
 }
 
 #[test]
-fn a_node_that_a_peer_still_reaches_keeps_its_lease() {
-    let mut t = table(5, 0);
-    for now in (0..=2_000).step_by(25) {
-        for node in ["n1", "n2", "n3", "n5"] {
-            renew(&mut t, node, now);
-        }
-        for action in t.on_event(LeaseEvent::Tick, now) {
-            let LeaseAction::Probe { node, .. } = action else { panic!("{action:?}") };
-            t.on_event(LeaseEvent::Probed { node: node.clone(), by: "n2".into(), reached: false }, now);
-            t.on_event(LeaseEvent::Probed { node, by: "n3".into(), reached: true }, now);
-        }
+fn a_node_that_a_peer_still_reaches_keeps_its_lease_for_a_while() {
+    // When n4 is lost, which renews at this time and never again. The leader stands still for so long in each two seconds.
+    let lost_at = |renews_at: Millis, still_ms: Millis| {
+        let mut t = table(5, 0);
+        (0..=3 * VOUCHED_MS).step_by(25).filter(|now| now % 2_000 < 2_000 - still_ms).find(|&now| {
+            for node in ["n1", "n2", "n3", "n5"].into_iter().chain((now == renews_at).then_some("n4")) {
+                renew(&mut t, node, now);
+            }
+            for action in t.on_event(LeaseEvent::Tick, now) {
+                let LeaseAction::Probe { node, .. } = action else {
+                    assert!(matches!(&action, LeaseAction::Lost { node, .. } if node == "n4"), "{action:?}");
+                    return true;
+                };
+                t.on_event(LeaseEvent::Probed { node: node.clone(), by: "n2".into(), reached: false }, now);
+                t.on_event(LeaseEvent::Probed { node, by: "n3".into(), reached: true }, now);
+            }
+            false
+        })
+    };
+    for renews_at in [0, 4_000] {
+        let silent_ms = lost_at(renews_at, 0).expect("it is lost in the end") - renews_at;
+        assert!((VOUCHED_MS..=VOUCHED_MS + LeaseTimes::default().ttl_ms).contains(&silent_ms), "{silent_ms} ms");
     }
-    assert_eq!(t.state("n4", 2_000).map(|s| s.0), Some(LeaseState::Held));
+    let lost_at = lost_at(0, 500).expect("also by a busy leader");
+    assert!(lost_at >= VOUCHED_MS + 3 * 500, "at {lost_at} ms, though the leader did not listen three times");
 }
 
 #[test]

@@ -5,10 +5,13 @@
 //! granted its lease for the time to live stops its exclusive pods by itself, before the leader may replace them. The
 //! time to live runs from when the *request* was sent, not from when the grant arrived, since the leader's clock started
 //! no earlier than that. The whole chain of bounds is in the header of `lease`. Driven by `endpoint`.
+//!
+//! Exclusive pods that a lapse has stopped begin again only by the leader's own word, over a session. Until a node has had that, it takes no lease that
+//! another server passes on, and asks for none for a while: it reaches the leader by then, or is lost, and they run elsewhere.
 
 use std::collections::VecDeque;
 
-use crate::lease::{EARLY_MS, LeaseTimes, Millis};
+use crate::lease::{EARLY_MS, LeaseTimes, Millis, VOUCHED_MS};
 
 /// Requests remembered while their answers are out: those of 320 ms while there is one each [`EAGER_MS`], and else those of more than a lease lasts.
 const OUTSTANDING_MAX: usize = 16;
@@ -31,6 +34,15 @@ pub enum RenewalEvent {
         seq: u64,
         /// Where this node leads by itself: since when its quorum may have said nothing. It counts from then, for its successor does.
         heard: Option<Millis>,
+    },
+    /// The leader granted request `seq`, and another server has passed that on.
+    Passed {
+        /// The leader's node.
+        leader: String,
+        /// Its Raft term.
+        term: u64,
+        /// Which request.
+        seq: u64,
     },
     /// The leader has declared this node lost in this term, so many times. By its own clock the lease may have been held all the time: those of a
     /// virtual machine stand still while it is paused.
@@ -113,6 +125,12 @@ pub struct Renewal {
     lapsed: (u64, u32),
     /// It has found out by itself that its lease had lapsed, and had one grant since at most: what the leader says of that is no news.
     noticed: bool,
+    /// See [`Renewal::await_leader`].
+    awaits_leader: bool,
+    /// The newest grant came by way of another server.
+    is_passed: bool,
+    /// Until then only the leader is asked, however silent it is: see the module.
+    leader_alone_until: Millis,
 }
 
 impl Renewal {
@@ -134,12 +152,20 @@ impl Renewal {
             fenced: true,
             lapsed: (0, 0),
             noticed: true,
+            awaits_leader: false,
+            is_passed: false,
+            leader_alone_until: 0,
         }
     }
 
     /// Says whether something that must not run twice runs here, or is to. Counts from the next tick on.
     pub fn need(&mut self, is_needed: bool) {
         self.is_needed = is_needed;
+    }
+
+    /// Says whether pods wait here for a session with the leader: see the module.
+    pub fn await_leader(&mut self, awaits: bool) {
+        self.awaits_leader = awaits;
     }
 
     /// The leader, as far as this node knows.
@@ -208,12 +234,21 @@ impl Renewal {
                     self.renew(now, &mut out);
                 }
             }
-            RenewalEvent::Granted { leader, term, seq, heard } => {
-                if term < self.term {
-                    return out;
-                }
+            RenewalEvent::Granted { term, .. } | RenewalEvent::Passed { term, .. } if term < self.term => {}
+            RenewalEvent::Passed { leader, term, .. } if self.awaits_leader => {
                 self.follow(leader, term, &mut out);
-                self.granted_term = term;
+                // Until the word of peers counts no more, and the lease that it gave last is over.
+                self.leader_alone_until = now.saturating_add(VOUCHED_MS + 2 * self.times.ttl_ms);
+            }
+            RenewalEvent::Passed { leader, term, seq } => {
+                // Not where the leader's own answer, or another server's, was first.
+                let is_passed = self.is_passed || self.sent.iter().any(|(sent, _)| *sent == seq);
+                out.extend(self.on_event(RenewalEvent::Granted { leader, term, seq, heard: None }, now));
+                self.is_passed = is_passed;
+            }
+            RenewalEvent::Granted { leader, term, seq, heard } => {
+                self.follow(leader, term, &mut out);
+                (self.granted_term, self.leader_alone_until, self.is_passed) = (term, 0, false);
                 if let Some(at) = self.sent.iter().find(|(s, _)| *s == seq).map(|(_, at)| *at) {
                     self.granted = self.granted.max(heard.map_or(at, |heard| heard.min(at)));
                     self.sent.retain(|(s, _)| *s > seq);
@@ -267,7 +302,7 @@ impl Renewal {
         if term < self.term || (term == self.term && self.leader.is_some()) {
             return false;
         }
-        self.term = term;
+        (self.term, self.leader_alone_until) = (term, 0);
         self.leader = Some(leader.clone());
         out.push(RenewalAction::Follow { leader, term });
         true
@@ -282,9 +317,12 @@ impl Renewal {
         self.sent.push_back((self.seq, now));
         // One unanswered renewal may be a lost datagram; the second means that the leader may be gone. By the longer period also where the shorter one
         // holds: on a slow network some are always on their way, and each that goes to every server costs a dozen datagrams.
-        let silent = now.saturating_sub(self.granted) >= self.times.renew_ms * 2;
+        // While the lease is passed on, each goes that way: else one late answer would end it.
+        let silent = self.is_passed || now.saturating_sub(self.granted) >= self.times.renew_ms * 2;
         match &self.leader {
-            Some(leader) if !silent => out.push(RenewalAction::Renew { to: leader.clone(), seq: self.seq }),
+            Some(leader) if !silent || now < self.leader_alone_until => {
+                out.push(RenewalAction::Renew { to: leader.clone(), seq: self.seq })
+            }
             _ => out.push(RenewalAction::RenewAll { seq: self.seq }),
         }
     }
@@ -383,6 +421,58 @@ mod tests {
         assert_eq!(r.on_event(leads(false), 311), []);
         assert!(matches!(r.on_event(leads(true), 312)[..], [RenewalAction::Renew { .. }]));
         assert_eq!(r.on_event(leads(true), 313), [], "an answer does not lead to the next question");
+    }
+
+    /// The request that is made at this time, and whether every server gets it.
+    fn ask(r: &mut Renewal, now: Millis) -> (u64, bool) {
+        match r.on_event(RenewalEvent::Tick, now).last() {
+            Some(RenewalAction::RenewAll { seq }) => (*seq, true),
+            Some(RenewalAction::Renew { seq, .. }) => (*seq, false),
+            other => panic!("{other:?} at {now}"),
+        }
+    }
+
+    fn passed(seq: u64) -> RenewalEvent {
+        RenewalEvent::Passed { leader: "n1".into(), term: 1, seq }
+    }
+
+    /// A node that was granted its lease at 0, and again by way of another server at this time.
+    fn passed_at(awaits_leader: bool, now: Millis) -> Renewal {
+        let mut r = Renewal::new(LeaseTimes::default(), 0);
+        settle(&mut r, 0);
+        r.await_leader(awaits_leader);
+        let (seq, _) = ask(&mut r, now);
+        r.on_event(passed(seq), now);
+        r
+    }
+
+    #[test]
+    fn who_has_its_lease_passed_on_asks_every_server_until_the_leader_answers_itself() {
+        let mut r = passed_at(false, 400);
+        assert_eq!(r.held_until(), Some(840));
+        let (seq, asks_all) = ask(&mut r, 550);
+        assert!(asks_all);
+        r.on_event(granted(1, seq), 551);
+        r.on_event(passed(seq), 552);
+        assert!(!ask(&mut r, 700).1);
+        assert!(!passed_at(false, 1_000).fenced(), "also after a lapse that has stopped nothing");
+    }
+
+    #[test]
+    fn a_node_whose_pods_wait_for_the_leader_takes_no_lease_from_others_until_it_is_lost() {
+        assert_eq!(passed_at(true, 400).held_until(), Some(440));
+        let mut r = passed_at(true, 1_000);
+        assert!(r.fenced());
+        let lost_by = 1_000 + VOUCHED_MS + LeaseTimes::default().ttl_ms;
+        assert_eq!([1_150, lost_by, lost_by + 1_000].map(|now| ask(&mut r, now).1), [false, false, true]);
+        // The leader's own word ends that, and so does another leader.
+        let mut r = passed_at(true, 1_000);
+        let (seq, _) = ask(&mut r, 1_150);
+        assert_eq!(r.on_event(granted(1, seq), 1_150), [RenewalAction::Unfence]);
+        assert!(ask(&mut r, 1_500).1);
+        let mut r = passed_at(true, 1_000);
+        r.on_event(RenewalEvent::Leader { leader: "n2".into(), term: 2, begins: false }, 1_100);
+        assert!(ask(&mut r, 1_250).1);
     }
 
     #[test]

@@ -158,6 +158,8 @@ pub struct Agent {
     pub(crate) halt: Halt,
     pub(crate) counts: Counts,
     pub(crate) lease: Arc<LeaseFile>,
+    /// See [`Agent::awaits_leader`].
+    pub(crate) awaits_leader: watch::Sender<bool>,
     images: Arc<Images>,
     summaries: Arc<Summaries>,
     /// Holds the lock of [`Layout::lock`] until the last actor of this agent's pods is gone.
@@ -228,6 +230,7 @@ impl Agent {
             doors,
             halt: Halt::default(),
             lease: Arc::default(),
+            awaits_leader: watch::Sender::new(true),
             images,
             _lock: lock,
         }))
@@ -359,6 +362,12 @@ impl Agent {
     /// Whether exclusive pods run here, or are to. For whoever renews the lease.
     pub fn exclusive(&self) -> watch::Receiver<bool> {
         self.assignments.exclusive()
+    }
+
+    /// Whether exclusive pods may be this node's that cannot begin before the leader has said so: after the agent's start, and after a lapse of the
+    /// lease that has stopped some. For whoever renews the lease.
+    pub fn awaits_leader(&self) -> watch::Receiver<bool> {
+        self.awaits_leader.subscribe()
     }
 
     /// Where the node answers for names; `None` while that has not started.

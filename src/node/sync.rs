@@ -147,6 +147,9 @@ impl SyncActor {
                 self.agent.mirrors.forget();
                 self.unjudged.clear();
                 self.trusted = self.lease_held;
+                if self.trusted {
+                    self.agent.awaits_leader.send_replace(false);
+                }
                 for pod in pods {
                     self.accept(pod, ctx);
                 }
@@ -579,6 +582,9 @@ impl Handler<Fence> for SyncActor {
         let exclusive: Vec<Assignment> =
             self.agent.assignments.all().into_iter().filter(|known| is_exclusive(&known.pod)).collect();
         let count = exclusive.len();
+        if count > 0 {
+            self.agent.awaits_leader.send_replace(true);
+        }
         // All are told before anything is written: a slow disk must not give the last one time.
         let stopped: Vec<Assignment> = exclusive
             .into_iter()

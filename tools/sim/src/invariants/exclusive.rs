@@ -24,9 +24,9 @@ impl Exclusive {
         begun.len()
     }
 
-    /// A node runs nothing any more: its lease is over, or the node is.
-    pub fn end(&mut self, node: &str) {
-        self.running.remove(node);
+    /// A node runs nothing any more: its lease is over, or the node is. Gives whether it ran any.
+    pub fn end(&mut self, node: &str) -> bool {
+        self.running.remove(node).is_some_and(|pods| !pods.is_empty())
     }
 
     /// A leader declares a node lost: from now on others may have its pods.
@@ -61,7 +61,7 @@ mod tests {
         assert_eq!(all.run(2, "n2", [1].into()), 1);
         assert_eq!(all.missing(&nodes, 0..2), None);
         assert!(all.missing(&nodes, 0..3).is_some_and(|what| what.contains("pod 2")));
-        all.end("n1");
+        assert_eq!([all.end("n1"), all.end("n1")], [true, false]);
         all.lost(3, "n1");
         all.run(3, "n2", [0, 1].into());
         assert_eq!(all.broken, Vec::<String>::new());
