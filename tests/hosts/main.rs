@@ -6,6 +6,7 @@ mod debug;
 mod dual_stack;
 mod ends;
 mod events;
+mod fencing;
 mod ingress;
 mod joining;
 mod lifecycle;
