@@ -4,9 +4,10 @@
 
 use std::time::Duration;
 
+use phalanx_image::redirects::{self, SendError};
 use reqwest::Url;
 use reqwest::header::CONTENT_TYPE;
-use reqwest::redirect::{Action, Attempt, Policy};
+use reqwest::redirect::Policy;
 
 use super::CliError;
 use super::manifest::INPUT_BYTES_MAX;
@@ -14,7 +15,6 @@ use super::manifest::INPUT_BYTES_MAX;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// For the whole answer.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
-const REDIRECTS_MAX: usize = 10;
 const USER_AGENT: &str = concat!("phalanx/", env!("CARGO_PKG_VERSION"));
 
 /// Whether a source is on the web.
@@ -61,19 +61,9 @@ fn is_here(url: &Url) -> bool {
     host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
-fn follow(attempt: Attempt<'_>) -> Action {
-    match may_follow(attempt.previous(), attempt.url()) {
-        Ok(()) => attempt.follow(),
-        Err(why) => attempt.error(why),
-    }
-}
-
 /// Others must not lead to what only this machine can reach. What began here stays here: who asks over plain HTTP knows no certificates.
-fn may_follow(before: &[Url], next: &Url) -> Result<(), String> {
-    let began_here = before.first().is_some_and(is_here);
-    if before.len() > REDIRECTS_MAX {
-        Err(format!("more than {REDIRECTS_MAX} redirects"))
-    } else if !may_ask(next) || is_here(next) != began_here {
+fn may_follow(first: &Url, next: &Url) -> Result<(), String> {
+    if !may_ask(next) || is_here(next) != is_here(first) {
         Err(format!("it leads to {next}, and manifests are not taken from there"))
     } else {
         Ok(())
@@ -91,13 +81,16 @@ async fn ask(url: Url) -> Result<Vec<u8>, CliError> {
     let client = builder
         .connect_timeout(CONNECT_TIMEOUT)
         .timeout(ANSWER_MAX)
-        .redirect(Policy::custom(follow))
+        .redirect(Policy::none())
         .user_agent(USER_AGENT)
         .build()
         .map_err(CliError::new)?;
     // The line names the URL already.
     let plain = |error: reqwest::Error| CliError::new(error.without_url());
-    let mut answer = client.get(url).send().await.map_err(plain)?;
+    let mut answer = redirects::send(client.get(url), may_follow).await.map_err(|error| match error {
+        SendError::Http(error) => plain(error),
+        SendError::Redirect(why) => CliError::new(why),
+    })?;
     if !answer.status().is_success() {
         return Err(CliError::new(format!("the server answers {}", answer.status())));
     }
@@ -156,6 +149,13 @@ mod tests {
     }
 
     #[test]
+    fn redirects_in_a_circle_end() {
+        let (url, serving) = serve(vec![answer("302 Found", "Location: /a.yaml\r\n", ""); 11]);
+        assert_eq!(get(&url).expect_err("a circle").to_string(), format!("{url}: more than 10 redirects"));
+        serving.join().expect("served");
+    }
+
+    #[test]
     fn what_is_no_manifest_is_said_with_its_url() {
         let page = answer("200 OK", "Content-Type: text/html; charset=utf-8\r\n", "<html>");
         for (sent, says) in [
@@ -175,7 +175,7 @@ mod tests {
         let may = |address: &str| may_ask(&url(address));
         assert!(may("https://example.com/a.yaml") && may("http://localhost:1/a") && may("http://[::1]:1/a"));
         assert!(!may("http://example.com/a.yaml") && !may("ftp://example.com/a"));
-        let led = |from: &str, to: &str| may_follow(&[url(from)], &url(to)).is_ok();
+        let led = |from: &str, to: &str| may_follow(&url(from), &url(to)).is_ok();
         assert!(
             led("https://example.com/a", "https://example.org/b")
                 && led("http://localhost:1/a", "http://localhost:1/b")
@@ -184,9 +184,6 @@ mod tests {
             !led("https://example.com/a", "http://example.com/a")
                 && !led("https://example.com/a", "http://localhost:1/")
                 && !led("http://localhost:1/a", "https://example.com/a")
-        );
-        assert!(
-            may_follow(&vec![url("https://example.com/a"); REDIRECTS_MAX + 1], &url("https://example.com/a")).is_err()
         );
         assert!(is_url("HTTPS://example.com") && !is_url("https.yaml") && !is_url("é"));
     }

@@ -17,6 +17,7 @@ use serde::Deserialize;
 use super::DOCUMENT_BYTES_MAX;
 use super::credentials::{Credentials, IDENTITY_TOKEN, REGISTRY_TOKEN};
 use super::failure::{Failure, body, first_line, judge, root_cause};
+use super::redirects::{self, SendError, anywhere};
 
 /// A repository of a registry, and who asks for it.
 pub(super) struct Access {
@@ -77,7 +78,7 @@ impl Access {
         let shown = match known {
             Some(shown) => shown,
             None => {
-                let answer = self.http.get(format!("{}/v2/", self.base)).send().await?;
+                let answer = redirects::send(self.http.get(format!("{}/v2/", self.base)), anywhere).await?;
                 self.keep(self.authorization(&answer).await?)
             }
         };
@@ -106,7 +107,7 @@ impl Access {
         if let Some(shown) = shown {
             request = request.header(AUTHORIZATION, shown);
         }
-        Ok(request.send().await?)
+        Ok(redirects::send(request, anywhere).await?)
     }
 
     /// What to show where this is the answer.
@@ -170,9 +171,17 @@ impl Access {
                 }
             }
         };
-        let silent =
-            |error: reqwest::Error| Failure::passing(format!("{server} does not answer: {}", root_cause(&error)));
-        let answer = request.send().await.map_err(silent)?;
+        // An identity token is in the body, which a redirect would repeat.
+        let allow = |first: &Url, next: &Url| match by_token && next.origin() != first.origin() {
+            true => {
+                Err(format!("it redirects to {}, which must not get the token", next.origin().ascii_serialization()))
+            }
+            false => Ok(()),
+        };
+        let answer = redirects::send(request, allow).await.map_err(|error| match error {
+            SendError::Http(error) => Failure::passing(format!("{server} does not answer: {}", root_cause(&error))),
+            SendError::Redirect(why) => Failure::there(format!("{server}: {why}")),
+        })?;
         match answer.status().as_u16() {
             200 => {}
             401 => return Err(Failure::there(self.refused(true))),
@@ -207,7 +216,8 @@ impl Access {
         let is_unknown = match shown.filter(|shown| shown.as_bytes().starts_with(b"Basic ")) {
             // The registry knows its users itself.
             Some(basic) => {
-                let answer = self.http.get(format!("{}/v2/", self.base)).header(AUTHORIZATION, basic).send().await;
+                let request = self.http.get(format!("{}/v2/", self.base)).header(AUTHORIZATION, basic);
+                let answer = redirects::send(request, anywhere).await;
                 answer.is_ok_and(|answer| answer.status() == StatusCode::UNAUTHORIZED)
             }
             None => false,

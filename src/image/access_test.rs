@@ -130,6 +130,40 @@ async fn who_a_registry_leads_to_is_shown_no_password() {
     assert_eq!(*storage.acts.shown.lock(), Vec::<String>::new());
 }
 
+#[tokio::test]
+async fn credentials_follow_redirects_only_within_their_origin() {
+    let scene = Scene::new();
+    let (registry, storage) = (Registry::over(&scene, "r").await, Registry::over(&scene, "r").await);
+    registry.tag("1", &scene.image("r", &[layer_with("a", "a")]));
+    *registry.acts.login.lock() = Some(("me:right".into(), true));
+    let ensure = async |username: &str| {
+        let login =
+            Credentials { registry: registry.address.to_string(), username: username.into(), password: "right".into() };
+        let (image, policy) = (registry.name("web:1"), PullPolicy::Always);
+        let request = PullRequest { image, policy, credentials: vec![login], ..PullRequest::default() };
+        service(&scene).ensure(request).await.map(drop).map_err(|error| error.to_string())
+    };
+    // Registry, the same registry, storage, the same storage.
+    *registry.acts.blobs_at.lock() = Some(storage.address);
+    *registry.acts.redirects.lock() = vec![("/blobs/", String::new())];
+    *storage.acts.redirects.lock() = vec![("/blobs/", String::new())];
+    assert_eq!(ensure("me").await, Ok(()));
+    assert!(storage.acts.redirects.lock().is_empty());
+
+    for (username, why) in [("me", "its token server"), (IDENTITY_TOKEN, "must not get the token")] {
+        // A known image is looked up twice: with HEAD, then with GET.
+        *registry.acts.redirects.lock() = vec![("/token", format!("http://{}", storage.address)); 2];
+        *storage.acts.redirects.lock() = vec![("/token", String::new())];
+        let error = ensure(username).await.expect_err("the storage has no tokens");
+        assert!(error.contains(why), "{error}");
+        assert_eq!(storage.acts.redirects.lock().is_empty(), username == "me", "whether the storage was asked");
+    }
+    assert_eq!(*storage.acts.shown.lock(), Vec::<String>::new());
+
+    *registry.acts.redirects.lock() = vec![("/v2/", String::new()); 2 * 11];
+    assert!(ensure("me").await.is_err_and(|why| why.contains("more than 10 redirects")));
+}
+
 /// Tokens are made for minutes, and images may take longer.
 #[tokio::test]
 async fn a_token_that_grows_old_on_the_way_is_renewed() {

@@ -12,7 +12,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 const USER_AGENT: &str = concat!("phalanx/", env!("CARGO_PKG_VERSION"));
 
-/// What asks an endpoint. It follows redirects, and shows credentials to no other host, port or scheme on the way.
+/// What asks an endpoint. It leaves redirects to [`crate::redirects::send`].
 pub(super) fn client(endpoint: &Endpoint) -> Result<reqwest::Client, ImageError> {
     // It takes the provider of the process; there is one in this program.
     let _ = rustls::crypto::ring::default_provider().install_default();
@@ -29,6 +29,7 @@ pub(super) fn client(endpoint: &Endpoint) -> Result<reqwest::Client, ImageError>
             false => builder.tls_certs_merge(authorities),
         }
         .danger_accept_invalid_certs(endpoint.unverified)
+        .redirect(reqwest::redirect::Policy::none())
         .connect_timeout(CONNECT_TIMEOUT)
         .read_timeout(SILENCE_MAX)
         .user_agent(USER_AGENT);

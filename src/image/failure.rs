@@ -14,6 +14,7 @@ use reqwest::{Response, StatusCode};
 use serde::Deserialize;
 
 use super::ImageError;
+use super::redirects::SendError;
 
 /// Why an attempt came to nothing.
 #[derive(Debug)]
@@ -54,9 +55,18 @@ impl From<ImageError> for Failure {
 /// A connection that came to nothing, or broke.
 impl From<reqwest::Error> for Failure {
     fn from(error: reqwest::Error) -> Self {
-        match error.is_builder() || error.is_redirect() {
+        match error.is_builder() {
             true => Failure::there(root_cause(&error)),
             false => Failure::passing(root_cause(&error)),
+        }
+    }
+}
+
+impl From<SendError> for Failure {
+    fn from(error: SendError) -> Self {
+        match error {
+            SendError::Http(error) => error.into(),
+            SendError::Redirect(why) => Failure::there(why),
         }
     }
 }

@@ -55,6 +55,8 @@ pub(super) struct Acts {
     pub without_digests: AtomicBool,
     /// Who has its blobs.
     pub blobs_at: Mutex<Option<SocketAddr>>,
+    /// Requests whose path contains the first text are redirected to the URL that is the second, followed by their path; once for each entry.
+    pub redirects: Mutex<Vec<(&'static str, String)>>,
     /// Where tokens are had, if not here.
     pub tokens_at: Mutex<Option<SocketAddr>>,
     /// What its token server answers; 0: what it should.
@@ -176,6 +178,11 @@ async fn at_the_door(acts: &Acts, request: &mut Request) -> Option<Response<Body
 
 async fn answer(State(acts): State<Arc<Acts>>, mut request: Request) -> Response<Body> {
     acts.shown.lock().extend(said(&request, header::AUTHORIZATION));
+    let redirect = acts.redirects.lock().pop_if(|(part, _)| request.uri().path().contains(*part));
+    if let Some((_, to)) = redirect {
+        let answer = Response::builder().status(StatusCode::TEMPORARY_REDIRECT);
+        return answer.header(header::LOCATION, format!("{to}{}", request.uri())).body(Body::empty()).expect("whole");
+    }
     if let Some(answer) = at_the_door(&acts, &mut request).await {
         return answer;
     }

@@ -30,6 +30,8 @@ mod parts;
 mod platform;
 mod policy;
 pub mod pull;
+#[doc(hidden)]
+pub mod redirects;
 mod referrers;
 mod registries;
 mod remote;

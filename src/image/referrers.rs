@@ -141,6 +141,8 @@ impl Remote {
         let mut links = answer.headers().get_all(LINK).iter().filter_map(|link| link.to_str().ok());
         // With the path alone: what a registry calls itself behind a proxy is not always where it can be asked.
         let next = links.find_map(next_of).and_then(|link| answer.url().join(link).ok());
+        // Appended to the registry's address, the path of `x:@other.example` would name another host.
+        let next = next.filter(|url| url.path().starts_with('/'));
         let next = next.map(|url| match url.query() {
             Some(query) => format!("{}?{query}", url.path()),
             None => url.path().to_owned(),

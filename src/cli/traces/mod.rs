@@ -10,6 +10,7 @@ mod otlp;
 use std::time::Duration;
 
 use phalanx_actors::{MESSAGE_SPANS, STEP_SPANS};
+use phalanx_image::redirects;
 use reqwest::Url;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -116,7 +117,7 @@ impl Sender {
             "http" => reqwest::Client::builder().tls_certs_only(Vec::<reqwest::Certificate>::new()),
             _ => reqwest::Client::builder(),
         };
-        let client = match builder.timeout(ANSWER_MAX).no_proxy().build() {
+        let client = match builder.timeout(ANSWER_MAX).no_proxy().redirect(reqwest::redirect::Policy::none()).build() {
             Ok(client) => client,
             Err(error) => return tracing::warn!(error = %in_one_line(&error), "traces cannot be sent"),
         };
@@ -141,9 +142,11 @@ impl Sender {
             if spans.is_empty() {
                 continue;
             }
-            let sent = client.post(self.to.clone()).json(&otlp::export(&spans, &self.node)).send().await;
+            let request = client.post(self.to.clone()).json(&otlp::export(&spans, &self.node));
+            // The URL may contain a password.
+            let sent = redirects::send(request, redirects::anywhere).await;
             spans.clear();
-            match sent.and_then(reqwest::Response::error_for_status) {
+            match sent.and_then(|response| Ok(response.error_for_status()?)) {
                 Ok(_) => is_heard = true,
                 // Once, until somebody listens again.
                 Err(error) if is_heard => {

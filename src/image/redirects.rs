@@ -1,0 +1,64 @@
+//! Follows HTTP redirects without passing credentials on to another origin.
+//!
+//! reqwest's own policy compares each hop only with the one before, and restores the headers of the first request at each hop: after
+//! A → B → B, the second request to B carries A's `Authorization`. So clients are built with `Policy::none()` and send through [`send`].
+
+use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, LOCATION};
+use reqwest::{Method, RequestBuilder, Response, Url};
+
+/// As many as Go's client follows.
+const REDIRECTS_MAX: usize = 10;
+
+/// Why a request has no final response.
+#[derive(Debug, thiserror::Error)]
+pub enum SendError {
+    #[error(transparent)]
+    Http(#[from] reqwest::Error),
+    /// A redirect is not followed, for this reason.
+    #[error("{0}")]
+    Redirect(String),
+}
+
+/// Sends a request and follows its redirects. `Authorization` is dropped for good once a redirect changes the scheme, the host or the port.
+/// `allow` is given the first URL and the next one, and may reject the redirect.
+///
+/// # Errors
+/// A request fails, `allow` rejects a redirect, or there are too many.
+pub async fn send(
+    request: RequestBuilder,
+    allow: impl Fn(&Url, &Url) -> Result<(), String>,
+) -> Result<Response, SendError> {
+    let (client, request) = request.build_split();
+    let mut request = request?;
+    let first = request.url().clone();
+    for _ in 0..=REDIRECTS_MAX {
+        // A streamed body cannot be sent twice.
+        let again = request.try_clone();
+        let response = client.execute(request).await?;
+        let (Some(mut next), Some(url)) = (again, location(&response)) else { return Ok(response) };
+        allow(&first, &url).map_err(SendError::Redirect)?;
+        if url.origin() != first.origin() {
+            next.headers_mut().remove(AUTHORIZATION);
+        }
+        if response.status().as_u16() <= 303 && next.method() != Method::HEAD {
+            *next.method_mut() = Method::GET;
+            *next.body_mut() = None;
+            next.headers_mut().remove(CONTENT_TYPE);
+        }
+        *next.url_mut() = url;
+        request = next;
+    }
+    Err(SendError::Redirect(format!("more than {REDIRECTS_MAX} redirects")))
+}
+
+/// For [`send`]: allows every redirect.
+pub fn anywhere(_first: &Url, _next: &Url) -> Result<(), String> {
+    Ok(())
+}
+
+/// Where a response redirects to, if it does.
+fn location(response: &Response) -> Option<Url> {
+    let is_redirect = matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308);
+    let location = response.headers().get(LOCATION).filter(|_| is_redirect)?;
+    response.url().join(std::str::from_utf8(location.as_bytes()).ok()?).ok()
+}
