@@ -26,6 +26,8 @@ mod formats;
 mod images;
 #[path = "into_containers.rs"]
 mod into_containers;
+#[path = "open_files.rs"]
+mod open_files;
 #[path = "rootless.rs"]
 mod rootless;
 #[path = "services.rs"]

@@ -162,6 +162,13 @@ impl Member {
     }
 
     async fn begin(config: MemberConfig, clock: Clock) -> Result<Member, MemberError> {
+        let limit = phalanx_machine::open_files::raise();
+        if limit < phalanx_machine::open_files::RECOMMENDED_MIN {
+            tracing::warn!(
+                limit,
+                "few open files are allowed, which limits connections: raise LimitNOFILE or ulimit -Hn"
+            );
+        }
         let (me, entry, transport) = appear(&config, clock).await?;
         let unfinished = Unfinished::new(&transport);
         let outcome = Self::assemble(config, me, entry, transport).await;

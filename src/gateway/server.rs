@@ -26,6 +26,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use phalanx_machine::errors::{Cause, in_one_line};
+use phalanx_machine::open_files::{self, Purpose};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, JoinSet};
@@ -40,7 +41,7 @@ use phalanx_security::renewal::{Clock, now_s};
 use phalanx_tasks::{Stream, stream};
 
 /// Connections at once to an address, of which 10,000 may be watches of clients that speak HTTP/1; more wait in the socket's queue. As many may come
-/// over the nodes, in the place of their kubelets; more are cut off.
+/// over the nodes, in the place of their kubelets; more are cut off. A low limit of open files allows fewer: see [`open_files::admit`].
 const CONNECTIONS_MAX: usize = 16_384;
 /// How long a connection may take to send the head of a request; longer than clients keep idle connections (Go: 90 s).
 const HEAD_DEADLINE: Duration = Duration::from_secs(120);
@@ -303,7 +304,7 @@ async fn accept(
             accepted = accepted => accepted,
         };
         let Ok(permit) = permit else { break };
-        match accepted {
+        match accepted.and_then(|accepted| open_files::admit(&accepted.0, Purpose::Api).map(|()| accepted)) {
             Ok((tcp, address)) => {
                 let served = serve(tcp, address, tls.clone(), router.clone(), end.clone());
                 connections.spawn(phalanx_tasks::task(async move {
@@ -341,6 +342,7 @@ fn waiting(listener: TcpListener) -> Vec<(TcpStream, SocketAddr)> {
     let usable = |(tcp, address): (StdStream, SocketAddr)| {
         tcp.set_nonblocking(true).and_then(|()| TcpStream::from_std(tcp)).ok().map(|tcp| (tcp, address))
     };
+    let accepted = accepted.take_while(|(tcp, _)| open_files::admit(tcp, Purpose::Api).is_ok());
     accepted.take(CONNECTIONS_MAX).filter_map(usable).collect()
 }
 

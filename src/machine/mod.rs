@@ -1,7 +1,7 @@
 //! What every layer asks of the machine that it runs on, said once: files that are replaced whole, whose ids there are,
 //! which start of it this is, what Landlock leaves to a program, errors in words, percent-coding, durations that people give, freed memory,
-//! whose files a process keeps to itself, who goes first on a busy machine, how lists are sorted with little machine code, and where is kept what is
-//! counted.
+//! whose files a process keeps to itself, the limit of open files, who goes first on a busy machine, how lists are sorted with little machine code,
+//! and where is kept what is counted.
 //!
 //! The lowest crate: it must never know of nodes, pods or clusters, nor bring a dependency that takes time to build.
 #![deny(unsafe_code)]
@@ -14,6 +14,7 @@ mod inherited;
 pub mod landlock;
 pub mod lists;
 mod memory;
+pub mod open_files;
 pub mod percent;
 pub mod precedence;
 mod seconds;

@@ -39,6 +39,7 @@ pub mod proxy;
 mod service;
 pub mod service_links;
 pub mod services;
+mod sockets;
 mod table;
 
 pub use both_sides::BothSides;

@@ -12,9 +12,11 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container as ContainerV1, HTTPGetAction, LifecycleHandler, Probe, TCPSocketAction};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use tokio::net::TcpStream;
 
 use super::{env, grpc_health};
 use phalanx_machine::errors::in_one_line;
+use phalanx_machine::open_files;
 use phalanx_network::pods::PodReach;
 use phalanx_runtime::{Container, ExecResult, RuntimeError};
 
@@ -141,6 +143,14 @@ impl ProbeAction {
     }
 
     async fn probe_once(&self, container: &Arc<dyn Container>, timeout: Duration, pods: &PodReach) -> Found {
+        let dialer = Dialer::new(pods);
+        match self.attempt(container, timeout, &dialer).await {
+            Found::Failure(why) if dialer.exhausted.into_inner() => Found::Unknown(why),
+            found => found,
+        }
+    }
+
+    async fn attempt(&self, container: &Arc<dyn Container>, timeout: Duration, dialer: &Dialer<'_>) -> Found {
         match self {
             Self::Exec { command } => match exec(container, command, timeout).await {
                 Ok(result) => judge(&result),
@@ -148,7 +158,7 @@ impl ProbeAction {
             },
             Self::Http { .. } => {
                 let answered = AtomicBool::new(false);
-                match self.get(false, timeout, pods, &answered).await {
+                match self.get(false, timeout, dialer, &answered).await {
                     Ok(answer) => match answer.status {
                         200..300 => Found::Success,
                         300..400 => {
@@ -164,8 +174,7 @@ impl ProbeAction {
             }
             Self::Grpc { host, port, service } => {
                 let asked = async {
-                    let stream = pods.connect(host, *port).await;
-                    let stream = stream.map_err(|error| dial_failed(host, *port, &error))?;
+                    let stream = dialer.connect(host, *port).await?;
                     grpc_health::check(stream, &format!("{}:{port}", in_url(host)), service).await
                 };
                 let late =
@@ -173,10 +182,7 @@ impl ProbeAction {
                 within(timeout, asked, late).await.into()
             }
             Self::Tcp { host, port } => {
-                let connect = async {
-                    let stream = pods.connect(host, *port).await;
-                    stream.map(drop).map_err(|error| dial_failed(host, *port, &error))
-                };
+                let connect = async { dialer.connect(host, *port).await.map(drop) };
                 within(timeout, connect, || format!("dial tcp {host}:{port}: i/o timeout")).await.into()
             }
             Self::Sleep(duration) => {
@@ -194,7 +200,7 @@ impl ProbeAction {
     pub async fn run(&self, container: &Arc<dyn Container>, longest: Duration, pods: &PodReach) -> Result<(), String> {
         if let Self::Http { .. } = self {
             let answered = AtomicBool::new(false);
-            let called = self.get(true, longest, pods, &answered).await.map(drop);
+            let called = self.get(true, longest, &Dialer::new(pods), &answered).await.map(drop);
             return called.or_else(|why| if answered.into_inner() { Ok(()) } else { Err(why) });
         }
         let found = match self {
@@ -228,7 +234,7 @@ impl ProbeAction {
         &self,
         is_hook: bool,
         timeout: Duration,
-        pods: &PodReach,
+        dialer: &Dialer<'_>,
         answered: &AtomicBool,
     ) -> Result<http::Answer, String> {
         let Self::Http { tls, host, port, path, headers } = self else { return Err("no HTTP request".to_owned()) };
@@ -239,7 +245,32 @@ impl ProbeAction {
             true => format!("Get {url:?}: context deadline exceeded while reading body"),
             false => format!("Get {url:?}: context deadline exceeded"),
         };
-        within(timeout, target.get(pods, answered), late).await
+        within(timeout, target.get(dialer, answered), late).await
+    }
+}
+
+/// Opens the connections of one probe or hook.
+struct Dialer<'a> {
+    pods: &'a PodReach,
+    /// The node lacked a descriptor, a port or memory for a connection, which is not the container's fault.
+    exhausted: AtomicBool,
+}
+
+impl<'a> Dialer<'a> {
+    fn new(pods: &'a PodReach) -> Self {
+        Self { pods, exhausted: AtomicBool::new(false) }
+    }
+
+    async fn connect(&self, host: &str, port: u16) -> Result<TcpStream, String> {
+        self.pods.connect(host, port).await.map_err(|error| {
+            // Without a descriptor to read its files with, the resolver reports an unknown name.
+            let resolver_starved = || {
+                error.raw_os_error().is_none()
+                    && std::fs::File::open("/dev/null").is_err_and(|error| open_files::is_exhausted(&error))
+            };
+            self.exhausted.store(open_files::is_exhausted(&error) || resolver_starved(), Ordering::Relaxed);
+            dial_failed(host, port, &error)
+        })
     }
 }
 

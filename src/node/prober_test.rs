@@ -76,6 +76,32 @@ async fn what_cannot_be_asked_says_nothing_of_the_container() {
     assert_eq!(nowhere.run(&container, Duration::from_secs(30), &pods).await, Err("port \"nope\" not found".into()));
 }
 
+/// Uses up all descriptors, so it runs again in a process of its own.
+#[tokio::test]
+async fn a_node_without_descriptors_does_not_blame_the_container() {
+    if open_files::limit() != 64 {
+        let script = "ulimit -n 64 && exec \"$0\" a_node_without_descriptors_does_not_blame_the_container";
+        let test = std::env::current_exe().unwrap();
+        let output = std::process::Command::new("sh").args(["-c", script]).arg(test).output().unwrap();
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && printed.contains("1 passed"), "{printed}");
+        return;
+    }
+    let (container, pods) = (any_container().await, PodReach::default());
+    let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (host, port) = ("127.0.0.1".to_owned(), server.local_addr().unwrap().port());
+    let _all: Vec<_> = std::iter::from_fn(|| std::fs::File::open("/dev/null").ok()).collect();
+    for probe in [
+        ProbeAction::Http { tls: false, host: host.clone(), port, path: "/".into(), headers: vec![] },
+        ProbeAction::Grpc { host: host.clone(), port, service: String::new() },
+        ProbeAction::Tcp { host, port },
+        ProbeAction::Tcp { host: "localhost".into(), port },
+    ] {
+        let found = probe.probe(&container, Duration::from_secs(30), &pods).await;
+        assert!(matches!(&found, Found::Unknown(why) if why.contains("dial tcp")), "{probe:?}: {found:?}");
+    }
+}
+
 #[tokio::test]
 async fn an_http_probe_judges_by_the_status_and_sends_its_headers() {
     let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

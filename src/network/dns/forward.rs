@@ -77,7 +77,10 @@ impl Forwarder {
     pub fn new(upstreams: Upstreams, never: Vec<IpAddr>) -> Self {
         let servers = read(&upstreams, &never);
         let present = Present { resolver: resolver(&servers), servers, looked: Instant::now() };
-        Self { upstreams, never, present: Mutex::new(present), places: Semaphore::new(FORWARDED_MAX) }
+        // Each question holds sockets of its own, which must leave descriptors to the node.
+        let places =
+            usize::try_from(phalanx_machine::open_files::limit() / 16).unwrap_or(usize::MAX).min(FORWARDED_MAX);
+        Self { upstreams, never, present: Mutex::new(present), places: Semaphore::new(places) }
     }
 
     pub async fn ask(&self, name: &Name, kind: RecordType) -> Forwarded {

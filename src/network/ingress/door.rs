@@ -107,7 +107,7 @@ impl Drop for Place {
 pub async fn accept(listener: TcpListener, port: u16, tls: Option<TlsAcceptor>, shared: Arc<Shared>) {
     loop {
         let Ok(permit) = shared.places.all.clone().acquire_owned().await else { return };
-        let (tcp, client) = match listener.accept().await {
+        let (tcp, client) = match crate::sockets::accept(&listener).await {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!(%error, "a connection of a client could not be accepted");

@@ -125,7 +125,7 @@ impl Pool {
     }
 
     pub async fn connect(pods: &PodReach, (endpoint, speech): Way) -> Result<Sender, ConnectError> {
-        let connected = timeout(Duration::from_millis(CONNECT_MS), pods.connect_to(endpoint)).await;
+        let connected = timeout(Duration::from_millis(CONNECT_MS), pods.forward_to(endpoint)).await;
         let stream = connected.map_err(|_| ConnectError::Silent)?.map_err(ConnectError::Refused)?;
         let _ = stream.set_nodelay(true);
         // Boxed: every request would else take the memory of a handshake, and few need one.

@@ -115,10 +115,19 @@ impl PodReach {
     /// # Errors
     /// Those of a connection.
     pub async fn connect_to(&self, to: SocketAddr) -> io::Result<TcpStream> {
-        let Some(network) = self.inside(to.ip()) else { return TcpStream::connect(to).await };
+        self.socket(to).await?.connect(to).await
+    }
+
+    /// As [`PodReach::connect_to`], on behalf of a client: fails instead of using a descriptor that is reserved for the node.
+    pub(crate) async fn forward_to(&self, to: SocketAddr) -> io::Result<TcpStream> {
+        crate::sockets::admitted(self.socket(to).await?)?.connect(to).await
+    }
+
+    async fn socket(&self, to: SocketAddr) -> io::Result<TcpSocket> {
+        let Some(network) = self.inside(to.ip()) else { return crate::sockets::for_address(to) };
         let socket = within(&network.0, move || Socket::new(Domain::for_address(to), Type::STREAM, None)).await??;
         socket.set_nonblocking(true)?;
-        TcpSocket::from_std_stream(socket.into()).connect(to).await
+        Ok(TcpSocket::from_std_stream(socket.into()))
     }
 
     /// What a future gives whose own sockets are where pods are; those of tasks that it starts are the machine's.

@@ -182,7 +182,7 @@ async fn serve(listener: TcpListener, own: Ipv4Addr, stand_ins: Arc<Mutex<StandI
         // It is never closed.
         let place = places.clone().acquire_owned().await;
         while connections.try_join_next().is_some() {}
-        let Ok((pod, _)) = listener.accept().await else {
+        let Ok((pod, _)) = crate::sockets::accept(&listener).await else {
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
         };
@@ -198,7 +198,7 @@ async fn serve(listener: TcpListener, own: Ipv4Addr, stand_ins: Arc<Mutex<StandI
 }
 
 async fn pass_on(mut pod: TcpStream, to: Option<SocketAddr>) -> std::io::Result<()> {
-    let connected = async { TcpStream::connect(to.ok_or(std::io::ErrorKind::ConnectionRefused)?).await };
+    let connected = async { crate::sockets::connect(to.ok_or(std::io::ErrorKind::ConnectionRefused)?).await };
     let connected = tokio::time::timeout(CONNECT_TIMEOUT, connected).await;
     let done = match connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())) {
         Ok(mut outside) => {

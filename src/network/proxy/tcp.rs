@@ -21,7 +21,7 @@ const ACCEPT_PAUSE_MS: u64 = 50;
 
 pub async fn accept(listener: TcpListener, via: Via, balancer: Arc<Balancer>, shared: Arc<Shared>) {
     loop {
-        let (client, from) = match listener.accept().await {
+        let (client, from) = match crate::sockets::accept(&listener).await {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!(%error, "a connection to a service could not be accepted");
@@ -56,7 +56,7 @@ async fn connect(from: SocketAddr, via: Via, balancer: &Balancer, pods: &PodReac
     while tried.len() < ENDPOINT_TRIES {
         let _connecting = balancer.connecting();
         let endpoint = balancer.choose(from.ip(), via, &tried, Instant::now())?;
-        match timeout(Duration::from_millis(CONNECT_MS), pods.connect_to(endpoint)).await {
+        match timeout(Duration::from_millis(CONNECT_MS), pods.forward_to(endpoint)).await {
             Ok(Ok(stream)) => return Some(stream),
             Ok(Err(error)) => tracing::debug!(%endpoint, %error, "an endpoint does not accept"),
             Err(_) => tracing::debug!(%endpoint, "an endpoint does not answer"),

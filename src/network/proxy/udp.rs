@@ -88,7 +88,7 @@ async fn converse(
     idle: Duration,
     pods: PodReach,
 ) -> std::io::Result<()> {
-    let socket = pods.udp_to(endpoint).await?;
+    let socket = crate::sockets::admitted(pods.udp_to(endpoint).await?)?;
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     let mut open = true;
     loop {

@@ -12,9 +12,8 @@ use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use url::{Position, Url};
 
-use super::{dial_failed, in_url, said};
+use super::{Dialer, in_url, said};
 use phalanx_network::any_certificate;
-use phalanx_network::pods::PodReach;
 use phalanx_tasks::Stream;
 
 /// Go's `http.Client` goes no further.
@@ -46,10 +45,10 @@ pub(super) struct Answer {
 impl Target {
     /// Asks, also where redirects on the same host lead; one that leads elsewhere is an answer. `answered` is set once that came, though it may
     /// break off.
-    pub async fn get(mut self, pods: &PodReach, answered: &AtomicBool) -> Result<Answer, String> {
+    pub async fn get(mut self, dialer: &Dialer<'_>, answered: &AtomicBool) -> Result<Answer, String> {
         for _ in 0..REDIRECTS_MAX {
             let failed = |error| format!("Get {:?}: {error}", self.url());
-            match self.ask(pods, answered).await.map_err(failed)? {
+            match self.ask(dialer, answered).await.map_err(failed)? {
                 Asked::Answer(answer) => return Ok(answer),
                 Asked::Redirect(next) => self = *next,
             }
@@ -81,9 +80,8 @@ impl Target {
         Some(next)
     }
 
-    async fn ask(&self, pods: &PodReach, answered: &AtomicBool) -> Result<Asked, String> {
-        let dial = |error| dial_failed(&self.host, self.port, &error);
-        let stream = pods.connect(&self.host, self.port).await.map_err(dial)?;
+    async fn ask(&self, dialer: &Dialer<'_>, answered: &AtomicBool) -> Result<Asked, String> {
+        let stream = dialer.connect(&self.host, self.port).await?;
         if !self.tls {
             return self.exchange(phalanx_tasks::stream(stream), false, answered).await;
         }

@@ -16,6 +16,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use phalanx_machine::open_files;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -60,7 +61,7 @@ pub fn exec_main(args: impl Iterator<Item = std::ffi::OsString>) -> i32 {
             eprintln!("phalanx {EXEC_COMMAND}: cannot open the terminal: {error}");
         }
     }
-    let error = std::process::Command::new(&program).args(words).exec();
+    let error = std::process::Command::new(&program).args(words).env_remove(open_files::POD_LIMIT_ENV).exec();
     eprintln!("exec: {program:?}: {error}");
     CANNOT_RUN
 }
@@ -111,6 +112,7 @@ pub async fn open(
         .args(in_own_session(request.tty, [program].into_iter().chain(rest.iter().map(String::as_str))))
         .env_clear()
         .envs(spec.env.iter().map(|(name, value)| (name, env_text::os(value))))
+        .envs(open_files::pod_env())
         .kill_on_drop(true);
     if request.tty && !spec.env.iter().any(|(name, _)| name == "TERM") {
         command.env("TERM", "xterm");

@@ -38,7 +38,7 @@ use async_trait::async_trait;
 use jiff::Timestamp;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
-use phalanx_machine::precedence;
+use phalanx_machine::{open_files, precedence};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
@@ -395,6 +395,7 @@ impl Container for ProcessContainer {
             let child = process.spawn()?;
             // It came from the agent, which goes first. At once: what it starts has the same.
             let pid = child.id().and_then(|pid| rustix::process::Pid::from_raw(pid as i32));
+            pid.into_iter().for_each(open_files::restore_for);
             pid.into_iter().for_each(precedence::give_up);
             Ok::<_, io::Error>(child)
         })

@@ -1,10 +1,10 @@
 //! Which shim, or other helper of a runtime, this process was started as: the subcommands by which this binary starts itself.
 //!
-//! Must never cost a program that is none of them more than a look at its arguments.
+//! Must never cost a program that is none of them more than a look at its arguments and its environment.
 use std::path::Path;
 use std::process::ExitCode;
 
-use phalanx_machine::precedence;
+use phalanx_machine::{open_files, precedence};
 use rustix::process::getpid;
 
 use super::files::SHIM_ERROR_FILE;
@@ -14,6 +14,7 @@ use crate::{added, signal};
 /// For the `main` of a program that embeds Phalanx with the process runtime or the runtime `oci`: becomes a shim, and does
 /// not return, if this process was started as one. Call it first, before any thread is started.
 pub fn run_shim_if_invoked() {
+    open_files::restore();
     let added = added::runtime();
     if let Some(runtime) = added {
         runtime.run_if_called();
