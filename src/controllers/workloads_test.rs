@@ -106,6 +106,26 @@ async fn a_new_node_has_its_daemon_and_pods_with_claims_and_replication_controll
     cluster.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stateful_pod_is_kept_while_its_replacement_is_invalid() {
+    let cluster = Cluster::start(1).await;
+    cluster.create::<StatefulSet>(deployment("db", 2)).await;
+    let before = cluster.ready_pods(2).await;
+    // Valid in a template, invalid in a pod.
+    let template = |finalizers: Value| {
+        let containers = json!([{"name": "c", "image": "nginx:2"}]);
+        json!({"spec": {"template": {"metadata": {"finalizers": finalizers}, "spec": {"containers": containers}}}})
+    };
+    cluster.patch::<StatefulSet>("db", template(json!(["not a name"]))).await;
+    cluster.event("FailedUpdate", "Pod \"db-1\" is invalid").await;
+    cluster.patch::<StatefulSet>("db", json!({"spec": {"replicas": 1}})).await;
+    let kept = cluster.until::<Pod>("scaling down goes on", all_run("nginx:1", 1)).await;
+    assert_eq!(kept[0].metadata.uid, before[0].metadata.uid);
+    cluster.patch::<StatefulSet>("db", template(Value::Null)).await;
+    cluster.until::<Pod>("the corrected update", all_run("nginx:2", 1)).await;
+    cluster.stop().await;
+}
+
 async fn hears(mut listener: Listener, of: &str) {
     tokio::time::timeout(WITHIN, listener.opened()).await.expect(of);
 }

@@ -1,14 +1,14 @@
 //! StatefulSet: pods with a name and a storage each, made and replaced in order.
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::{Access, KindDef, Rules, owned_pods, persistent_volume_claim};
 use crate::Object;
 use crate::defaults::template;
-use crate::fields::{absent, present, replace, text};
+use crate::fields::{absent, items, present, replace, text};
 use crate::meta::child_mut;
 use crate::table::{AGE, CONTAINERS, Column, IMAGES, NAME, Row, number};
-use crate::validate::{Causes, dns_label, meta, workload};
+use crate::validate::{Causes, dns_label, pod, storage, workload};
 
 pub static KIND: KindDef = KindDef {
     short_names: &["sts"],
@@ -83,7 +83,6 @@ fn defaults(set: &mut Object) {
     absent(status, "availableReplicas", 0);
 }
 
-/// Kubernetes leaves the spec of the pods to them: its volumes may be claims that are made for each.
 fn validate(set: &Object, causes: &mut Causes) {
     let spec = &set["spec"];
     let policies = ["OrderedReady", "Parallel"];
@@ -99,6 +98,10 @@ fn validate(set: &Object, causes: &mut Causes) {
             causes.not_supported(path, policy, &RETENTION);
         }
     }
+    for (at, claim) in items(&spec["volumeClaimTemplates"]).iter().enumerate() {
+        storage::claim(&claim["spec"], &format_args!("spec.volumeClaimTemplates[{at}].spec"), causes);
+    }
+    causes.form("spec.serviceName", text(spec, "serviceName"), dns_label);
     causes.not_negative("spec.replicas", &spec["replicas"]);
     causes.not_negative("spec.minReadySeconds", &spec["minReadySeconds"]);
     causes.not_negative("spec.ordinals.start", &spec["ordinals"]["start"]);
@@ -106,10 +109,29 @@ fn validate(set: &Object, causes: &mut Causes) {
         causes.required("spec.selector", "");
     }
     owned_pods::selector(spec, "statefulset", causes);
-    let metadata = &spec["template"]["metadata"];
-    meta::labels(&metadata["labels"], &"spec.template.labels", causes);
-    meta::annotations(&metadata["annotations"], &"spec.template.annotations", causes);
+    pod::template(&effective_template(spec), &"spec.template", causes);
     owned_pods::run_always(&spec["template"], "StatefulSet", causes);
+}
+
+/// The template as the controller uses it: it overwrites the host name and the subdomain, and each claim replaces the volume of its name.
+fn effective_template(spec: &Value) -> Value {
+    let mut template = spec["template"].clone();
+    let mut volumes: Vec<Value> = Vec::new();
+    for claim in items(&spec["volumeClaimTemplates"]) {
+        let name = text(&claim["metadata"], "name");
+        let volume = json!({"name": name, "persistentVolumeClaim": {"claimName": name}});
+        if !volumes.contains(&volume) {
+            volumes.push(volume);
+        }
+    }
+    let mut own = items(&template["spec"]["volumes"]).to_vec();
+    own.retain(|volume| volumes.iter().all(|claim| claim["name"] != volume["name"]));
+    volumes.extend(own);
+    let pod = child_mut(&mut template, "spec");
+    pod.remove("hostname");
+    pod.remove("subdomain");
+    pod.insert("volumes".to_owned(), volumes.into());
+    template
 }
 
 fn strategy(strategy: &Value, causes: &mut Causes) {
@@ -163,4 +185,85 @@ fn cells(row: &Row<'_>) -> Vec<Value> {
     let ready = format!("{}/{}", number(&status["readyReplicas"]), number(&spec["replicas"]));
     let [age, containers, images, _] = row.end_of_workload();
     vec![row.name(), ready.into(), age, containers, images]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::validate::validate_test::{create, problems};
+
+    fn set(change: impl FnOnce(&mut Value)) -> Object {
+        let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+        let container = json!({"name": "c", "image": "a", "volumeMounts": [{"name": "data", "mountPath": "/data"}]});
+        let mut spec = json!({
+            "selector": {"matchLabels": {"a": "b"}},
+            "template": {"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [container]}},
+            "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": claim}],
+        });
+        change(&mut spec);
+        json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "s"}, "spec": spec})
+    }
+
+    fn wrong_port(spec: &mut Value) {
+        spec["template"]["spec"]["containers"][0]["ports"] = json!([{"containerPort": 80, "protocol": "tcp"}]);
+    }
+
+    #[test]
+    fn templates_are_validated_as_the_controller_uses_them() {
+        let fields = |change: fn(&mut Value)| -> Vec<String> {
+            problems(set(change)).iter().map(|problem| problem.split(':').next().unwrap().to_owned()).collect()
+        };
+        let overwritten = |spec: &mut Value| {
+            spec["template"]["spec"]["hostname"] = "Not Valid".into();
+            spec["template"]["spec"]["volumes"] = json!([{"name": "data", "hostPath": {"path": ""}}]);
+        };
+        assert_eq!(fields(overwritten), [""; 0]);
+        assert_eq!(fields(wrong_port), ["spec.template.spec.containers[0].ports[0].protocol"]);
+        assert_eq!(
+            fields(|spec| spec["volumeClaimTemplates"] = json!([])),
+            ["spec.template.spec.containers[0].volumeMounts[0].name"]
+        );
+        assert_eq!(
+            fields(|spec| spec["volumeClaimTemplates"][0]["spec"] = json!({})),
+            ["spec.volumeClaimTemplates[0].spec.accessModes", "spec.volumeClaimTemplates[0].spec.resources[storage]"]
+        );
+        assert_eq!(fields(|spec| spec["serviceName"] = "a.b".into()), ["spec.serviceName"]);
+    }
+
+    #[test]
+    fn a_stored_invalid_set_can_be_changed_but_not_made_worse() {
+        let (kind, old) = create(set(|spec| {
+            wrong_port(spec);
+            spec["volumeClaimTemplates"][0]["spec"] = json!({});
+        }));
+        let causes = |subresource: &str, change: fn(&mut Value)| {
+            let mut new = old.clone();
+            change(&mut new);
+            crate::validate_update(&kind, subresource, &old, &new).len()
+        };
+        assert_eq!(causes("", |set| set["spec"]["replicas"] = 0.into()), 0);
+        assert_eq!(causes("", |set| set["metadata"]["finalizers"] = json!(["orphan"])), 0);
+        assert_eq!(causes("status", |set| set["status"]["replicas"] = 1.into()), 0);
+        assert_eq!(causes("", |set| set["spec"]["template"]["spec"]["containers"][0]["image"] = "b".into()), 0);
+        assert_eq!(causes("", |set| set["spec"]["template"]["spec"]["containers"][0]["ports"] = json!([])), 0);
+        assert_eq!(causes("", |set| set["spec"]["template"]["spec"]["dnsPolicy"] = "Other".into()), 1);
+    }
+
+    /// Guards kinds that are added later, too.
+    #[test]
+    fn every_kind_with_a_pod_template_validates_it() {
+        let mut checked = 0;
+        for def in super::super::BUILTIN {
+            let mut object = crate::yaml::value(def.example).unwrap();
+            let places = ["/template", "/spec/template", "/spec/jobTemplate/spec/template"];
+            let Some(place) = places.into_iter().find(|place| object.pointer(place).is_some()) else { continue };
+            object.pointer_mut(place).unwrap()["spec"]["dnsPolicy"] = "Other".into();
+            (def.rules.defaults)(&mut object);
+            let mut causes = Causes::default();
+            (def.rules.validate)(&object, &mut causes);
+            assert!(causes.into_list().iter().any(|cause| cause.field.ends_with("spec.dnsPolicy")), "{}", def.kind);
+            checked += 1;
+        }
+        assert!(checked >= 8, "{checked}");
+    }
 }

@@ -6,6 +6,7 @@
 pub mod core;
 mod identity;
 mod reconciler;
+mod replacement;
 mod rollback;
 mod storage;
 

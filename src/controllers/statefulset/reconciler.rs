@@ -264,7 +264,8 @@ impl Reconciler for StatefulSets {
         };
         let mut plan = self.plan(&set, spec).await?;
         let later = self.hold_back(&key, &mut plan.delete);
-        let done = self.carry_out(&set, &plan).await;
+        let replaceable = super::replacement::check(&self.writer, &set, spec, &mut plan).await;
+        let done = self.carry_out(&set, &plan).await.and(replaceable);
         if set.status.as_ref() != Some(&plan.status) {
             let update = StatefulSet { status: Some(plan.status.clone()), ..(*set).clone() };
             let written = self.writer.update_status(&update).await?;
