@@ -218,8 +218,9 @@ pub fn target(kinds: &Kinds, method: &Method, path: &str, query: &Query) -> Resu
             sub.verbs.iter().any(|allowed| allowed == verb)
         }
     };
-    let everywhere = kind.namespaced && namespace.is_none();
-    if !served || (verb == Verb::Create && (everywhere || (!name.is_empty() && subresource.is_empty()))) {
+    // Across all namespaces, objects can only be read.
+    let writes_everywhere = kind.namespaced && namespace.is_none() && !matches!(verb, Verb::List | Verb::Watch);
+    if !served || writes_everywhere || (verb == Verb::Create && !name.is_empty() && subresource.is_empty()) {
         return Err(Status::method_not_allowed());
     }
     Ok(Target::Resource(ResourceRequest {

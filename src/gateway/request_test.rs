@@ -84,6 +84,8 @@ fn what_is_not_served_is_told_apart_from_what_is_not_allowed() {
         (Method::DELETE, "/api/v1/namespaces/a/pods/p/exec", 405),
         (Method::POST, "/api/v1/namespaces/a/pods/p", 405),
         (Method::POST, "/api/v1/pods", 405),
+        (Method::DELETE, "/api/v1/configmaps", 405),
+        (Method::DELETE, "/apis/apps/v1/deployments/?labelSelector=a", 405),
         (Method::PUT, "/api/v1/namespaces/a/pods", 405),
         (Method::DELETE, "/api/v1/namespaces", 405),
         (Method::OPTIONS, "/api/v1/pods", 405),

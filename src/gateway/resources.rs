@@ -361,6 +361,7 @@ fn options_of(given: &Object, query: &Query) -> Result<DeleteOptions, Status> {
     let propagation = text(&given["propagationPolicy"])
         .or_else(|| Some(query.text("propagationPolicy").to_owned()).filter(|text| !text.is_empty()));
     let orphan = given["orphanDependents"].as_bool();
+    let orphan = orphan.or_else(|| query.has("orphanDependents").then(|| query.flag("orphanDependents")));
     let grace = match given["gracePeriodSeconds"].as_i64() {
         Some(seconds) => Some(seconds),
         None => query.number("gracePeriodSeconds")?,
@@ -424,10 +425,9 @@ async fn delete_collection(
 ) -> Result<Response, Status> {
     let list = request::list_options(&wanted.kind, query)?;
     let options = delete_options(headers, query, body).await?;
-    let deleted = registry.delete_collection(&wanted.kind, wanted.namespace.as_deref(), &list, &options).await?;
-    let version = registry.store().revision().to_string();
-    let metadata = ListMeta { resource_version: &version, ..ListMeta::default() };
-    Ok(respond::value(200, form.encoding, &form.list(&wanted.kind, deleted, &metadata)))
+    let mut deleted = registry.delete_list(&wanted.kind, wanted.namespace.as_deref(), &list, &options).await?;
+    let (items, version) = (std::mem::take(&mut deleted.items), registry.store().revision().to_string());
+    Ok(respond::value(200, form.encoding, &form.list(&wanted.kind, items, &metadata_of(&deleted, &version))))
 }
 
 #[cfg(test)]
@@ -435,6 +435,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn the_url_can_ask_to_keep_dependents() {
+        let propagation = |query| options_of(&Value::Null, &Query::parse(Some(query))).unwrap().propagation;
+        assert_eq!(propagation("orphanDependents=true"), Some(Propagation::Orphan));
+        assert_eq!(propagation("orphanDependents=false"), Some(Propagation::Background));
+        assert_eq!(propagation(""), None);
+    }
 
     #[test]
     fn a_deletion_is_tried_only_if_the_body_or_the_url_says_so() {

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::admission::Written;
 use super::write::{Current, WRITE_ATTEMPTS, is_released};
-use super::{ListOptions, Registry, Write, allocation, codec, steps};
+use super::{ListOptions, ObjectList, Registry, Write, allocation, codec, steps};
 use phalanx_api::kinds::pod_has_ended;
 use phalanx_api::priority::SYSTEM_CLASSES;
 use phalanx_api::webhook::{Asked, Operation};
@@ -194,7 +194,8 @@ impl Registry {
         }
     }
 
-    /// Deletes all objects that a list would show; answers with them as they were. One that is gone already is no error.
+    /// Deletes all objects that a list would show; answers with them as they were. One that is gone already is no error. With a
+    /// `limit`, that is one page.
     pub async fn delete_collection(
         &self,
         kind: &Kind,
@@ -202,8 +203,19 @@ impl Registry {
         list: &ListOptions,
         options: &DeleteOptions,
     ) -> Result<Vec<Object>, Status> {
+        self.delete_list(kind, namespace, list, options).await.map(|deleted| deleted.items)
+    }
+
+    /// As [`Registry::delete_collection`], with the token that continues after a `limit`.
+    pub async fn delete_list(
+        &self,
+        kind: &Kind,
+        namespace: Option<&str>,
+        list: &ListOptions,
+        options: &DeleteOptions,
+    ) -> Result<ObjectList, Status> {
         let mut deleted = Vec::new();
-        let mut page = ListOptions { limit: COLLECTION_PAGE, ..list.clone() };
+        let mut page = ListOptions { limit: if list.limit > 0 { list.limit } else { COLLECTION_PAGE }, ..list.clone() };
         loop {
             let mut objects = self.list(kind, namespace, &page).await?;
             objects.items.retain(|object| immortal(kind, meta::name(object)).is_none());
@@ -221,8 +233,8 @@ impl Registry {
                     Err(status) => return Err(status),
                 }
             }
-            if objects.continue_token.is_empty() {
-                return Ok(deleted);
+            if list.limit > 0 || objects.continue_token.is_empty() {
+                return Ok(ObjectList { items: deleted, ..objects });
             }
             page.continue_token = objects.continue_token;
             page.resource_version.clear();

@@ -402,12 +402,31 @@ async fn a_claim_that_asks_for_other_attributes_needs_room_and_no_status_or_dead
     says("b", json!({"currentVolumeAttributesClassName": "gold"})).await;
     assert!(cluster.registry.recount("default").await.unwrap());
     assert_eq!(cluster.get("quota", "gold").await.unwrap()["status"]["used"], json!({"persistentvolumeclaims": "2"}));
+    cluster.end().await;
+}
 
-    let spec = json!({"hard": {"pods": "0"}, "scopes": ["Terminating"]});
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pod_that_gets_a_deadline_is_charged_to_its_new_scope() {
+    let cluster = Cluster::start().await;
+    let spec = json!({"hard": {"pods": "1"}, "scopes": ["Terminating"]});
     let quota = json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "short"}, "spec": spec});
     make(&cluster, quota).await.unwrap();
-    make(&cluster, pod("p")).await.unwrap();
-    cluster.patch("pods", "p", json!({"spec": {"activeDeadlineSeconds": 60}})).await.unwrap();
+    for name in ["p", "q"] {
+        make(&cluster, pod(name)).await.unwrap();
+    }
+    cluster.registry.recount("default").await.unwrap();
+    let mut changes = cluster.registry.quota_changes().await.unwrap();
+    let namespaces = changes.next().await;
+    let deadline = |seconds: u32| json!({"spec": {"activeDeadlineSeconds": seconds}});
+    cluster.patch("pods", "p", deadline(60)).await.unwrap();
+    let recounted = tokio::time::timeout(super::registry_test::WAIT, changes.next()).await;
+    assert_eq!(recounted.expect("the scope that it left is counted again"), namespaces);
+    cluster.patch("pods", "p", deadline(30)).await.unwrap();
+    let refusal = cluster.patch("pods", "q", deadline(60)).await.unwrap_err();
+    assert!(refusal.message.contains("exceeded quota: short, requested: pods=1, used: pods=1"), "{refusal}");
+    cluster.patch("quota", "short", json!({"spec": {"hard": {"pods": null, "requests.cpu": "1"}}})).await.unwrap();
+    let refusal = cluster.patch("pods", "q", deadline(60)).await.unwrap_err();
+    assert!(refusal.message.contains("failed quota: short: must specify requests.cpu"), "{refusal}");
     cluster.end().await;
 }
 
@@ -492,5 +511,22 @@ async fn what_a_namespace_left_behind_goes_and_nothing_else() {
     let maps = cluster.registry.list(&cluster.kind("cm"), Some("old"), &ListOptions::default()).await.unwrap();
     assert!(maps.items.is_empty());
     assert!(cluster.get("cm", "left").await.is_ok(), "that of another namespace stays");
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleting_a_collection_stops_at_the_limit() {
+    let cluster = Cluster::start().await;
+    for name in ["a", "b", "c", "d"] {
+        cluster.create(pod(name)).await.unwrap();
+    }
+    let (pods, options) = (cluster.kind("pods"), DeleteOptions::default());
+    let names = |list: &ObjectList| list.items.iter().map(meta::name).collect::<Vec<_>>().join(" ");
+    let one = ListOptions { limit: 1, ..ListOptions::default() };
+    let first = cluster.registry.delete_list(&pods, Some("default"), &one, &options).await.unwrap();
+    assert_eq!(names(&first), "a");
+    let two = ListOptions { limit: 2, continue_token: first.continue_token, ..ListOptions::default() };
+    assert_eq!(names(&cluster.registry.delete_list(&pods, Some("default"), &two, &options).await.unwrap()), "b c");
+    assert_eq!(names(&cluster.registry.list(&pods, None, &ListOptions::default()).await.unwrap()), "d");
     cluster.end().await;
 }

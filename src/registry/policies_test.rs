@@ -7,6 +7,7 @@ use super::registry_test::{Cluster, code, config_map, pod};
 use super::*;
 use phalanx_api::webhook::{Asked, Operation};
 use phalanx_api::{Patch, Reason, Status};
+use phalanx_cel::{Decision, Question};
 
 fn object(kind: &str, name: &str, spec: Value) -> Value {
     json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": kind, "metadata": {"name": name}, "spec": spec})
@@ -358,5 +359,83 @@ async fn parameters_can_be_of_a_custom_kind_and_missing() {
     let mut newer = widget(3);
     newer["apiVersion"] = "example.org/v2".into();
     make(registry, newer).await.unwrap();
+    cluster.end().await;
+}
+
+/// May read all ConfigMaps, and the Secret `default/own`.
+struct Reader;
+
+impl Guard for Reader {
+    fn write(&self, _write: &Write<'_>) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn token(&self, _order: &TokenOrder, _pod: Option<&Object>) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn decide(&self, question: &Question) -> Decision {
+        let Question { verb, group, resource, namespace, name, .. } = question;
+        let is_own = [verb, resource, namespace, name] == ["get", "secrets", "default", "own"];
+        Decision { allowed: group.is_empty() && (resource == "configmaps" || is_own), ..Decision::default() }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn parameters_need_the_right_to_read_them() {
+    let cluster = Cluster::start().await;
+    let eve = &cluster.registry.asked_by(json!({"username": "eve"})).guarded_by(Arc::new(Reader));
+    let forbidden = |result: Result<Object, Status>, field: &str| {
+        let status = result.unwrap_err();
+        let expected = format!("{field}: Forbidden: user \"eve\" ");
+        assert!(status.http_code() == 422 && status.message.contains(&expected), "{status}");
+    };
+    let patch = async |kind: &str, name: &str, patch: Value| {
+        let kind = cluster.kind(&kind.to_lowercase());
+        eve.patch(&kind, None, name, None, &Patch::Merge(patch), &WriteOptions::default()).await
+    };
+    let mutation = json!({"patchType": "JSONPatch", "jsonPatch": {"expression": "[]"}});
+    for (kind, rules, actions) in [
+        (
+            "ValidatingAdmissionPolicy",
+            json!({"validations": [{"expression": "true"}]}),
+            json!({"validationActions": ["Deny"]}),
+        ),
+        ("MutatingAdmissionPolicy", json!({"mutations": [mutation], "reinvocationPolicy": "Never"}), json!({})),
+    ] {
+        let policy = |name: &str, param_kind: &str| {
+            let mut spec = rules.clone();
+            spec["matchConstraints"] = for_config_maps(&["CREATE"]);
+            spec["paramKind"] = json!({"apiVersion": "v1", "kind": param_kind});
+            object(kind, name, spec)
+        };
+        forbidden(make(eve, policy("secrets", "Secret")).await, "spec.paramKind");
+        forbidden(make(eve, policy("later", "Unknown")).await, "spec.paramKind");
+        make(eve, policy("maps", "ConfigMap")).await.unwrap();
+        forbidden(patch(kind, "maps", json!({"spec": {"paramKind": {"kind": "Secret"}}})).await, "spec.paramKind");
+        make(&cluster.registry, policy("secrets", "Secret")).await.unwrap();
+        patch(kind, "secrets", json!({"metadata": {"labels": {"a": "b"}}})).await.unwrap();
+
+        let kind = &format!("{kind}Binding");
+        let binding = |name: &str, policy: &str, reference: Value| {
+            let mut spec = actions.clone();
+            (spec["policyName"], spec["paramRef"]) = (policy.into(), reference);
+            spec["paramRef"]["parameterNotFoundAction"] = "Allow".into();
+            object(kind, name, spec)
+        };
+        let named = |name: &str| json!({"namespace": "default", "name": name});
+        for (policy, reference) in [
+            ("secrets", named("other")),
+            ("secrets", json!({"name": "own"})),
+            ("secrets", json!({"namespace": "default", "selector": {"matchLabels": {"a": "b"}}})),
+            ("missing", named("own")),
+        ] {
+            forbidden(make(eve, binding("b", policy, reference)).await, "spec.paramRef");
+        }
+        make(eve, binding("own", "secrets", named("own"))).await.unwrap();
+        forbidden(patch(kind, "own", json!({"spec": {"paramRef": {"name": "other"}}})).await, "spec.paramRef");
+        make(eve, binding("map", "maps", named("other"))).await.unwrap();
+        forbidden(patch(kind, "map", json!({"spec": {"policyName": "secrets"}})).await, "spec.paramRef");
+    }
     cluster.end().await;
 }

@@ -20,6 +20,8 @@ use phalanx_store::{Compare, Consistency, Op, RangeRequest, Txn, Watch, WatchEve
 const OBJECTS: (&str, &str) = ("/registry/", "/registry0");
 /// Phases of pods that have ended, as they are stored.
 const ENDED: [&[u8]; 2] = [b"\"phase\":\"Succeeded\"", b"\"phase\":\"Failed\""];
+/// A pod that gets this field leaves the scope `NotTerminating`.
+const DEADLINE: &[u8] = b"\"activeDeadlineSeconds\":";
 
 /// Where writes wait for each other whose quota somebody else has changed first, by namespace. One after another each is written once; all at once, all
 /// but one of them would be written in vain each time, and a set of five hundred pods would fill the log. Evictions wait here, too.
@@ -85,16 +87,13 @@ impl Registry {
         new: &Object,
         more: &Usage,
     ) -> Result<Txn, Status> {
-        // A claim that names another class of attributes may be one more for this quota. Pods that come under another one, as by a deadline, need no
-        // room there: so it is in Kubernetes.
-        let is_claim = kind.is("", "PersistentVolumeClaim");
+        // An update can move an object into the quota's scope: a pod by a deadline, a claim by a class of attributes. It is then charged in full.
+        let was_counted = old.is_some_and(|old| quota::is_for(&quota, kind, old));
         let more = match old {
-            Some(old) if is_claim && !quota::is_for(&quota, kind, old) => {
-                quota::counted(&quota, &increase(kind, None, new))
-            }
+            Some(_) if !was_counted => quota::counted(&quota, &increase(kind, None, new)),
             _ => quota::counted(&quota, more),
         };
-        if !quota::is_for(&quota, kind, new) || (more.is_empty() && (old.is_some() || !kind.is("", "Pod"))) {
+        if !quota::is_for(&quota, kind, new) || (more.is_empty() && (was_counted || !kind.is("", "Pod"))) {
             return Ok(Txn::default());
         }
         if !quota::is_counted(&quota) {
@@ -249,10 +248,13 @@ impl QuotaChanges {
             let quota = codec::legible(kind, &event.kv)?;
             return (!quota::is_counted(&quota)).then(|| namespace.to_owned());
         }
-        let ended = |value: &[u8]| ENDED.iter().any(|phase| value.windows(phase.len()).any(|part| part == *phase));
+        let has = |value: &[u8], text: &[u8]| value.windows(text.len()).any(|part| part == text);
+        let ended = |value: &[u8]| ENDED.iter().any(|phase| has(value, phase));
+        let got_deadline =
+            || has(&event.kv.value, DEADLINE) && event.prev.as_ref().is_some_and(|prev| !has(&prev.value, DEADLINE));
         let less = || match plural {
             _ if event.kind == WatchEventKind::Delete => true,
-            "pods" => is_core && ended(&event.kv.value),
+            "pods" => is_core && (ended(&event.kv.value) || got_deadline()),
             // One that was changed may have fewer ports, or have asked for less.
             "services" | "persistentvolumeclaims" => is_core && event.prev.is_some(),
             _ => false,

@@ -81,13 +81,6 @@ impl RoleGuard {
     }
 
     fn role(&self, resource: &str, old: Option<&Object>, new: &Object) -> Result<(), String> {
-        let same = |field: &str| old.is_some_and(|old| old[field] == new[field]);
-        let labels = |role| meta::labels(role).filter(|labels| !labels.is_empty());
-        // By its labels a ClusterRole gives its rules to those that gather it, and so to whoever is bound to them.
-        let same_labels = resource != "clusterroles" || old.is_some_and(|old| labels(old) == labels(new));
-        if same("rules") && same("aggregationRule") && same_labels {
-            return Ok(());
-        }
         // A new object has no name that a right could be limited to.
         if self.may("escalate", resource, old.map_or("", meta::name)) {
             return Ok(());
@@ -100,11 +93,7 @@ impl RoleGuard {
         Ok(())
     }
 
-    fn binding(&self, old: Option<&Object>, new: &Object) -> Result<(), String> {
-        let same = |field: &str| old.is_some_and(|old| old[field] == new[field]);
-        if same("subjects") && same("roleRef") {
-            return Ok(());
-        }
+    fn binding(&self, new: &Object) -> Result<(), String> {
         let role = &new["roleRef"];
         let resource = if role["kind"] == "Role" { "roles" } else { "clusterroles" };
         let name = role["name"].as_str().unwrap_or_default();
@@ -131,12 +120,12 @@ impl Guard for RoleGuard {
         if let (SIGNING, Some(old)) = (write.kind.group.as_str(), write.old) {
             return self.signer(write.subresource, old, new);
         }
-        if write.kind.group != rbac::GROUP {
+        if write.kind.group != rbac::GROUP || write.old.is_some_and(|old| is_garbage_collection(old, new)) {
             return Ok(());
         }
         match write.kind.kind.as_str() {
             "Role" | "ClusterRole" => self.role(resource, write.old, new),
-            _ => self.binding(write.old, new),
+            _ => self.binding(new),
         }
     }
 
@@ -148,6 +137,18 @@ impl Guard for RoleGuard {
         let user = account(question).unwrap_or_else(|| self.user.clone());
         decided(&self.roles.read(), &user, question)
     }
+}
+
+/// Whether an update of a role or a binding changes no more than its owners and finalizers. Labels and annotations count as changes: aggregation,
+/// policies and operators act on them.
+fn is_garbage_collection(old: &Object, new: &Object) -> bool {
+    let metadata = |field: &str| {
+        let entries = [old, new].map(|object| object["metadata"][field].as_object().filter(|map| !map.is_empty()));
+        entries[0] == entries[1]
+    };
+    ["rules", "aggregationRule", "subjects", "roleRef"].iter().all(|field| old[field] == new[field])
+        && metadata("labels")
+        && metadata("annotations")
 }
 
 /// For who may do everything. Policies may still ask what others may.
@@ -234,6 +235,19 @@ mod tests {
         }
     }
 
+    fn only_owners_and_finalizers_may_change(guard: &RoleGuard, old: &Value) {
+        for (field, value, is_allowed) in [
+            ("finalizers", json!(["orphan"]), true),
+            ("ownerReferences", json!([{"name": "o"}]), true),
+            ("labels", json!({"a": "b"}), false),
+            ("annotations", json!({"a": "b"}), false),
+        ] {
+            let mut new = old.clone();
+            new["metadata"][field] = value;
+            assert_eq!(write(guard, Some(old), &new).is_ok(), is_allowed, "{new}");
+        }
+    }
+
     #[test]
     fn nobody_writes_a_role_with_rights_that_they_do_not_have() {
         let guard = eve("a", json!({}));
@@ -245,10 +259,7 @@ mod tests {
         let why = "user \"eve\" (groups=[\"devs\"]) is attempting to grant RBAC permissions not currently held:\n{APIGroups:[\"\"], Resources:[\"pods\"], Verbs:[\"delete\"]}";
         assert_eq!(write(&guard, None, &greedy), Err(why.to_owned()));
         assert!(write(&guard, Some(&role(rules(&["get"], "pods"))), &greedy).is_err());
-        // What somebody else has written there may stay.
-        let mut labelled = greedy.clone();
-        labelled["metadata"]["labels"] = json!({"a": "b"});
-        assert_eq!(write(&guard, Some(&greedy), &labelled), Ok(()));
+        only_owners_and_finalizers_may_change(&guard, &greedy);
         assert_eq!(write(&eve("a", rules(&["escalate"], "roles")), None, &greedy), Ok(()));
 
         let gathering = json!({"aggregationRule": {"clusterRoleSelectors": [{}]}});
@@ -258,9 +269,7 @@ mod tests {
         assert_eq!(refused, Err("must have cluster-admin privileges to use the aggregationRule".to_owned()));
         // A role that exists may not be given to others either, by a label that `view` and the like gather by.
         for role in [object("ClusterRole", "", "c", rules(&["delete"], "pods")), gathering] {
-            let mut annotated = role.clone();
-            annotated["metadata"]["annotations"] = json!({"a": "b"});
-            assert_eq!(write(&everywhere, Some(&role), &annotated), Ok(()));
+            only_owners_and_finalizers_may_change(&everywhere, &role);
             let mut labelled = role.clone();
             labelled["metadata"]["labels"] = json!({"rbac.authorization.k8s.io/aggregate-to-view": "true"});
             assert!(write(&everywhere, Some(&role), &labelled).is_err(), "{labelled}");
@@ -281,6 +290,7 @@ mod tests {
         let mut more = binding("secrets");
         more["subjects"] = json!([{"kind": "User", "name": "eve"}]);
         assert!(write(&guard, Some(&binding("secrets")), &more).is_err(), "herself into one that exists");
+        only_owners_and_finalizers_may_change(&guard, &binding("secrets"));
         assert_eq!(write(&eve("a", rules(&["bind"], "clusterroles")), None, &binding("secrets")), Ok(()));
     }
 

@@ -9,6 +9,7 @@ mod default_class;
 mod limit_ranger;
 mod pod_security;
 mod policies;
+mod policy_parameters;
 mod priority;
 mod runtime_class;
 mod service_account;
@@ -103,6 +104,9 @@ impl Registry {
             client_request::admit(kind, new)?;
         }
         let request = &Request { kind, namespace, by_user: options.by_user };
+        if policies::is_policy_or_binding(kind) {
+            Box::pin(policy_parameters::check(self, request, old, new)).await?;
+        }
         pod_security::check(self, request, old, new).await
     }
 

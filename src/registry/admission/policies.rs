@@ -342,9 +342,8 @@ impl Registry {
 
     /// Whether a write goes past all policies; see the module.
     pub(crate) fn is_past(&self, written: &Written<'_>, object: &Object) -> bool {
-        let is_policy = written.kind.group == GROUP && written.kind.kind.contains("AdmissionPolicy");
         let is_for_users = written.operation == Operation::Create && meta::controller(object).is_some();
-        self.is_unasked || is_policy || !(written.by_user || is_for_users)
+        self.is_unasked || is_policy_or_binding(written.kind) || !(written.by_user || is_for_users)
     }
 
     /// A write in the version that a policy wants to see.
@@ -409,6 +408,13 @@ impl Registry {
         found
     }
 
+    /// The kind that a `paramKind` names, if it is served.
+    pub(super) fn parameter_kind(&self, api_version: &str, kind: &str) -> Option<Arc<Kind>> {
+        let (group, version) = parse_group_version(api_version);
+        let known = self.kinds.by_kind(group, version, kind).cloned();
+        known.or_else(|| self.served().by_kind(group, version, kind).cloned())
+    }
+
     /// The objects that a policy takes its parameters from.
     async fn parameters(
         &self,
@@ -417,9 +423,7 @@ impl Registry {
         wanted: &Parameters,
         namespace: &str,
     ) -> Result<Vec<Value>, String> {
-        let (group, version) = parse_group_version(api_version);
-        let known = self.kinds.by_kind(group, version, kind).cloned();
-        let Some(kind) = known.or_else(|| self.served().by_kind(group, version, kind).cloned()) else {
+        let Some(kind) = self.parameter_kind(api_version, kind) else {
             return Err(format!("failed to find resource referenced by paramKind: '{api_version}, Kind={kind}'"));
         };
         let namespace = match (kind.namespaced, wanted.namespace.as_str()) {
@@ -457,6 +461,10 @@ impl Registry {
         }
         Ok(found)
     }
+}
+
+pub(super) fn is_policy_or_binding(kind: &Kind) -> bool {
+    kind.group == GROUP && kind.kind.contains("AdmissionPolicy")
 }
 
 /// What a request is about: of a scale that, and not the object that has it.
