@@ -2,8 +2,8 @@
 //!
 //! Idempotent, and it must equal Kubernetes: every difference is a drift that `kubectl diff` and Helm report forever.
 //! Each kind has its own in `kinds/`; here is what pods, templates and volumes have in common.
-//! Left out on purpose: the 300 s tolerations for unreachable nodes (here a pod of an unreachable node is replaced at
-//! once; a pod's own `tolerations` win). The volume with the token of a pod's account comes from admission.
+//! Left out on purpose: the 300 s tolerations for unreachable nodes (here that time is the setting `evictAfter`; a pod's
+//! own `tolerations` win). The volume with the token of a pod's account comes from admission.
 
 use serde_json::{Map, Value, json};
 

@@ -12,8 +12,14 @@ use super::fields::items;
 pub const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 /// The annotation of a pod that shows a static one, which is its node's own business.
 pub const MIRROR: &str = "kubernetes.io/config.mirror";
-/// The annotation of a pod that must never run twice at once, with the value `true`.
+/// The annotation by which a pod chooses its [`Fencing`](crate::failover::Fencing).
 pub const EXCLUSIVE: &str = "phalanx.dev/exclusive";
+/// The annotation that records the cluster's default fencing in a StatefulSet's pod.
+pub const EXCLUSIVE_DEFAULT: &str = "phalanx.dev/exclusive-default";
+/// The annotation of a replica on a silent node, for which its ReplicaSet starts an extra pod.
+pub const DISPLACED: &str = "phalanx.dev/displaced";
+/// The value of the taint `out-of-service` where Phalanx itself has killed or stopped the node. Such a taint goes when the node is back.
+pub const KILLED: &str = "phalanx-killed";
 /// The label of a node whose process `phalanx up` has started, with the value `up`: `phalanx chaos` starts it again.
 pub const STARTED_BY: &str = "phalanx.dev/started-by";
 

@@ -22,6 +22,7 @@ pub mod defaults;
 pub mod devices;
 pub mod discovery;
 pub mod disruption;
+pub mod failover;
 mod fields;
 pub mod figures;
 pub mod flowcontrol;

@@ -295,7 +295,7 @@ impl Bench<'_> {
         let begun = Instant::now();
         self.board.kill(node);
         let (cluster, name) = (self.cluster.clone(), node.to_owned());
-        let killed = phalanx_tasks::blocking(move || cluster.kill(&name)).await.map_err(CliError::new)?;
+        let killed = phalanx_tasks::blocking(move || cluster.cut_power(&name)).await.map_err(CliError::new)?;
         killed.map_err(CliError::new)?;
         Ok(begun)
     }

@@ -140,6 +140,10 @@ impl Shared {
         let mut status = self.status();
         let Some(server) = &self.server else { return status };
         let membership = server.membership();
+        // A server that has not caught up would take any cluster for an old one.
+        if !self.leases.leases().is_empty() {
+            status["inheritsFencing"] = server.registry().inherits_fencing().await.unwrap_or(false).into();
+        }
         status["castOut"] = json!(membership.outcasts().await.unwrap_or_default());
         let Ok(lost) = membership.lost().await else { return status };
         for lease in status["leases"].as_array_mut().into_iter().flatten() {
@@ -173,7 +177,7 @@ impl Shared {
                     LeaseState::Lost => "Lost",
                 };
                 let pods = server.and_then(|server| server.sessions.pods(&view.node));
-                json!({"node": view.node, "state": state, "leaseAgeMs": view.age_ms, "pods": pods})
+                json!({"node": view.node, "state": state, "leaseAgeMs": view.age_ms, "timeoutMs": view.timeout_ms, "pods": pods})
             })
             .collect();
         let witness = self.witness.as_ref();
@@ -201,7 +205,7 @@ impl Shared {
             "transport": node.member.transport,
             "api": node.member.api,
             "leader": lease.leader.as_ref().map(|(name, _)| name),
-            "fenced": lease.fenced,
+            "fenced": self.leases.is_cut_off(),
             "store": store,
             "backups": server.and_then(|server| server.backups.lock().clone()),
             "encryption": server.and_then(|server| server.encryption.lock().clone()),

@@ -77,6 +77,7 @@ pub(super) async fn start(
     let control = RemoteControlPlane::new(transport.clone(), member.leases.status(), roster.servers());
     let agent = Agent::new(config, runtimes, control).map_err(|error| MemberError::Agent(error.into()))?;
     let lease = agent.lease();
+    member.leases.inherit(|| lease.left_ms());
     member.leases.keep(move |until_ms, stands_still| match stands_still {
         true => lease.hold_awake_until(until_ms),
         false => lease.hold_until(until_ms),

@@ -354,8 +354,13 @@ impl LocalCluster {
         })
     }
 
-    /// SIGKILL to the node and everything that it runs: what a power cut does. Returns how many processes died.
+    /// As [`LocalCluster::cut_power`], and leaves the cluster proof of it: all pods of the node are replaced as soon as it is lost.
     pub fn kill(&self, name: &str) -> Result<usize, LocalError> {
+        self.cut_power(name).inspect(|_| self.dir.node(name).mark_killed())
+    }
+
+    /// SIGKILL to the node and everything that it runs, and nobody is told. Returns how many processes died.
+    pub fn cut_power(&self, name: &str) -> Result<usize, LocalError> {
         self.node(name)?;
         self.check_power(name)?;
         Ok(self.kill_processes(name))

@@ -221,6 +221,9 @@ impl Member {
         // A server's own Raft says who leads, and whether a majority answers.
         let believed = if heard.is_some() { roster.voters() } else { roster.leaders() };
         let leases = LeaseEndpoint::start(transport.clone(), LeaseTimes::default(), believed, heard);
+        if entry == Entry::Returns {
+            leases.restarted();
+        }
         if let Some((store, _)) = &store {
             store.before_handover(leases.giving_up());
         }
@@ -288,7 +291,6 @@ impl Member {
             tasks.spawn(phalanx_tasks::task(contexts::follow(shared.clone())));
         }
         tasks.spawn(phalanx_tasks::task(tenure::need_lease(shared.leases.clone(), agent.exclusive())));
-        tasks.spawn(phalanx_tasks::task(tenure::await_leader(shared.leases.clone(), agent.awaits_leader())));
         tasks.spawn(phalanx_tasks::task(tenure::fence(system.clone(), shared.leases.status(), agent.lease())));
         tasks.spawn(phalanx_tasks::task(tenure::share_sleep(
             shared.leases.clone(),
@@ -383,6 +385,8 @@ impl Member {
         if pods {
             // For the next start. The control plane was told before, while there was one for certain: see `administration`.
             self.agent.halted(&self.system).await;
+        } else {
+            self.shared.leases.secure_restart().await;
         }
         if let Some(server) = &self.shared.server {
             // While all of it still runs: until there is another leader no node has a lease, and nothing is replaced.
@@ -503,9 +507,11 @@ impl Shared {
         let tree = tree.child(ChildSpec::actor("signing", move || {
             Signing::new(registry.clone(), credentials.clone(), signs.clone())
         }));
+        let dir = self.me.dir.clone();
         tree.child(ChildSpec::actor("leadership", move || {
             let (root, meter, profiles) = (root.clone(), meter.clone(), profiles.clone());
             Leadership::new(server.clone(), roster.clone(), leases.clone(), root, meter, profiles, runtime.clone())
+                .in_directory(dir.clone())
         }))
     }
 
@@ -535,6 +541,7 @@ pub(super) async fn appear(
     check_name(&config.name)?;
     make_directory(&config.dir.0)?;
     refuse_second(config)?;
+    config.dir.unmark_killed().map_err(|error| MemberError::Agent(error.into()))?;
     // What it was writing when it was killed. There may be a key in it.
     for dir in [&config.dir.0, &config.dir.pki()] {
         remove_unfinished(dir);

@@ -46,6 +46,7 @@ pub mod credentials;
 pub mod embedded;
 mod encryption;
 mod enrol;
+mod failover;
 mod figures;
 pub mod front;
 pub mod identity;

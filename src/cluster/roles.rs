@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use phalanx_actors::{
     Actor, ChildError, ChildSpec, Ctx, Exit, Handler, Message, Reply, Strategy, SupervisorRef, SupervisorSpec, TaskRef,
+    TimerRef,
 };
 use phalanx_machine::errors::in_one_line;
 use phalanx_machine::lists::Gather;
@@ -18,7 +19,9 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::failover::Detector;
 use super::figures::{note, note_leader};
+use super::layout::NodeDir;
 use super::marks::Marks;
 use super::membership::list::Known;
 use super::membership::{MEMBERS_PREFIX, Membership, MembershipError};
@@ -140,6 +143,8 @@ impl Handler<Again> for Refresh {
 
 /// Between two tries to write down who is lost: a full disk refuses each at once.
 const MARKS_RETRY: Duration = Duration::from_secs(1);
+/// A leader that no majority answers for so long has most likely been replaced, and stops its controllers. Its term begins again if one does answer.
+const ISOLATED_MAX: Duration = Duration::from_secs(1);
 /// Restarts of the leader's parts before this server begins its term anew.
 const CONTROL_INTENSITY: u32 = 10;
 const CONTROL_PERIOD: Duration = Duration::from_secs(10);
@@ -152,7 +157,8 @@ const CONTROL_PERIOD: Duration = Duration::from_secs(10);
 /// └── control (rest_for_one)     only on the leader
 ///     ├── nodes                  one Node actor a member
 ///     ├── scheduler
-///     └── controllers
+///     ├── controllers
+///     └── detector               timeouts and proofs of death, for the lease table
 /// ```
 pub struct Leadership {
     server: Arc<Server>,
@@ -166,7 +172,11 @@ pub struct Leadership {
     profiles: Vec<Profile>,
     /// Where everything runs that is no actor.
     runtime: Handle,
+    /// This server's directory, beside which those of killed nodes may lie.
+    dir: Option<NodeDir>,
     leading: Option<u64>,
+    /// While it leads and no majority answers: the timer that stops its controllers.
+    isolated: Option<TimerRef>,
     /// Who led last, as far as this server has heard.
     leader: Option<u64>,
     /// How many terms it has begun. One of Raft's may begin twice, each time with a lease table of its own.
@@ -181,6 +191,7 @@ pub struct Leadership {
     /// Whether this server, as it leads, has made sure of what every cluster has.
     is_made: watch::Receiver<bool>,
     /// Sees to that, for as long as this server leads: where leaders change often, each term would else leave one that asks and asks.
+    /// `None` while its controllers are stopped.
     making: Option<TaskRef>,
 }
 
@@ -220,7 +231,9 @@ impl Leadership {
             meter,
             profiles,
             runtime,
+            dir: None,
             leading: None,
+            isolated: None,
             leader: None,
             nth: 0,
             term: None,
@@ -232,16 +245,29 @@ impl Leadership {
         }
     }
 
+    /// For a server that runs in this directory.
+    #[must_use]
+    pub fn in_directory(self, dir: NodeDir) -> Self {
+        Self { dir: Some(dir), ..self }
+    }
+
     fn office(&mut self, office: Office, ctx: &mut Ctx<Self>) {
         if office.leader.is_some() && office.leader != self.leader {
             self.leader = office.leader;
             note_leader(&self.server.figures);
         }
+        let is_isolated = office.in_office && !office.is_self;
+        if let Some(timer) = self.isolated.take_if(|_| !is_isolated) {
+            timer.cancel();
+        }
+        if is_isolated && self.isolated.is_none() {
+            self.isolated = Some(ctx.send_after(ISOLATED_MAX, Isolated));
+        }
         if office.in_office {
             // A leader that does not hear from its quorum for a moment goes on, but grants no leases: what it writes needs
             // the quorum anyway, and beginning its term anew would cost more than the moment.
             self.leases.quorum(office.is_self);
-            if self.leading != Some(office.term) {
+            if self.leading != Some(office.term) || office.is_self && self.making.is_none() {
                 self.leading = Some(office.term);
                 self.lead(office.term, ctx);
             }
@@ -249,7 +275,7 @@ impl Leadership {
         }
         if self.leading.take().is_some() {
             tracing::info!("this server leads no more");
-            self.step_down(ctx);
+            self.step_down();
         }
         let members = self.roster.members();
         let members = members.borrow();
@@ -264,22 +290,26 @@ impl Leadership {
         }
     }
 
-    fn step_down(&mut self, ctx: &mut Ctx<Self>) {
+    fn step_down(&mut self) {
+        self.leases.step_down();
+        self.stop_control();
+    }
+
+    /// Kills the controllers: they keep no state, and the store refuses whatever they would still write.
+    fn stop_control(&mut self) {
         if let Some(making) = self.making.take() {
             making.cancel();
         }
-        self.leases.step_down();
         self.server.sessions.close();
         if let Some(term) = self.term.take() {
-            let control = term.control;
-            self.ending = Some(control.clone());
-            ctx.spawn(async move { drop(control.stop().await) });
+            term.control.pid().kill();
+            self.ending = Some(term.control);
         }
     }
 
     fn lead(&mut self, term: u64, ctx: &mut Ctx<Self>) {
         // A term that follows its own predecessor.
-        self.step_down(ctx);
+        self.step_down();
         tracing::info!(term, "this server leads");
         let (registry, is_made) = (self.server.registry().unasked(), watch::Sender::new(false));
         self.is_made = is_made.subscribe();
@@ -316,7 +346,7 @@ impl Leadership {
         };
         ctx.pipe(known, move |this, (members, lost), ctx| {
             // An office that was lost for a moment of this term has begun it twice.
-            if this.leading != Some(term) || this.term.is_some() {
+            if this.leading != Some(term) || this.making.is_none() || this.term.is_some() {
                 return;
             }
             let (members, lost) = match (members, lost) {
@@ -390,7 +420,9 @@ impl Leadership {
         let control = SupervisorSpec::new("control", Strategy::RestForOne)
             .intensity(CONTROL_INTENSITY, CONTROL_PERIOD)
             .child(nodes);
-        let control = ctx.supervise(children.into_iter().fold(control, SupervisorSpec::child));
+        let (leases, dir) = (self.leases.clone(), self.dir.clone());
+        let detector = Detector { registry: registry.clone(), watches: watches.clone(), leases, dir };
+        let control = ctx.supervise(children.into_iter().fold(control, SupervisorSpec::child).child(detector.child()));
         let (servers, voters) = (self.roster.servers(), self.roster.voters());
         let (may_lead, leases) = (servers.clone(), self.leases.clone());
         self.server.sessions.open(Desk {
@@ -565,8 +597,25 @@ impl Message for TakeOver {
 
 impl Handler<TakeOver> for Leadership {
     fn handle(&mut self, TakeOver(term): TakeOver, ctx: &mut Ctx<Self>) -> Reply<()> {
-        if self.leading == Some(term) {
+        if self.leading == Some(term) && self.making.is_some() {
             self.take_over(term, ctx);
+        }
+        ().into()
+    }
+}
+
+/// No majority has answered this leader for [`ISOLATED_MAX`].
+struct Isolated;
+
+impl Message for Isolated {
+    type Reply = ();
+}
+
+impl Handler<Isolated> for Leadership {
+    fn handle(&mut self, _: Isolated, _: &mut Ctx<Self>) -> Reply<()> {
+        if self.isolated.is_some() {
+            tracing::info!("no majority answers: this server stops its controllers");
+            self.stop_control();
         }
         ().into()
     }
@@ -613,8 +662,8 @@ impl Actor for Leadership {
         Ok(())
     }
 
-    fn stopping(&mut self, _: &Exit, ctx: &mut Ctx<Self>) {
-        self.step_down(ctx);
+    fn stopping(&mut self, _: &Exit, _: &mut Ctx<Self>) {
+        self.step_down();
     }
 }
 
@@ -702,97 +751,5 @@ impl Handler<MarksDue> for Leadership {
 }
 
 #[cfg(test)]
-mod tests {
-    use k8s_openapi::api::core::v1::Node;
-    use phalanx_control::server::lease::LeaseState;
-    use phalanx_controllers::nodes::core::{is_away, is_silent};
-
-    use super::*;
-    use crate::member::Member;
-    use crate::renewal::tests::{World, eventually, token};
-    use phalanx_security::TokenRole;
-
-    /// Waits until the server has it of the node `w1`.
-    async fn until(server: &Member, what: &str, holds: fn(&Node) -> bool) {
-        let nodes = server.shared().registry().expect("a server").api::<Node>();
-        eventually(what, || async { nodes.get_local(None, "w1").await.is_ok_and(|node| holds(&node)) }).await;
-    }
-
-    fn takes_pods(node: &Node) -> bool {
-        let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-        !is_silent(node) && conditions.any(|of| of.type_ == "Ready" && of.status == "True")
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn after_a_power_cut_nobody_is_sent_to_a_machine_that_is_not_back() {
-        let world = World::new();
-        let server = world.found("n1").await;
-        let join = token(&server, TokenRole::Agent, 1).await;
-        let worker = world.start("w1", TokenRole::Agent, Some(&join)).await.expect("joins");
-        until(&server, "it takes pods", takes_pods).await;
-        // In this order nobody hears that the worker ends.
-        server.stop(true).await;
-        worker.stop(true).await;
-
-        let server = world.start("n1", TokenRole::Server, None).await.expect("comes back");
-        until(&server, "nobody is sent there", is_away).await;
-        let worker = world.start("w1", TokenRole::Agent, None).await.expect("comes back");
-        until(&server, "it takes pods again", takes_pods).await;
-        worker.stop(true).await;
-        server.stop(true).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn after_a_power_cut_a_machine_has_its_time_whoever_leads() {
-        let world = World::new();
-        let n1 = world.found("n1").await;
-        let join = token(&n1, TokenRole::Server, 1).await;
-        let n2 = world.start("n2", TokenRole::Server, Some(&join)).await.expect("joins");
-        let join = token(&n1, TokenRole::Agent, 1).await;
-        let worker = world.start("w1", TokenRole::Agent, Some(&join)).await.expect("joins");
-        until(&n1, "it takes pods", takes_pods).await;
-        for member in [n1, n2, worker] {
-            member.stop(true).await;
-        }
-
-        let again = |name: &'static str| world.start(name, TokenRole::Server, None);
-        let (n1, n2) = tokio::join!(again("n1"), again("n2"));
-        let (n1, n2) = (n1.expect("comes back"), n2.expect("comes back"));
-        until(&n1, "nobody is sent there", is_away).await;
-        let store = |server: &Member| server.shared().as_server().expect("a server").store.clone();
-        let (first, next) = if store(&n1).is_heard() { (&n1, &n2) } else { (&n2, &n1) };
-        eventually("the other one leads", || async {
-            store(first).hand_over().await;
-            store(next).is_heard()
-        })
-        .await;
-        let leases = || next.shared().leases.leases();
-        eventually("it is silent for longer than a lease lasts", || async {
-            leases().iter().any(|lease| lease.node == "w1" && lease.age_ms > 1_000)
-        })
-        .await;
-        assert!(leases().iter().all(|lease| lease.state != LeaseState::Lost), "{:?}", leases());
-        n2.stop(true).await;
-        n1.stop(true).await;
-    }
-
-    #[test]
-    fn pods_are_not_sent_to_a_server_that_only_its_own_machine_reaches() {
-        let server = |index: u32, api: &str| MemberRecord {
-            name: format!("n{index}"),
-            index,
-            server_id: Some(index.into()),
-            agent: true,
-            transport: "192.0.2.7:1".into(),
-            api: Some(api.into()),
-            ..MemberRecord::default()
-        };
-        let apis = |members: &[MemberRecord]| {
-            api_addresses(members.iter()).iter().map(ToString::to_string).collect::<Vec<_>>()
-        };
-        let (near, other) = (server(1, "127.0.0.1:1"), server(2, "127.0.0.1:2"));
-        assert_eq!(apis(&[near.clone(), other]), ["127.0.0.1:1", "127.0.0.1:2"]);
-        let all = server(3, "0.0.0.0:3");
-        assert_eq!(apis(&[near, all]), ["192.0.2.7:3"]);
-    }
-}
+#[path = "roles_test.rs"]
+mod tests;

@@ -154,16 +154,17 @@ impl Server {
         let access: Arc<dyn NodeAccess> = Arc::new(access);
         let metrics = Arc::new(MetricsReader::new(registry.clone(), access.clone()));
         let webhooks = Webhooks::new(Arc::new(Callout::new(registry.clone(), access)));
-        let members = roster.members();
+        let (members, status) = (roster.members(), leases.status());
         let held = move || -> Vec<String> {
             let members = members.borrow();
             // Witnesses have no tables of services.
             let idle: Vec<&str> = members.iter().filter(|one| !one.agent).map(|one| one.name.as_str()).collect();
-            let held = leases.leases().into_iter().filter(|of| of.state != LeaseState::Lost).map(|of| of.node);
+            let held = leases.leases().into_iter().filter(|of| of.state == LeaseState::Held).map(|of| of.node);
             held.filter(|node| !idle.contains(&node.as_str())).collect()
         };
         let feed = FeedServer::start(transport, registry, roster.servers(), Arc::new(held));
         let sessions = SessionServer::start(transport);
+        phalanx_control::server::relay::serve(transport, sessions.clone(), status, roster.servers());
         let (figures, backups) = (figures.clone(), Mutex::default());
         let server = Self {
             store,

@@ -19,6 +19,9 @@ const LINKS_TOLD_MAX: usize = 47;
 /// Nobody else says so once the command was interrupted.
 const REPLACING: &str = "the authority is being replaced, and the old one, or the old key for tokens, still counts: if no `phalanx authority replace` runs any more, repeat it";
 
+/// Shown until somebody has chosen a default.
+const INHERITS_FENCING: &str = "an earlier version founded this cluster, so StatefulSet pods that can move are killed when their node loses contact. To let them run on: `phalanx create configmap phalanx-failover -n kube-system --from-literal=exclusive=false`; `exclusive=true` keeps fencing, and hides this line";
+
 /// A node, and what it answered when it was asked for its own view ([`super::member::Shared::status`]).
 pub struct NodeAnswer {
     pub name: String,
@@ -39,9 +42,9 @@ impl NodeAnswer {
     }
 }
 
-/// `{"cluster", "leader", "nodes": [{name, roles, leader, address, api, pid, running, state, answers, pods, fenced, leaseAgeMs, incarnation,
+/// `{"cluster", "leader", "nodes": [{name, roles, leader, address, api, pid, running, state, answers, pods, fenced, leaseAgeMs, timeoutMs, incarnation,
 /// readOnly, links, cutOff, diskFilled, delayMs, podsWait, podsPlain, shutDown, keptOut, castOut}], "elsewhere", "servers", "backups", "encryption",
-/// "replacingAuthority", "advice"}`: `elsewhere` has the same of the other members that `is_elsewhere` says of a name, and to which nothing can be
+/// "replacingAuthority", "inheritsFencing", "advice"}`: `elsewhere` has the same of the other members that `is_elsewhere` says of a name, and to which nothing can be
 /// done from here. Nobody asks them, but for the one that leads, which comes last in `nodes` then, see `led_from_elsewhere`. `servers` is as
 /// `quorum::stand` says, `backups` what is wrong with those that are to be made, `encryption` the same of what servers are to encrypt, a line each,
 /// `replacingAuthority` whether that is not done yet, and `advice` as [`advice`] says. `running` is known only of nodes that `up` has started, where
@@ -98,6 +101,7 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
                 "pods": lease["pods"],
                 "fenced": field("fenced"),
                 "leaseAgeMs": lease["leaseAgeMs"],
+                "timeoutMs": lease["timeoutMs"],
                 "incarnation": field("incarnation"),
                 "readOnly": node.answer.as_ref().map_or(Value::Null, |a| a["store"]["readOnly"].clone()),
                 "links": field("links"),
@@ -125,6 +129,7 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
         "backups": backups,
         "encryption": unencrypted(nodes),
         "replacingAuthority": replacing,
+        "inheritsFencing": leading.is_some_and(|answer| answer["inheritsFencing"] == true),
     });
     merged["advice"] = json!(advice(&merged));
     merged
@@ -229,6 +234,9 @@ pub fn advice(status: &Value) -> Vec<String> {
     lines.extend(status["backups"].as_str().map(|why| format!("backups: {why}")));
     if status["replacingAuthority"] == true {
         lines.push(REPLACING.to_owned());
+    }
+    if status["inheritsFencing"] == true {
+        lines.push(INHERITS_FENCING.to_owned());
     }
     let nodes = || status["nodes"].as_array().into_iter().flatten();
     lines.extend(nodes().filter_map(|node| {

@@ -29,8 +29,8 @@ const OTHERS_LOOK_MS: u64 = 1_000;
 /// an actor that was restarted meanwhile.
 pub(super) async fn fence(system: System, mut lease: watch::Receiver<LeaseStatus>, shims: Arc<LeaseFile>) {
     let sync = system.named::<SyncActor>("agent/sync");
-    // At first it is told in any case: an earlier agent may have left something running.
-    let mut told_lapses = None;
+    // What an earlier agent has left running may go on only if the lease was held all the time.
+    let mut told_lapses = Some(lease.borrow().lapses).filter(|_| shims.is_inherited() && !shims.is_over());
     loop {
         let (fenced, lapses) = {
             let status = lease.borrow_and_update();
@@ -72,17 +72,6 @@ pub(super) async fn need_lease(leases: LeaseEndpoint, mut exclusive: watch::Rece
         let is_needed = *exclusive.borrow_and_update();
         leases.need(is_needed);
         if exclusive.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-/// Has a node be lost whose exclusive pods wait for a leader that it does not reach: then they run elsewhere.
-pub(super) async fn await_leader(leases: LeaseEndpoint, mut awaits: watch::Receiver<bool>) {
-    loop {
-        let now = *awaits.borrow_and_update();
-        leases.await_leader(now);
-        if awaits.changed().await.is_err() {
             return;
         }
     }

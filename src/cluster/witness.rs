@@ -86,6 +86,9 @@ impl Witness {
         me.dir.entered()?;
 
         let leases = LeaseEndpoint::start(transport.clone(), LeaseTimes::default(), roster.voters(), None);
+        if entry == Entry::Returns {
+            leases.restarted();
+        }
         let shared = Shared {
             me: Arc::new(me),
             roster,

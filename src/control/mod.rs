@@ -19,7 +19,7 @@ pub mod feed;
 pub mod server;
 pub mod session;
 
-pub use phalanx_leases::{endpoint, wire};
+pub use phalanx_leases::{endpoint, timeout, wire};
 
 pub use self::agent::renewal;
 pub use self::server::{lease, node, restriction};

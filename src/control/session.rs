@@ -7,7 +7,7 @@
 //! ```
 //! Kubernetes' objects travel as JSON, so that neighbouring versions understand each other.
 //!
-//! Only the leader serves sessions, and each begins with everything. An agent follows its lease: it asks the server that grants it. So a server
+//! Only the leader serves sessions, and each begins with everything. An agent follows its lease: it asks the server that grants it, through another server if need be. So a server
 //! that lags behind can never tell an agent to stop what it should run. Assembled by `cluster`.
 
 use k8s_openapi::api::core::v1::{Node, NodeStatus, Pod};
@@ -18,12 +18,14 @@ use serde_bytes::ByteBuf;
 pub use super::agent::session as client;
 pub use super::server::{assignments, session as server};
 use phalanx_plane::storage::{StorageDriver, VolumeOf};
-use phalanx_plane::{EventType, PodReport, SourceKind};
+use phalanx_plane::{EventType, PodId, PodReport, SourceKind};
 
 /// The transport's path of [`SessionCall`].
 pub const SESSION_PATH: &str = "session";
 /// The transport's path of the stream of assignments.
 pub const ASSIGNMENTS_PATH: &str = "session/assignments";
+/// The transport's path of [`Relayed`], and of a relayed stream of assignments.
+pub const RELAY_PATH: &str = "session/relay";
 /// Largest frame of the stream, in bytes: Kubernetes' objects have at most 3 MiB as a request.
 pub const ASSIGNMENT_FRAME_BYTES_MAX: usize = 4 << 20;
 
@@ -39,6 +41,19 @@ impl Remote for SessionCall {
     type Reply = ByteBuf;
 }
 
+/// A [`SessionCall`] on its way through a server that does not lead.
+#[derive(Serialize, Deserialize)]
+pub struct Relayed {
+    /// The agent, once a server has vouched for it.
+    pub(super) node: Option<String>,
+    pub(super) body: ByteBuf,
+}
+
+impl Remote for Relayed {
+    const NAME: &'static str = "Relayed";
+    type Reply = ByteBuf;
+}
+
 /// What an agent says. It speaks for the node whose certificate it holds, and only for that.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -47,6 +62,8 @@ pub(super) enum Request {
     Register { node: Box<Node> },
     /// Answered with a list of [`ReportOutcome`](phalanx_plane::ReportOutcome).
     Report { reports: Vec<PodReport> },
+    /// Answered with the uids of the pods that may run on.
+    RenewLeases { pods: Vec<PodId> },
     /// Answered with a map.
     NodeLabels,
     /// Answered with `null`.

@@ -34,6 +34,8 @@ mod attachments_test;
 mod autoscaler_test;
 #[path = "definitions/definitions_test.rs"]
 mod definitions_test;
+#[path = "failover_test.rs"]
+mod failover_test;
 #[path = "garbage/garbage_test.rs"]
 mod garbage_test;
 #[path = "job/job_test.rs"]
@@ -345,51 +347,24 @@ async fn a_deleted_pod_is_replaced_and_never_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_pods_of_a_lost_node_are_replaced_on_others_and_it_can_come_back() {
+async fn the_pods_of_a_dead_node_are_replaced_on_others_and_it_can_come_back() {
     let cluster = Cluster::start(3).await;
     cluster.create::<Deployment>(deployment("web", 9)).await;
-    cluster.ready_pods(9).await;
-    let on_node = |pods: Vec<Pod>| -> Vec<Arc<Pod>> {
-        pods.into_iter().filter(|pod| pods::node_name(pod) == Some("node-1")).map(Arc::new).collect()
-    };
-    let victims = on_node(cluster.list().await);
-    let began = Instant::now();
-    let nodes::Loss { evicted, marked } = nodes::node_lost(&cluster.registry, "node-1", victims.clone()).await.unwrap();
-    assert!(marked);
-    assert_eq!(evicted, 3);
+    let there = cluster.ready_pods(9).await.into_iter().filter(|pod| pods::node_name(pod) == Some("node-1"));
+    let loss = nodes::node_lost(&cluster.registry, "node-1", there.map(Arc::new).collect()).await.unwrap();
+    assert_eq!(loss, nodes::Loss { marked: true, evicted: 0 });
+    assert!(nodes::node_dead(&cluster.registry, "node-1", || true).await.unwrap());
     let replaced = |pods: &[Pod]| {
         pods.len() == 9 && pods.iter().all(|pod| pods::is_ready(pod) && pods::node_name(pod) != Some("node-1"))
     };
     cluster.until::<Pod>("nine pods ready on the other nodes", replaced).await;
-    println!("replaced after {:?}", began.elapsed());
     let lost: Node = cluster.registry.api().get(None, "node-1").await.unwrap();
-    assert_eq!(lost.spec.as_ref().unwrap().taints.as_ref().unwrap().len(), 2);
+    assert_eq!(lost.spec.as_ref().unwrap().taints.as_ref().unwrap().len(), 3);
     assert!(nodes::node_back(&cluster.registry, "node-1").await.unwrap());
     assert!(!nodes::node_back(&cluster.registry, "node-1").await.unwrap(), "said once");
     cluster.patch::<Deployment>("web", json!({"spec": {"replicas": 12}})).await;
     let pods = cluster.ready_pods(12).await;
     assert_eq!(by_node(&pods)["node-1"], 3, "a node that is back takes pods again");
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn while_a_node_is_away_its_pods_stay_and_are_not_ready_and_new_ones_go_elsewhere() {
-    let cluster = Cluster::start(2).await;
-    cluster.create::<Deployment>(deployment("web", 4)).await;
-    let before = cluster.ready_pods(4).await;
-    assert!(nodes::node_away(&cluster.registry, "node-1").await.unwrap());
-    assert!(!nodes::node_away(&cluster.registry, "node-1").await.unwrap(), "said once");
-    let left_out = |count: usize| {
-        let is_away = |pod: &Pod| pods::node_name(pod) == Some("node-1");
-        move |pods: &[Pod]| pods.len() == count && pods.iter().all(|pod| pods::is_ready(pod) != is_away(pod))
-    };
-    cluster.until::<Pod>("its pods are not ready", left_out(4)).await;
-    cluster.patch::<Deployment>("web", json!({"spec": {"replicas": 6}})).await;
-    cluster.until::<Pod>("new ones are ready elsewhere", left_out(6)).await;
-    assert!(nodes::node_back(&cluster.registry, "node-1").await.unwrap());
-    let after = cluster.ready_pods(6).await;
-    assert_eq!(by_node(&after)["node-1"], by_node(&before)["node-1"]);
-    assert!(before.iter().all(|pod| after.iter().any(|now| now.metadata.uid == pod.metadata.uid)), "they are the same");
     cluster.stop().await;
 }
 

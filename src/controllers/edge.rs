@@ -32,6 +32,15 @@ impl Writer {
         &self.registry
     }
 
+    pub fn recorder(&self) -> &Recorder {
+        &self.recorder
+    }
+
+    /// The same writer, without admission webhooks.
+    pub fn unasked(&self) -> Writer {
+        Writer { registry: self.registry.unasked(), ..self.clone() }
+    }
+
     pub fn options(&self) -> WriteOptions {
         WriteOptions { field_manager: Some(self.component.to_owned()), ..WriteOptions::default() }
     }

@@ -162,6 +162,10 @@ impl<K: Metadata<Ty = ObjectMeta>> Index<K> {
         self.objects.get(key)
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.all().next().is_none()
+    }
+
     pub fn contains(&self, key: &str) -> bool {
         self.objects.contains_key(key)
     }

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use super::edge::{Writer, is_namespace_terminating};
 use super::index::Index;
 use super::ownership::controller_of;
+use super::pods::failover::is_displaced;
 use super::pods::is_active;
 use super::reconcile::Urgency;
 use super::replicaset::core::{Failure, batches};
@@ -89,7 +90,7 @@ impl Members {
 
     /// How soon to look at an owner that wants so many: users wait for those that it lacks.
     pub fn urgency(&self, owner: &ObjectMeta, wanted: Option<i32>) -> Urgency {
-        let active = self.owned_by(owner).iter().filter(|pod| is_active(pod)).count();
+        let active = self.owned_by(owner).iter().filter(|pod| is_active(pod) && !is_displaced(pod)).count();
         let is_short = usize::try_from(wanted.unwrap_or(1)).is_ok_and(|wanted| active < wanted);
         if is_short { Urgency::Now } else { Urgency::Later }
     }

@@ -31,6 +31,7 @@ pub mod deviceclaims;
 pub mod disruption;
 mod edge;
 pub mod endpoints;
+pub mod fencing;
 pub mod garbage;
 pub mod index;
 pub mod ingress;
@@ -105,6 +106,7 @@ pub struct ControlDeps {
 /// order, so who replaces lost pods comes first.
 const CONTROLLERS: &[fn(&Scope) -> ChildSpec] = &[
     |scope| scope.controller("replicaset-controller", replicaset::ReplicaSets::new),
+    |scope| scope.controller("node-controller", nodes::Nodes::new),
     |scope| scope.controller("statefulset-controller", statefulset::StatefulSets::new),
     |scope| scope.controller("job-controller", job::Jobs::new),
     |scope| scope.controller("deployment-controller", deployment::Deployments::new),
@@ -126,7 +128,7 @@ const CONTROLLERS: &[fn(&Scope) -> ChildSpec] = &[
     |scope| scope.controller("namespace-controller", namespace::Namespaces::new),
     |scope| scope.controller("namespace-controller", |writer, _| namespace::Strays::new(writer)),
     |scope| scope.controller("customresourcedefinition-controller", |writer, _| definitions::Definitions::new(writer)),
-    |scope| scope.controller("node-controller", nodes::Nodes::new),
+    |scope| scope.controller("node-controller", fencing::DefaultFencing::new),
     |scope| scope.controller("pod-garbage-collector", orphans::Orphans::new),
     |scope| scope.controller("endpointslice-controller", endpoints::EndpointSlices::new),
     |scope| scope.controller("endpointslicemirroring-controller", endpoints::MirroredEndpoints::new),

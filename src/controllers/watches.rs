@@ -36,6 +36,7 @@ use super::loadbalancers::POOL;
 use super::reconcile::{Feed, Key, Ready};
 use super::room::Room;
 use super::serviceaccounts::{DEFAULT, ROOT_CERTIFICATE, SECRET_TYPE};
+use phalanx_api::failover::{SETTINGS_NAME, SETTINGS_NAMESPACE};
 use phalanx_api::{FieldSelector, LabelSelector};
 use phalanx_registry::{
     AnyEvent, AnyInformer, ApiObject, BOOTSTRAP_TOKEN_NAMESPACE, BOOTSTRAP_TOKEN_TYPE, Informer, InformerEvent,
@@ -97,6 +98,8 @@ pub struct Watches {
     pub balancer_pools: Hub<ConfigMap>,
     /// The ConfigMap with the scheduler's profiles, and no other.
     pub scheduler_profiles: Hub<ConfigMap>,
+    /// The ConfigMap with the failover settings, and no other.
+    pub failover_settings: Hub<ConfigMap>,
     pub budgets: Hub<PodDisruptionBudget>,
     /// Tells those who were refused where there may be room now.
     pub(crate) room: Room,
@@ -149,7 +152,8 @@ impl Watches {
             default_accounts: Hub::start_named(registry, runtime, DEFAULT),
             root_certificates: Hub::start_named(registry, runtime, ROOT_CERTIFICATE),
             balancer_pools: Hub::start_named(registry, runtime, POOL),
-            scheduler_profiles: Hub::start_with(registry, runtime, scheduler_profiles()),
+            scheduler_profiles: Hub::start_with(registry, runtime, one(profiles::CONFIG_NAMESPACE, profiles::CONFIG)),
+            failover_settings: Hub::start_with(registry, runtime, one(SETTINGS_NAMESPACE, SETTINGS_NAME)),
             budgets: Hub::start(registry, runtime),
             room: Room::default(),
             others: Arc::new(Others { registry: registry.clone(), runtime: runtime.clone(), hubs: Mutex::default() }),
@@ -179,9 +183,12 @@ fn manual_endpoints() -> InformerOptions {
     InformerOptions { label: label.expect("invariant: a constant selector"), ..InformerOptions::default() }
 }
 
-fn scheduler_profiles() -> InformerOptions {
-    let namespace = Some(profiles::CONFIG_NAMESPACE.to_owned());
-    InformerOptions { namespace, field: FieldSelector::name(profiles::CONFIG), ..InformerOptions::default() }
+fn one(namespace: &str, name: &str) -> InformerOptions {
+    InformerOptions {
+        namespace: Some(namespace.to_owned()),
+        field: FieldSelector::name(name),
+        ..InformerOptions::default()
+    }
 }
 
 fn bootstrap_tokens(registry: &Registry) -> InformerOptions {

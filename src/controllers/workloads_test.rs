@@ -21,7 +21,7 @@ fn all_run(image: &'static str, count: usize) -> impl Fn(&[Pod]) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stateful_pod_of_a_lost_node_comes_back_under_its_name_and_an_update_can_be_undone() {
+async fn a_stateful_pod_of_a_dead_node_comes_back_under_its_name_and_an_update_can_be_undone() {
     let cluster = Cluster::start(3).await;
     let mut manifest = deployment("db", 3);
     manifest["spec"]["serviceName"] = json!("db");
@@ -33,6 +33,7 @@ async fn a_stateful_pod_of_a_lost_node_comes_back_under_its_name_and_an_update_c
     let node = pods::node_name(&victim).unwrap().to_owned();
     let there = before.into_iter().filter(|pod| pods::node_name(pod) == Some(&node)).map(Arc::new).collect();
     nodes::node_lost(&cluster.registry, &node, there).await.unwrap();
+    nodes::node_dead(&cluster.registry, &node, || true).await.unwrap();
     let is_back =
         |pods: &[Pod]| all_run("nginx:1", 3)(pods) && pods.iter().all(|pod| pods::node_name(pod) != Some(&node));
     let after = cluster.until::<Pod>("all run on other nodes", is_back).await;

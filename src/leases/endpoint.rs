@@ -12,12 +12,15 @@
 //! store says, at that moment and on this thread, that its quorum answers. There is no actor in between that a slow disk could hold up. What it
 //! grants to its own node counts from that answer.
 //!
-//! A node that does not reach the leader, but servers that do, has its lease from them: what runs there is as good as before.
+//! A node that does not reach the leader, but servers that do, has its lease through them. Where there is no leader, a majority of servers extends it
+//! (`promises`).
 //!
 //! A new leader tells every peer at once and grants every lease anew. A node that does not renew with it becomes a suspect like any other.
 //!
 //! Must never block: handlers run inline on the transport's thread. Started once a member by `cluster`.
 
+mod leading;
+mod promises;
 mod returns;
 
 use std::collections::HashMap;
@@ -29,9 +32,11 @@ use phalanx_transport::{Peer, PeerEvent, Transport};
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::Instant;
 
-use super::lease::{LeaseAction, LeaseEvent, LeaseState, LeaseTable, LeaseTimes, Millis, next_tick_ms};
+use super::lease::{LeaseEvent, LeaseState, LeaseTable, LeaseTimes, Millis, next_tick_ms};
+use super::promise::{Promises, Rounds};
 use super::renewal::{Renewal, RenewalAction, RenewalEvent};
 use super::sleep::Sleep;
+use super::timeout::TimeoutRange;
 use super::wire::{LEASE_PATH, LeaseDatagram};
 use phalanx_store::ElectionTimings;
 
@@ -40,6 +45,10 @@ use phalanx_store::ElectionTimings;
 const NODE_EVENTS_MAX: usize = 16_384;
 /// Pings that wait for their answer. A prober that has more refuses (the suspect counts as not reached by it).
 const PINGS_MAX: usize = 4_096;
+/// How long a prober waits for an answer. The leader has its own timeout for each node.
+const PING_MS: Millis = 1_000;
+/// How often the leader updates round trips and the number of voters in its table.
+const TUNE_EVERY_MS: Millis = 500;
 
 /// The store says that a server leads only while its quorum has answered what it sent within this time, and no other is
 /// elected within this time of such an answer. In milliseconds.
@@ -67,7 +76,7 @@ impl Default for LeaseStatus {
 /// What the leader's control plane is told.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeEvent {
-    /// The node is gone; what it ran must be replaced.
+    /// The node's lease is over: the pods that were fenced by it have stopped.
     Lost {
         /// Which node.
         node: String,
@@ -88,7 +97,7 @@ pub enum NodeEvent {
         /// Which node.
         node: String,
     },
-    /// The node has not come back since all servers were down. It is lost later, or back by then.
+    /// The node is silent, and may be alive. It is lost later, or back by then.
     Away {
         /// Which node.
         node: String,
@@ -104,6 +113,8 @@ pub struct LeaseView {
     pub state: LeaseState,
     /// Milliseconds since its last renewal.
     pub age_ms: Millis,
+    /// The silence after which it is suspect, in milliseconds.
+    pub timeout_ms: Millis,
 }
 
 /// One member's end of the lease protocol. Cheap to clone.
@@ -146,6 +157,15 @@ struct State {
     said_leaving: Option<Millis>,
     /// The newest term in which this server led.
     led: Option<u64>,
+    /// What this server has promised.
+    promises: Promises,
+    /// This node's requests for promises.
+    requests: Rounds,
+    /// Until then those requests are for as long as a restart takes: the only server has announced one.
+    server_restarts_until: Millis,
+    /// The configured timeouts: the cluster's, and those of nodes that have their own.
+    ranges: (Option<TimeoutRange>, HashMap<String, TimeoutRange>),
+    next_tune: Millis,
 }
 
 struct Leading {
@@ -178,6 +198,9 @@ impl LeaseEndpoint {
         servers: watch::Receiver<Vec<String>>,
         heard: Option<Heard>,
     ) -> Self {
+        // Covers the moment until a server that has run before calls `restarted`.
+        let mut promises = Promises::default();
+        promises.assume(times.ttl_ms);
         let shared = Arc::new(Shared {
             times: times.clone(),
             servers,
@@ -196,6 +219,11 @@ impl LeaseEndpoint {
                 leaving: HashMap::new(),
                 said_leaving: None,
                 led: None,
+                promises,
+                requests: Rounds::default(),
+                server_restarts_until: 0,
+                ranges: Default::default(),
+                next_tune: 0,
             }),
             transport,
         });
@@ -268,9 +296,9 @@ impl LeaseEndpoint {
         self.0.state.lock().renewal.need(is_needed);
     }
 
-    /// Says whether exclusive pods can begin here only after a session with the leader. Meanwhile no other server keeps this node from being lost.
-    pub fn await_leader(&self, awaits: bool) {
-        self.0.state.lock().renewal.await_leader(awaits);
+    /// Whether this node has lost contact with the leader, or has pods that cannot run for want of its lease.
+    pub fn is_cut_off(&self) -> bool {
+        self.0.state.lock().renewal.is_cut_off(self.0.lease_time())
     }
 
     /// Leads from now on, in this Raft term: every node of `nodes` (name, boot) is granted a lease. `lost` names those that
@@ -285,8 +313,10 @@ impl LeaseEndpoint {
         let (events, receiver) = mpsc::channel(NODE_EVENTS_MAX);
         let me = self.0.transport.node().to_string();
         let mut table = LeaseTable::new(&me, self.0.times.clone(), nodes, self.0.now());
+        table.set_voters(self.0.servers.borrow().len());
         {
             let mut state = self.0.state.lock();
+            state.next_tune = 0;
             // Only when nobody led in between, who might have granted that node a lease a moment ago.
             if let Some((leader, _)) = state.known.as_ref().filter(|(leader, led)| *leader != me && led + 1 == term) {
                 table.deposed(leader, leader_silence_ms());
@@ -304,7 +334,7 @@ impl LeaseEndpoint {
                 }
             }
             // Nobody has granted this node a lease since it was started, not even itself: no server has led.
-            if state.renewal.held_until().is_none() {
+            if state.renewal.since().is_none() {
                 table.await_restart(&mut state.leaving, now);
             }
             state.known = Some((me.clone(), term));
@@ -371,13 +401,33 @@ impl LeaseEndpoint {
         let now = self.0.now();
         let state = self.0.state.lock();
         let Some(leading) = &state.leading else { return Vec::new() };
-        let view = |(node, state, age_ms): (&str, _, _)| LeaseView { node: node.to_owned(), state, age_ms };
+        let view = |(node, state, age_ms): (&str, _, _)| {
+            let (timeout_ms, is_away) = leading.table.timeout(node, now).unwrap_or_default();
+            // A probe alone is routine, and nobody acts on it.
+            let state = match state {
+                LeaseState::Lost => LeaseState::Lost,
+                _ if is_away => LeaseState::Suspect,
+                _ => LeaseState::Held,
+            };
+            LeaseView { node: node.to_owned(), state, age_ms, timeout_ms }
+        };
         leading.table.iter(now).map(view).collect()
     }
 
     /// How often the control plane was told that a node is lost, since the last [`LeaseEndpoint::lead`]. It may not have come to all of them yet.
     pub fn losses(&self) -> u64 {
         self.0.state.lock().leading.as_ref().map_or(0, |leading| leading.losses)
+    }
+
+    /// Sets the range of every node's timeout, and of those nodes that have their own.
+    pub fn set_timeouts(&self, cluster: TimeoutRange, nodes: HashMap<String, TimeoutRange>) {
+        let mut state = self.0.state.lock();
+        (state.ranges, state.next_tune) = ((Some(cluster), nodes), 0);
+    }
+
+    /// Nothing runs on a node that is away. This does not shorten its timeout, nor its lease.
+    pub fn proven_dead(&self, node: &str) {
+        self.0.lease(LeaseEvent::Dead { node: node.to_owned() });
     }
 
     /// A node has left the cluster for good.
@@ -410,6 +460,11 @@ impl Shared {
         }
     }
 
+    fn send_to_servers(&self, datagram: &LeaseDatagram) {
+        let servers = self.servers.borrow().clone();
+        servers.iter().for_each(|server| self.send(server, datagram));
+    }
+
     fn take(&self, peer: &Peer, datagram: LeaseDatagram) {
         match datagram {
             LeaseDatagram::Renew { seq } => self.renewed(peer, seq),
@@ -434,7 +489,29 @@ impl Shared {
             LeaseDatagram::Passed { leader, term, seq } if self.is_server(&peer.node) => {
                 self.renewal(RenewalEvent::Passed { leader, term, seq });
             }
+            LeaseDatagram::LapsedFor { node, term, times } if self.is_server(&peer.node) => {
+                match *node == **self.transport.node() {
+                    true => self.renewal(RenewalEvent::Lapsed { term, times }),
+                    false => self.send(&node.clone(), &LeaseDatagram::LapsedFor { node, term, times }),
+                }
+            }
+            LeaseDatagram::Ask { boot, round, for_ms } => self.promise(peer, boot, round, for_ms),
+            LeaseDatagram::Promise { boot, round, for_ms, voters } if self.is_server(&peer.node) => {
+                self.promised(&peer.node, boot, round, for_ms, voters);
+            }
+            LeaseDatagram::Inquire { node, round } if self.is_server(&peer.node) => {
+                self.inquired(&peer.node, node, round);
+            }
+            LeaseDatagram::Expired { node, round, expired_ms } if self.is_server(&peer.node) => {
+                self.expired(&peer.node, node, round, expired_ms);
+            }
+            LeaseDatagram::Restarting if self.is_server(&peer.node) => self.server_restarts(),
             LeaseDatagram::Grant { .. }
+            | LeaseDatagram::LapsedFor { .. }
+            | LeaseDatagram::Promise { .. }
+            | LeaseDatagram::Inquire { .. }
+            | LeaseDatagram::Expired { .. }
+            | LeaseDatagram::Restarting
             | LeaseDatagram::Lapsed { .. }
             | LeaseDatagram::Leader { .. }
             | LeaseDatagram::RenewFor { .. }
@@ -558,21 +635,23 @@ impl Shared {
         }
     }
 
-    /// As the leader, for a node that another server speaks for. One that was lost comes back by its own word alone.
+    /// As the leader, for a node that another server speaks for.
     fn renewed_for(&self, server: &str, node: String, incarnation: u64, seq: u64) {
         if !self.ask_quorum() {
             return;
         }
         let now = self.now();
-        let term = {
+        let (term, times) = {
             let state = self.state.lock();
             let Some(leading) = state.leading.as_ref().filter(|_| state.quorum) else { return };
-            let lease = leading.table.state(&node, now);
-            if lease.is_none_or(|(state, _)| state == LeaseState::Lost) {
+            if leading.table.state(&node, now).is_none() {
                 return;
             }
-            leading.term
+            (leading.term, leading.table.losses(&node))
         };
+        if times > 0 {
+            self.send(server, &LeaseDatagram::LapsedFor { node: node.clone(), term, times });
+        }
         self.send(server, &LeaseDatagram::GrantFor { node: node.clone(), term, seq });
         self.lease(LeaseEvent::Renewed { node, incarnation });
     }
@@ -580,6 +659,8 @@ impl Shared {
     fn tick(&self) {
         self.ask_quorum();
         self.renewal(RenewalEvent::Tick);
+        self.ask_for_promises();
+        self.tune();
         self.lease(LeaseEvent::Tick);
         let now = self.now();
         let said_leaving = self.state.lock().said_leaving;
@@ -588,8 +669,7 @@ impl Shared {
         }
         let late: Vec<Ping> = {
             let mut state = self.state.lock();
-            let limit = self.times.probe_ms;
-            state.pings.extract_if(|_, ping| now.saturating_sub(ping.sent) >= limit).map(|(_, ping)| ping).collect()
+            state.pings.extract_if(|_, ping| now.saturating_sub(ping.sent) >= PING_MS).map(|(_, ping)| ping).collect()
         };
         for ping in late {
             self.report(ping, false);
@@ -641,14 +721,11 @@ impl Shared {
         for action in actions {
             match action {
                 RenewalAction::Renew { to, seq } => self.send(&to, &LeaseDatagram::Renew { seq }),
-                RenewalAction::RenewAll { seq } => {
-                    let servers = self.servers.borrow().clone();
-                    for server in servers {
-                        self.send(&server, &LeaseDatagram::Renew { seq });
-                    }
-                }
+                RenewalAction::RenewAll { seq } => self.send_to_servers(&LeaseDatagram::Renew { seq }),
                 RenewalAction::Fence => {
-                    tracing::warn!("the lease has lapsed: this node may be declared lost");
+                    if self.state.lock().renewal.is_cut_off(now) {
+                        tracing::warn!("the lease has lapsed: this node may be declared lost");
+                    }
                     self.status.send_modify(|status| {
                         status.fenced = true;
                         status.lapses += 1;
@@ -666,116 +743,6 @@ impl Shared {
                     });
                 }
             }
-        }
-    }
-
-    /// Brings an event to the leader's core, if this leads, and does what it says.
-    fn lease(&self, event: LeaseEvent) {
-        let now = self.now();
-        // What is to be sent once the lock is released.
-        let (mut outbox, mut own) = (Vec::new(), Vec::new());
-        {
-            let mut state = self.state.lock();
-            if !state.quorum {
-                return;
-            }
-            let State { leading: Some(leading), leaving, .. } = &mut *state else { return };
-            for action in leading.table.on_event(event, now) {
-                match action {
-                    LeaseAction::Probe { node, via } => {
-                        for peer in via {
-                            outbox.push((peer, LeaseDatagram::Probe { node: node.clone() }));
-                        }
-                        own.push(node);
-                    }
-                    LeaseAction::Lost { node, incarnation, silent_ms } => {
-                        tracing::warn!(node, incarnation, silent_ms, "node lost");
-                        leading.tell(NodeEvent::Lost { node, incarnation, silent_ms });
-                    }
-                    LeaseAction::Away { node } => leading.tell(NodeEvent::Away { node }),
-                    LeaseAction::Back { node, incarnation } => {
-                        tracing::info!(node, incarnation, "node renews its lease");
-                        // It is awaited no more, unless it says that it ends.
-                        leaving.retain(|name, (boot, _)| *boot > 0 || *name != node);
-                        // To a new leader all are back, and also who is about to end.
-                        let ends = leaving.get(&node).is_some_and(|(boot, until)| *boot == incarnation && *until > now);
-                        leading.tell(NodeEvent::Back { node: node.clone(), incarnation });
-                        if ends {
-                            leading.tell(NodeEvent::Leaving { node });
-                        }
-                    }
-                    LeaseAction::Confirm => {
-                        leading.followers.clear();
-                        for server in self.servers.borrow().iter() {
-                            outbox.push((server.clone(), LeaseDatagram::Confirm { term: leading.term }));
-                        }
-                    }
-                }
-            }
-        }
-        for (node, datagram) in outbox {
-            self.send(&node, &datagram);
-        }
-        let me = self.transport.node().to_string();
-        for node in own {
-            self.ping(node, me.clone());
-        }
-    }
-
-    fn confirmed(&self, server: &str, term: u64, follows: bool) {
-        let majority = {
-            // A copy: elsewhere the state is locked first.
-            let servers = self.servers.borrow().clone();
-            let mut state = self.state.lock();
-            let Some(leading) = state.leading.as_mut().filter(|leading| leading.term == term && follows) else {
-                return;
-            };
-            if !servers.iter().any(|s| s == server) || leading.followers.iter().any(|s| s == server) {
-                return;
-            }
-            leading.followers.push(server.to_owned());
-            // Its own answer comes back to it by loopback and counts like the others'.
-            leading.followers.len() * 2 > servers.len()
-        };
-        // A store knows who votes. Some of those servers may not, and others may never have come.
-        if majority || self.heard_ago().is_some() {
-            self.lease(LeaseEvent::Confirmed { majority: true });
-        }
-    }
-
-    fn ping(&self, node: String, asked_by: String) {
-        let id = {
-            let mut state = self.state.lock();
-            if state.pings.len() >= PINGS_MAX {
-                return;
-            }
-            let id = state.next_ping;
-            state.next_ping += 1;
-            let ping = Ping { node: node.clone(), asked_by, sent: self.now() };
-            state.pings.insert(id, ping);
-            id
-        };
-        self.send(&node, &LeaseDatagram::Ping { id });
-    }
-
-    fn report(&self, ping: Ping, reached: bool) {
-        if *ping.asked_by == **self.transport.node() {
-            self.lease(LeaseEvent::Probed { node: ping.node, by: ping.asked_by, reached });
-        } else {
-            self.send(&ping.asked_by, &LeaseDatagram::Probed { node: ping.node, reached });
-        }
-    }
-}
-
-impl Leading {
-    fn tell(&mut self, event: NodeEvent) {
-        let is_loss = matches!(event, NodeEvent::Lost { .. });
-        match self.events.try_send(event) {
-            Ok(()) => self.losses += u64::from(is_loss),
-            Err(mpsc::error::TrySendError::Full(event)) => {
-                tracing::error!(?event, "the control plane does not keep up with lost and returning nodes");
-            }
-            Err(mpsc::error::TrySendError::Closed(_)) => {}
         }
     }
 }

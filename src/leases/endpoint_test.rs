@@ -59,7 +59,9 @@ async fn members_with(n: usize, heard: Option<Heard>) -> Vec<Member> {
         .into_iter()
         .map(|transport| {
             let servers = watch::Sender::new(servers.clone()).subscribe();
-            let leases = LeaseEndpoint::start(transport.clone(), LeaseTimes::default(), servers, heard.clone());
+            // No busy machine is to make a node look away before its lease is over.
+            let times = LeaseTimes { suspect_ms: 450, probe_ms: 120, ..LeaseTimes::default() };
+            let leases = LeaseEndpoint::start(transport.clone(), times, servers, heard.clone());
             Member { transport, leases }
         })
         .collect()
@@ -78,8 +80,18 @@ async fn until(mut done: impl FnMut() -> bool) {
     tokio::time::timeout(Duration::from_secs(60), wait).await.expect("it happens");
 }
 
-async fn event(events: &mut mpsc::Receiver<NodeEvent>) -> NodeEvent {
+async fn any_event(events: &mut mpsc::Receiver<NodeEvent>) -> NodeEvent {
     tokio::time::timeout(Duration::from_secs(60), events.recv()).await.expect("in time").expect("leading")
+}
+
+/// The next one but those that say that a node is away, which precede each loss.
+async fn event(events: &mut mpsc::Receiver<NodeEvent>) -> NodeEvent {
+    loop {
+        match any_event(events).await {
+            NodeEvent::Away { .. } => {}
+            event => return event,
+        }
+    }
 }
 
 async fn follows(member: &Member, leader: &str, term: u64) {
@@ -209,7 +221,7 @@ async fn the_first_leader_after_a_power_cut_awaits_who_has_not_renewed_yet_and_t
     members[1].leases.await_away(vec!["n5".to_owned()]);
     let mut events = members[1].leases.lead(3, nodes(), &["n3".to_owned()]);
     assert_eq!(lost(&mut events).await, "n4");
-    while event(&mut events).await != (NodeEvent::Away { node: "n5".into() }) {}
+    while any_event(&mut events).await != (NodeEvent::Away { node: "n5".into() }) {}
     end(members).await;
 }
 
@@ -247,6 +259,12 @@ async fn many_are_lost_at_once_also_where_most_servers_have_no_vote() {
     for member in &members[1..] {
         member.transport.abort();
     }
+    // No majority is left to say that its promises have expired, and waiting them out takes long.
+    until(|| {
+        members[1..].iter().for_each(|member| members[0].leases.proven_dead(member.transport.node()));
+        members[0].leases.losses() == 4
+    })
+    .await;
     let mut lost = Vec::new();
     while lost.len() < 4 {
         let NodeEvent::Lost { node, .. } = event(&mut events).await else { panic!("not lost") };
@@ -299,6 +317,45 @@ async fn a_leader_without_its_quorum_grants_nothing_and_loses_nobody() {
         member.leases.status().wait_for(|s| !s.fenced).await.expect("held again");
     }
     assert!(events.try_recv().is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_majority_keeps_a_needed_lease_while_nobody_leads() {
+    let members = members(4).await;
+    let _events = members[0].leases.lead(1, names(&members), &[]);
+    members[3].leases.need(true);
+    follows(&members[3], "n1", 1).await;
+    let leaderless = Instant::now();
+    members[0].transport.abort();
+    // Two of three servers are left. Only their promises can make it last for longer than a lease from now.
+    let ttl = Duration::from_millis(LeaseTimes::default().ttl_ms);
+    until(|| leaderless.elapsed() > 2 * ttl).await;
+    assert!(members[3].leases.left_ms() > 0 && members[2].leases.left_ms() == 0);
+    members[1].transport.abort();
+    until(|| members[3].leases.status().borrow().fenced).await;
+    end(members).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_restarts_has_its_lease_extended_and_is_not_lost_meanwhile() {
+    let members = members(4).await;
+    let _events = members[0].leases.lead(1, names(&members), &[]);
+    members[3].leases.need(true);
+    follows(&members[3], "n1", 1).await;
+    members[3].leases.leave();
+    members[3].leases.secure_restart().await;
+    assert!(members[3].leases.left_ms() > crate::lease::RETURN_MS / 2);
+    let promised = |server: &&Member| {
+        server.leases.0.state.lock().promises.expired_ms("n4", server.leases.0.now() + 5_000).is_none()
+    };
+    assert!(members[..3].iter().filter(promised).count() >= 2);
+    // An agent's promise counts for nothing.
+    let (peer, now) = (members[3].transport.node().to_string(), members[2].leases.0.now());
+    members[2].leases.0.send(&peer, &LeaseDatagram::Ask { boot: 1, round: now, for_ms: 10_000 });
+    members[2].leases.0.ping(peer, "n3".to_owned());
+    until(|| members[2].leases.0.state.lock().pings.is_empty()).await;
+    assert!(members[3].leases.0.state.lock().promises.expired_ms("n3", members[3].leases.0.now() + 1_000).is_some());
+    end(members).await;
 }
 
 #[tokio::test]

@@ -330,10 +330,7 @@ impl World {
         one.held_until = one.renewal.held_until().unwrap_or_default();
         for action in actions {
             match action {
-                RenewalAction::Fence => {
-                    let one = &mut self.members[member];
-                    one.renewal.await_leader(mem::take(&mut one.runs));
-                }
+                RenewalAction::Fence => self.members[member].runs = false,
                 RenewalAction::Renew { to, seq } => self.send(member, number(&to), Word::Renew(seq)),
                 RenewalAction::RenewAll { seq } => {
                     (0..SERVERS).for_each(|server| self.send(member, server, Word::Renew(seq)));
@@ -361,8 +358,8 @@ impl World {
             match action {
                 LeaseAction::Lost { node, .. } => self.mark(leader, &node, true),
                 LeaseAction::Back { node, .. } => self.mark(leader, &node, false),
-                // Nobody ends in order here.
-                LeaseAction::Away { .. } => {}
+                // Nothing that fences follows from the first, and no server makes promises here: `tools/sim` has those.
+                LeaseAction::Away { .. } | LeaseAction::Inquire { .. } => {}
                 LeaseAction::Probe { node, via } => {
                     let node = number(&node);
                     for by in via.iter().map(|by| number(by)).chain([leader]) {
@@ -485,7 +482,6 @@ impl World {
                     // It has to hold at either period, and when that changes.
                     let is_needed = self.chance.coin();
                     self.members[to].renewal.need(is_needed);
-                    self.members[to].renewal.await_leader(false);
                 }
             }
         }

@@ -1,17 +1,20 @@
 //! Leases of nodes, as the leader keeps them: a pure core, driven by renewals, probe answers and ticks.
 //!
 //! ```text
-//!            renewal                    renewal, or a probe that reached it
-//!      ┌───────────────┐           ┌────────────────────────────────────────┐
-//!      ▼               │           ▼                                        │
-//!   ┌──────┐  no renewal for    ┌─────────┐  lapsed, no probe reached it  ┌──────┐
-//!   │ Held │ ── SUSPECT_MS ───▶ │ Suspect │ ────────── Lost ────────────▶ │ Lost │ ── renewal ──▶ Held (Back)
-//!   └──────┘  or a closed link  └─────────┘                               └──────┘
+//!            renewal, or a probe that reached it
+//!      ┌───────────────────────┐
+//!      ▼                       │
+//!   ┌──────┐   overdue    ┌─────────┐  timeout, and no probe   ┌──────┐  lease over, and no  ┌──────┐
+//!   │ Held │ ───────────▶ │ Suspect │ ────── reached it ─────▶ │ Away │ ── promise holds ──▶ │ Lost │
+//!   └──────┘              └─────────┘                          └──────┘                      └──────┘
+//!      ▲                                 renewal (Back)            │                             │
+//!      └───────────────────────────────────────────────────────────┴─────────────────────────────┘
 //! ```
-//! Probing starts *before* the lease lapses, so that the answer is there when it does: a node that is gone is declared
-//! lost at [`LeaseTimes::ttl_ms`], not a probe's time-out later. A node that some peer still reaches keeps its lease:
-//! then the link to the leader is at fault, not the node. That holds for [`VOUCHED_MS`]: a node that reaches no server has stopped its exclusive pods
-//! and gets no others, and only its loss has them run again.
+//! *Away* is a guess, by a timeout that adapts to each node (`timeout`), and users see it as "suspect". Only reversible actions may follow from it.
+//! *Lost* is a fact: the node has stopped the pods that are fenced by its lease. It proves nothing about the node's other pods.
+//!
+//! Probing starts before the timeout, so that the answer is there when it ends. A node that some peer still reaches keeps its lease for
+//! [`VOUCHED_MS`]: then the link to the leader is at fault, not the node.
 //!
 //! **Why nothing exclusive runs twice.** A node asks at `s`. Its lease ends at `s + 440`, and its shims know that by themselves, also when its agent
 //! stands still (`renewal`, `runtime/shim/bound`). A leader grants only while what its quorum answered last was sent less than 160 ms ago, at `a`,
@@ -29,9 +32,8 @@
 //! clocks that run 0.05 % apart (less than 1). A shim that is frozen, too, while its container runs on ends nothing. `fencing_test` plays all
 //! of it under faults from a seed.
 //!
-//! **Why a new leader ends nothing on healthy nodes.** Where the old one falls silent, the next begins within some 270 ms on quick disks, and later on a
-//! busy machine. So a node that has something exclusive renews every 50 ms, which leaves it its lease for 385 ms at least, whenever the silence begins.
-//! Others renew every 150 ms, which leaves them 285 ms: a leader may have a thousand nodes.
+//! **Why an election stops nothing on healthy nodes.** A node with fenced pods renews every 50 ms, and asks all servers directly when the leader is
+//! silent. So it keeps its lease while it reaches a majority of them (`promise`). Other nodes renew every 150 ms: a leader may have thousands.
 //!
 //! A node that ends in order says so, and keeps its pods until its next start is overdue: its containers run on meanwhile. That start has a moment more
 //! (`SETTLE_MS`): a new program stands still while it is read from a busy disk.
@@ -47,6 +49,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use crate::promise::{PROMISED_MS_MAX, Rounds};
+use crate::timeout::{Timeout, TimeoutRange};
+
 /// A monotonic time, in milliseconds.
 pub type Millis = u64;
 
@@ -57,11 +62,13 @@ pub struct LeaseTimes {
     pub renew_ms: Millis,
     /// And this often while it has something that must not run twice.
     pub renew_needed_ms: Millis,
-    /// Without a renewal for this long a node is suspect and is probed by others.
+    /// Without a renewal for this long a node on a quiet local network is away.
     pub suspect_ms: Millis,
+    /// The longest that this timeout grows on a slow or unreliable link.
+    pub suspect_max_ms: Millis,
     /// Without a renewal for this long a lease has lapsed. The node itself knows it [`EARLY_MS`] before.
     pub ttl_ms: Millis,
-    /// An unanswered probe counts as failed after this long.
+    /// An unanswered probe counts as failed after this long, plus the round trip to the node.
     pub probe_ms: Millis,
     /// If the leader was not scheduled for this long it doubts its own clock and grants every lease anew.
     pub pause_ms: Millis,
@@ -69,7 +76,15 @@ pub struct LeaseTimes {
 
 impl Default for LeaseTimes {
     fn default() -> Self {
-        Self { renew_ms: 150, renew_needed_ms: 50, suspect_ms: 300, ttl_ms: 450, probe_ms: 120, pause_ms: 200 }
+        Self {
+            renew_ms: 150,
+            renew_needed_ms: 50,
+            suspect_ms: 250,
+            suspect_max_ms: 5_000,
+            ttl_ms: 450,
+            probe_ms: 60,
+            pause_ms: 200,
+        }
     }
 }
 
@@ -130,6 +145,22 @@ pub enum LeaseEvent {
         /// Whether a majority did.
         majority: bool,
     },
+    /// A server's answer to [`LeaseAction::Inquire`].
+    PromiseExpired {
+        /// Whom it had promised a lease.
+        node: String,
+        /// The server.
+        by: String,
+        /// Of the inquiry.
+        round: Millis,
+        /// How long before its answer the promise expired.
+        expired_ms: Millis,
+    },
+    /// Nothing runs on a node that is away, so no promise to it needs to be waited out.
+    Dead {
+        /// Which node.
+        node: String,
+    },
     /// The node has left the cluster for good.
     Removed {
         /// Which node.
@@ -151,7 +182,7 @@ pub enum LeaseAction {
         /// Other nodes whose leases are held.
         via: Vec<String>,
     },
-    /// The node is lost: fence it out and replace what it ran.
+    /// The node is lost: its lease is over, and the pods that were fenced by it have stopped.
     Lost {
         /// Which node.
         node: String,
@@ -160,12 +191,12 @@ pub enum LeaseAction {
         /// How long ago it renewed for the last time.
         silent_ms: Millis,
     },
-    /// The node has not come back since all servers were down, and has time left for that: send nobody there.
+    /// The node is silent, and may be alive: send nobody there.
     Away {
         /// Which node.
         node: String,
     },
-    /// A lost node renews again.
+    /// A node that was away or lost renews again.
     Back {
         /// Which node.
         node: String,
@@ -174,6 +205,13 @@ pub enum LeaseAction {
     },
     /// Ask the other servers whether they follow this leader; answer with [`LeaseEvent::Confirmed`].
     Confirm,
+    /// Ask all servers whether their promises to a node have expired; answer with [`LeaseEvent::PromiseExpired`].
+    Inquire {
+        /// Which node.
+        node: String,
+        /// To be repeated in the answers.
+        round: Millis,
+    },
 }
 
 /// The state of one lease.
@@ -181,7 +219,7 @@ pub enum LeaseAction {
 pub enum LeaseState {
     /// Renewed in time.
     Held,
-    /// Silent; being probed.
+    /// Silent: being probed, or away.
     Suspect,
     /// Declared lost.
     Lost,
@@ -206,6 +244,11 @@ struct Lease {
     losses: u32,
     /// The boot that said that the next one follows, or 0 where none did, and until when the node has time to be back.
     returns: Option<(u64, Millis)>,
+    timeout: Timeout,
+    /// Inquiries about promises since its lease lapsed.
+    inquiries: Rounds,
+    /// Whether no promise keeps its lease any more.
+    is_unpromised: bool,
 }
 
 /// All leases of the cluster.
@@ -219,6 +262,8 @@ pub struct LeaseTable {
     confirming: Option<Millis>,
     /// Until when the last confirmation counts.
     confirmed_until: Millis,
+    /// How many servers and witnesses may make promises.
+    voters: usize,
 }
 
 impl LeaseTable {
@@ -228,7 +273,25 @@ impl LeaseTable {
         for (name, incarnation) in nodes {
             granted.insert(name, Lease::granted(incarnation, now));
         }
-        Self { times, me: me.into(), nodes: granted, last_tick: now, confirming: None, confirmed_until: 0 }
+        Self { times, me: me.into(), nodes: granted, last_tick: now, confirming: None, confirmed_until: 0, voters: 0 }
+    }
+
+    /// Sets how many servers and witnesses may make promises. Until then none are waited out.
+    pub fn set_voters(&mut self, voters: usize) {
+        self.voters = voters;
+    }
+
+    /// Sets the measured round trip to a node, and the configured range of its timeout.
+    pub fn tune(&mut self, node: &str, round_trip_ms: Option<Millis>, range: Option<TimeoutRange>) {
+        if let Some(Lease { timeout, .. }) = self.nodes.get_mut(node) {
+            timeout.round_trip_ms = round_trip_ms.unwrap_or(timeout.round_trip_ms);
+            timeout.range = range;
+        }
+    }
+
+    /// The silence after which a node is away, and whether it is.
+    pub fn timeout(&self, node: &str, now: Millis) -> Option<(Millis, bool)> {
+        self.nodes.get(node).map(|lease| (lease.timeout.ms(&self.times, now), lease.is_away))
     }
 
     /// The node that led in the term right before this one has had no lease to grant itself for `silent_ms`, so that much
@@ -286,7 +349,7 @@ impl LeaseTable {
     /// and while one is, see [`next_tick_ms`].
     pub fn rest_ms(&self, now: Millis) -> Millis {
         let rest_ms = |lease: &Lease| match lease.state {
-            LeaseState::Held => Some(lease.renewed.saturating_add(self.times.suspect_ms).saturating_sub(now)),
+            LeaseState::Held => Some(lease.probe_at(&self.times, now).saturating_sub(now)),
             LeaseState::Suspect => Some(next_tick_ms(now)),
             LeaseState::Lost => None,
         };
@@ -307,6 +370,17 @@ impl LeaseTable {
                 // Without a majority nothing is replaced: somebody else may be leading already.
                 self.confirmed_until = if majority { now + self.times.ttl_ms } else { 0 };
             }
+            LeaseEvent::PromiseExpired { node, by, round, expired_ms } => {
+                // The promise must have expired before the inquiry was sent, however long the answer took.
+                if let Some(lease) = self.nodes.get_mut(&node).filter(|_| expired_ms >= now.saturating_sub(round)) {
+                    lease.is_unpromised |= lease.inquiries.agree(round, &by, self.voters);
+                }
+            }
+            LeaseEvent::Dead { node } => {
+                if let Some(lease) = self.nodes.get_mut(&node).filter(|lease| lease.is_away) {
+                    lease.is_unpromised = true;
+                }
+            }
             LeaseEvent::Removed { node } => {
                 self.nodes.remove(&node);
             }
@@ -325,7 +399,11 @@ impl LeaseTable {
         if incarnation < lease.incarnation {
             return;
         }
-        let back = lease.state == LeaseState::Lost || incarnation > lease.incarnation;
+        let back = lease.state == LeaseState::Lost || lease.is_away || incarnation > lease.incarnation;
+        if incarnation > lease.incarnation {
+            lease.timeout.interrupt();
+        }
+        lease.timeout.renewed(&self.times, lease.is_away, now);
         *lease = lease.again(incarnation, now);
         if back {
             out.push(LeaseAction::Back { node, incarnation });
@@ -360,6 +438,7 @@ impl LeaseTable {
             // Somebody reaches it: only the link to us is at fault. The node keeps its lease from now on.
             lease.state = LeaseState::Held;
             lease.renewed = now;
+            (lease.inquiries, lease.is_unpromised) = (Rounds::default(), false);
             return;
         }
         lease.asked.retain(|peer| peer != by);
@@ -372,7 +451,10 @@ impl LeaseTable {
         for lease in self.nodes.values_mut().filter(|lease| lease.state != LeaseState::Lost) {
             // Not anew: a busy leader stands still often.
             let spoke = now.min(lease.spoke.saturating_add(away_ms));
-            *lease = Lease { spoke, ..lease.again(lease.incarnation, now) };
+            if !lease.is_away {
+                lease.timeout.interrupt();
+            }
+            *lease = Lease { spoke, is_away: lease.is_away, ..lease.again(lease.incarnation, now) };
         }
     }
 
@@ -386,15 +468,14 @@ impl LeaseTable {
         let silent: Vec<String> = self
             .nodes
             .iter()
-            .filter(|(_, l)| l.state == LeaseState::Held && now.saturating_sub(l.renewed) >= self.times.suspect_ms)
+            .filter(|(_, l)| l.state == LeaseState::Held && now >= l.probe_at(&self.times, now))
             .map(|(name, _)| name.clone())
             .collect();
         for node in silent {
             self.suspect(&node, now, out);
         }
-        let probe_ms = self.times.probe_ms;
         for lease in self.nodes.values_mut().filter(|lease| lease.state == LeaseState::Suspect) {
-            lease.unreached |= now.saturating_sub(lease.round) >= probe_ms;
+            lease.unreached |= now.saturating_sub(lease.round) >= lease.probe_ms(&self.times);
         }
         self.declare(now, out);
     }
@@ -402,17 +483,23 @@ impl LeaseTable {
     fn declare(&mut self, now: Millis, out: &mut Vec<LeaseAction>) {
         let mut lapsed = Vec::new();
         for (name, lease) in &mut self.nodes {
-            let is_over = lease.unreached && now.saturating_sub(lease.renewed) >= self.times.ttl_ms;
-            if lease.state != LeaseState::Suspect || !is_over {
+            let silent_ms = now.saturating_sub(lease.renewed);
+            if lease.state != LeaseState::Suspect || !lease.unreached {
                 continue;
             }
-            match lease.returns.filter(|(_, until)| now < *until) {
-                None => lapsed.push(name.clone()),
-                Some((0, _)) if !lease.is_away && now.saturating_sub(lease.renewed) >= SETTLE_MS => {
-                    lease.is_away = true;
-                    out.push(LeaseAction::Away { node: name.clone() });
-                }
-                Some(_) => {}
+            let awaited = lease.returns.filter(|(_, until)| now < *until);
+            let is_overdue = silent_ms >= lease.timeout.ms(&self.times, now)
+                && awaited.is_none_or(|(ended, _)| ended == 0 && silent_ms >= SETTLE_MS);
+            if is_overdue && !std::mem::replace(&mut lease.is_away, true) {
+                out.push(LeaseAction::Away { node: name.clone() });
+            }
+            if !lease.is_away || awaited.is_some() || silent_ms < self.times.ttl_ms {
+                continue;
+            }
+            if self.voters == 0 || lease.is_unpromised || silent_ms >= PROMISED_MS_MAX + self.times.ttl_ms {
+                lapsed.push(name.clone());
+            } else if lease.inquiries.begin(now) {
+                out.push(LeaseAction::Inquire { node: name.clone(), round: now });
             }
         }
         if lapsed.is_empty() {
@@ -451,7 +538,19 @@ impl Lease {
             is_away: false,
             losses: 0,
             returns: None,
+            timeout: Timeout::default(),
+            inquiries: Rounds::default(),
+            is_unpromised: false,
         }
+    }
+
+    fn probe_ms(&self, times: &LeaseTimes) -> Millis {
+        times.probe_ms + self.timeout.round_trip_ms
+    }
+
+    /// When to probe, so that the answer is there when the timeout ends.
+    fn probe_at(&self, times: &LeaseTimes, now: Millis) -> Millis {
+        self.renewed + self.timeout.ms(times, now).saturating_sub(self.probe_ms(times)).max(times.renew_ms + TICK_MS)
     }
 
     fn again(&self, incarnation: u64, now: Millis) -> Self {
@@ -460,7 +559,7 @@ impl Lease {
             true => (ended, until.min(now + SETTLE_MS)),
             false => (ended, until),
         });
-        Self { losses: self.losses, returns, ..Self::granted(incarnation, now) }
+        Self { losses: self.losses, returns, timeout: self.timeout.clone(), ..Self::granted(incarnation, now) }
     }
 
     fn begin_round(&mut self, me: &str, via: &[String], now: Millis) {

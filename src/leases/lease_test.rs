@@ -45,12 +45,57 @@ fn a_dead_node_is_lost_at_its_time_to_live_and_only_once() {
     let seen = run(&mut t, 5, &["n4"], 0, 3_000);
     let lost: Vec<_> = seen.iter().filter(|(_, a)| matches!(a, LeaseAction::Lost { .. })).collect();
     assert_eq!(lost, [&(450, LeaseAction::Lost { node: "n4".into(), incarnation: 1, silent_ms: 450 })]);
-    assert!(
-        seen.contains(&(
-            300,
-            LeaseAction::Probe { node: "n4".into(), via: vec!["n2".into(), "n3".into(), "n5".into()] }
-        ))
-    );
+    let via = vec!["n2".into(), "n3".into(), "n5".into()];
+    assert!(seen.contains(&(400, LeaseAction::Probe { node: "n4".into(), via })));
+}
+
+/// When something other than a probe happened.
+fn unprobed(seen: Vec<(Millis, LeaseAction)>) -> Vec<(Millis, LeaseAction)> {
+    seen.into_iter().filter(|(_, action)| !matches!(action, LeaseAction::Probe { .. })).collect()
+}
+
+#[test]
+fn a_node_on_a_quiet_link_is_away_long_before_it_is_lost() {
+    let mut t = table(3, 0);
+    run(&mut t, 3, &[], 0, 3_000);
+    let lost = LeaseAction::Lost { node: "n2".into(), incarnation: 1, silent_ms: 450 };
+    let seen = unprobed(run(&mut t, 3, &["n2"], 3_000, 4_000));
+    assert_eq!(seen, [(3_250, LeaseAction::Away { node: "n2".into() }), (3_450, lost)]);
+}
+
+#[test]
+fn a_flapping_link_raises_one_alarm() {
+    let mut t = table(3, 0);
+    let mut seen = run(&mut t, 3, &[], 0, 3_000);
+    for begins in (3_000..123_000).step_by(5_000) {
+        seen.extend(run(&mut t, 3, &["n2"], begins, begins + 1_000));
+        seen.extend(run(&mut t, 3, &[], begins + 1_000, begins + 5_000));
+    }
+    assert_eq!(seen.iter().filter(|(_, action)| matches!(action, LeaseAction::Away { .. })).count(), 1);
+}
+
+#[test]
+fn a_node_is_lost_only_when_a_majority_says_that_its_promises_had_expired() {
+    let silent = || {
+        let mut t = table(4, 0);
+        t.set_voters(3);
+        let seen = unprobed(run(&mut t, 4, &["n4"], 0, 500));
+        assert!(seen.contains(&(450, LeaseAction::Inquire { node: "n4".into(), round: 450 })));
+        assert_eq!(lost(seen), []);
+        t
+    };
+    let is_lost = |answers: &[(&str, Millis, Millis)]| {
+        let mut t = silent();
+        for &(by, round, expired_ms) in answers {
+            t.on_event(LeaseEvent::PromiseExpired { node: "n4".into(), by: by.into(), round, expired_ms }, 510);
+        }
+        !lost(run(&mut t, 4, &["n4"], 525, 600)).is_empty()
+    };
+    assert!(is_lost(&[("n1", 450, 60), ("n2", 450, 60)]));
+    assert!(!is_lost(&[("n1", 450, 60), ("n2", 450, 59)]), "it may have held when the leader asked");
+    assert!(!is_lost(&[("n1", 450, 60), ("n2", 500, 60)]), "n1 may have promised in between");
+    let unanswered = lost(run(&mut silent(), 4, &["n4"], 525, 20_000));
+    assert_eq!(unanswered[0].0, PROMISED_MS_MAX + 450);
 }
 
 /// Ticks only when the table says so. These nodes renew each 150 ms, and nobody reaches any other. Also gives how many ticks there were.
@@ -89,7 +134,11 @@ fn a_leader_rests_until_the_moment_at_which_a_node_is_suspect_and_loses_it_in_ti
     let mut t = table(5, 7);
     let (seen, ticks) = run_at_rest(&mut t, &["n1", "n2", "n3", "n5"], 7, 1_000);
     let seen: Vec<_> = seen.iter().map(|(now, action)| (*now, matches!(action, LeaseAction::Lost { .. }))).collect();
-    assert_eq!(seen, [(307, false), (465, true)], "probed, and lost with the first tick after 457 ms");
+    assert_eq!(
+        seen,
+        [(397, false), (465, false), (465, true)],
+        "probed, then away and lost with the first tick after 457 ms"
+    );
     assert!(ticks < 40, "{ticks} ticks");
 }
 
@@ -100,13 +149,13 @@ fn nodes_that_lapse_almost_together_are_found_together_and_doubted() {
         renew(&mut t, node, now);
     }
     let (mut seen, _) = run_at_rest(&mut t, &["n1", "n2"], 5, 600);
-    seen.retain(|(_, action)| !matches!(action, LeaseAction::Probe { .. }));
+    seen.retain(|(_, action)| !matches!(action, LeaseAction::Probe { .. } | LeaseAction::Away { .. }));
     assert_eq!(seen, [(465, LeaseAction::Confirm)]);
 }
 
 #[test]
 fn a_node_that_a_peer_still_reaches_keeps_its_lease_for_a_while() {
-    // When n4 is lost, which renews at this time and never again. The leader stands still for so long in each two seconds.
+    // When n4 is away, which renews at this time and never again. The leader stands still for so long in each two seconds.
     let lost_at = |renews_at: Millis, still_ms: Millis| {
         let mut t = table(5, 0);
         (0..=3 * VOUCHED_MS).step_by(25).filter(|now| now % 2_000 < 2_000 - still_ms).find(|&now| {
@@ -115,7 +164,7 @@ fn a_node_that_a_peer_still_reaches_keeps_its_lease_for_a_while() {
             }
             for action in t.on_event(LeaseEvent::Tick, now) {
                 let LeaseAction::Probe { node, .. } = action else {
-                    assert!(matches!(&action, LeaseAction::Lost { node, .. } if node == "n4"), "{action:?}");
+                    assert_eq!(action, LeaseAction::Away { node: "n4".into() });
                     return true;
                 };
                 t.on_event(LeaseEvent::Probed { node: node.clone(), by: "n2".into(), reached: false }, now);

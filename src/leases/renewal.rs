@@ -5,16 +5,14 @@
 //! granted its lease for the time to live stops its exclusive pods by itself, before the leader may replace them. The
 //! time to live runs from when the *request* was sent, not from when the grant arrived, since the leader's clock started
 //! no earlier than that. The whole chain of bounds is in the header of `lease`. Driven by `endpoint`.
-//!
-//! Exclusive pods that a lapse has stopped begin again only by the leader's own word, over a session. Until a node has had that, it takes no lease that
-//! another server passes on, and asks for none for a while: it reaches the leader by then, or is lost, and they run elsewhere.
 
 use std::collections::VecDeque;
 
-use crate::lease::{EARLY_MS, LeaseTimes, Millis, VOUCHED_MS};
+use crate::lease::{EARLY_MS, LeaseTimes, Millis};
+use crate::promise::BRIDGE_MS;
 
-/// Requests remembered while their answers are out: those of 320 ms while there is one each [`EAGER_MS`], and else those of more than a lease lasts.
-const OUTSTANDING_MAX: usize = 16;
+/// Requests remembered while their answers are out: those of 1.3 s while there is one each [`EAGER_MS`], and else those of more than a lease lasts.
+const OUTSTANDING_MAX: usize = 64;
 /// The least time between two renewals, in milliseconds, while nothing was granted yet: at the start of the node, or by a new leader.
 const EAGER_MS: Millis = 20;
 /// So long a node may leave its lease alone at most, in milliseconds: the timers of a machine stand still while it sleeps, and a lease that lapsed
@@ -66,6 +64,16 @@ pub enum RenewalEvent {
     Deposed {
         /// The time, in milliseconds, for which a leader may go on without hearing from its quorum.
         silent_ms: Millis,
+    },
+    /// A majority of servers has promised the lease. That extends one that is still held, and revives none.
+    Promised {
+        /// Until when.
+        until: Millis,
+    },
+    /// The node's previous process left a lease.
+    Inherited {
+        /// Until when it is held.
+        until: Millis,
     },
     /// Time passed.
     Tick,
@@ -125,12 +133,12 @@ pub struct Renewal {
     lapsed: (u64, u32),
     /// It has found out by itself that its lease had lapsed, and had one grant since at most: what the leader says of that is no news.
     noticed: bool,
-    /// See [`Renewal::await_leader`].
-    awaits_leader: bool,
+    /// Until when the lease is held whatever a leader grants.
+    promised_until: Millis,
+    /// When the last grant arrived, however late.
+    answered: Option<Millis>,
     /// The newest grant came by way of another server.
     is_passed: bool,
-    /// Until then only the leader is asked, however silent it is: see the module.
-    leader_alone_until: Millis,
 }
 
 impl Renewal {
@@ -152,9 +160,9 @@ impl Renewal {
             fenced: true,
             lapsed: (0, 0),
             noticed: true,
-            awaits_leader: false,
+            promised_until: 0,
+            answered: None,
             is_passed: false,
-            leader_alone_until: 0,
         }
     }
 
@@ -163,9 +171,20 @@ impl Renewal {
         self.is_needed = is_needed;
     }
 
-    /// Says whether pods wait here for a session with the leader: see the module.
-    pub fn await_leader(&mut self, awaits: bool) {
-        self.awaits_leader = awaits;
+    /// Whether promises of the servers would be of use now, and would count.
+    pub fn may_ask_servers(&self, now: Millis) -> bool {
+        self.is_needed && !self.fenced && self.since.is_some() && now.saturating_sub(self.granted) < BRIDGE_MS
+    }
+
+    /// Whether the leader has missed several renewals of a node that needs its lease.
+    pub fn is_overdue(&self, now: Millis) -> bool {
+        now.saturating_sub(self.granted) >= self.times.renew_ms
+    }
+
+    /// Whether the lease has lapsed, and that matters. On a distant node every grant arrives too late, which does no harm while no pod needs it.
+    pub fn is_cut_off(&self, now: Millis) -> bool {
+        self.fenced
+            && (self.is_needed || self.answered.is_none_or(|at| now.saturating_sub(at) >= self.times.suspect_ms))
     }
 
     /// The leader, as far as this node knows.
@@ -180,7 +199,12 @@ impl Renewal {
 
     /// Until when the lease is held if nothing more is granted; `None` before the first grant.
     pub fn held_until(&self) -> Option<Millis> {
-        self.since.map(|_| self.granted.saturating_add(self.lasts_ms()))
+        let granted = self.since.map(|_| self.granted.saturating_add(self.lasts_ms()));
+        granted.max((self.promised_until > 0).then_some(self.promised_until))
+    }
+
+    fn is_held(&self, now: Millis) -> bool {
+        self.held_until().is_some_and(|until| now < until)
     }
 
     fn lasts_ms(&self) -> Millis {
@@ -203,7 +227,7 @@ impl Renewal {
         let eager = sent.saturating_add(EAGER_MS);
         let mut due = if self.since.is_some() { sent.saturating_add(self.period_ms()) } else { eager };
         if !self.fenced {
-            due = due.min(self.granted.saturating_add(self.lasts_ms()));
+            due = due.min(self.held_until().unwrap_or_default());
         }
         if self.is_own && !self.fenced {
             due = due.min(eager.max(self.granted.saturating_add(self.times.renew_ms)));
@@ -215,7 +239,7 @@ impl Renewal {
     pub fn on_event(&mut self, event: RenewalEvent, now: Millis) -> Vec<RenewalAction> {
         let mut out = Vec::new();
         // First of all: a grant that comes after the lapse must not hide it.
-        if !self.fenced && now.saturating_sub(self.granted) >= self.lasts_ms() {
+        if !self.fenced && !self.is_held(now) {
             (self.fenced, self.noticed) = (true, true);
             out.push(RenewalAction::Fence);
         }
@@ -235,11 +259,6 @@ impl Renewal {
                 }
             }
             RenewalEvent::Granted { term, .. } | RenewalEvent::Passed { term, .. } if term < self.term => {}
-            RenewalEvent::Passed { leader, term, .. } if self.awaits_leader => {
-                self.follow(leader, term, &mut out);
-                // Until the word of peers counts no more, and the lease that it gave last is over.
-                self.leader_alone_until = now.saturating_add(VOUCHED_MS + 2 * self.times.ttl_ms);
-            }
             RenewalEvent::Passed { leader, term, seq } => {
                 // Not where the leader's own answer, or another server's, was first.
                 let is_passed = self.is_passed || self.sent.iter().any(|(sent, _)| *sent == seq);
@@ -248,7 +267,7 @@ impl Renewal {
             }
             RenewalEvent::Granted { leader, term, seq, heard } => {
                 self.follow(leader, term, &mut out);
-                (self.granted_term, self.leader_alone_until, self.is_passed) = (term, 0, false);
+                (self.granted_term, self.answered, self.is_passed) = (term, Some(now), false);
                 if let Some(at) = self.sent.iter().find(|(s, _)| *s == seq).map(|(_, at)| *at) {
                     self.granted = self.granted.max(heard.map_or(at, |heard| heard.min(at)));
                     self.sent.retain(|(s, _)| *s > seq);
@@ -256,7 +275,7 @@ impl Renewal {
                 }
                 if !self.fenced {
                     self.noticed = false;
-                } else if self.since.is_some() && now.saturating_sub(self.granted) < self.lasts_ms() {
+                } else if self.is_held(now) {
                     self.fenced = false;
                     out.push(RenewalAction::Unfence);
                 }
@@ -269,6 +288,7 @@ impl Renewal {
                 if !self.noticed && !self.fenced {
                     (self.fenced, self.noticed) = (true, true);
                     self.granted = self.granted.min(now.saturating_sub(self.times.ttl_ms));
+                    self.promised_until = 0;
                     out.push(RenewalAction::Fence);
                 }
             }
@@ -277,6 +297,19 @@ impl Renewal {
                 self.granted = self.granted.min(heard);
                 // A grant of its own that is still on its way must not undo this.
                 self.sent.clear();
+            }
+            RenewalEvent::Promised { until } => {
+                if !self.fenced {
+                    self.promised_until = self.promised_until.max(until);
+                }
+            }
+            RenewalEvent::Inherited { until } => {
+                if now < until {
+                    self.promised_until = self.promised_until.max(until);
+                    if std::mem::take(&mut self.fenced) {
+                        out.push(RenewalAction::Unfence);
+                    }
+                }
             }
             RenewalEvent::Tick => {
                 // A node that starts has no connection yet, most likely.
@@ -302,7 +335,7 @@ impl Renewal {
         if term < self.term || (term == self.term && self.leader.is_some()) {
             return false;
         }
-        (self.term, self.leader_alone_until) = (term, 0);
+        self.term = term;
         self.leader = Some(leader.clone());
         out.push(RenewalAction::Follow { leader, term });
         true
@@ -320,9 +353,7 @@ impl Renewal {
         // While the lease is passed on, each goes that way: else one late answer would end it.
         let silent = self.is_passed || now.saturating_sub(self.granted) >= self.times.renew_ms * 2;
         match &self.leader {
-            Some(leader) if !silent || now < self.leader_alone_until => {
-                out.push(RenewalAction::Renew { to: leader.clone(), seq: self.seq })
-            }
+            Some(leader) if !silent => out.push(RenewalAction::Renew { to: leader.clone(), seq: self.seq }),
             _ => out.push(RenewalAction::RenewAll { seq: self.seq }),
         }
     }
@@ -437,10 +468,9 @@ mod tests {
     }
 
     /// A node that was granted its lease at 0, and again by way of another server at this time.
-    fn passed_at(awaits_leader: bool, now: Millis) -> Renewal {
+    fn passed_at(now: Millis) -> Renewal {
         let mut r = Renewal::new(LeaseTimes::default(), 0);
         settle(&mut r, 0);
-        r.await_leader(awaits_leader);
         let (seq, _) = ask(&mut r, now);
         r.on_event(passed(seq), now);
         r
@@ -448,31 +478,47 @@ mod tests {
 
     #[test]
     fn who_has_its_lease_passed_on_asks_every_server_until_the_leader_answers_itself() {
-        let mut r = passed_at(false, 400);
+        let mut r = passed_at(400);
         assert_eq!(r.held_until(), Some(840));
         let (seq, asks_all) = ask(&mut r, 550);
         assert!(asks_all);
         r.on_event(granted(1, seq), 551);
         r.on_event(passed(seq), 552);
         assert!(!ask(&mut r, 700).1);
-        assert!(!passed_at(false, 1_000).fenced(), "also after a lapse that has stopped nothing");
+        assert!(!passed_at(1_000).fenced(), "also after a lapse");
     }
 
     #[test]
-    fn a_node_whose_pods_wait_for_the_leader_takes_no_lease_from_others_until_it_is_lost() {
-        assert_eq!(passed_at(true, 400).held_until(), Some(440));
-        let mut r = passed_at(true, 1_000);
-        assert!(r.fenced());
-        let lost_by = 1_000 + VOUCHED_MS + LeaseTimes::default().ttl_ms;
-        assert_eq!([1_150, lost_by, lost_by + 1_000].map(|now| ask(&mut r, now).1), [false, false, true]);
-        // The leader's own word ends that, and so does another leader.
-        let mut r = passed_at(true, 1_000);
-        let (seq, _) = ask(&mut r, 1_150);
-        assert_eq!(r.on_event(granted(1, seq), 1_150), [RenewalAction::Unfence]);
-        assert!(ask(&mut r, 1_500).1);
-        let mut r = passed_at(true, 1_000);
-        r.on_event(RenewalEvent::Leader { leader: "n2".into(), term: 2, begins: false }, 1_100);
-        assert!(ask(&mut r, 1_250).1);
+    fn a_promise_extends_a_lease_that_is_held_and_revives_none() {
+        let mut r = Renewal::new(LeaseTimes::default(), 0);
+        r.need(true);
+        settle(&mut r, 0);
+        r.on_event(RenewalEvent::Promised { until: 800 }, 400);
+        r.on_event(RenewalEvent::Deposed { silent_ms: 160 }, 500);
+        assert_eq!((r.held_until(), r.fenced(), r.may_ask_servers(500)), (Some(800), false, true));
+        assert!(!r.may_ask_servers(BRIDGE_MS));
+        assert_eq!(r.on_event(RenewalEvent::Promised { until: 1_200 }, 800), [RenewalAction::Fence]);
+        assert_eq!((r.held_until(), r.may_ask_servers(800)), (Some(800), false));
+    }
+
+    #[test]
+    fn a_restarted_node_keeps_an_inherited_lease_until_its_first_grant() {
+        let mut r = Renewal::new(LeaseTimes::default(), 0);
+        assert_eq!(r.on_event(RenewalEvent::Inherited { until: 0 }, 0), []);
+        assert_eq!(r.on_event(RenewalEvent::Inherited { until: 3_000 }, 0), [RenewalAction::Unfence]);
+        let (seq, _) = ask(&mut r, 2_900);
+        assert!(!r.on_event(granted(1, seq), 2_901).contains(&RenewalAction::Fence));
+        assert_eq!(r.held_until(), Some(3_340));
+    }
+
+    #[test]
+    fn a_distant_node_is_not_cut_off_unless_a_pod_needs_its_lease() {
+        let mut r = Renewal::new(LeaseTimes::default(), 0);
+        let (seq, _) = ask(&mut r, 0);
+        r.on_event(granted(1, seq), 500);
+        assert_eq!((r.fenced(), r.is_cut_off(600), r.is_cut_off(1_000)), (true, false, true));
+        r.need(true);
+        assert!(r.is_cut_off(600));
     }
 
     #[test]

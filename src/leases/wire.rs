@@ -104,6 +104,53 @@ pub enum LeaseDatagram {
         /// Within how many milliseconds it will be back, at most.
         back_ms: u64,
     },
+    /// [`LeaseDatagram::Lapsed`] by way of another server: from the leader to that server, and from there to the node.
+    LapsedFor {
+        /// The node.
+        node: String,
+        /// The leader's Raft term.
+        term: u64,
+        /// At least once.
+        times: u32,
+    },
+    /// A node asks a server to extend its lease directly (see `promise`). Earlier versions ignore this and all that follow.
+    Ask {
+        /// The node's boot, to be repeated in the promise.
+        boot: u64,
+        /// To be repeated in the promise.
+        round: u64,
+        /// For how many milliseconds.
+        for_ms: u64,
+    },
+    /// The answer.
+    Promise {
+        /// Of the request.
+        boot: u64,
+        /// Of the request.
+        round: u64,
+        /// For how many milliseconds.
+        for_ms: u64,
+        /// How many servers and witnesses the sender knows.
+        voters: usize,
+    },
+    /// The leader asks a server whether its promises to a node have expired.
+    Inquire {
+        /// The node.
+        node: String,
+        /// To be repeated in the answer.
+        round: u64,
+    },
+    /// They have. There is no answer while one holds.
+    Expired {
+        /// The node.
+        node: String,
+        /// Of the inquiry.
+        round: u64,
+        /// How many milliseconds ago.
+        expired_ms: u64,
+    },
+    /// The only server is about to restart: nodes should ask for a promise that outlasts this.
+    Restarting,
 }
 
 impl LeaseDatagram {

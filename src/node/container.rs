@@ -36,9 +36,9 @@ use super::control_plane::EventType;
 use super::pod::{BacksOff, PodActor, Wake};
 use super::prober::ProbeAction;
 use super::status::Termination;
-use super::sync::is_exclusive;
 use phalanx_api::kinds::NODE_STOPPED;
 use phalanx_machine::errors::in_one_line;
+use phalanx_pods::failover::Fencing;
 use phalanx_runtime::{Container, ExitStatus, Runtime, RuntimeError, SIGKILL_EXIT_CODE, START_ERROR_EXIT_CODE};
 
 /// The pauses before a container that cannot be made as it is written is tried again: what it lacks (a ConfigMap, for one) may come.
@@ -154,7 +154,7 @@ impl ContainerActor {
                             slot.agent.counts.start_container.ended(asked.elapsed(), started.is_ok());
                             started
                         }
-                        _ = stop.wait_for(Option::is_some), if slot.base.is_some() && is_exclusive(&slot.pod) => stopped(),
+                        _ = stop.wait_for(Option::is_some), if slot.base.is_some() && slot.fencing() != Fencing::Off => stopped(),
                     }
                 }
                 .await;

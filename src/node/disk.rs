@@ -1,7 +1,7 @@
 //! What the agent keeps on disk, and where: assignments, last statuses, container state, logs, working directories.
 //!
 //! ```text
-//! <dir>/agent.lock                                       locked while an agent lives; exclusive containers end with it
+//! <dir>/agent.lock                                       locked while an agent lives; without a tmpfs fenced containers end with it
 //!       services.json                                    services and endpoints last seen, for a start without a control plane
 //!       services-synced.json                             the same a little older, for a start after a power cut, which may leave the first one empty
 //!       service-addresses.json                           the addresses at which the userspace proxy has announced services
@@ -36,7 +36,7 @@ use super::resize::Resize;
 use super::volumes::remove_tree;
 use phalanx_api::{typed, typed_text};
 use phalanx_machine::files::{self, Survives};
-use phalanx_pods::is_exclusive;
+use phalanx_pods::failover::{Fencing, fencing};
 use phalanx_pods::needs::handler;
 use phalanx_runtime::{Runtime, Runtimes, process};
 
@@ -190,6 +190,13 @@ impl Layout {
             if let Err(error) = remove_tree(&dir) {
                 tracing::warn!(dir = %dir.display(), %error, "cannot remove a directory of a pod");
             }
+        }
+    }
+
+    /// Removes the state of a pod's containers, so that all of them begin again. Its logs and working directories stay.
+    pub fn remove_containers(&self, uid: &str) {
+        if let Err(error) = remove_tree(&self.pod_containers(uid)) {
+            tracing::warn!(uid, %error, "cannot remove the state of a pod's containers");
         }
     }
 
@@ -365,7 +372,7 @@ impl Assignments {
         self.by_uid.lock().get(uid).cloned()
     }
 
-    /// Whether exclusive pods run here, or are to.
+    /// Whether pods that are fenced by the node's lease run here, or are to.
     pub fn exclusive(&self) -> watch::Receiver<bool> {
         self.exclusive.subscribe()
     }
@@ -429,7 +436,7 @@ impl Assignments {
 }
 
 fn has_exclusive(by_uid: &BTreeMap<String, Assignment>) -> bool {
-    by_uid.values().any(|known| is_exclusive(&known.pod))
+    by_uid.values().any(|known| fencing(&known.pod) == Fencing::NodeLease)
 }
 
 /// Replaces a file as a whole; readable by its owner only, since pods may hold secrets.

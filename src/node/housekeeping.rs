@@ -71,8 +71,8 @@ pub(crate) async fn remove_forgotten(assignments: &Assignments, runtimes: &Runti
     }
 }
 
-/// Whether a container of a pod runs, though its assignment was lost.
-async fn is_inhabited(uid: &str, layout: &Layout, runtimes: &Runtimes) -> bool {
+/// Whether the sandbox or a container of a pod runs, left by an earlier agent.
+pub(crate) async fn is_inhabited(uid: &str, layout: &Layout, runtimes: &Runtimes) -> bool {
     let containers = std::fs::read_dir(layout.pod_containers(uid)).into_iter().flatten().flatten();
     let names: Vec<String> = containers.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     let dirs = names

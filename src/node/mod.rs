@@ -47,6 +47,7 @@ pub mod logs;
 pub mod manifests;
 pub mod node_info;
 mod pod;
+mod pod_leases;
 pub mod probe;
 mod prober;
 mod report;
@@ -110,6 +111,7 @@ use self::logs::{LogError, LogRequest};
 use self::manifests::{ManifestsActor, Mirrors};
 use self::node_info::NodeInfo;
 use self::pod::Wake;
+use self::pod_leases::PodLeases;
 use self::report::{Recorder, StatusBoard};
 use self::rounds::Rounds;
 use self::streams::{Doors, PodDialer, PodRef, StreamError};
@@ -157,9 +159,7 @@ pub struct Agent {
     pub(crate) doors: Arc<Doors>,
     pub(crate) halt: Halt,
     pub(crate) counts: Counts,
-    pub(crate) lease: Arc<LeaseFile>,
-    /// See [`Agent::awaits_leader`].
-    pub(crate) awaits_leader: watch::Sender<bool>,
+    pub(crate) leases: PodLeases,
     images: Arc<Images>,
     summaries: Arc<Summaries>,
     /// Holds the lock of [`Layout::lock`] until the last actor of this agent's pods is gone.
@@ -216,6 +216,7 @@ impl Agent {
             board: Arc::default(),
             recorder: Arc::new(Recorder::new(config.node.clone())),
             node: Arc::new(node),
+            leases: PodLeases::new(layout.root().to_owned(), volumes.clone()),
             counts: Counts::of(&config.figures),
             device_claims: Arc::new(devices::Claims::new(layout.root())),
             device_plugins,
@@ -229,8 +230,6 @@ impl Agent {
             volumes,
             doors,
             halt: Halt::default(),
-            lease: Arc::default(),
-            awaits_leader: watch::Sender::new(true),
             images,
             _lock: lock,
         }))
@@ -356,18 +355,12 @@ impl Agent {
 
     /// What its exclusive pods go by while the agent stands still. For whoever renews the lease.
     pub fn lease(&self) -> Arc<LeaseFile> {
-        self.lease.clone()
+        self.leases.node.clone()
     }
 
-    /// Whether exclusive pods run here, or are to. For whoever renews the lease.
+    /// Whether pods that are fenced by the node's lease run here, or are to. For whoever renews the lease.
     pub fn exclusive(&self) -> watch::Receiver<bool> {
         self.assignments.exclusive()
-    }
-
-    /// Whether exclusive pods may be this node's that cannot begin before the leader has said so: after the agent's start, and after a lapse of the
-    /// lease that has stopped some. For whoever renews the lease.
-    pub fn awaits_leader(&self) -> watch::Receiver<bool> {
-        self.awaits_leader.subscribe()
     }
 
     /// Where the node answers for names; `None` while that has not started.

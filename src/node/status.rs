@@ -11,7 +11,6 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::sync::is_exclusive;
 use phalanx_api::kinds::NODE_STOPPED;
 use phalanx_pods::{DISRUPTION_TARGET, has_ended, is_stopped, pod_level};
 use phalanx_runtime::SIGKILL_EXIT_CODE;
@@ -508,7 +507,7 @@ impl Conditions<'_> {
         self.push("ContainersReady", why.is_none(), why);
         self.push("PodScheduled", true, None);
         // By this it is replaced while it ends, which must not happen to a pod that never runs twice.
-        let told = |of: &&Failure| of.disruption && (phase == "Failed" || !is_exclusive(facts.pod));
+        let told = |of: &&Failure| of.disruption && (phase == "Failed" || !phalanx_pods::must_run_once(facts.pod));
         if let Some(failure) = facts.failed.filter(told) {
             let why = ("TerminationByKubelet".to_owned(), Some(failure.message.clone()));
             self.push(DISRUPTION_TARGET, true, Some(why));

@@ -1,7 +1,9 @@
 //! Assignments: takes them from the control plane, keeps them on disk, and has a Pod actor run for each.
 //!
 //! It never touches a container. On its start it goes by the disk alone, so that a node without a control plane runs what
-//! it ran; the first snapshot then says what to stop.
+//! it ran; the first snapshot then says what to stop. Only pods that must not run twice wait for that snapshot, unless they still run.
+mod fencing;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,17 +17,20 @@ use phalanx_actors::{
 use phalanx_machine::lists::Gather;
 use tokio::sync::Notify;
 
+use self::fencing::Renewals;
 use super::admission::{Place, Refusal, admit};
 use super::control_plane::{AssignmentEvent, EventType, PodReport};
 use super::disk::{Assignment, StopOrder, UNWRITTEN_RETRY, is_path_safe};
+use super::housekeeping::is_inhabited;
 use super::isolation::Machine;
 use super::manifests::Manifests;
 use super::manifests::core::MIRROR;
 use super::pod::{PodActor, Wake, WhichUid};
 use super::status::lost_pod_status;
 use super::{Agent, Retry, manifests, resize};
-use phalanx_pods::has_ended;
 pub use phalanx_pods::is_exclusive;
+use phalanx_pods::{has_ended, must_run_once};
+use phalanx_runtime::shim::bound::Deadline;
 
 /// Kubernetes' default `terminationGracePeriodSeconds`.
 pub(crate) const GRACE_SECONDS: u64 = 30;
@@ -40,7 +45,7 @@ impl Message for Gone {
     type Reply = ();
 }
 
-/// This node may have been declared dead: its exclusive pods must stop now, without grace. Answers how many there are.
+/// This node may have been declared dead: the pods that are fenced by its lease must stop now, without grace. Answers how many were running.
 pub struct Fence;
 impl Message for Fence {
     type Reply = usize;
@@ -59,9 +64,11 @@ impl Message for Close {
     type Reply = ();
 }
 
-/// All of a pod is gone from here.
+/// Nothing of a pod runs here any more.
 pub(crate) struct Finished {
     pub uid: String,
+    /// It was fenced, and its data is still there.
+    pub is_kept: bool,
 }
 impl Message for Finished {
     type Reply = ();
@@ -96,6 +103,13 @@ pub struct SyncActor {
     /// Whether a session that began since then has said what is this node's. Until then no exclusive pod is launched, whatever
     /// the disk or an earlier session says.
     trusted: bool,
+    /// The present session began before the lease was held.
+    is_stale: bool,
+    /// Whether any session has said what is this node's.
+    is_synced: bool,
+    /// The uids of fenced pods that have stopped.
+    parked: HashSet<String>,
+    renewals: Renewals,
     resync: Arc<Resync>,
     /// When resizes that did not fit are looked at again.
     resizes: Option<TimerRef>,
@@ -106,6 +120,15 @@ pub struct SyncActor {
 struct Resync {
     round: AtomicU64,
     ended: Notify,
+    /// Ends the pause after a session that failed.
+    retry: Notify,
+}
+
+impl Resync {
+    fn restart(&self) {
+        self.round.fetch_add(1, Ordering::SeqCst);
+        self.ended.notify_one();
+    }
 }
 
 impl SyncActor {
@@ -118,6 +141,10 @@ impl SyncActor {
             labels,
             lease_held: false,
             trusted: false,
+            is_stale: false,
+            is_synced: false,
+            parked: HashSet::new(),
+            renewals: Renewals::default(),
             resync: Arc::default(),
             resizes: None,
         }
@@ -146,10 +173,7 @@ impl SyncActor {
                 self.held_back.retain(|_, (_, manifest)| manifest.is_some());
                 self.agent.mirrors.forget();
                 self.unjudged.clear();
-                self.trusted = self.lease_held;
-                if self.trusted {
-                    self.agent.awaits_leader.send_replace(false);
-                }
+                (self.trusted, self.is_synced) = (self.lease_held && !self.is_stale, true);
                 for pod in pods {
                     self.accept(pod, ctx);
                 }
@@ -180,13 +204,8 @@ impl SyncActor {
         }
         let uid = pod.metadata.uid.clone().unwrap_or_default();
         if let Some(mut known) = self.agent.assignments.find(&uid) {
-            if known.is_fenced() {
-                // Still stopping: it begins anew when all of it is gone.
-                self.held_back.insert(known.key(), (pod, None));
-                return;
-            }
             // A pod that was removed once does not come back to life: what ran is gone or going.
-            if known.pod != pod && known.stop.is_none_or(|stop| !stop.removed) {
+            if known.pod != pod && known.stop.is_none_or(|stop| !stop.removed || stop.fenced) {
                 // Only the spec and the deletion matter for what runs; a changed status alone is no reason to sync a disk.
                 let changed = known.pod.metadata.deletion_timestamp != pod.metadata.deletion_timestamp
                     || known.pod.metadata.deletion_grace_period_seconds != pod.metadata.deletion_grace_period_seconds
@@ -195,14 +214,19 @@ impl SyncActor {
                     || known.pod.metadata.annotations != pod.metadata.annotations
                     || foreign_conditions(&known.pod) != foreign_conditions(&pod);
                 if changed {
+                    if is_exclusive(&known.pod) && !is_exclusive(&pod) {
+                        self.agent.leases.extend(&uid, Deadline::NEVER);
+                    }
                     known.renew(pod);
                     self.agent.assignments.put(known.clone());
                     self.settle_resizes(ctx);
                     self.wake(&known, ctx);
                 }
             }
-            if is_exclusive(&known.pod) {
-                // It may have waited for the lease.
+            if known.is_fenced() {
+                self.resume(known, ctx);
+            } else if must_run_once(&known.pod) && known.stop.is_none() {
+                // It may have waited for its lease, or for this session.
                 self.launch(&known, ctx);
             }
             return;
@@ -266,7 +290,7 @@ impl SyncActor {
             return Err(Refusal::shutting_down());
         }
         let mut allocatable = self.agent.node.allocatable();
-        // One that was fenced, or ended with its agent, only begins again: of those that are here the node chooses itself who has to go.
+        // One that ended with its agent only begins again: of those that are here the node chooses itself who has to go.
         let was_here = pod.metadata.uid.as_ref().is_some_and(|uid| self.agent.layout.read_status(uid).is_some());
         let pressures = if was_here { BTreeSet::new() } else { self.agent.node.pressures() };
         // A pod waits for plugins that have still to register anew, as those do that are here already.
@@ -284,7 +308,7 @@ impl SyncActor {
         };
         let mut others = self.agent.assignments.all();
         // Their room was given away with their objects.
-        others.retain(|other| other.stop.is_none_or(|stop| !stop.removed));
+        others.retain(|other| other.stop.is_none_or(|stop| !stop.removed || stop.fenced));
         let judge = |others: &[Assignment]| {
             let others: Vec<Arc<Pod>> = others.iter().map(Assignment::allocated_pod).collect();
             admit(pod, &others.iter().map(|other| &**other).collect::<Vec<_>>(), &here)
@@ -347,6 +371,7 @@ impl SyncActor {
     }
 
     fn stop(&mut self, known: Assignment, grace_seconds: u64, ctx: &mut Ctx<Self>) {
+        self.parked.remove(known.uid());
         let known = stopped(known, grace_seconds, false);
         match known.pod.metadata.deletion_timestamp {
             // On disk it is to end already, and the next agent hears again that it is gone.
@@ -358,9 +383,9 @@ impl SyncActor {
 
     /// Has a pod go that is to stop. One that waits for the lease has no actor yet, and nobody else would look for what an earlier one left running, nor
     /// make room for the next pod of its name.
-    fn see_off(&self, assignment: &Assignment, ctx: &mut Ctx<Self>) {
+    fn see_off(&mut self, assignment: &Assignment, ctx: &mut Ctx<Self>) {
         self.wake(assignment, ctx);
-        if is_exclusive(&assignment.pod) {
+        if must_run_once(&assignment.pod) {
             self.launch(assignment, ctx);
         }
     }
@@ -422,13 +447,21 @@ impl SyncActor {
         let _ = ctx.system().named::<PodActor>(&path).tell(Wake);
     }
 
-    fn launch(&self, assignment: &Assignment, ctx: &mut Ctx<Self>) {
-        if !self.trusted && is_exclusive(&assignment.pod) && assignment.stop.is_none() {
+    fn launch(&mut self, assignment: &Assignment, ctx: &mut Ctx<Self>) {
+        let starts = assignment.stop.is_none();
+        if starts && !self.is_unfenced(assignment, ctx) {
             return;
         }
+        // It may have been replaced on proof that this machine was dead. A kubelet starts nothing without the API either.
+        let may_be_replaced =
+            starts && !self.is_synced && must_run_once(&assignment.pod) && !is_exclusive(&assignment.pod);
         let (agent, system, path) = (self.agent.clone(), ctx.system(), Self::pods_path(ctx));
         let assignment = assignment.clone();
-        ctx.spawn(async move { launch(agent, system, path, assignment).await });
+        ctx.spawn(async move {
+            if !may_be_replaced || is_inhabited(assignment.uid(), &agent.layout, &agent.runtimes).await {
+                launch(agent, system, path, assignment).await;
+            }
+        });
     }
 }
 
@@ -532,6 +565,7 @@ impl Actor for SyncActor {
                 tokio::select! {
                     () = tokio::time::sleep(retry.next()) => {}
                     () = resync.ended.notified() => retry.reset(),
+                    () = resync.retry.notified() => retry.reset(),
                 }
             }
         });
@@ -576,51 +610,6 @@ impl Handler<Gone> for SyncActor {
     }
 }
 
-impl Handler<Fence> for SyncActor {
-    fn handle(&mut self, _: Fence, ctx: &mut Ctx<Self>) -> Reply<usize> {
-        (self.lease_held, self.trusted) = (false, false);
-        let exclusive: Vec<Assignment> =
-            self.agent.assignments.all().into_iter().filter(|known| is_exclusive(&known.pod)).collect();
-        let count = exclusive.len();
-        if count > 0 {
-            self.agent.awaits_leader.send_replace(true);
-        }
-        // All are told before anything is written: a slow disk must not give the last one time.
-        let stopped: Vec<Assignment> = exclusive
-            .into_iter()
-            .map(|known| {
-                let known = stopped(known, 0, true);
-                self.agent.assignments.stage(known.clone());
-                self.see_off(&known, ctx);
-                known
-            })
-            .collect();
-        let agent = self.agent.clone();
-        ctx.spawn(async move {
-            for known in stopped {
-                // Unless it is all gone by now, or something else was written.
-                if agent.assignments.find(known.uid()).as_ref() == Some(&known) {
-                    agent.assignments.put(known);
-                }
-                tokio::task::yield_now().await;
-            }
-        });
-        count.into()
-    }
-}
-
-impl Handler<Unfence> for SyncActor {
-    fn handle(&mut self, _: Unfence, _: &mut Ctx<Self>) -> Reply<()> {
-        if !self.lease_held {
-            self.lease_held = true;
-            // What was assigned before may be somebody else's by now: only what the control plane says from now on counts.
-            self.resync.round.fetch_add(1, Ordering::SeqCst);
-            self.resync.ended.notify_one();
-        }
-        ().into()
-    }
-}
-
 impl Handler<SettleResizes> for SyncActor {
     fn handle(&mut self, _: SettleResizes, ctx: &mut Ctx<Self>) -> Reply<()> {
         self.settle_resizes(ctx);
@@ -655,12 +644,20 @@ impl Handler<Manifests> for SyncActor {
 }
 
 impl Handler<Finished> for SyncActor {
-    fn handle(&mut self, Finished { uid }: Finished, ctx: &mut Ctx<Self>) -> Reply<()> {
+    fn handle(&mut self, Finished { uid, is_kept }: Finished, ctx: &mut Ctx<Self>) -> Reply<()> {
         if let Some(known) = self.agent.assignments.find(&uid) {
-            // One that was fenced goes on from there if it is still this node's when the lease is back.
-            if !known.is_fenced() {
-                self.agent.layout.remove_status(&uid);
+            if known.is_fenced() {
+                self.parked.insert(uid);
+                self.resume(known, ctx);
+                return ().into();
             }
+            if is_kept {
+                // It was removed while it was being parked: another actor clears its data.
+                self.launch(&known, ctx);
+                return ().into();
+            }
+            self.agent.layout.remove_status(&uid);
+            self.agent.leases.forget(&uid);
             self.agent.assignments.remove(&uid);
             self.agent.addresses.release(&uid);
             match self.held_back.remove(&known.key()) {

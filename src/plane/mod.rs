@@ -74,6 +74,14 @@ pub enum ReportOutcome {
     Gone,
 }
 
+/// One pod, and not another of its name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PodId {
+    pub namespace: String,
+    pub name: String,
+    pub uid: String,
+}
+
 /// Kubernetes' event types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum EventType {
@@ -158,6 +166,11 @@ pub trait ControlPlane: Send + Sync + 'static {
 
     /// Reports statuses. One outcome for each report, in order.
     async fn report(&self, reports: Vec<PodReport>) -> Result<Vec<ReportOutcome>, ControlPlaneError>;
+
+    /// Renews the leases of pods that have their own ([`PodLease`](phalanx_api::failover::PodLease)). Returns the uids of those that may run on.
+    async fn renew_leases(&self, _: Vec<PodId>) -> Result<Vec<String>, ControlPlaneError> {
+        Err(ControlPlaneError("this control plane renews no leases of pods".to_owned()))
+    }
 
     /// The node's labels, also those that others gave it.
     async fn node_labels(&self) -> Result<BTreeMap<String, String>, ControlPlaneError> {

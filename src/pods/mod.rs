@@ -6,6 +6,7 @@
 
 mod capacities;
 pub mod devices;
+pub mod failover;
 mod free_volumes;
 pub mod needs;
 pub mod peers;
@@ -14,9 +15,10 @@ pub mod requests;
 mod state;
 pub mod volumes;
 
+pub use failover::{STATEFUL_NAME, is_exclusive, must_run_once};
 pub use phalanx_api::disruption::DISRUPTION_TARGET;
 pub use phalanx_api::kinds::pod_has_ended as has_ended;
 pub use state::{
-    STATEFUL_NAME, available_at, condition, disruption, is_active, is_available, is_exclusive, is_finished,
-    is_given_up, is_leaving, is_ready, is_stopped, is_terminating, node_name, phase, to_delete,
+    available_at, condition, disruption, is_active, is_available, is_finished, is_given_up, is_leaving, is_ready,
+    is_stopped, is_terminating, node_name, phase, to_delete,
 };

@@ -11,11 +11,8 @@ use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 
 use phalanx_api::disruption::DISRUPTION_TARGET;
 use phalanx_api::kinds::{NODE_STOPPED, pod_has_ended as has_ended};
-use phalanx_api::meta::{DELETION_COST, EXCLUSIVE};
+use phalanx_api::meta::DELETION_COST;
 use phalanx_machine::lists::Order;
-
-/// The label by which each pod of a StatefulSet says its own name.
-pub const STATEFUL_NAME: &str = "statefulset.kubernetes.io/pod-name";
 
 pub fn phase(pod: &Pod) -> &str {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
@@ -24,19 +21,6 @@ pub fn phase(pod: &Pod) -> &str {
 
 pub fn is_finished(pod: &Pod) -> bool {
     has_ended(phase(pod))
-}
-
-/// Whether a pod must never run twice: an annotation says so, or it is a StatefulSet's. It stays so when the set is deleted without it
-/// (`--cascade=orphan`): another set may take it over, and nodes are not told who owns a pod that runs.
-pub fn is_exclusive(pod: &Pod) -> bool {
-    let meta = &pod.metadata;
-    meta.annotations.as_ref().and_then(|of| of.get(EXCLUSIVE)).is_some_and(|value| value == "true")
-        || meta.owner_references.iter().flatten().any(|owner| owner.kind == "StatefulSet")
-        || meta
-            .labels
-            .as_ref()
-            .and_then(|of| of.get(STATEFUL_NAME))
-            .is_some_and(|name| Some(name) == meta.name.as_ref())
 }
 
 pub fn is_terminating(pod: &Pod) -> bool {
@@ -169,6 +153,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::{STATEFUL_NAME, is_exclusive};
 
     fn pod(name: &str, changes: &[(&str, Value)]) -> Arc<Pod> {
         let mut value = json!({

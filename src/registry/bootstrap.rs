@@ -53,6 +53,7 @@ impl Registry {
         wanted.extend(priority::system_classes());
         wanted.extend(NAMESPACES.iter().copied().map(namespace));
         if is_new {
+            self.found_unfenced().await?;
             wanted.extend([storage_class(), ingress_class()]);
             wanted.extend(RUNTIMES.iter().copied().chain(self.runtime).map(runtime_class::named_as_its_handler));
         }

@@ -52,6 +52,7 @@ mod decoded;
 mod delete;
 mod events;
 mod evict;
+pub mod failover;
 mod followed;
 mod guard;
 mod informer;

@@ -28,6 +28,11 @@ pub fn return_of(name: &str, node: Option<&Value>) -> String {
         .unwrap_or_else(|| format!("start {name} again, or `phalanx node remove {name}` if it is gone for good"))
 }
 
+/// What makes the cluster replace all pods of a silent node at once.
+pub fn proof_of_death(name: &str) -> String {
+    format!("once you know that {name} is switched off, `phalanx taint node {name} {OUT_OF_SERVICE}:NoExecute`")
+}
+
 pub fn findings(object: &Value) -> Vec<Finding> {
     let name = text::name(object);
     let mut found = Vec::new();
@@ -69,7 +74,9 @@ pub fn findings(object: &Value) -> Vec<Finding> {
         let is_own = key.starts_with(OWN_TAINTS) && key != OUT_OF_SERVICE;
         !is_own && str_at(taint, "/effect") != "PreferNoSchedule"
     };
-    for taint in list_at(object, "/spec/taints").iter().filter(keeps_away) {
+    // The one that Phalanx sets on a node that it has killed goes by itself.
+    let is_by_hand = |taint: &&Value| taint["value"] != meta::KILLED;
+    for taint in list_at(object, "/spec/taints").iter().filter(keeps_away).filter(is_by_hand) {
         let (key, value, effect) = (str_at(taint, "/key"), str_at(taint, "/value"), str_at(taint, "/effect"));
         let between = if value.is_empty() { "" } else { "=" };
         let finding = Finding::new(format!("It has the taint {key}{between}{value}: only pods that tolerate it come."));

@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 
 use jiff::Timestamp;
+use phalanx_api::failover::{Fencing, fencing, is_stateful};
 use phalanx_api::kinds::pod_has_ended;
 use phalanx_api::meta;
 use phalanx_api::quantity::human_duration;
@@ -134,7 +135,7 @@ fn leaves(pod: &Value, facts: &Facts) -> Finding {
     let late = human_duration(late_s);
     match facts.node(node).is_some_and(|node| !is_ready(node)) {
         true => Finding::new(format!("It should have ended {late} ago, and its node {node} does not answer."))
-            .helped_by(node::return_of(node, facts.node(node))),
+            .helped_by(format!("{}; or {}", node::return_of(node, facts.node(node)), node::proof_of_death(node))),
         false => Finding::new(format!("It should have ended {late} ago, and {node} has not said that it has."))
             .helped_by(format!("look at `phalanx describe node {node}`")),
     }
@@ -170,11 +171,9 @@ fn eviction_help(message: &str) -> &'static str {
     found.map_or("have its containers request what they use, or free that on the node", |(_, help)| *help)
 }
 
-/// Whether it must never run twice, as the controllers see it (`phalanx_pods::is_exclusive`).
+/// Whether it must never run twice, as the controllers see it (`phalanx_pods::must_run_once`).
 fn must_run_once(pod: &Value) -> bool {
-    meta::annotation(pod, meta::EXCLUSIVE) == Some("true")
-        || meta::label(pod, "statefulset.kubernetes.io/pod-name") == Some(text::name(pod))
-        || meta::controller(pod).is_some_and(|owner| owner["kind"] == "StatefulSet")
+    is_stateful(pod) || fencing(pod) != Fencing::Off
 }
 
 fn lost_node(pod: &Value, facts: &Facts) -> Option<Finding> {
@@ -195,7 +194,39 @@ fn lost_node(pod: &Value, facts: &Facts) -> Option<Finding> {
     let node = facts.node(name).filter(|node| !is_ready(node))?;
     let ready = stated(node, "Ready");
     let why = ready.map_or("", |condition| str_at(condition, "/message"));
-    Some(Finding::new(because(&format!("Its node {name} is not ready"), why)).by(ready.map(written)))
+    let not_ready = because(&format!("Its node {name} is not ready"), why);
+    let finding = match ready.is_some_and(|ready| ready["status"] == "Unknown") {
+        true => on_silent_node(pod, &not_ready, facts),
+        false => Finding::new(not_ready),
+    };
+    Some(finding.by(ready.map(written)))
+}
+
+/// What becomes of a pod whose node is silent, and what would move it sooner.
+fn on_silent_node(pod: &Value, silent: &str, facts: &Facts) -> Finding {
+    let node = str_at(pod, "/spec/nodeName");
+    let stays = |what: &str| Finding::new(format!("{silent} {what}"));
+    let kind = meta::controller(pod).map(|owner| str_at(owner, "/kind"));
+    if matches!(kind, Some("DaemonSet" | "Node")) {
+        return Finding::new(silent).helped_by(node::return_of(node, facts.node(node)));
+    }
+    if meta::annotation(pod, meta::DISPLACED).is_some() {
+        return stays("It may still run there, so it stays, and an extra replica stands in for it.");
+    }
+    match fencing(pod) {
+        Fencing::Off if is_stateful(pod) => {
+            stays("It may still run there, so it is not started elsewhere.").helped_by(format!(
+                "{}. With the annotation {}: \"10s\" in its template, later pods move by themselves",
+                node::proof_of_death(node),
+                meta::EXCLUSIVE
+            ))
+        }
+        Fencing::Off => {
+            stays("It may still run there, so it stays until it is evicted, by default after five minutes.")
+                .helped_by(node::proof_of_death(node))
+        }
+        _ => stays("It is fenced: it is replaced when its lease and its tolerations have ended."),
+    }
 }
 
 /// Its node gives it no more than it has.

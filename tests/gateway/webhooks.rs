@@ -90,6 +90,8 @@ async fn pods_of_a_lost_node_go_without_the_webhooks_that_may_have_run_there() {
     registry.create(&kind, None, configuration, &Default::default()).await.unwrap();
     let pod = registry.api::<Pod>().get(Some("default"), "p1").await.unwrap();
     assert_eq!(registry.api::<Pod>().update(&labelled(&pod), &Default::default()).await.unwrap_err().code, 500);
+    let mut pod = pod;
+    pod.metadata.annotations = Some([("phalanx.dev/exclusive".to_owned(), "true".to_owned())].into());
     assert_eq!(node_lost(&registry, "n1", vec![Arc::new(pod)]).await, Ok(Loss { marked: true, evicted: 1 }));
     assert_eq!(node_back(&registry, "n1").await, Ok(true));
     server.end().await;

@@ -64,6 +64,7 @@ pub static KIND: KindDef = KindDef {
         validate_status: pod_status::update,
         prepare_status: |old, new| {
             runtime_class::keep_handler(old, new);
+            crate::failover::keep_default(old, new);
             replace(&mut new["metadata"], "ownerReferences", old["metadata"]["ownerReferences"].clone());
         },
         parts: &[
@@ -182,6 +183,7 @@ fn say_that_gates_are_closed(pod: &mut Object) {
 /// A pod keeps its runtime, and the priority that was found for it where the writer names none.
 fn prepare_update(old: &Object, new: &mut Object) {
     runtime_class::keep_handler(old, new);
+    crate::failover::keep_default(old, new);
     let spec = child_mut(new, "spec");
     for field in ["preemptionPolicy", "priority"] {
         if let Some(value) = old["spec"].get(field) {

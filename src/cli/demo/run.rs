@@ -288,7 +288,7 @@ async fn kill(stage: &Stage, cluster: &LocalCluster, node: &str, leader: bool) -
     // The clock runs from before the first SIGKILL.
     stage.tell(Event::Kill { node: node.to_owned(), leader });
     let (cluster, name) = (cluster.clone(), node.to_owned());
-    let killed = phalanx_tasks::blocking(move || cluster.kill(&name)).await.map_err(CliError::new)?;
+    let killed = phalanx_tasks::blocking(move || cluster.cut_power(&name)).await.map_err(CliError::new)?;
     let killed = killed.map_err(CliError::new)?;
     stage.note(match killed {
         1 => format!("1 process of {node} is dead"),

@@ -327,8 +327,9 @@ impl Cluster {
         Ok(String::from_utf8_lossy(&bytes.await?).into_owned())
     }
 
-    /// Kills a node as if its machine had lost power: nothing is written, nobody is told, its tasks and processes die with
-    /// it. Returns when nothing of it runs any more. Its directory stays, for [`Cluster::start_node`].
+    /// Kills a node as if its machine had lost power: nothing is written, and its tasks and processes die with it. The cluster
+    /// detects that by itself, and then replaces all of its pods at once.
+    /// Returns when nothing of it runs any more. Its directory stays, for [`Cluster::start_node`].
     pub async fn kill_node(&self, name: &str) -> Result<(), ClusterError> {
         self.end_node(name, End::Kill).await
     }
@@ -339,7 +340,7 @@ impl Cluster {
     }
 
     async fn end_node(&self, name: &str, how: End) -> Result<(), ClusterError> {
-        match self.inner.node(name)?.end(how).await {
+        match self.inner.node(name)?.end_with_proof(how).await {
             true => Ok(()),
             false => Err(ClusterError::NotRunning(name.to_owned())),
         }

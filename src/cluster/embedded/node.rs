@@ -300,11 +300,22 @@ impl Node {
         self.end_in_turn(turn, how).await
     }
 
+    /// The same, and leaves the cluster proof that nothing runs here any more.
+    pub async fn end_with_proof(&self, how: End) -> bool {
+        let (turn, dir) = (self.turn.clone().lock_owned().await, self.dir.clone());
+        self.end_then(turn, how, move || dir.mark_killed()).await
+    }
+
     async fn end_in_turn(&self, turn: OwnedMutexGuard<()>, how: End) -> bool {
+        self.end_then(turn, how, || ()).await
+    }
+
+    async fn end_then(&self, turn: OwnedMutexGuard<()>, how: End, then: impl FnOnce() + Send + 'static) -> bool {
         let Some(end) = self.ending(how) else { return false };
         // Waiting for threads blocks. Who gives that up leaves the turn with them until they have ended.
         let ended = phalanx_tasks::blocking(move || {
             end();
+            then();
             drop(turn);
         });
         let _ = ended.await;

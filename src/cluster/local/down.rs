@@ -36,7 +36,7 @@ impl LocalCluster {
         self.node(name)?;
         self.check_power(name)?;
         self.end_pods(&[name.to_owned()], pending(), |_| ()).await;
-        self.stop_node(name, false).await
+        self.stop_node(name, false).await.inspect(|()| self.dir.node(name).mark_killed())
     }
 
     /// Stops everything, agents first. The directory stays, and a later `up` resumes from it.

@@ -1,17 +1,17 @@
 //! The agent's end of a session: [`ControlPlane`] over the transport, at whichever server leads.
 //!
-//! Each call goes to the present leader and, when that does not answer or leads no more, to the next, for
+//! Each call goes to the present leader, through another server where there is no connection to it, and, when that does not answer or leads no more, to the next, for
 //! [`CALL_PATIENCE_MS`]. All of them can be repeated. The stream of assignments ends when another server leads: its state may
 //! be newer. Must never call back into the agent. Made by `cluster`, one a member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeStatus, PersistentVolume, Pod, Secret};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use phalanx_transport::Transport;
@@ -24,13 +24,14 @@ use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 use super::feed::FeedClient;
 use crate::endpoint::LeaseStatus;
 use crate::session::{
-    ASSIGNMENT_FRAME_BYTES_MAX, ASSIGNMENTS_PATH, AgentEvent, Frame, Request, SESSION_PATH, SessionCall,
+    ASSIGNMENT_FRAME_BYTES_MAX, ASSIGNMENTS_PATH, AgentEvent, Frame, RELAY_PATH, Relayed, Request, SESSION_PATH,
+    SessionCall,
 };
 use phalanx_api::{typed, typed_text};
 use phalanx_plane::storage::{DrivenVolume, StorageDriver, VolumeOf};
 use phalanx_plane::{
-    AssignmentEvent, ControlPlane, ControlPlaneError, EventRecord, Feed, IssuedToken, PodReport, PodTokenRequest,
-    ReportOutcome, SourceKind,
+    AssignmentEvent, ControlPlane, ControlPlaneError, EventRecord, Feed, IssuedToken, PodId, PodReport,
+    PodTokenRequest, ReportOutcome, SourceKind,
 };
 
 /// How long a call looks for a leader that answers, in milliseconds.
@@ -49,6 +50,9 @@ const QUEUE_EVENTS: usize = 256;
 pub struct RemoteControlPlane {
     transport: Transport,
     lease: watch::Receiver<LeaseStatus>,
+    servers: watch::Receiver<Vec<String>>,
+    /// How many calls have gone through other servers, which take turns.
+    relayed: AtomicUsize,
     feed: FeedClient,
     /// Who may ask for a ConfigMap or a Secret.
     turns: Semaphore,
@@ -63,13 +67,24 @@ impl RemoteControlPlane {
         lease: watch::Receiver<LeaseStatus>,
         servers: watch::Receiver<Vec<String>>,
     ) -> Arc<Self> {
-        let feed = FeedClient::new(transport.clone(), lease.clone(), servers);
+        let feed = FeedClient::new(transport.clone(), lease.clone(), servers.clone());
         let (turns, is_alone) = (Semaphore::new(SOURCES_ASKED_MAX), AtomicBool::new(false));
-        Arc::new(Self { transport, lease, feed, turns, is_alone })
+        Arc::new(Self { transport, lease, servers, relayed: AtomicUsize::new(0), feed, turns, is_alone })
     }
 
     fn leader(&self) -> Option<(String, u64)> {
         self.lease.borrow().leader.clone()
+    }
+
+    /// A server to go through, while the leader cannot be reached.
+    fn relay(&self, leader: &str) -> Option<String> {
+        if self.transport.is_connected(leader) {
+            return None;
+        }
+        let servers = self.servers.borrow();
+        let reached: Vec<&String> = servers.iter().filter(|server| self.transport.is_connected(server)).collect();
+        let turn = self.relayed.fetch_add(1, Ordering::Relaxed).checked_rem(reached.len())?;
+        Some(reached[turn].clone())
     }
 
     /// Resolves when another leads than `known`.
@@ -110,7 +125,14 @@ impl RemoteControlPlane {
         loop {
             let leader = self.leader();
             if let Some((name, _)) = &leader {
-                let asked = self.transport.ask(name, SESSION_PATH, &call, Duration::from_millis(ATTEMPT_MS));
+                let within = Duration::from_millis(ATTEMPT_MS);
+                let asked = match self.relay(name) {
+                    None => self.transport.ask(name, SESSION_PATH, &call, within).boxed(),
+                    Some(server) => {
+                        let call = Relayed { node: None, body: call.body.clone() };
+                        self.transport.ask(&server, RELAY_PATH, &call, within).boxed()
+                    }
+                };
                 tokio::select! {
                     answer = asked => match answer {
                         Ok(bytes) => {
@@ -146,7 +168,10 @@ impl ControlPlane for RemoteControlPlane {
         let leader = self.leader();
         let Some((name, _)) = &leader else { return Err(ControlPlaneError("no server leads".into())) };
         // The sending half stays open for as long as the agent listens.
-        let opened = self.transport.open_stream(name, ASSIGNMENTS_PATH, Bytes::new());
+        let opened = match self.relay(name) {
+            None => self.transport.open_stream(name, ASSIGNMENTS_PATH, Bytes::new()),
+            Some(server) => self.transport.open_stream(&server, RELAY_PATH, Bytes::new()),
+        };
         let (send, recv) = tokio::select! {
             opened = opened => opened.map_err(|e| ControlPlaneError(e.to_string()))?,
             () = self.leader_changed(&leader) => return Err(ControlPlaneError("another server leads now".into())),
@@ -205,6 +230,10 @@ impl ControlPlane for RemoteControlPlane {
 
     async fn report(&self, reports: Vec<PodReport>) -> Result<Vec<ReportOutcome>, ControlPlaneError> {
         self.call(&Request::Report { reports }).await
+    }
+
+    async fn renew_leases(&self, pods: Vec<PodId>) -> Result<Vec<String>, ControlPlaneError> {
+        self.call(&Request::RenewLeases { pods }).await
     }
 
     async fn node_labels(&self) -> Result<BTreeMap<String, String>, ControlPlaneError> {

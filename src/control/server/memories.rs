@@ -5,8 +5,9 @@
 
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodCondition, PodStatus};
 use phalanx_api::kinds::{CUT_OFF, KILLED_WITH, NODE_STOPPED};
+pub use phalanx_controllers::nodes::LEFT;
 use phalanx_plane::PodReport;
-use phalanx_pods::{disruption, is_finished, is_given_up, is_leaving, is_terminating, node_name};
+use phalanx_pods::{disruption, is_finished, is_leaving, is_terminating, node_name};
 
 /// A container was started again.
 pub const RESTARTED: &str = "ContainerRestarted";
@@ -14,8 +15,6 @@ pub const RESTARTED: &str = "ContainerRestarted";
 pub const FAILED: &str = "ContainerFailed";
 /// A probe ended a container.
 pub const UNHEALTHY: &str = "ContainerUnhealthy";
-/// A pod left its node, and did not want to.
-pub const LEFT: &str = "PodLeft";
 
 /// A node was lost.
 pub const LOST: &str = "NodeLost";
@@ -85,17 +84,6 @@ pub fn of_probe(pod: &Pod, said: &str) -> String {
 pub fn of_node(pods: usize) -> String {
     let named = if pods == 1 { "pod" } else { "pods" };
     format!("It was lost with {pods} {named}: nobody heard of it any more")
-}
-
-/// Whether a pod went with its node. `now`: what has its name since. Some wait for their node. Others are still there for their finalizers alone, as
-/// those of a Job, which has yet to count them.
-pub fn is_lost(pod: &Pod, now: Option<&Pod>) -> bool {
-    now.is_none_or(|now| now.metadata.uid != pod.metadata.uid || is_given_up(now))
-}
-
-/// Of a pod whose node is lost.
-pub fn of_loss(pod: &Pod) -> String {
-    format!("{} was given up, for the node was lost", of(pod))
 }
 
 fn of(pod: &Pod) -> String {
@@ -262,21 +250,6 @@ mod tests {
         for (told, begins) in told.iter().zip(["with 0 pods", "with 1 pod:", "with 12 pods"]) {
             assert!(told.contains(begins), "{told}");
         }
-    }
-
-    #[test]
-    fn a_pod_that_is_there_for_its_finalizers_alone_was_lost_with_its_node() {
-        let with = |metadata: Value| -> Pod { serde_json::from_value(json!({"metadata": metadata})).unwrap() };
-        let deleted = |grace_s: i64| {
-            with(json!({"uid": "u", "finalizers": ["batch.kubernetes.io/job-tracking"],
-                "deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": grace_s}))
-        };
-        let pod = with(json!({"uid": "u"}));
-        assert!(is_lost(&pod, None));
-        assert!(is_lost(&pod, Some(&with(json!({"uid": "v"})))), "another of its name");
-        assert!(is_lost(&pod, Some(&deleted(0))));
-        assert!(!is_lost(&pod, Some(&pod)), "it waits for its node");
-        assert!(!is_lost(&pod, Some(&deleted(30))), "its node may end it yet");
     }
 
     #[test]

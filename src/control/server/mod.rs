@@ -3,6 +3,7 @@
 //! ```text
 //! node          the actor that writes down what a node's lease says; on the leader
 //! session       what agents ask, with `assignments`, `certificates`, `volumes` and `storage`; on the leader
+//! relay         forwards the sessions of agents that cannot reach the leader; on each server
 //! memories      what is remembered of pods: why they were started again, and why they left; on the leader
 //! feed, hub     what every node's network must know; on each server
 //! restriction   what a node may write, in its session and over HTTPS; on each server
@@ -16,6 +17,7 @@ pub mod feed;
 mod hub;
 mod memories;
 pub mod node;
+pub mod relay;
 pub mod restriction;
 pub mod session;
 mod storage;

@@ -2,13 +2,13 @@
 //!
 //! ```text
 //!   held ──▶ no taint, Ready as the agent reports; its Lease object is renewed
-//!   away ──▶ tainted against new pods, unknown, its pods stay and are not ready
-//!   lost ──▶ tainted, unknown, its pods replaced
+//!   away ──▶ tainted against new pods, unknown, its pods stay (the node controller decides on them)
+//!   lost ──▶ tainted NoExecute as well; the pods that were fenced by its lease are removed
 //! ```
 //! Must never decide whether a node is lost: that is the lease table's. An actor that is restarted looks its standing up
 //! again, so nothing is forgotten with it. Started by `cluster` as a child of `control/nodes`.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,10 +27,10 @@ use super::memories;
 use super::session::WRITE_TRIES;
 use phalanx_api::Status;
 use phalanx_controllers::nodes::core::is_away;
-use phalanx_controllers::nodes::{node_away, node_back, node_lost};
+use phalanx_controllers::nodes::{node_away, node_back, node_lost, remember_loss};
 use phalanx_machine::lists::Gather;
 use phalanx_pods::{is_finished, is_given_up};
-use phalanx_registry::{Api, EventType, HISTORY_MAX, ObjectRef, Recorder, Registry, WriteOptions};
+use phalanx_registry::{Api, EventType, ObjectRef, Recorder, Registry, WriteOptions};
 
 /// kubelet's `nodeLeaseDurationSeconds`.
 const LEASE_DURATION_S: i32 = 40;
@@ -48,7 +48,7 @@ const COMPONENT: &str = "node-controller";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     Held,
-    /// It has not come back since all servers were down, and has time left for that.
+    /// It is silent, and may be alive.
     Away,
     Lost,
 }
@@ -173,30 +173,13 @@ pub struct NodeDeps {
 }
 
 impl NodeDeps {
-    /// Has it remembered which pods the loss of their node has cost.
+    /// Remembers the loss of a node, and which of its pods went with it.
     async fn remember(&self, node: &str, pods: &[Arc<Pod>]) {
         if let Ok(node) = self.registry.api::<Node>().get_local(None, node).await {
             let message = memories::of_node(pods.iter().filter(|pod| !is_finished(pod)).count());
             self.recorder.remember(&node, memories::LOST, &message, COMPONENT);
         }
-        let mut told: HashMap<&str, usize> = HashMap::new();
-        for pod in pods.iter().filter(|pod| !is_finished(pod)) {
-            let mut owners = pod.metadata.owner_references.iter().flatten();
-            let owner = owners.find(|owner| owner.controller == Some(true)).map(|owner| owner.uid.as_str());
-            let count = told.entry(owner.or(pod.metadata.uid.as_deref()).unwrap_or_default()).or_default();
-            // Each more would take the place of one before.
-            if *count == HISTORY_MAX {
-                continue;
-            }
-            let (namespace, name) =
-                (pod.metadata.namespace.as_deref(), pod.metadata.name.as_deref().unwrap_or_default());
-            let now = self.registry.api::<Pod>().get_local(namespace, name).await.ok();
-            if !memories::is_lost(pod, now.as_ref()) {
-                continue;
-            }
-            self.recorder.remember(&**pod, memories::LEFT, &memories::of_loss(pod), COMPONENT);
-            *count += 1;
-        }
+        remember_loss(&self.registry, &self.recorder, pods).await;
     }
 
     /// An event on the node itself, with kubelet's and the node controller's words.
@@ -257,15 +240,16 @@ impl NodeActor {
                     // What only a finalizer keeps was lost before, and would be again at each look.
                     pods.retain(|pod| !is_given_up(pod));
                     let loss = node_lost(&deps.registry, &node, pods.clone()).await?;
-                    tracing::info!(node, pods = loss.evicted, "the pods of a lost node are being replaced");
-                    deps.registry.figures().record(|| {
-                        metrics::counter!(description: "Pods that lost nodes had", "phalanx_failover_pods_total")
-                            .increment(loss.evicted as u64);
-                    });
+                    tracing::info!(node, pods = loss.evicted, "removed the fenced pods of a lost node");
                     if loss.marked || loss.evicted > 0 {
                         deps.remember(&node, &pods).await;
                     }
                     if loss.marked {
+                        let active = pods.iter().filter(|pod| !is_finished(pod)).count();
+                        deps.registry.figures().record(|| {
+                            metrics::counter!(description: "Pods that lost nodes had", "phalanx_failover_pods_total")
+                                .increment(active as u64);
+                        });
                         deps.tell(&node, "NodeNotReady");
                         for pod in &pods {
                             let about = ObjectRef::of_typed(&**pod);
@@ -276,7 +260,7 @@ impl NodeActor {
                 }
                 Standing::Away => {
                     if node_away(&deps.registry, &node).await? {
-                        tracing::info!(node, "a node is not back yet: nobody is sent there");
+                        tracing::info!(node, "a node is suspect: it gets no new pods");
                         deps.tell(&node, "NodeNotReady");
                     }
                 }

@@ -14,7 +14,7 @@ use futures::SinkExt;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeStatus, PersistentVolume, Pod, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use parking_lot::{Mutex, RwLock};
-use phalanx_transport::{Peer, SendStream, Transport};
+use phalanx_transport::{SendStream, Transport};
 use serde::Serialize;
 use serde_bytes::ByteBuf;
 use tokio::sync::{mpsc, watch};
@@ -30,14 +30,16 @@ use crate::session::{
 };
 use phalanx_api::meta::STARTED_BY;
 use phalanx_api::{Status, runtime_class, typed, typed_of, typed_text};
+use phalanx_controllers::nodes::core::is_lost;
 use phalanx_controllers::pods::is_active;
 use phalanx_controllers::serviceaccounts::{DEFAULT, ROOT_CERTIFICATE};
 use phalanx_machine::lists::Gather;
 use phalanx_plane::references::{Referred, is_mirror};
 use phalanx_plane::{
-    AssignmentEvent, EventType, IssuedToken, PodReport, ReportOutcome, SourceKind, keep_extended, keep_transitions,
+    AssignmentEvent, EventType, IssuedToken, PodId, PodReport, ReportOutcome, SourceKind, keep_extended,
+    keep_transitions,
 };
-use phalanx_pods::is_exclusive;
+use phalanx_pods::{is_given_up, must_run_once};
 use phalanx_registry::{
     self as registry, Api, ApiObject, DeleteOptions, Informer, InformerEvent, InformerEvents, ObjectRef, Recorder,
     Registry, StatusReport, TokenOrder, WriteOptions,
@@ -89,23 +91,31 @@ impl SessionServer {
         let server = Self::default();
         let calls = server.clone();
         transport.serve(SESSION_PATH, move |peer, call: SessionCall| {
-            let desk = calls.desk();
-            async move { desk.ok_or(NOT_LEADER)?.answer(&peer, &call.body).await }
+            let server = calls.clone();
+            async move { server.answer(&peer.node, &call.body).await }
         });
         let streams = server.clone();
         transport.serve_stream(ASSIGNMENTS_PATH, move |peer, _, send, _recv| {
-            let desk = streams.desk();
-            async move {
-                let Some(desk) = desk.filter(|desk| !(desk.is_witness)(&peer.node)) else { return };
-                // The desk is not kept: its end is the stream's end.
-                let Ok(events) = tokio::time::timeout(OPEN_DEADLINE, desk.open(&peer.node)).await else { return };
-                drop(desk);
-                if let Err(error) = stream(events, send).await {
-                    tracing::debug!(node = %peer.node, %error, "a session ended");
-                }
-            }
+            let server = streams.clone();
+            async move { server.assign(&peer.node, send).await }
         });
         server
+    }
+
+    /// Answers a request of this node.
+    pub(super) async fn answer(&self, node: &str, body: &[u8]) -> Result<ByteBuf, String> {
+        self.desk().ok_or(NOT_LEADER)?.answer(node, body).await
+    }
+
+    /// Sends this node its assignments, until the session ends.
+    pub(super) async fn assign(&self, node: &str, send: SendStream) {
+        let Some(desk) = self.desk().filter(|desk| !(desk.is_witness)(node)) else { return };
+        // The desk is not kept: its end is the stream's end.
+        let Ok(events) = tokio::time::timeout(OPEN_DEADLINE, desk.open(node)).await else { return };
+        drop(desk);
+        if let Err(error) = stream(events, send).await {
+            tracing::debug!(node, %error, "a session ended");
+        }
     }
 
     /// This server leads: sessions are served from now on.
@@ -182,14 +192,14 @@ fn encode(frame: &impl Serialize) -> std::io::Result<Bytes> {
 }
 
 impl Desk {
-    /// Opens the stream of a node that holds its lease. An exclusive pod is in it only if the store still has it: the index
+    /// Opens the stream of a node that holds its lease. A pod that must not run twice is in it only if the store still has it: the index
     /// may be a moment behind, and what was replaced must not begin again for that moment.
     async fn open(&self, node: &str) -> mpsc::Receiver<AssignmentEvent> {
         // Those before it asked. Should it be lost from now on, it is fenced, and takes nothing of this session any more.
         self.standings.held(node, (self.losses)()).await;
         self.assignments.synced().await;
         let pods: Api<Pod> = self.registry.api();
-        for pod in self.assignments.pods(node).iter().filter(|pod| is_exclusive(pod)) {
+        for pod in self.assignments.pods(node).iter().filter(|pod| must_run_once(pod)) {
             let (namespace, name) =
                 (pod.metadata.namespace.as_deref(), pod.metadata.name.as_deref().unwrap_or_default());
             let stored = pods.get_local(namespace, name).await;
@@ -201,9 +211,9 @@ impl Desk {
         self.assignments.open(node).await
     }
 
-    async fn answer(self: Arc<Self>, peer: &Peer, body: &[u8]) -> Result<ByteBuf, String> {
+    async fn answer(self: Arc<Self>, node: &str, body: &[u8]) -> Result<ByteBuf, String> {
         let request: Request = typed(body).map_err(|e| format!("not a request: {e}"))?;
-        let node = peer.node.to_string();
+        let node = node.to_owned();
         if (self.is_witness)(&node) {
             return Err(format!("{node} is a witness, which runs nothing"));
         }
@@ -212,6 +222,7 @@ impl Desk {
             let value = match request {
                 Request::Register { node: object } => json(&self.register(&node, *object).await?),
                 Request::Report { reports } => json(&self.report(&node, reports).await?),
+                Request::RenewLeases { pods } => json(&self.renew_leases(&node, pods).await?),
                 Request::NodeLabels => {
                     let node = self.registry.api::<Node>().get(None, &node).await?;
                     json(&node.metadata.labels.unwrap_or_default())
@@ -387,6 +398,22 @@ impl Desk {
             true => Ok(()),
             false => Err(Status::service_unavailable(NOT_LEADER, 0)),
         }
+    }
+
+    /// See [`PodLease`](phalanx_api::failover::PodLease). The pods are read after the node, which is read linearizably.
+    async fn renew_leases(&self, node: &str, pods: Vec<PodId>) -> Result<Vec<String>, Status> {
+        let mut renewed = Vec::new();
+        if is_lost(&self.registry.api::<Node>().get(None, node).await?) {
+            return Ok(renewed);
+        }
+        for PodId { namespace, name, uid } in pods {
+            let pod = Status::found(self.registry.api::<Pod>().get_local(Some(&namespace), &name).await)?;
+            if pod.is_some_and(|pod| pod.metadata.uid.as_ref() == Some(&uid) && is_on(&pod, node) && !is_given_up(&pod))
+            {
+                renewed.push(uid);
+            }
+        }
+        Ok(renewed)
     }
 
     async fn runs(&self, node: &str, namespace: &str, name: &str, uid: &str) -> Result<bool, Status> {

@@ -17,6 +17,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use phalanx_machine::lists::{Gather, Order};
 
 use crate::ownership::{Labels, controller_of, controller_reference};
+use crate::pods::failover::Doubt;
 use crate::pods::{is_finished, is_ready, is_terminating, node_name};
 use phalanx_api::service::Family;
 pub use phalanx_api::service::SERVICE_NAME;
@@ -95,7 +96,7 @@ pub fn shown(pod: &Pod) -> impl PartialEq + use<> {
         (pod.metadata.uid.clone(), pod.metadata.labels.clone()),
         [Family::IPv4, Family::IPv6].map(|family| address(pod, family).map(str::to_owned)),
         node_name(pod).map(str::to_owned),
-        (is_ready(pod), is_terminating(pod), is_finished(pod)),
+        (is_ready(pod), is_suspect(pod), is_terminating(pod), is_finished(pod)),
         spec.map(|spec| (spec.hostname.clone(), spec.subdomain.clone())),
     )
 }
@@ -148,12 +149,27 @@ fn slice_ports(ports: &Ports) -> Vec<EndpointPort> {
         .collect()
 }
 
-fn endpoint(service: &Service, pod: &Pod, address: &str, zone: &dyn Fn(&str) -> Option<String>) -> Endpoint {
+/// Whether a pod was ready when its node fell silent, a short time ago.
+fn is_suspect(pod: &Pod) -> bool {
+    Doubt::of(pod) == Some(Doubt::NodeSuspect)
+}
+
+/// `has_ready`: the service has a ready pod. A suspect pod may well be reachable, so it stays where no other pod can answer instead: in a service without
+/// a ready pod, and under its own DNS name.
+fn endpoint(
+    service: &Service,
+    pod: &Pod,
+    address: &str,
+    has_ready: bool,
+    zone: &dyn Fn(&str) -> Option<String>,
+) -> Endpoint {
     let publishes = service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses) == Some(true);
-    let (serving, terminating) = (is_ready(pod), is_terminating(pod));
     let spec = pod.spec.as_ref();
     let subdomain = spec.and_then(|spec| spec.subdomain.as_deref());
     let hostname = spec.and_then(|spec| spec.hostname.clone()).filter(|name| !name.is_empty());
+    let hostname = hostname.filter(|_| subdomain.is_some() && subdomain == service.metadata.name.as_deref());
+    let is_irreplaceable = !has_ready || hostname.is_some() && is_headless(service);
+    let (serving, terminating) = (is_ready(pod) || is_suspect(pod) && is_irreplaceable, is_terminating(pod));
     Endpoint {
         addresses: vec![address.to_owned()],
         conditions: Some(EndpointConditions {
@@ -161,7 +177,7 @@ fn endpoint(service: &Service, pod: &Pod, address: &str, zone: &dyn Fn(&str) -> 
             serving: Some(serving),
             terminating: Some(terminating),
         }),
-        hostname: hostname.filter(|_| subdomain.is_some() && subdomain == service.metadata.name.as_deref()),
+        hostname,
         node_name: node_name(pod).map(str::to_owned),
         target_ref: Some(ObjectReference {
             kind: Some("Pod".to_owned()),
@@ -254,11 +270,12 @@ fn plan_family(
     slices: &[Arc<EndpointSlice>],
 ) -> Plan {
     let mut groups: BTreeMap<Ports, BTreeMap<&str, Endpoint>> = BTreeMap::new();
+    let has_ready = pods.iter().any(|pod| is_ready(pod) && !is_terminating(pod) && !is_finished(pod));
     for pod in pods.iter().filter(|pod| !is_finished(pod)) {
         let Some(address) = address(pod, family) else { continue };
         let ports = ports_of(service, pod);
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let mut endpoint = endpoint(service, pod, address, zone);
+        let mut endpoint = endpoint(service, pod, address, has_ready, zone);
         endpoint.hints = hints(service, &endpoint);
         groups.entry(ports).or_default().insert(uid, endpoint);
     }

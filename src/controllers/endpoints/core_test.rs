@@ -100,6 +100,23 @@ fn a_slice_says_where_each_pod_is_and_whether_it_is_ready() {
     assert!(endpoints(&open).iter().all(|endpoint| conditions(endpoint)[0] == yes));
 }
 
+#[test]
+fn a_pod_on_a_suspect_node_stays_only_where_no_other_can_answer() {
+    let silent = |reason: &str, host: Value| {
+        let ready = json!({"type": "Ready", "status": "False", "reason": reason});
+        pod(0, &[("/status/conditions/0", ready), ("/spec/hostname", host), ("/spec/subdomain", json!("web"))])
+    };
+    let is_ready = |spec: Value, pods: &[Arc<Pod>]| conditions(&endpoints(&settled(&service(spec), pods, &[]))[0])[0];
+    let (suspect, headless) = (silent("NodeSuspect", json!("db-0")), json!({"clusterIP": "None"}));
+    assert_eq!(is_ready(json!({}), &[suspect.clone(), pod(1, &[])]), Some(false));
+    assert_eq!(is_ready(json!({}), std::slice::from_ref(&suspect)), Some(true));
+    assert_eq!(is_ready(headless.clone(), &[suspect, pod(1, &[])]), Some(true), "it has a name of its own");
+    assert_eq!(is_ready(headless, &[silent("NodeSuspect", Value::Null), pod(1, &[])]), Some(false));
+    for reason in ["NodeNotReady", "Fenced"] {
+        assert_eq!(is_ready(json!({}), &[silent(reason, Value::Null)]), Some(false), "{reason}");
+    }
+}
+
 /// What a real Kubernetes wrote for two pods of which one is not ready.
 #[test]
 fn a_service_has_the_endpoints_that_kubernetes_gives_it() {

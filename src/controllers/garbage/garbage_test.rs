@@ -192,7 +192,7 @@ async fn what_stays_on_a_lost_node_is_not_ready_though_a_webhook_for_nodes_is_do
     let nodes = Arc::new(nodes::Nodes::new(writer, watches));
     let listening = futures::stream::select_all(nodes.feeds()).for_each(|_| std::future::ready(()));
     tokio::select! {
-        passed = Arc::clone(&nodes).reconcile("n1".into()) => assert_eq!(passed, Ok(reconcile::Next::Settled)),
+        passed = Arc::clone(&nodes).reconcile("n1".into()) => assert!(passed.is_ok(), "{passed:?}"),
         () = listening => panic!("the watches have ended"),
     }
     assert!(!pods::is_ready(&pods.get(Some("default"), "log").await.unwrap()));

@@ -1,18 +1,18 @@
-//! What a lost node means for the Node object and its pods, and which pods a NoExecute taint drives away.
+//! What is written on a silent node and on its pods, and which pods other NoExecute taints drive away.
 //!
-//! Pure. Whether a node is lost is decided elsewhere, from its lease; here it is a fact. Taints, tolerations and
-//! conditions follow Kubernetes, except that a pod without a toleration for an unreachable node is replaced at once:
-//! a node is declared lost only when it is fenced.
+//! Pure. Whether a node is silent is decided elsewhere, from its lease; here it is a fact. Taints, tolerations and conditions follow Kubernetes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
+use k8s_openapi::api::core::v1::{Node, NodeCondition, PersistentVolumeClaim, Pod, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 
 use crate::pods;
+use crate::pods::failover::{DISPLACED, Doubt, is_displaced};
+use phalanx_api::meta::KILLED;
 pub use phalanx_network::objects::UNREACHABLE;
 use phalanx_scheduler::requests::{MEMORY_PRESSURE, Tolerates};
 
@@ -27,8 +27,8 @@ const PRESSURES: [(&str, &str); 4] = [
     ("NetworkUnavailable", "node.kubernetes.io/network-unavailable"),
 ];
 
-/// Why a pod is not ready whose node is lost, or away.
-const NODE_NOT_READY: &str = "NodeNotReady";
+/// The taint by which an administrator states that nothing runs on a node.
+pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// Conditions that nobody can vouch for once a node is lost, or away.
 const CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
@@ -40,7 +40,19 @@ pub fn marked_lost(node: &Node, now: Timestamp) -> Option<Node> {
 
 /// The same of a node that is away, and may yet come back to what it ran: nobody is sent there, and its pods stay.
 pub fn marked_away(node: &Node, now: Timestamp) -> Option<Node> {
-    marked_silent(node, &[NO_SCHEDULE], "Node has not renewed its lease since all servers were down.", now)
+    marked_silent(node, &[NO_SCHEDULE], "Node stopped renewing its lease.", now)
+}
+
+/// A lost node as it is written when there is proof of its death. `None` when it already says so, or is not lost.
+pub fn marked_dead(node: &Node, now: Timestamp) -> Option<Node> {
+    let mut marked = Some(node).filter(|node| is_lost(node) && !is_out_of_service(node))?.clone();
+    marked.spec.get_or_insert_default().taints.get_or_insert_default().push(Taint {
+        key: OUT_OF_SERVICE.to_owned(),
+        effect: NO_SCHEDULE.to_owned(),
+        time_added: Some(Time(now)),
+        value: Some(KILLED.to_owned()),
+    });
+    Some(marked)
 }
 
 fn marked_silent(node: &Node, effects: &[&str], why: &str, now: Timestamp) -> Option<Node> {
@@ -87,7 +99,8 @@ pub fn marked_back(node: &Node, now: Timestamp) -> Option<Node> {
     if let Some(spec) = &mut marked.spec
         && let Some(taints) = &mut spec.taints
     {
-        taints.retain(|taint| taint.key != UNREACHABLE);
+        let is_own = |taint: &Taint| taint.key == OUT_OF_SERVICE && taint.value.as_deref() == Some(KILLED);
+        taints.retain(|taint| taint.key != UNREACHABLE && !is_own(taint));
         if taints.is_empty() {
             spec.taints = None;
         }
@@ -137,24 +150,37 @@ pub fn marked_short(node: &Node, now: Timestamp) -> Option<Node> {
     Some(marked)
 }
 
-/// The pod with the word on its readiness that fits what is known of its node, by which services go. `None` when it says so already. While a node is
-/// silent nobody reaches those that stay there, such as a DaemonSet's. When it is back they are as ready as they were, until it says otherwise itself.
-pub fn judged(pod: &Pod, is_silent: bool, now: Timestamp) -> Option<Pod> {
-    let ready = pods::condition(pod, "Ready").filter(|_| !pods::is_finished(pod))?;
-    let is_doubted = ready.status == "False" && ready.reason.as_deref() == Some(NODE_NOT_READY);
-    let is_misjudged = if is_silent { ready.status == "True" } else { is_doubted };
-    if !is_misjudged {
+/// The pod with this doubt about its readiness and this mark for its ReplicaSet. `None` when it has both. When its node is back a pod is as ready as it
+/// was, until the node reports otherwise, unless it was fenced.
+pub fn judged(pod: &Pod, doubt: Option<Doubt>, displaced: bool, now: Timestamp) -> Option<Pod> {
+    let was = Doubt::of(pod);
+    let is_open = !pods::is_finished(pod) && (pods::is_ready(pod) || was.is_some_and(|was| was != Doubt::Fenced));
+    let is_misjudged = is_open && was != doubt;
+    if !is_misjudged && displaced == is_displaced(pod) {
         return None;
     }
     let mut judged = pod.clone();
+    let annotations = judged.metadata.annotations.get_or_insert_default();
+    match displaced {
+        true => annotations.insert(DISPLACED.to_owned(), "true".to_owned()),
+        false => annotations.remove(DISPLACED),
+    };
+    judged.metadata.annotations.take_if(|annotations| annotations.is_empty());
     let conditions = judged.status.as_mut().and_then(|status| status.conditions.as_mut());
-    for ready in conditions.into_iter().flatten().filter(|condition| condition.type_ == "Ready") {
-        ready.status = if is_silent { "False" } else { "True" }.to_owned();
-        ready.reason = is_silent.then(|| NODE_NOT_READY.to_owned());
-        ready.message = is_silent.then(|| "Nobody hears of its node.".to_owned());
-        ready.last_transition_time = Some(Time(now));
+    for ready in conditions.into_iter().flatten().filter(|condition| is_misjudged && condition.type_ == "Ready") {
+        if was.is_some() != doubt.is_some() {
+            ready.last_transition_time = Some(Time(now));
+        }
+        ready.status = if doubt.is_some() { "False" } else { "True" }.to_owned();
+        ready.reason = doubt.map(|doubt| doubt.reason().to_owned());
+        ready.message = doubt.map(|doubt| doubt.message().to_owned());
     }
     Some(judged)
+}
+
+/// Whether [`judged`] has left something on a pod that it takes back when the node returns.
+pub fn is_marked(pod: &Pod) -> bool {
+    is_displaced(pod) || Doubt::of(pod).is_some_and(|doubt| doubt != Doubt::Fenced)
 }
 
 /// What is written on a pod that its node's taint drives away: Jobs and people go by it.
@@ -224,22 +250,26 @@ pub fn is_silent(node: &Node) -> bool {
     taints.any(|taint| taint.key == UNREACHABLE)
 }
 
+/// Whether it is written that nothing runs on the node. That counts only while it is silent, as in Kubernetes.
+pub fn is_out_of_service(node: &Node) -> bool {
+    node.spec.iter().flat_map(|spec| spec.taints.iter().flatten()).any(|taint| taint.key == OUT_OF_SERVICE)
+}
+
+/// Whether pods on several nodes may use a claim at once.
+pub fn is_shared(claim: &PersistentVolumeClaim) -> bool {
+    let modes = claim.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();
+    !modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"))
+}
+
 fn time_added(taint: &Taint) -> Option<Timestamp> {
     taint.time_added.as_ref().map(|time| time.0)
 }
 
-/// Which pods of a lost node go now. Those that were terminating go too: their node cannot confirm any more.
-pub fn lost_pods(node: &Node, on_node: &[Arc<Pod>], now: Timestamp) -> Evictions {
-    let mut evictions = evictions(node, on_node, |taint| time_added(taint).unwrap_or(now), now);
-    let terminating = on_node.iter().filter(|pod| pods::is_terminating(pod));
-    evictions.now.extend(terminating.cloned());
-    evictions
-}
-
-/// Which pods the node's NoExecute taints drive away. `since` tells from when on a taint counts.
+/// Which pods the node's NoExecute taints drive away, apart from that of a lost node (see `verdict`). `since` tells from when on a taint counts.
 pub fn evictions(node: &Node, on_node: &[Arc<Pod>], since: impl Fn(&Taint) -> Timestamp, now: Timestamp) -> Evictions {
     let mut evictions = Evictions::default();
-    let driving: Vec<(&Taint, Timestamp)> = driving(node).map(|taint| (taint, since(taint))).collect();
+    let driving = driving(node).filter(|taint| taint.key != UNREACHABLE);
+    let driving: Vec<(&Taint, Timestamp)> = driving.map(|taint| (taint, since(taint))).collect();
     if driving.is_empty() {
         return evictions;
     }
@@ -338,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_away_takes_no_pods_and_keeps_its_own_until_it_is_lost() {
+    fn a_node_that_is_away_takes_no_pods_and_keeps_its_own() {
         let before = node(json!([{"key": "own", "effect": "NoSchedule"}]));
         let away = marked_away(&before, at(0)).unwrap();
         assert!(is_away(&away) && !is_away(&before));
@@ -351,7 +381,10 @@ mod tests {
 
         let lost = marked_lost(&away, at(30)).unwrap();
         assert!(is_lost(&lost) && !is_away(&lost));
-        assert_eq!(names(&lost_pods(&lost, &all, at(30)).now), ["plain"]);
+        assert_eq!(evictions(&lost, &all, |_| at(30), at(31)), Evictions::default());
+        assert_eq!(marked_dead(&away, at(31)), None, "it is not lost");
+        let dead = marked_dead(&lost, at(31)).unwrap();
+        assert_eq!(marked_back(&dead, at(32)).unwrap().spec, before.spec);
     }
 
     #[test]
@@ -373,51 +406,36 @@ mod tests {
     }
 
     #[test]
-    fn pods_of_a_lost_node_go_at_once_unless_they_ask_for_time() {
-        let lost = marked_lost(&node(json!([])), at(0)).unwrap();
-        let patient =
-            json!([{"key": UNREACHABLE, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 30}]);
-        let forever = json!([{"key": UNREACHABLE, "operator": "Exists"}]);
-        let other = json!([{"key": "other", "operator": "Exists"}]);
-        let mut terminating = (*pod("terminating", forever.clone())).clone();
-        terminating.metadata.deletion_timestamp = Some(Time(at(-5)));
-        let mut ended = (*pod("ended", json!([]))).clone();
-        ended.status.as_mut().unwrap().phase = Some("Succeeded".to_owned());
-        let all = [
-            pod("plain", json!([])),
-            pod("patient", patient),
-            pod("forever", forever),
-            pod("other", other),
-            Arc::new(terminating),
-            Arc::new(ended),
-        ];
-        let first = lost_pods(&lost, &all, at(0));
-        assert_eq!(names(&first.now), ["plain", "other", "terminating"]);
-        assert_eq!(first.next_at, Some(at(30)));
-        assert_eq!(names(&lost_pods(&lost, &all[1..3], at(30)).now), ["patient"]);
-    }
-
-    #[test]
     fn a_pod_that_stays_on_a_lost_node_is_not_ready_until_the_node_is_back() {
         let with = |phase: &str, ready: Value| -> Pod {
             let mut pod = (*pod("p", json!([]))).clone();
             pod.status = serde_json::from_value(json!({"phase": phase, "conditions": [ready]})).unwrap();
             pod
         };
+        const SUSPECT: Option<Doubt> = Some(Doubt::NodeSuspect);
         let ready = with("Running", json!({"type": "Ready", "status": "True"}));
-        assert_eq!(judged(&ready, false, at(0)), None);
-        let doubted = judged(&ready, true, at(0)).unwrap();
+        let fenced = judged(&ready, Some(Doubt::Fenced), false, at(0)).unwrap();
+        assert_eq!(judged(&fenced, None, false, at(1)), None, "it has stopped");
+        let displaced = judged(&ready, None, true, at(0)).unwrap();
+        assert!(is_marked(&displaced) && pods::is_ready(&displaced));
+        assert_eq!(judged(&displaced, None, false, at(1)).as_ref(), Some(&ready));
+        assert_eq!(judged(&ready, None, false, at(0)), None);
+        let doubted = judged(&ready, SUSPECT, false, at(0)).unwrap();
         assert!(!pods::is_ready(&doubted));
-        assert_eq!(judged(&doubted, true, at(1)), None, "said once");
-        let back = judged(&doubted, false, at(2)).unwrap();
+        assert_eq!(judged(&doubted, SUSPECT, false, at(1)), None, "said once");
+        let back = judged(&doubted, None, false, at(2)).unwrap();
         let told = pods::condition(&back, "Ready").unwrap();
         assert_eq!(
             (told.status.as_str(), &told.reason, &told.last_transition_time),
             ("True", &None, &Some(Time(at(2))))
         );
         let ill = with("Running", json!({"type": "Ready", "status": "False", "reason": "ContainersNotReady"}));
-        assert_eq!((judged(&ill, true, at(0)), judged(&ill, false, at(0))), (None, None), "its node has said so");
-        assert_eq!(judged(&with("Succeeded", json!({"type": "Ready", "status": "True"})), true, at(0)), None);
+        assert_eq!(
+            (judged(&ill, SUSPECT, false, at(0)), judged(&ill, None, false, at(0))),
+            (None, None),
+            "its node has said so"
+        );
+        assert_eq!(judged(&with("Succeeded", json!({"type": "Ready", "status": "True"})), SUSPECT, false, at(0)), None);
     }
 
     #[test]

@@ -1,21 +1,30 @@
-//! Writes down that a node is lost, away or back.
+//! Writes down that a node is away, lost, dead or back.
 //!
-//! The order is: first the taint, so that nothing is placed there any more, then all pods at once. The writes of one step
+//! The order is: first the taint, so that nothing is placed there any more, then its fenced pods at once. The writes of one step
 //! are handed to the store together, which puts them into few entries of its log. Safe to repeat.
 
+use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use super::core;
-use crate::ownership::revision_of;
+use super::outage::Contact;
+use super::verdict::{Action, verdict};
+use crate::ownership::{controller_of, revision_of};
+use crate::pods;
 use phalanx_api::Status;
-use phalanx_registry::{Api, DeleteOptions, Registry, WriteOptions};
+use phalanx_api::failover::Settings;
+use phalanx_registry::{Api, DeleteOptions, HISTORY_MAX, Recorder, Registry, WriteOptions};
 
 /// How often a write is tried again because somebody else wrote to the node in between.
 const NODE_WRITE_TRIES: usize = 8;
+
+/// The reason under which it is remembered that a pod has left its node.
+pub const LEFT: &str = "PodLeft";
 
 /// What [`node_lost`] did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,18 +35,17 @@ pub struct Loss {
     pub evicted: usize,
 }
 
-/// Taints the node and marks it unknown, and force-deletes those of `pods` (all that it runs, as far as known) that do not
-/// tolerate its loss. The node must be fenced: it runs nothing any more, or will stop it before
-/// it is heard of again. No webhook is asked: it may have run there itself.
+/// Taints the node and marks it unknown, and force-deletes those of `pods` (all that it runs, as far as known) that were fenced by its
+/// lease, which must be over. [`super::Nodes`] decides on the others. No webhook is asked: it may have run there itself.
 ///
 /// # Errors
 /// When the node could not be marked. A pod that could not be deleted is logged and left to [`super::Nodes`].
 pub async fn node_lost(registry: &Registry, node: &str, pods: Vec<Arc<Pod>>) -> Result<Loss, Status> {
     let now = Timestamp::now();
     let api: Api<Node> = registry.unasked().api();
-    let seen = api.get_local(None, node).await?;
-    let marked = core::marked_lost(&seen, now).unwrap_or_else(|| seen.clone());
-    let going = core::lost_pods(&marked, &pods, now).now;
+    let (mut going, lost) = (pods, Instant::now());
+    let contact = Contact { silent_since: Some(lost), lost_since: Some(lost), ..Contact::default() };
+    going.retain(|pod| verdict(pod, &contact, &Settings::default(), lost).action == Action::Remove);
     // The taint comes first: what replaces these pods must not be placed there.
     let tainted = write(&api, node, Part::Spec, |node| core::marked_lost(node, now)).await?;
     let status = write(&api, node, Part::Status, |node| core::marked_lost(node, now));
@@ -58,7 +66,42 @@ pub async fn node_away(registry: &Registry, node: &str) -> Result<bool, Status> 
     Ok(tainted || unknown)
 }
 
-/// Takes back what [`node_lost`] or [`node_away`] wrote on the node. Returns whether there was anything to take back.
+/// Records the proof that nothing runs on a lost node, provided that `is_dead` still holds after the node was read. Returns whether it was written.
+///
+/// # Errors
+/// When the node could not be marked.
+pub async fn node_dead(registry: &Registry, node: &str, is_dead: impl Fn() -> bool) -> Result<bool, Status> {
+    let marked = |node: &Node| core::marked_dead(node, Timestamp::now()).filter(|_| is_dead());
+    write(&registry.unasked().api(), node, Part::Spec, marked).await
+}
+
+/// Remembers for `why` which of these pods have gone with their node.
+pub async fn remember_loss(registry: &Registry, recorder: &Recorder, pods: &[Arc<Pod>]) {
+    let mut told: HashMap<&str, usize> = HashMap::new();
+    for pod in pods.iter().filter(|pod| !pods::is_finished(pod)) {
+        let owner = controller_of(&pod.metadata).map(|owner| owner.uid.as_str());
+        let count = told.entry(owner.or(pod.metadata.uid.as_deref()).unwrap_or_default()).or_default();
+        // Each more would take the place of one before.
+        if *count == HISTORY_MAX {
+            continue;
+        }
+        let (namespace, name) = (pod.metadata.namespace.as_deref(), pod.metadata.name.as_deref().unwrap_or_default());
+        let now = registry.api::<Pod>().get_local(namespace, name).await.ok();
+        if is_removed(pod, now.as_ref()) {
+            let node = pods::node_name(pod).unwrap_or_default();
+            let message = format!("Pod {name} on node {node} was given up, for the node was lost");
+            recorder.remember(&**pod, LEFT, &message, "node-controller");
+            *count += 1;
+        }
+    }
+}
+
+/// Whether a pod is gone. `now`: what has its name since. Some are still there for their finalizers alone, as those of a Job, which has yet to count them.
+fn is_removed(pod: &Pod, now: Option<&Pod>) -> bool {
+    now.is_none_or(|now| now.metadata.uid != pod.metadata.uid || pods::is_given_up(now))
+}
+
+/// Takes back what [`node_lost`], [`node_away`] or [`node_dead`] wrote on the node. Returns whether there was anything to take back.
 pub async fn node_back(registry: &Registry, node: &str) -> Result<bool, Status> {
     let api = registry.unasked().api();
     // The taint goes last: a node that is not known to be ready takes no pods either way.
@@ -145,6 +188,17 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_pod_is_removed_when_only_finalizers_keep_it_or_another_has_its_name() {
+        let with = |metadata| serde_json::from_value::<Pod>(json!({"metadata": metadata})).unwrap();
+        let deleted = |grace: u32| {
+            with(json!({"uid": "u", "deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": grace}))
+        };
+        let pod = with(json!({"uid": "u"}));
+        let now = [None, Some(with(json!({"uid": "v"}))), Some(deleted(0)), Some(pod.clone()), Some(deleted(30))];
+        assert_eq!(now.map(|now| is_removed(&pod, now.as_ref())), [true, true, true, false, false]);
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn who_has_not_seen_yet_that_a_node_is_back_takes_no_pod_from_it() {

@@ -1,13 +1,15 @@
-//! Node lifecycle: what a lost node means for its pods, and evictions by taint.
+//! Node lifecycle: what a silent node means for its pods, and evictions by taint.
 //!
-//! [`node_lost`], [`node_away`] and [`node_back`] are called by whoever watches the nodes' leases, which alone decides that a node is
-//! lost. [`Nodes`] drives pods away that do not tolerate a NoExecute taint, those of a lost node that asked for time too.
+//! [`node_away`], [`node_lost`] and [`node_back`] record on a Node what its lease says, and [`node_dead`] that there is proof of its death. [`Nodes`]
+//! follows those records: `outage` keeps the times and the brakes, and `verdict` decides on each pod.
 
 mod bound;
 pub mod core;
 mod lost;
+pub mod outage;
 mod reconciler;
+pub mod verdict;
 
 pub use bound::Bound;
-pub use lost::{Loss, node_away, node_back, node_lost};
+pub use lost::{LEFT, Loss, node_away, node_back, node_dead, node_lost, remember_loss};
 pub use reconciler::Nodes;

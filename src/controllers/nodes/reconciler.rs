@@ -1,28 +1,35 @@
-//! Drives pods away from nodes with NoExecute taints that they do not tolerate, or tolerate no longer, and taints nodes that say
-//! that they are short of something. Pods that stay on a node that is lost or away are not ready while it is.
+//! Carries out the verdicts on pods of silent nodes, evicts pods by NoExecute taints, and taints nodes that report pressure.
+//!
+//! No webhook is asked about what concerns a silent node: it may run there itself.
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Instant;
 
-use futures::future::try_join_all;
+use futures::future::join_all;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, Pod, Taint};
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolumeClaim, Pod, Taint};
 use parking_lot::Mutex;
 use serde_json::json;
 
 use super::bound::Bound;
 use super::core::{self, Seen};
-use super::lost::{Part, evict_from, write};
+use super::lost::{Part, evict_from, remember_loss, write};
+use super::outage::{Contact, Outages};
+use super::verdict::{Action, verdict};
 use crate::edge::{Writer, until};
 use crate::index::Index;
-use crate::ownership::key_of;
-use crate::pods::{is_active, is_terminating, node_name};
+use crate::ownership::{controller_of, key_of};
+use crate::pods::failover::is_displaced;
+use crate::pods::{is_terminating, node_name};
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
+use phalanx_api::failover::Settings;
 use phalanx_api::{Patch, Status};
-use phalanx_registry::{DeleteOptions, EventType, InformerEvent};
+use phalanx_registry::{ApiObject, DeleteOptions, EventType, InformerEvent};
 
-/// The controller of nodes' taints.
+/// The node lifecycle controller.
 pub struct Nodes {
     writer: Writer,
     watches: Watches,
@@ -30,6 +37,7 @@ pub struct Nodes {
     pods: Mutex<Bound>,
     /// Since when taints count, by node: it says when a toleration ends.
     first_seen: Mutex<HashMap<Key, Seen>>,
+    outages: Mutex<Outages>,
     synced: Synced,
 }
 
@@ -41,13 +49,16 @@ impl Nodes {
             nodes: Mutex::default(),
             pods: Mutex::default(),
             first_seen: Mutex::default(),
-            synced: Synced::of(2),
+            outages: Mutex::new(Outages::new(Instant::now())),
+            synced: Synced::of(3),
         }
     }
 
     fn on_node(&self, event: &InformerEvent<Node>, keys: &mut Vec<Key>) {
         match event {
             InformerEvent::Applied { new, old } => {
+                // In this order, see `reconcile`.
+                keys.extend(self.outages.lock().observe(new, Instant::now()).into_iter().map(Key::from));
                 self.nodes.lock().applied(new);
                 // A node without such taints needs no actor; one that had them is looked at once more.
                 let (key, now): (Key, _) = (key_of(&new.metadata).into(), Timestamp::now());
@@ -55,17 +66,16 @@ impl Nodes {
                 let had = self.first_seen.lock().contains_key(&key);
                 self.note_taints(&key, new, old.is_some(), now);
                 // It may have come back while nobody led.
-                let is_silent = core::is_silent(new);
-                let may_differ = old.as_ref().is_none_or(|old| core::is_silent(old) != is_silent);
-                let is_misjudged =
-                    || self.pods.lock().on(&key).iter().any(|pod| core::judged(pod, is_silent, now).is_some());
-                if drives_away(new) || !marked || had || (may_differ && is_misjudged()) {
+                let has_marks = || self.pods.lock().on(&key).iter().any(|pod| core::is_marked(pod));
+                if drives_away(new) || core::is_silent(new) || !marked || had || (old.is_none() && has_marks()) {
                     keys.push(key);
                 }
             }
             InformerEvent::Deleted(old) => {
                 self.nodes.lock().deleted(old);
-                keys.push(key_of(&old.metadata).into());
+                let key = key_of(&old.metadata);
+                keys.extend(self.outages.lock().forget(&key, Instant::now()).into_iter().map(Key::from));
+                keys.push(key.into());
             }
             InformerEvent::Resynced => self.synced.mark(0),
         }
@@ -77,10 +87,7 @@ impl Nodes {
                 let Some(node) = node_name(new) else { return };
                 let fresh = self.pods.lock().applied(new, node) || is_terminating(new);
                 let on = self.nodes.lock().get(node).cloned();
-                let is_due = |on: Arc<Node>| {
-                    (fresh && drives_away(&on)) || core::judged(new, core::is_silent(&on), Timestamp::now()).is_some()
-                };
-                if on.is_some_and(is_due) {
+                if on.is_some_and(|on| (fresh && drives_away(&on)) || core::is_silent(&on) || core::is_marked(new)) {
                     keys.push(node.into());
                 }
             }
@@ -89,29 +96,95 @@ impl Nodes {
         }
     }
 
-    /// Has the pods say whether they are ready as far as anybody can know. No webhook is asked: it may run there itself.
-    async fn judge<'a>(
-        &self,
-        pods: impl Iterator<Item = &'a Arc<Pod>>,
-        is_silent: bool,
-        now: Timestamp,
-    ) -> Result<(), Status> {
-        let api = self.writer.registry().unasked().api::<Pod>();
-        let options = self.writer.options();
-        let judged: Vec<Pod> = pods.filter_map(|pod| core::judged(pod, is_silent, now)).collect();
-        try_join_all(judged.iter().map(|pod| api.update_status(pod, &options))).await.map(drop)
+    fn on_settings(&self, event: &InformerEvent<ConfigMap>, keys: &mut Vec<Key>) {
+        let settings = match event {
+            InformerEvent::Applied { new, .. } => Settings::default().with_config_map(&json!({"data": new.data})),
+            InformerEvent::Deleted(_) => Settings::default(),
+            InformerEvent::Resynced => return self.synced.mark(2),
+        };
+        let silent = self.outages.lock().set_brake_percent(settings.brake_percent, Instant::now());
+        keys.extend(silent.into_iter().map(Key::from));
     }
 
-    /// Writes on a pod why it goes, as far as that can be done.
-    async fn explain(&self, pod: &Pod, now: Timestamp) {
+    /// Applies the verdict on each pod of a node. Returns when the first of them changes by itself.
+    async fn judge(&self, node: &Node, contact: &Contact, pods: &[Arc<Pod>]) -> Result<Option<Instant>, Status> {
+        let (name, annotations) = (key_of(&node.metadata), node.metadata.annotations.as_ref());
+        let settings = self.writer.registry().failover_settings().await?;
+        let settings = settings.for_node(|key| annotations?.get(key).map(String::as_str));
+        let (now, time) = (Instant::now(), Timestamp::now());
+        let (mut removed, mut evicted, mut marked, mut deadlines) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        for pod in pods {
+            let verdict = verdict(pod, contact, &settings, now);
+            deadlines.extend(verdict.until);
+            match verdict.action {
+                Action::Remove => removed.push(Arc::clone(pod)),
+                Action::Evict => evicted.push(pod),
+                Action::Keep => {
+                    let mut displaced = verdict.is_displaced;
+                    if displaced && !is_displaced(pod) {
+                        let claim = || self.outages.lock().claim_surge(&name, settings.surge_interval, now);
+                        displaced = self.may_run_twice(pod).await && claim().map_err(|at| deadlines.push(at)).is_ok();
+                    }
+                    marked.extend(core::judged(pod, verdict.doubt, displaced, time));
+                }
+            }
+        }
+        let (api, options) = (self.writer.registry().unasked().api::<Pod>(), self.writer.options());
+        let marking = join_all(marked.iter().map(|pod| api.update_status(pod, &options)));
+        let unasked = self.writer.unasked();
+        let evicting = join_all(evicted.iter().map(|pod| self.evict(pod, &unasked, time)));
+        let (marked, evicted, gone) =
+            futures::join!(marking, evicting, evict_from(self.writer.registry(), node, &removed));
+        remember_loss(self.writer.registry(), self.writer.recorder(), &removed).await;
+        marked.into_iter().map(|result| result.map(drop)).chain(evicted).chain([gone]).collect::<Result<(), _>>()?;
+        Ok(deadlines.into_iter().min())
+    }
+
+    /// Whether a second copy of a pod may run while the first may still be running. In doubt it may not.
+    async fn may_run_twice(&self, pod: &Pod) -> bool {
+        let namespace = pod.metadata.namespace.as_deref();
+        let Some(owner) = controller_of(&pod.metadata) else { return false };
+        if owner.kind == "ReplicaSet" {
+            let Some(set) = self.get::<ReplicaSet>(namespace, &owner.name).await else { return false };
+            if let Some(owner) = controller_of(&set.metadata).filter(|owner| owner.kind == "Deployment") {
+                let deployment = self.get::<Deployment>(namespace, &owner.name).await;
+                if deployment.is_none_or(|deployment| crate::deployment::is_recreate(&deployment)) {
+                    return false;
+                }
+            }
+        } else if owner.kind != "ReplicationController" {
+            return false;
+        }
+        let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+        for claim in volumes.filter_map(|volume| volume.persistent_volume_claim.as_ref()) {
+            if !self
+                .get::<PersistentVolumeClaim>(namespace, &claim.claim_name)
+                .await
+                .is_some_and(|claim| core::is_shared(&claim))
+            {
+                return false;
+            }
+        }
+        true
+    }
+
+    async fn get<K: ApiObject>(&self, namespace: Option<&str>, name: &str) -> Option<K> {
+        self.writer.registry().api::<K>().get_local(namespace, name).await.ok()
+    }
+
+    /// Deletes a pod with its grace period, after writing on it why.
+    async fn evict(&self, pod: &Pod, writer: &Writer, now: Timestamp) -> Result<(), Status> {
+        let message = format!("Marking for deletion Pod {}", key_of(&pod.metadata));
+        self.writer.note(pod, EventType::Normal, "TaintManagerEviction", &message);
         let mut change = core::driven_away(now);
         change["metadata"] = json!({"uid": pod.metadata.uid});
         let api = self.writer.registry().unasked().api::<Pod>();
         let (namespace, name) = (pod.metadata.namespace.as_deref(), pod.metadata.name.as_deref().unwrap_or_default());
         let told = api.patch(namespace, name, Some("status"), &Patch::Strategic(change), &self.writer.options()).await;
         if let Err(status) = told {
-            tracing::debug!(pod = name, %status, "why a pod goes was not written on it");
+            tracing::debug!(pod = name, %status, "cannot record why a pod is evicted");
         }
+        writer.delete(pod, DeleteOptions::default()).await.map(drop)
     }
 
     /// Remembers since when taints count, and forgets those that are gone.
@@ -133,10 +206,11 @@ impl Reconciler for Nodes {
     const NAME: &'static str = "nodes";
 
     fn feeds(self: &Arc<Self>) -> Vec<Feed> {
-        let (nodes, pods) = (Arc::clone(self), Arc::clone(self));
+        let (nodes, pods, settings) = (Arc::clone(self), Arc::clone(self), Arc::clone(self));
         vec![
             feed(self.watches.nodes.subscribe(), move |event, keys| nodes.on_node(event, keys)),
             feed(self.watches.pods.subscribe(), move |event, keys| pods.on_pod(event, keys)),
+            feed(self.watches.failover_settings.subscribe(), move |event, keys| settings.on_settings(event, keys)),
         ]
     }
 
@@ -151,37 +225,24 @@ impl Reconciler for Nodes {
             self.first_seen.lock().remove(&key);
             return Ok(Next::Gone);
         };
+        // Never older than the node, on whose revision removals are conditional.
+        let contact = self.outages.lock().contact(&key, Instant::now());
         if core::marked_short(&node, now).is_some() {
-            // Nobody is asked: a webhook that does not answer, maybe since it ran here, would keep all that follows from being done.
             let api = self.writer.registry().unasked().api();
             write(&api, &key, Part::Spec, |node| core::marked_short(node, now)).await.map_err(ReconcileError::from)?;
         }
         let seen = self.first_seen.lock().get(&key).cloned().unwrap_or_default();
         let on_node = self.pods.lock().on(&key);
-        let since = |taint: &Taint| seen.since(taint).unwrap_or(now);
-        let evictions = core::evictions(&node, &on_node, since, now);
-        if core::is_lost(&node) {
-            // Also what a leader before us did not come to; nobody is left to stop these in order.
-            let mut going = evictions.now;
-            going.extend(on_node.iter().filter(|pod| is_terminating(pod)).cloned());
-            evict_from(self.writer.registry(), &node, &going).await?;
-            let staying = on_node.iter().filter(|pod| !going.iter().any(|gone| Arc::ptr_eq(gone, pod)));
-            self.judge(staying, true, now).await?;
-        } else {
-            let mut refusal = None;
-            for pod in evictions.now.iter().filter(|pod| is_active(pod)) {
-                let name = key_of(&pod.metadata);
-                let message = format!("Marking for deletion Pod {name}");
-                self.writer.note(&**pod, EventType::Normal, "TaintManagerEviction", &message);
-                self.explain(pod, now).await;
-                // One that a webhook keeps does not keep the others.
-                refusal = self.writer.delete(&**pod, DeleteOptions::default()).await.err().or(refusal);
-            }
-            self.judge(on_node.iter(), core::is_silent(&node), now).await?;
-            if let Some(status) = refusal {
-                return Err(status.into());
-            }
+        let judged = self.judge(&node, &contact, &on_node).await;
+        let evictions = core::evictions(&node, &on_node, |taint: &Taint| seen.since(taint).unwrap_or(now), now);
+        let writer = if core::is_silent(&node) { self.writer.unasked() } else { self.writer.clone() };
+        let mut refusal = None;
+        for pod in &evictions.now {
+            // One that a webhook keeps does not keep the others.
+            refusal = self.evict(pod, &writer, now).await.err().or(refusal);
         }
-        Ok(evictions.next_at.map_or(Next::Settled, |at| Next::After(until(at, now))))
+        let judged = refusal.map_or(judged, Err)?.map(|at| at.saturating_duration_since(Instant::now()));
+        let next = evictions.next_at.map(|at| until(at, now)).into_iter().chain(judged).min();
+        Ok(next.map_or(Next::Settled, Next::After))
     }
 }

@@ -14,7 +14,7 @@ pub const ABSENT_MAX: SignedDuration = SignedDuration::from_secs(40);
 /// Whether a pod may go though nobody can say that it has ended. Its machine may live on and run it, so one that must never run twice
 /// stays until a person deletes it by force.
 pub fn may_go(pod: &Pod) -> bool {
-    pods::is_finished(pod) || !pods::is_exclusive(pod)
+    pods::is_finished(pod) || !pods::must_run_once(pod)
 }
 
 /// The pod as it is written before it is deleted, so that whoever waits for it learns why. `None` when it has ended.

@@ -8,6 +8,7 @@
 //! Pure. Follows Kubernetes' replicaset controller. Called by the reconciler of this folder only, for ReplicationControllers too: they are
 //! looked at as ReplicaSets.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,8 +18,10 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference, Time};
 use phalanx_actors::Backoff;
 
+use super::surge::{self, Extra, Slot};
 use crate::ownership::{Claim, Labels, claim};
 use crate::pods;
+use crate::pods::failover::{DISPLACED, REPLACES, is_displaced, replaces};
 
 /// Most pods that one pass creates or deletes for one ReplicaSet, as in Kubernetes.
 pub const BURST_REPLICAS: usize = 500;
@@ -36,6 +39,8 @@ pub struct Plan {
     pub adopt: Vec<Arc<Pod>>,
     pub release: Vec<Arc<Pod>>,
     pub create: usize,
+    /// Pods to create beside those, for replicas on silent nodes.
+    pub extras: Vec<Extra>,
     pub delete: Vec<Arc<Pod>>,
     /// All pods that count as owned once `adopt` is done: what the status is made of.
     pub owned: Vec<Arc<Pod>>,
@@ -61,7 +66,11 @@ pub fn plan(set: &ReplicaSet, candidates: &[Arc<Pod>], related: &[Arc<Pod>]) -> 
         return plan;
     }
     let counts = |pod: &&Arc<Pod>| pods::is_active(pod) && !pods::is_leaving(pod);
-    let active: Vec<Arc<Pod>> = plan.owned.iter().filter(counts).cloned().collect();
+    let mut active: Vec<Arc<Pod>> = plan.owned.iter().filter(counts).cloned().collect();
+    let slots = if surge::is_under_way(&active) { Slot::all(&active) } else { Vec::new() };
+    if !slots.is_empty() {
+        active = slots.iter().map(Slot::first).cloned().collect();
+    }
     let wanted = desired(set);
     if active.len() < wanted {
         plan.create = (wanted - active.len()).min(BURST_REPLICAS);
@@ -69,7 +78,26 @@ pub fn plan(set: &ReplicaSet, candidates: &[Arc<Pod>], related: &[Arc<Pod>]) -> 
         let surplus = (active.len() - wanted).min(BURST_REPLICAS);
         plan.delete = pods::to_delete(&active, related, surplus);
     }
+    let going: HashSet<_> = plan.delete.iter().map(Arc::as_ptr).collect();
+    for slot in &slots {
+        if going.contains(&Arc::as_ptr(slot.first())) {
+            plan.delete.extend_from_slice(&slot.pods()[1..]);
+        } else {
+            plan.delete.extend_from_slice(slot.surplus());
+            plan.extras.extend(slot.missing().filter(|_| !is_pinned(set)));
+        }
+    }
+    plan.extras.truncate(BURST_REPLICAS);
     plan
+}
+
+/// Whether the set's template names one node, so that an extra pod could run nowhere else.
+fn is_pinned(set: &ReplicaSet) -> bool {
+    let spec = set.spec.as_ref().and_then(|spec| spec.template.as_ref()?.spec.as_ref());
+    spec.is_some_and(|spec| {
+        spec.node_name.as_ref().is_some_and(|node| !node.is_empty())
+            || spec.node_selector.as_ref().is_some_and(|labels| labels.contains_key("kubernetes.io/hostname"))
+    })
 }
 
 /// When the next pods may be made, if not now. Each that a node refuses stays to be looked at, and without a pause thousands would. The first time
@@ -92,7 +120,11 @@ pub fn desired(set: &ReplicaSet) -> usize {
 /// A new pod of the set, from its template. `owner` refers to whom the set stands for.
 pub fn new_pod(set: &ReplicaSet, owner: OwnerReference) -> Pod {
     let template = set.spec.as_ref().and_then(|spec| spec.template.clone()).unwrap_or_default();
-    let meta = template.metadata.unwrap_or_default();
+    let mut meta = template.metadata.unwrap_or_default();
+    // A template may have been copied from a pod.
+    if let Some(annotations) = &mut meta.annotations {
+        annotations.retain(|key, _| key != DISPLACED && key != REPLACES);
+    }
     Pod {
         metadata: ObjectMeta {
             generate_name: Some(format!("{}-", set.metadata.name.as_deref().unwrap_or_default())),
@@ -141,7 +173,11 @@ pub fn status(
     let template_labels = template.and_then(|template| template.metadata.as_ref()?.labels.clone()).unwrap_or_default();
     let (mut replicas, mut labelled, mut ready, mut available, mut terminating) = (0, 0, 0, 0, 0);
     let mut next: Option<Timestamp> = None;
-    for pod in owned {
+    let replaced: HashSet<&str> =
+        owned.iter().filter(|pod| pods::is_active(pod)).filter_map(|pod| replaces(pod)).collect();
+    // A displaced pod and its stand-in are one replica, or no rollout would complete while a node is silent.
+    let is_replaced = |pod: &Pod| is_displaced(pod) && replaced.contains(surge::original(pod));
+    for pod in owned.iter().filter(|pod| !is_replaced(pod) || !pods::is_active(pod)) {
         if !pods::is_active(pod) || pods::is_leaving(pod) {
             terminating += i32::from(pods::is_terminating(pod) && !pods::is_finished(pod));
             continue;
@@ -244,6 +280,43 @@ mod tests {
         assert_eq!(plan(&set(1), &[mine("a"), mine("b"), mine("c")], &[]).delete.len(), 2);
         let settled = plan(&set(1), &[mine("a")], &[]);
         assert_eq!((settled.create, settled.delete.len()), (0, 0));
+    }
+
+    fn annotated(uid: &str, annotations: &[(&str, &str)]) -> Arc<Pod> {
+        let mut pod = (*mine(uid)).clone();
+        pod.metadata.annotations =
+            Some(annotations.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect());
+        Arc::new(pod)
+    }
+
+    #[test]
+    fn a_displaced_replica_gets_one_extra_pod_which_goes_when_the_original_is_back() {
+        let outcome = |replicas: i32, pods: &[&Arc<Pod>]| {
+            let pods: Vec<_> = pods.iter().map(|pod| Arc::clone(pod)).collect();
+            let plan = plan(&set(replicas), &pods, &pods);
+            let deleted = plan.delete.iter().map(|pod| pod.metadata.name.as_deref().unwrap());
+            let extras = plan.extras.iter().map(|extra| extra.replaces.as_str());
+            (plan.create, extras.collect::<String>(), deleted.collect::<String>())
+        };
+        let does = |create: usize, extras: &str, deleted: &str| (create, extras.to_owned(), deleted.to_owned());
+        let (a, b, x) = (mine("a"), mine("b"), annotated("x", &[(REPLACES, "a")]));
+        let (silent_a, silent_b) = (annotated("a", &[(DISPLACED, "true")]), annotated("b", &[(DISPLACED, "true")]));
+        assert_eq!(outcome(2, &[&silent_a, &b]), does(0, "a", ""));
+        assert_eq!(outcome(2, &[&silent_a, &b, &x]), does(0, "", ""));
+        let status = status(&set(2), &[silent_a.clone(), b.clone(), x.clone()], None, Timestamp::now()).0;
+        assert_eq!(status.replicas, 2);
+        assert_eq!(outcome(2, &[&x, &a, &b]), does(0, "", "x"), "the original stays");
+        assert_eq!(outcome(2, &[&a, &silent_b, &x]), does(0, "b", "x"), "one returns as another falls silent");
+        assert_eq!(outcome(2, &[&x, &b]), does(0, "", ""), "the original was evicted");
+        assert_eq!(outcome(0, &[&silent_a, &x]), does(0, "", "ax"));
+        let silent_x = annotated("x", &[(REPLACES, "a"), (DISPLACED, "true")]);
+        assert_eq!(outcome(1, &[&silent_a, &silent_x]), does(0, "a", ""));
+
+        let mut waiting = (*x).clone();
+        waiting.spec.as_mut().unwrap().node_name = None;
+        let waiting = Arc::new(waiting);
+        assert_eq!(outcome(1, &[&silent_a, &waiting]), does(0, "", ""));
+        assert_eq!(outcome(1, &[&waiting]), does(0, "", "x"), "its successor may use every node");
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 pub mod core;
 mod reconciler;
+pub mod surge;
 
 use std::sync::Arc;
 

@@ -98,17 +98,16 @@ impl<K: Replicated> Reconciler for Replicas<K> {
         self.synced.wait().await;
         let Some((object, set, plan)) = self.plan(&key) else { return Ok(Next::Gone) };
         self.pods.claim(&*object, &plan.adopt, &plan.release).await.map_err(ReconcileError::from)?;
-        let held = if plan.create > 0 { core::held_until(&set, &plan.owned, Timestamp::now()) } else { None };
-        let failure = if held.is_some() {
-            None
-        } else if plan.create > 0 {
+        let creates = plan.create > 0 || !plan.extras.is_empty();
+        let held = if creates { core::held_until(&set, &plan.owned, Timestamp::now()) } else { None };
+        let mut failure = None;
+        if creates && held.is_none() {
             let pod = core::new_pod(&set, controller_reference(K::API_VERSION, K::KIND, object.metadata()));
-            self.pods.create_all(&*object, &vec![&pod; plan.create]).await
-        } else if plan.delete.is_empty() {
-            None
-        } else {
-            self.pods.delete_all(&*object, &plan.delete).await
-        };
+            let extras: Vec<Pod> = plan.extras.iter().map(|extra| extra.apply(pod.clone())).collect();
+            let pods: Vec<&Pod> = std::iter::repeat_n(&pod, plan.create).chain(&extras).collect();
+            failure = self.pods.create_all(&*object, &pods).await;
+        }
+        let failure = self.pods.delete_all(&*object, &plan.delete).await.or(failure);
         let now = Timestamp::now();
         // What was just made or deleted is in the index; the status tells of it in the next pass.
         let (status, next) = core::status(&set, &plan.owned, failure.as_ref(), now);

@@ -1,7 +1,7 @@
 //! StatefulSets: pods with a name and a storage each, made and replaced in order, and never two of one name.
 //!
-//! Their pods are exclusive (`phalanx_pods::is_exclusive`): a node that is declared lost has stopped them by then, so they are deleted at once
-//! and made again elsewhere. An update whose pods do not become ready is taken back where the set asks for that (`rollback`).
+//! The pod of a silent node is made again only when `nodes` has removed it, which takes fencing or proof of the node's death.
+//! An update whose pods do not become ready is taken back where the set asks for that (`rollback`).
 
 pub mod core;
 mod identity;

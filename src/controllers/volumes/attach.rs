@@ -11,12 +11,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use phalanx_machine::lists::Order;
 
 use crate::edge::until;
+use crate::nodes::core::is_out_of_service;
 use phalanx_plane::storage::volume_name;
 
 /// A node that is not ready for so long is not asked any more whether it has a volume mounted.
 const SILENT_MAX: Duration = Duration::from_secs(6 * 60);
-/// By this taint people say that a node is switched off.
-const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 /// So begin the names of all attachments that are made here.
 const PREFIX: &str = "csi-";
 
@@ -69,8 +68,7 @@ pub fn detached_after(node: Option<&Node>, volume: &str, now: Timestamp) -> Opti
     let Some(node) = node else { return Some(Duration::ZERO) };
     let status = node.status.as_ref();
     let uses = status.and_then(|status| status.volumes_in_use.as_deref()).unwrap_or_default();
-    let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
-    if !uses.iter().any(|used| used == volume) || taints.iter().any(|taint| taint.key == OUT_OF_SERVICE) {
+    if !uses.iter().any(|used| used == volume) || is_out_of_service(node) {
         return Some(Duration::ZERO);
     }
     let mut conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
@@ -119,7 +117,7 @@ mod tests {
         let (used, early) = ("kubernetes.io/csi/d^h", "2026-01-01T00:00:00Z");
         assert_eq!(after("True", early, "a", used), None);
         assert_eq!(after("True", early, "a", "other"), Some(Duration::ZERO));
-        assert_eq!(after("True", early, OUT_OF_SERVICE, used), Some(Duration::ZERO));
+        assert_eq!(after("True", early, crate::nodes::core::OUT_OF_SERVICE, used), Some(Duration::ZERO));
         assert_eq!(after("Unknown", early, "a", used), Some(Duration::ZERO));
         assert_eq!(after("Unknown", "2026-01-01T00:09:00Z", "a", used), Some(Duration::from_secs(300)));
         assert_eq!(detached_after(None, used, now), Some(Duration::ZERO));

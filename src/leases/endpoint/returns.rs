@@ -39,9 +39,9 @@ impl LeaseEndpoint {
 impl Shared {
     pub(super) fn tell_leaving(&self) {
         self.state.lock().said_leaving = Some(self.now());
-        let servers = self.servers.borrow().clone();
-        for server in servers {
-            self.send(&server, &LeaseDatagram::Leaving { back_ms: RETURN_MS });
+        self.send_to_servers(&LeaseDatagram::Leaving { back_ms: RETURN_MS });
+        if self.is_only_server() {
+            self.transport.peers().iter().for_each(|peer| self.send(&peer.node, &LeaseDatagram::Restarting));
         }
     }
 

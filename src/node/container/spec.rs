@@ -1,7 +1,7 @@
 //! What a runtime has to know to run a container: its manifest, completed with what the pod and this node have.
 //!
 //! Fails where something is missing that may still come. Must never start anything; called by the Container actor before each run.
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::Container as ContainerV1;
 
@@ -9,12 +9,12 @@ use super::Slot;
 use crate::base::Base;
 use crate::env::{self, SourceKind, Sources};
 use crate::env_files;
-use crate::sync::is_exclusive;
-use crate::volumes::{self, memory};
+use crate::volumes;
 use phalanx_api::landlock::{self, Landlock};
 use phalanx_api::{typed, typed_text};
 use phalanx_machine::errors::in_one_line;
 use phalanx_machine::files::{self, Survives};
+use phalanx_pods::failover::Fencing;
 use phalanx_pods::pod_level;
 use phalanx_runtime::signal;
 use phalanx_runtime::{ContainerSpec, RuntimeError};
@@ -77,7 +77,7 @@ impl Slot {
             image: container.image.clone().unwrap_or_default(),
             pod_ip: self.pod_ip(),
             port,
-            bound_to: is_exclusive(&self.pod).then(|| self.agent.layout.lock()),
+            bound_to: (self.fencing() != Fencing::Off).then(|| self.agent.layout.lock()),
             lease: self.lease()?,
             tty: self.spec.tty == Some(true),
             stdin: self.spec.stdin == Some(true),
@@ -124,12 +124,7 @@ impl Slot {
     /// What an exclusive container goes by while this agent stands still. Without a tmpfs there is nothing: whoever renews the lease must not wait
     /// for a disk.
     fn lease(&self) -> Result<Option<PathBuf>, RuntimeError> {
-        if !is_exclusive(&self.pod) {
-            return Ok(None);
-        }
-        let place = || memory::in_memory(self.agent.layout.root()).map(|dir| Some(dir?.join("lease")));
-        let file = self.agent.lease.open(place).map_err(|error| RuntimeError::Config(in_one_line(&error)))?;
-        Ok(file.map(Path::to_owned))
+        self.agent.leases.bind(self.uid(), self.fencing()).map_err(|error| RuntimeError::Config(in_one_line(&error)))
     }
 
     /// Where command line, environment and their sources are kept: in memory where there are Secrets among them.

@@ -15,10 +15,10 @@ use crate::control_plane::EventType;
 use crate::pod::ordered_grace;
 use crate::prober::ProbeAction;
 use crate::services::withdrawn;
-use crate::sync::is_exclusive;
 use phalanx_api::kinds::{CUT_OFF, KILLED_WITH, NODE_STOPPED};
 use phalanx_machine::errors::in_one_line;
 use phalanx_machine::seconds;
+use phalanx_pods::failover::{Fencing, fencing};
 use phalanx_runtime::{Container, ExitStatus, SHIM_KILLED, SIGKILL_EXIT_CODE};
 
 /// From its signal on a container has at least this, however short its grace is or whatever its hook left of it (kubelet's
@@ -89,6 +89,15 @@ impl Slot {
         self.agent.assignments.find(self.uid()).is_some_and(|known| known.pod.metadata.deletion_timestamp.is_some())
     }
 
+    /// The pod's fencing as it is now: a default one can be lifted while it runs.
+    pub(super) fn fencing(&self) -> Fencing {
+        self.agent.assignments.find(self.uid()).map_or_else(|| fencing(&self.pod), |known| fencing(&known.pod))
+    }
+
+    fn is_fenced(&self) -> bool {
+        self.agent.assignments.find(self.uid()).is_some_and(|known| known.is_fenced())
+    }
+
     fn has_no_grace(&self) -> bool {
         self.agent.assignments.find(self.uid()).is_some_and(|known| ordered_grace(&known) == Some(0))
     }
@@ -102,9 +111,12 @@ impl Slot {
         if exit.message.as_deref() == Some(SHIM_KILLED) {
             return ExitStatus { message: Some(KILLED_WITH[usize::from(was_watched)].to_owned()), ..exit };
         }
-        let is_fenced = || self.agent.assignments.find(self.uid()).is_some_and(|known| known.is_fenced());
-        let is_cut_off = || !self.agent.halt.is_ordered() && (self.agent.lease.is_over() || is_fenced());
-        if was_killed && was_watched && is_exclusive(&self.pod) && is_cut_off() {
+        let is_cut_off = || match self.fencing() {
+            Fencing::Off => false,
+            Fencing::NodeLease => self.agent.leases.node.is_over() || self.is_fenced(),
+            Fencing::Lease(_) => self.agent.leases.left(self.uid()).is_zero() || self.is_fenced(),
+        };
+        if was_killed && was_watched && !self.agent.halt.is_ordered() && is_cut_off() {
             self.event(EventType::Warning, NODE_STOPPED, format!("Container {} was stopped: {CUT_OFF}", self.name()));
             return exit.because(NODE_STOPPED, CUT_OFF);
         }
@@ -119,7 +131,7 @@ impl Slot {
 
     /// Who must never run twice may be running elsewhere already.
     fn must_end_at_once(&self) -> bool {
-        self.agent.halt.is_at_once() || is_exclusive(&self.pod) && self.has_no_grace()
+        self.agent.halt.is_at_once() || self.fencing() != Fencing::Off && self.has_no_grace()
     }
 }
 
@@ -165,7 +177,7 @@ impl Time {
     /// Nobody is to be sent to a container that has been told to go.
     pub(crate) async fn withdrawn(&mut self, container: &Arc<dyn Container>) {
         let slot = self.slot.clone();
-        if slot.has_no_grace() {
+        if slot.has_no_grace() || slot.is_fenced() {
             return;
         }
         tokio::select! {

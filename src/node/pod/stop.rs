@@ -195,7 +195,7 @@ impl PodActor {
         self.current_status(assignment)
     }
 
-    /// The pod is none of this node's any more, or was fenced, and nothing of it runs: clears the disk.
+    /// The pod is none of this node's any more, or was fenced, and nothing of it runs. Clears the disk, except of a fenced pod: that still exists.
     pub(super) fn finish(&mut self, assignment: Assignment, ctx: &mut Ctx<Self>) {
         self.finishing = true;
         self.agent.board.forget(&self.uid);
@@ -205,6 +205,11 @@ impl PodActor {
         let sync = ctx.system().named::<SyncActor>(&format!("{parent}/sync"));
         let (uid, base, runtime) = (self.uid.clone(), self.base.clone(), self.runtime.clone());
         let kept = assignment.is_fenced().then(|| self.status_to_go_on_from(&assignment));
+        if let Some(status) = &kept {
+            // It must be in no Service from the moment that the control plane hears of this node again.
+            self.agent.board.put(self.report_of(&assignment, status.clone()));
+        }
+        let is_kept = kept.is_some();
         let clear = async move {
             // Its address may be given away only when its sandbox is gone.
             if let (Some(base), Some(runtime)) = (base, runtime) {
@@ -214,16 +219,17 @@ impl PodActor {
                     tokio::time::sleep(retry.next()).await;
                 }
             }
-            let remove = move || {
-                // First, for an agent that dies meanwhile. The sync actor removes the status of any other pod.
-                if let Some(status) = &kept {
+            let remove = move || match &kept {
+                Some(status) => {
+                    // First, for an agent that dies meanwhile. The sync actor removes the status of any other pod.
                     agent.layout.write_status(assignment.uid(), status);
+                    agent.layout.remove_containers(assignment.uid());
                 }
-                agent.remove_content(&assignment);
+                None => agent.remove_content(&assignment),
             };
             let _ = phalanx_tasks::blocking(remove).await;
             // A sync actor that is just being restarted finds the assignment and starts a Pod actor that ends as this one.
-            let _ = sync.ask(Finished { uid }).await;
+            let _ = sync.ask(Finished { uid, is_kept }).await;
         };
         ctx.pipe(clear, |_, (), ctx| ctx.stop(Exit::Normal));
     }

@@ -25,7 +25,7 @@ pub(super) use policies::{Policies, Rights, Written};
 use super::decoded::Decoded;
 use super::{Registry, WriteOptions, codec};
 use phalanx_api::pod_security::Policy;
-use phalanx_api::{Cause, Kind, Object, Status, meta, warnings};
+use phalanx_api::{Cause, Kind, Object, Status, failover, meta, warnings};
 use phalanx_store::{Consistency, RangeRequest};
 
 /// What other objects say that new ones ask about.
@@ -67,6 +67,7 @@ impl Registry {
                     service_account::admit(self, request, object).await?;
                     priority::admit(self, request, object).await?;
                     self.tell_place(object);
+                    self.admit_fencing(object).await?;
                     runtime_class::admit(self, request, object).await
                 };
                 Box::pin(admitted).await
@@ -102,6 +103,11 @@ impl Registry {
         }
         if old.is_none() && kind.is("certificates.k8s.io", "CertificateSigningRequest") {
             client_request::admit(kind, new)?;
+        }
+        // Only users are refused: a controller must keep creating pods from a template that was stored before this rule.
+        let causes = if options.by_user { failover::validate(kind, old, new) } else { Vec::new() };
+        if !causes.is_empty() {
+            return Err(Status::invalid(kind, meta::name(new), causes));
         }
         let request = &Request { kind, namespace, by_user: options.by_user };
         if policies::is_policy_or_binding(kind) {

@@ -1,9 +1,9 @@
-//! What ends a container that must not run twice: the death of its agent, and the end of the node's lease while the agent stands still.
+//! What ends a fenced container: the end of its lease, also while its agent is frozen, dead or restarting.
 //!
 //! ```text
-//! agent ── holds ──> a lock, which the kernel gives back when it dies
-//!       ── with each renewal of the lease ──> a file in memory: until when it is held
-//!                   ▲ both are looked at by the shims of exclusive containers, and by the guards of `containerd`
+//! agent ── with each renewal of the lease ──> a file in memory: until when it is held
+//!       ── holds ──> a lock, which the kernel gives back when it dies; it counts where there is no such file
+//!                   ▲ both are looked at by the shims of fenced containers, and by the guards of `containerd`
 //! ```
 //! A process that is frozen (SIGSTOP, a debugger, swap) keeps its locks and says nothing, so its shims know the time themselves. It is that of
 //! `CLOCK_BOOTTIME`, which goes on while the machine sleeps and which nobody can set (clock_gettime(2)). Where all servers sleep with the machine it
@@ -40,6 +40,45 @@ fn now_ms(clock: ClockId) -> u64 {
 
 // ---- the agent's side -----------------------------------------------------------------------------------------------------------
 
+/// The end of a pod's own lease, on the clock that shims read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Deadline(u64);
+
+impl Deadline {
+    /// That of a pod whose fence is lifted.
+    pub const NEVER: Self = Self(!STANDS_STILL);
+
+    pub fn now() -> Self {
+        Self(now_ms(ClockId::CLOCK_BOOTTIME))
+    }
+
+    #[must_use]
+    pub fn after(self, time: Duration) -> Self {
+        Self(self.0.saturating_add(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)).min(Self::NEVER.0))
+    }
+
+    pub fn left(self) -> Duration {
+        Duration::from_millis(left_of(self.0))
+    }
+
+    /// The deadline in a lease file; `None` where it cannot be read.
+    pub fn read(lease: &Path) -> Option<Self> {
+        let mut until_ms = [0; 8];
+        File::open(lease).and_then(|file| file.read_exact_at(&mut until_ms, 0)).ok()?;
+        Some(Self(u64::from_le_bytes(until_ms)))
+    }
+
+    /// Replaces a lease file, or a link to one.
+    ///
+    /// # Errors
+    /// It cannot be written.
+    pub fn write(self, lease: &Path) -> io::Result<()> {
+        let next = lease.with_extension("next");
+        std::fs::write(&next, self.0.to_le_bytes())?;
+        std::fs::rename(next, lease)
+    }
+}
+
 /// Until when a node holds its lease, for its shims. Nothing is written before somebody needs it.
 #[derive(Debug, Default)]
 pub struct LeaseFile {
@@ -50,9 +89,34 @@ pub struct LeaseFile {
     /// It was renewed since then.
     renewed: Notify,
     file: OnceLock<(PathBuf, File)>,
+    is_inherited: bool,
 }
 
 impl LeaseFile {
+    /// Continues the file of the node's previous agent, if its lease is still held: the containers that it guards run on.
+    pub fn inherited(path: PathBuf) -> Self {
+        let mut lease = Self::default();
+        let held = Deadline::read(&path).filter(|until| !until.left().is_zero());
+        if let Some((Deadline(until_ms), file)) =
+            held.and_then(|until| Some((until, File::options().write(true).open(&path).ok()?)))
+        {
+            lease.until_ms.store(until_ms, Ordering::SeqCst);
+            lease.latest_ms.store(until_ms, Ordering::SeqCst);
+            (lease.file, lease.is_inherited) = ((path, file).into(), true);
+        }
+        lease
+    }
+
+    /// Whether it continues the lease of the previous agent.
+    pub fn is_inherited(&self) -> bool {
+        self.is_inherited
+    }
+
+    /// For how many milliseconds shims take the lease as held.
+    pub fn left_ms(&self) -> u64 {
+        left_of(self.until_ms.load(Ordering::SeqCst))
+    }
+
     /// The lease is held until then, in milliseconds of `CLOCK_BOOTTIME`. Never blocks.
     ///
     /// Once it has been over, shims hear of it again with [`LeaseFile::settle`], however long that takes: the pods may run elsewhere, and an agent that
@@ -141,9 +205,11 @@ impl<'a> Bound<'a> {
 
     /// Whether it has to end.
     pub fn is_over(&self) -> bool {
-        // Who reads while the agent writes may find half of it, and looks again.
-        let is_lapsed = |lease: &Path| left_ms(lease) == Some(0) && left_ms(lease) == Some(0);
-        self.lock.is_some_and(is_abandoned) || self.lease.is_some_and(is_lapsed)
+        match self.lease.and_then(left_ms) {
+            // Who reads while the agent writes may find half of it, and looks again.
+            Some(left) => left == 0 && self.lease.and_then(left_ms) == Some(0),
+            None => self.lock.is_some_and(is_abandoned),
+        }
     }
 
     /// Asked before anything is started: an agent that has stood still finds its container dead, and would start it again before it hears that the pod
@@ -182,9 +248,7 @@ fn is_abandoned(lock: &Path) -> bool {
 
 /// For how long the lease is held still. `None` for a file that cannot be read: then the lock has to do.
 fn left_ms(lease: &Path) -> Option<u64> {
-    let mut until_ms = [0; 8];
-    File::open(lease).and_then(|file| file.read_exact_at(&mut until_ms, 0)).ok()?;
-    Some(left_of(u64::from_le_bytes(until_ms)))
+    Deadline::read(lease).map(|Deadline(until_ms)| left_of(until_ms))
 }
 
 fn left_of(until_ms: u64) -> u64 {
@@ -197,6 +261,22 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
+
+    #[test]
+    fn a_lease_outlives_its_agent_and_the_next_one_continues_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let (lock, path) = (dir.path().join("lock"), dir.path().join("lease"));
+        let bound = Bound { lock: Some(&lock), lease: Some(&path) };
+        Deadline::now().after(Duration::from_secs(60)).write(&path).unwrap();
+        assert!(!bound.is_over(), "nobody holds the lock");
+        let next = LeaseFile::inherited(path.clone());
+        assert!(next.left_ms() > 0);
+        next.hold_until(1);
+        assert!(bound.is_over());
+        assert_eq!(LeaseFile::inherited(path.clone()).left_ms(), 0);
+        Deadline::NEVER.write(&path).unwrap();
+        assert!(!bound.is_over());
+    }
 
     #[test]
     fn a_shim_knows_by_itself_when_the_lease_of_a_frozen_agent_is_over() {

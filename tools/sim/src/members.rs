@@ -88,7 +88,6 @@ impl Member {
         let leases = LeaseEndpoint::start(transport.clone(), LeaseTimes::default(), cluster.servers.subscribe(), heard);
         // The machine on which all of this runs may sleep. Those that are simulated do not.
         leases.share_sleep(true);
-        leases.await_leader(true);
         let boot = Boot { name: transport.node().to_string(), cluster: cluster.clone(), transport, leases };
         let mut tasks = JoinSet::new();
         tasks.spawn(boot.clone().meet_others());
@@ -113,7 +112,6 @@ impl Boot {
     /// From now on these pods run here, and no others.
     pub fn run_pods(&self, pods: BTreeSet<u64>) {
         self.leases.need(!pods.is_empty());
-        self.leases.await_leader(false);
         let notes = &self.cluster.notes;
         let begun = notes.invariants.lock().exclusive.run(notes.elapsed().as_millis(), &self.name, pods);
         (0..begun).for_each(|_| notes.count("exclusive pods that began"));
@@ -121,9 +119,7 @@ impl Boot {
 
     /// Nothing exclusive runs here any more.
     pub fn end_pods(&self) {
-        if self.cluster.notes.invariants.lock().exclusive.end(&self.name) {
-            self.leases.await_leader(true);
-        }
+        self.cluster.notes.invariants.lock().exclusive.end(&self.name);
     }
 
     /// Has the transport look for the others, for as long as they belong to the cluster.

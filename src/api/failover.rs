@@ -1,0 +1,343 @@
+//! Failover settings, and the values of the annotation `phalanx.dev/exclusive`. `docs/failover.md` describes both for users.
+//!
+//! Pure. Invalid values are rejected when a user writes them, and ignored when they are found in a stored object.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::meta::{self, EXCLUSIVE, EXCLUSIVE_DEFAULT};
+use super::validate::Causes;
+use super::{Cause, Kind, Object};
+
+/// The namespace of the ConfigMap with the cluster's settings.
+pub const SETTINGS_NAMESPACE: &str = "kube-system";
+/// The name of that ConfigMap.
+pub const SETTINGS_NAME: &str = "phalanx-failover";
+/// The label by which each pod of a StatefulSet states its own name.
+pub const STATEFUL_NAME: &str = "statefulset.kubernetes.io/pod-name";
+
+/// The settings that a node can override, each with the annotation of the Node that does so.
+const NODE_ANNOTATIONS: [(&str, &str); 4] = [
+    ("suspectAfter", "phalanx.dev/suspect-after"),
+    ("suspectAfterMax", "phalanx.dev/suspect-after-max"),
+    ("keepEndpointsFor", "phalanx.dev/keep-endpoints-for"),
+    ("evictAfter", "phalanx.dev/evict-after"),
+];
+/// Nodes renew every 150 ms, so a shorter timeout would suspect healthy ones.
+const SUSPECT_AFTER_MIN: Duration = Duration::from_millis(200);
+/// A pod's own lease is renewed through the API, which is too slow for less.
+const LEASE_MIN: Duration = Duration::from_secs(1);
+/// Bounds every duration, so that adding one to a clock cannot overflow.
+const DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// Whether a pod stops when its node loses contact, so that it can be replaced without proof of the node's death.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fencing {
+    /// `"false"`: silence never stops the pod.
+    Off,
+    /// `"true"`: the pod is killed when its node's lease ends.
+    NodeLease,
+    /// A duration such as `"10s"`: the pod has a lease of its own, of this length.
+    Lease(Duration),
+}
+
+impl Fencing {
+    /// Parses a value of the annotation.
+    ///
+    /// # Errors
+    /// What a valid value looks like.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        match text.trim() {
+            "false" => Ok(Self::Off),
+            "true" => Ok(Self::NodeLease),
+            length => duration(length, LEASE_MIN).map(Self::Lease).map_err(|_| {
+                r#"must be "true", "false", or a lease length of at least one second, such as "10s""#.into()
+            }),
+        }
+    }
+
+    /// The fencing of a pod, given a lookup of its annotations. A StatefulSet's pod that has neither annotation was created by a version that fenced
+    /// all of them, and that may still be leading.
+    pub fn of_pod<'a>(annotation: impl Fn(&str) -> Option<&'a str>, is_stateful: bool) -> Self {
+        let parsed = |key| Self::parse(annotation(key)?).ok();
+        let default = || if is_stateful { parsed(EXCLUSIVE_DEFAULT).unwrap_or(Self::NodeLease) } else { Self::Off };
+        parsed(EXCLUSIVE).unwrap_or_else(default)
+    }
+
+    /// The value of the annotation.
+    pub fn text(self) -> String {
+        match self {
+            Self::Off => "false".to_owned(),
+            Self::NodeLease => "true".to_owned(),
+            Self::Lease(length) if length.subsec_millis() == 0 => format!("{}s", length.as_secs()),
+            Self::Lease(length) => format!("{}ms", length.as_millis()),
+        }
+    }
+}
+
+/// The timing of a lease that a pod has of its own, by its length.
+///
+/// A renewal is a linearizable read that finds the pod assigned and its node not marked as lost. The pod is removed no earlier than one length after
+/// that mark was written, so the lease may count from when the renewal was asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PodLease(pub Duration);
+
+/// What a node must do with a pod that has a [`PodLease`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaseStep {
+    Run,
+    /// Send SIGTERM, and SIGKILL after this time.
+    Stop {
+        grace: Duration,
+    },
+}
+
+impl PodLease {
+    pub fn renew_every(self) -> Duration {
+        self.0 / 10
+    }
+
+    /// How long to wait for a renewal before asking again.
+    pub fn answer_within(self) -> Duration {
+        (self.0 / 5).max(Duration::from_secs(1))
+    }
+
+    /// How long the lease holds after its renewal was asked for. The margin allows for drifting clocks and late shims.
+    pub fn holds_for(self) -> Duration {
+        self.0.saturating_sub(self.0 / 1_000 + Duration::from_millis(150))
+    }
+
+    /// The last third of the lease is the pod's time to shut down.
+    pub fn step(self, left: Duration) -> LeaseStep {
+        if left > self.0 / 3 { LeaseStep::Run } else { LeaseStep::Stop { grace: left } }
+    }
+}
+
+/// The times and limits of failover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// The shortest silence after which a node is suspect.
+    pub suspect_after: Duration,
+    /// The longest that this timeout grows on a slow or unreliable link.
+    pub suspect_after_max: Duration,
+    /// How long the pods of a silent node stay in Services that have no other endpoint.
+    pub keep_endpoints_for: Duration,
+    /// How long the pods of a lost node stay, unless they have a toleration of their own.
+    pub evict_after: Duration,
+    /// The share of silent nodes at which evictions stop and extra replicas are rate-limited.
+    pub brake_percent: u32,
+    /// The time between two nodes whose pods get extra replicas while that limit applies.
+    pub surge_interval: Duration,
+    /// The fencing of StatefulSet pods that have no annotation.
+    pub exclusive: Fencing,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            suspect_after: Duration::from_millis(250),
+            suspect_after_max: Duration::from_secs(5),
+            // Kubernetes' `node-monitor-grace-period` and `default-unreachable-toleration-seconds`.
+            keep_endpoints_for: Duration::from_secs(50),
+            evict_after: Duration::from_secs(300),
+            brake_percent: 33,
+            surge_interval: Duration::from_secs(2),
+            exclusive: Fencing::Off,
+        }
+    }
+}
+
+impl Settings {
+    /// These settings with the valid entries of the cluster's ConfigMap applied.
+    #[must_use]
+    pub fn with_config_map(mut self, config_map: &Object) -> Self {
+        for (key, value) in config_map["data"].as_object().into_iter().flatten() {
+            let _ = self.set(key, value.as_str().unwrap_or_default());
+        }
+        self
+    }
+
+    /// These settings with the valid annotations of a Node applied.
+    #[must_use]
+    pub fn for_node<'a>(mut self, annotation: impl Fn(&str) -> Option<&'a str>) -> Self {
+        for (key, name) in NODE_ANNOTATIONS {
+            if let Some(value) = annotation(name) {
+                let _ = self.set(key, value);
+            }
+        }
+        self
+    }
+
+    fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
+        match key {
+            "suspectAfter" => self.suspect_after = duration(value, SUSPECT_AFTER_MIN)?,
+            "suspectAfterMax" => self.suspect_after_max = duration(value, SUSPECT_AFTER_MIN)?,
+            "keepEndpointsFor" => self.keep_endpoints_for = duration(value, Duration::ZERO)?,
+            "evictAfter" => self.evict_after = duration(value, Duration::ZERO)?,
+            "surgeInterval" => self.surge_interval = duration(value, Duration::ZERO)?,
+            "exclusive" => self.exclusive = Fencing::parse(value)?,
+            "brakePercent" => {
+                let percent = value.trim().parse().ok().filter(|percent| (1..=100).contains(percent));
+                self.brake_percent = percent.ok_or("must be a whole number from 1 to 100")?;
+            }
+            _ => {
+                return Err("unknown setting; the settings are suspectAfter, suspectAfterMax, keepEndpointsFor, \
+                            evictAfter, brakePercent, surgeInterval and exclusive"
+                    .to_owned());
+            }
+        }
+        Ok(())
+    }
+}
+
+fn duration(text: &str, min: Duration) -> Result<Duration, String> {
+    let parsed = text.trim().parse::<jiff::SignedDuration>().ok().and_then(|parsed| Duration::try_from(parsed).ok());
+    parsed.filter(|parsed| (min..=DURATION_MAX).contains(parsed)).ok_or_else(|| {
+        format!(r#"must be a duration such as "500ms", "10s" or "5m", from {}ms to one year"#, min.as_millis())
+    })
+}
+
+/// Whether a pod belongs to a StatefulSet, or did before the set was deleted with `--cascade=orphan`.
+pub fn is_stateful(pod: &Object) -> bool {
+    let owners = pod["metadata"]["ownerReferences"].as_array();
+    owners.into_iter().flatten().any(|owner| owner["kind"] == "StatefulSet")
+        || meta::label(pod, STATEFUL_NAME).is_some_and(|name| name == meta::name(pod))
+}
+
+/// The fencing of a pod.
+pub fn fencing(pod: &Object) -> Fencing {
+    Fencing::of_pod(|key| meta::annotation(pod, key), is_stateful(pod))
+}
+
+/// Records the cluster's default in a pod, so that its node and every later leader agree on it.
+pub fn set_default(pod: &mut Object, default: Fencing) {
+    meta::child_mut(&mut pod["metadata"], "annotations").insert(EXCLUSIVE_DEFAULT.to_owned(), default.text().into());
+}
+
+/// Lets an update switch a pod's default fencing off, and undoes any other change to it: running containers cannot become fenced.
+pub(crate) fn keep_default(old: &Object, new: &mut Object) {
+    let default = |pod| meta::annotation(pod, EXCLUSIVE_DEFAULT).map(|text| Fencing::parse(text).ok());
+    match (default(old), default(new)) {
+        (_, Some(Some(Fencing::Off))) => {}
+        (Some(Some(before)), _) => set_default(new, before),
+        _ if is_stateful(new) && !is_stateful(old) => set_default(new, Fencing::Off),
+        (_, Some(Some(_))) => set_default(new, Fencing::NodeLease),
+        _ => {}
+    }
+}
+
+/// The invalid failover settings and annotations that a write would introduce.
+pub fn validate(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<Cause> {
+    let mut causes = Causes::default();
+    let mut check = |pointer: &str, key: &str, parse: &dyn Fn(&str) -> Result<(), String>| {
+        let value = |object: &Object| object.pointer(pointer).and_then(|map| map.get(key)).cloned();
+        let Some(written) = value(new).filter(|written| old.and_then(value).as_ref() != Some(written)) else { return };
+        if let Err(why) = parse(written.as_str().unwrap_or_default()) {
+            causes.invalid(format_args!("{}[{key}]", pointer[1..].replace('/', ".")), &written, &why);
+        }
+    };
+    let exclusive = |text: &str| Fencing::parse(text).map(drop);
+    match (kind.group.as_str(), kind.kind.as_str()) {
+        ("", "ConfigMap") if meta::name(new) == SETTINGS_NAME && meta::namespace(new) == SETTINGS_NAMESPACE => {
+            for key in new.get("data").and_then(Value::as_object).into_iter().flat_map(|data| data.keys()) {
+                check("/data", key, &|text| Settings::default().set(key, text));
+            }
+        }
+        ("", "Node") => {
+            for (key, name) in NODE_ANNOTATIONS {
+                check("/metadata/annotations", name, &|text| Settings::default().set(key, text));
+            }
+        }
+        ("", "Pod") => check("/metadata/annotations", EXCLUSIVE, &exclusive),
+        ("batch", "CronJob") => check("/spec/jobTemplate/spec/template/metadata/annotations", EXCLUSIVE, &exclusive),
+        ("apps" | "batch", _) | ("", "ReplicationController") => {
+            check("/spec/template/metadata/annotations", EXCLUSIVE, &exclusive);
+        }
+        _ => {}
+    }
+    causes.into_list()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::Kinds;
+
+    fn pod(is_stateful: bool, annotations: Value) -> Object {
+        let labels = if is_stateful { json!({STATEFUL_NAME: "db-0"}) } else { json!({}) };
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "db-0", "labels": labels, "annotations": annotations}})
+    }
+
+    #[test]
+    fn a_pods_own_annotation_wins_over_the_default_and_old_stateful_pods_stay_fenced() {
+        let ten = Fencing::Lease(Duration::from_secs(10));
+        for (is_stateful, annotations, expected) in [
+            (false, json!({}), Fencing::Off),
+            (false, json!({EXCLUSIVE: "true"}), Fencing::NodeLease),
+            (false, json!({EXCLUSIVE: "10s"}), ten),
+            (false, json!({EXCLUSIVE: "yes", EXCLUSIVE_DEFAULT: "true"}), Fencing::Off),
+            (true, json!({}), Fencing::NodeLease),
+            (true, json!({EXCLUSIVE: "false"}), Fencing::Off),
+            (true, json!({EXCLUSIVE_DEFAULT: "false"}), Fencing::Off),
+            (true, json!({EXCLUSIVE: "10s", EXCLUSIVE_DEFAULT: "false"}), ten),
+        ] {
+            assert_eq!(fencing(&pod(is_stateful, annotations.clone())), expected, "{is_stateful} {annotations}");
+            assert_eq!(Fencing::parse(&expected.text()), Ok(expected));
+        }
+    }
+
+    #[test]
+    fn an_update_can_only_switch_the_default_off() {
+        let updated = |old: Object, mut new: Object| {
+            keep_default(&old, &mut new);
+            fencing(&new)
+        };
+        let with = |default: &str| pod(true, json!({EXCLUSIVE_DEFAULT: default}));
+        assert_eq!(updated(with("true"), with("false")), Fencing::Off);
+        assert_eq!(updated(with("false"), with("true")), Fencing::Off);
+        assert_eq!(updated(with("false"), pod(true, json!({}))), Fencing::Off);
+        assert_eq!(updated(pod(true, json!({})), with("10s")), Fencing::NodeLease);
+        assert_eq!(updated(pod(false, json!({})), pod(true, json!({}))), Fencing::Off, "adopted while it runs");
+    }
+
+    #[test]
+    fn a_node_overrides_the_cluster_and_invalid_stored_values_are_ignored() {
+        let data = json!({"data": {"evictAfter": "1m30s\r\n", "suspectAfter": "1ms", "brakePercent": "50"}});
+        let cluster = Settings::default().with_config_map(&data);
+        let evict_after = Duration::from_secs(90);
+        assert_eq!(cluster, Settings { evict_after, brake_percent: 50, ..Settings::default() });
+        let node = cluster.for_node(|key| (key == "phalanx.dev/suspect-after").then_some("2s"));
+        assert_eq!(node, Settings { suspect_after: Duration::from_secs(2), ..cluster });
+    }
+
+    #[test]
+    fn a_typo_is_rejected_unless_it_was_stored_before() {
+        let kinds = Kinds::builtin();
+        let template = json!({"template": {"metadata": {"annotations": {EXCLUSIVE: "10"}}}});
+        let settings = json!({"name": SETTINGS_NAME, "namespace": SETTINGS_NAMESPACE});
+        let node = json!({"annotations": {"phalanx.dev/evict-after": "-1s"}});
+        for (object, field) in [
+            (pod(false, json!({EXCLUSIVE: "100ms"})), "metadata.annotations[phalanx.dev/exclusive]"),
+            (
+                json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "spec": template}),
+                "spec.template.metadata.annotations[phalanx.dev/exclusive]",
+            ),
+            (
+                json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": settings, "data": {"evict": "1s"}}),
+                "data[evict]",
+            ),
+            (
+                json!({"apiVersion": "v1", "kind": "Node", "metadata": node}),
+                "metadata.annotations[phalanx.dev/evict-after]",
+            ),
+        ] {
+            let kind = kinds.of(&object).expect("served");
+            let fields: Vec<String> = validate(kind, None, &object).into_iter().map(|cause| cause.field).collect();
+            assert_eq!(fields, [field]);
+            assert!(validate(kind, Some(&object), &object).is_empty());
+        }
+    }
+}

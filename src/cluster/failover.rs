@@ -1,0 +1,121 @@
+//! What the leader's failure detector takes from outside: the configured timeouts, and proof that a node of this machine was killed.
+//!
+//! `chaos kill`, `chaos stop` and their counterparts in an embedded cluster leave a file in the directory of the node, which the node removes before it
+//! starts anything. The leader reads it only once its own detector has found the node silent, so the proof never shortens detection.
+
+use std::collections::HashMap;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Node;
+use phalanx_actors::{Actor, Backoff, ChildSpec, Ctx, Exit};
+
+use super::layout::NodeDir;
+use phalanx_api::failover::Settings;
+use phalanx_control::endpoint::LeaseEndpoint;
+use phalanx_control::lease::LeaseState;
+use phalanx_control::timeout::TimeoutRange;
+use phalanx_controllers::nodes::core::is_out_of_service;
+use phalanx_controllers::nodes::node_dead;
+use phalanx_controllers::watches::Watches;
+use phalanx_registry::{InformerEvent, Registry};
+
+/// How often the directories of silent nodes are checked for proof.
+const PROOF_POLL: Duration = Duration::from_millis(50);
+
+impl NodeDir {
+    /// Records that the node's process and all of its containers are dead.
+    pub(super) fn mark_killed(&self) {
+        if let Err(error) = std::fs::write(self.killed_file(), "") {
+            tracing::warn!(dir = %self.0.display(), %error, "cannot record that the node is dead; its pods wait for it");
+        }
+    }
+
+    /// Withdraws that, before the node starts anything.
+    pub(super) fn unmark_killed(&self) -> io::Result<()> {
+        match std::fs::remove_file(self.killed_file()) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    fn killed_file(&self) -> PathBuf {
+        self.0.join("killed")
+    }
+}
+
+/// The actor `control/detector`.
+#[derive(Clone)]
+pub(super) struct Detector {
+    pub registry: Registry,
+    pub watches: Watches,
+    pub leases: LeaseEndpoint,
+    /// This server's own.
+    pub dir: Option<NodeDir>,
+}
+
+impl Detector {
+    pub fn child(self) -> ChildSpec {
+        ChildSpec::actor("detector", move || self.clone()).backoff(Backoff::default())
+    }
+
+    async fn follow_settings(self) {
+        let (mut nodes, mut settings) = (self.watches.nodes.subscribe(), self.watches.failover_settings.subscribe());
+        let has_own = |node: &Node| own_range(node, Settings::default()).is_some();
+        loop {
+            tokio::select! {
+                Some(_) = settings.recv() => {}
+                Some(event) = nodes.recv() => match event {
+                    InformerEvent::Applied { new, old: Some(old) } if new.metadata.annotations != old.metadata.annotations => {}
+                    InformerEvent::Applied { new, old: None } if has_own(&new) => {}
+                    InformerEvent::Resynced => {}
+                    _ => continue,
+                },
+                else => return,
+            }
+            let Ok(cluster) = self.registry.failover_settings().await else { continue };
+            let all = self.watches.nodes.informer().objects();
+            let own = all.iter().filter_map(|node| Some((node.metadata.name.clone()?, own_range(node, cluster)?)));
+            self.leases.set_timeouts(range(&cluster), own.collect::<HashMap<_, _>>());
+        }
+    }
+
+    async fn follow_proofs(self, own: NodeDir) {
+        loop {
+            tokio::time::sleep(PROOF_POLL).await;
+            for lease in self.leases.leases().into_iter().filter(|lease| lease.state != LeaseState::Held) {
+                let proof = NodeDir(own.0.with_file_name(&lease.node)).killed_file();
+                let node = self.watches.nodes.informer().get(&lease.node);
+                if node.is_some_and(|node| is_out_of_service(&node)) || !proof.exists() {
+                    continue;
+                }
+                self.leases.proven_dead(&lease.node);
+                if let Err(status) = node_dead(&self.registry, &lease.node, || proof.exists()).await {
+                    tracing::debug!(node = lease.node, %status, "cannot record that a node is dead");
+                }
+            }
+        }
+    }
+}
+
+impl Actor for Detector {
+    fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
+        ctx.pipe(self.clone().follow_settings(), |_, (), ctx| ctx.stop(Exit::Error("the watches ended".to_owned())));
+        if let Some(own) = self.dir.clone().filter(NodeDir::is_in_cluster) {
+            ctx.spawn(self.clone().follow_proofs(own));
+        }
+        Ok(())
+    }
+}
+
+fn range(settings: &Settings) -> TimeoutRange {
+    let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    TimeoutRange { min_ms: ms(settings.suspect_after), max_ms: ms(settings.suspect_after_max) }
+}
+
+/// The range of a node whose annotations make it differ from the cluster's.
+fn own_range(node: &Node, cluster: Settings) -> Option<TimeoutRange> {
+    let annotations = node.metadata.annotations.as_ref()?;
+    Some(range(&cluster.for_node(|key| annotations.get(key).map(String::as_str)))).filter(|own| *own != range(&cluster))
+}

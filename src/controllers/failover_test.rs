@@ -1,0 +1,114 @@
+//! Silent nodes, with the scheduler and all controllers.
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::ConfigMap;
+use phalanx_api::failover::{SETTINGS_NAME, SETTINGS_NAMESPACE};
+use phalanx_registry::failover::UNFENCED_KEY;
+use phalanx_store::{Op, Txn};
+
+use super::*;
+use crate::pods::failover::{Fencing, fencing, replaces};
+
+async fn set(cluster: &Cluster, data: Value) {
+    let settings: ConfigMap =
+        serde_json::from_value(json!({"metadata": {"name": SETTINGS_NAME}, "data": data})).unwrap();
+    cluster.registry.api().create(Some(SETTINGS_NAMESPACE), &settings, &WriteOptions::default()).await.unwrap();
+}
+
+fn uids(pods: &[Pod]) -> BTreeSet<String> {
+    pods.iter().filter_map(|pod| pod.metadata.uid.clone()).collect()
+}
+
+fn claim() -> Value {
+    json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}})
+}
+
+/// One pod of each kind that must not get a second copy, and two replicas that may, all on `node-0`. `node-1` is free.
+async fn workloads() -> (Cluster, Vec<Pod>) {
+    let cluster = Cluster::start(2).await;
+    let mut all = ["web", "recreate", "claimed", "db"].map(|name| deployment(name, if name == "web" { 2 } else { 1 }));
+    for manifest in &mut all {
+        manifest["spec"]["template"]["spec"]["nodeSelector"] = json!({"open": "yes"});
+    }
+    let [web, mut recreate, mut claimed, db] = all;
+    open(&cluster, "node-0").await;
+    recreate["spec"]["strategy"] = json!({"type": "Recreate"});
+    claimed["spec"]["template"]["spec"]["volumes"] =
+        json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
+    cluster.create::<PersistentVolumeClaim>(json!({"metadata": {"name": "data"}, "spec": claim()})).await;
+    for manifest in [web, recreate, claimed] {
+        cluster.create::<Deployment>(manifest).await;
+    }
+    cluster.create::<StatefulSet>(db).await;
+    let spec = json!({"nodeName": "node-0", "containers": [{"name": "c", "image": "x"}]});
+    cluster.create::<Pod>(json!({"metadata": {"name": "bare"}, "spec": spec})).await;
+    let originals = cluster.ready_pods(6).await;
+    open(&cluster, "node-1").await;
+    (cluster, originals)
+}
+
+async fn open(cluster: &Cluster, node: &str) {
+    let label = Patch::Merge(json!({"metadata": {"labels": {"open": "yes"}}}));
+    cluster.registry.api::<Node>().patch(None, node, None, &label, &WriteOptions::default()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_returns_keeps_its_pods_and_only_plain_replicas_had_stand_ins() {
+    let (cluster, originals) = workloads().await;
+    let all = originals.iter().cloned().map(Arc::new).collect();
+    assert_eq!(nodes::node_lost(&cluster.registry, "node-0", all).await.unwrap().evicted, 0);
+    let is_surged =
+        |pods: &[Pod]| pods.len() == 8 && pods.iter().all(|pod| pods::is_ready(pod) == replaces(pod).is_some());
+    let during = cluster.until::<Pod>("two stand-ins are ready", is_surged).await;
+    assert!(during.iter().filter_map(replaces).all(|name| name.starts_with("web-")));
+    assert!(during.iter().all(pods::is_active));
+
+    nodes::node_back(&cluster.registry, "node-0").await.unwrap();
+    assert_eq!(uids(&cluster.ready_pods(6).await), uids(&originals));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pods_are_evicted_after_the_configured_time() {
+    let (cluster, originals) = workloads().await;
+    nodes::node_lost(&cluster.registry, "node-0", Vec::new()).await.unwrap();
+    set(&cluster, json!({"evictAfter": "0s"})).await;
+    let is_evicted = |pods: &[Pod]| {
+        pods.iter()
+            .filter(|pod| pods::is_active(pod))
+            .all(|pod| !uids(&originals).contains(pod.metadata.uid.as_ref().unwrap()))
+    };
+    cluster.until::<Pod>("no original is left", is_evicted).await;
+    cluster.event("TaintManagerEviction", "default/bare").await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_of_an_earlier_version_keeps_fencing_the_pods_that_can_move() {
+    let cluster = Cluster::start(2).await;
+    assert_eq!(cluster.registry.inherits_fencing().await, Ok(false));
+    let earlier = Txn { success: vec![Op::Delete { key: UNFENCED_KEY.to_owned() }], ..Txn::default() };
+    cluster.store.txn(earlier).await.unwrap();
+    cluster.registry.ensure_bootstrap().await.unwrap();
+    assert_eq!(cluster.registry.inherits_fencing().await, Ok(true));
+    let [moves, mut tied, mut asks] = ["moves", "tied", "asks"].map(|name| deployment(name, 1));
+    for manifest in [&mut tied, &mut asks] {
+        manifest["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec": claim()}]);
+    }
+    asks["spec"]["template"]["metadata"]["annotations"] = json!({"phalanx.dev/exclusive": "true"});
+    for manifest in [moves, tied, asks] {
+        cluster.create::<StatefulSet>(manifest).await;
+    }
+    cluster.ready_pods(3).await;
+    let fenced = |expected: &'static [&'static str]| {
+        move |pods: &[Pod]| {
+            let fenced = pods.iter().filter(|pod| fencing(pod) == Fencing::NodeLease);
+            fenced.map(|pod| pod.metadata.name.as_deref().unwrap()).eq(expected.iter().copied())
+        }
+    };
+    cluster.until::<Pod>("the tied pod is unfenced", fenced(&["asks-0", "moves-0"])).await;
+    set(&cluster, json!({"exclusive": "false"})).await;
+    cluster.until::<Pod>("only the pod that asks is fenced", fenced(&["asks-0"])).await;
+    assert_eq!(cluster.registry.inherits_fencing().await, Ok(false));
+    cluster.stop().await;
+}

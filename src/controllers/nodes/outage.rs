@@ -1,0 +1,240 @@
+//! Which nodes are silent and since when, and the brakes that apply when many are.
+//!
+//! Pure. Times are those at which this leader saw each change, on its monotonic clock. So no other machine's clock matters, and a new leader gives every
+//! node its full time again.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Node;
+use phalanx_api::failover::Settings;
+
+use super::core::{UNREACHABLE, driving, is_out_of_service, is_silent};
+
+const ZONE: &str = "topology.kubernetes.io/zone";
+/// One silent node is never "many", however small its cluster or zone is.
+const MANY_MIN: usize = 2;
+/// For so long after a leader begins, nodes may still be looking for it, and extra replicas are rate-limited.
+const NEW_LEADER: Duration = Duration::from_secs(30);
+/// For so long after a node's return, its pods can still count as displaced.
+pub const RETURNING: Duration = Duration::from_secs(60);
+
+/// What is known of one node, for [`super::verdict`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Contact {
+    /// Since when it is silent.
+    pub silent_since: Option<Instant>,
+    /// Since when it is lost: its lease is over.
+    pub lost_since: Option<Instant>,
+    /// Since when it is lost and no brake applies.
+    pub evictable_since: Option<Instant>,
+    /// It is silent, and there is proof that nothing runs there.
+    pub is_dead: bool,
+    /// When it came back, if that was recently.
+    pub back_since: Option<Instant>,
+}
+
+#[derive(Debug, Default)]
+struct Tracked {
+    contact: Contact,
+    zone: Option<String>,
+    /// Tells one loss from the next, should the return in between be missed.
+    lost_at: Option<Timestamp>,
+    may_surge: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Count {
+    nodes: usize,
+    silent: usize,
+}
+
+/// All nodes, as one leader has seen them.
+#[derive(Debug)]
+pub struct Outages {
+    began: Instant,
+    nodes: HashMap<String, Tracked>,
+    /// Without nodes that are known to be dead, as are the counts of zones.
+    cluster: Count,
+    zones: HashMap<String, Count>,
+    brake_percent: usize,
+    last_surge: Option<Instant>,
+}
+
+impl Outages {
+    pub fn new(now: Instant) -> Self {
+        Self {
+            began: now,
+            nodes: HashMap::new(),
+            cluster: Count::default(),
+            zones: HashMap::new(),
+            brake_percent: Settings::default().brake_percent as usize,
+            last_surge: None,
+        }
+    }
+
+    /// Takes in a node's present state. Returns the nodes whose [`Contact`] has changed.
+    pub fn observe(&mut self, node: &Node, now: Instant) -> Vec<String> {
+        let name = node.metadata.name.clone().unwrap_or_default();
+        let old = self.take(&name).unwrap_or_default();
+        let (was, is_silent) = (old.contact, is_silent(node));
+        let lost = driving(node).find(|taint| taint.key == UNREACHABLE);
+        let lost_at = lost.and_then(|taint| Some(taint.time_added.as_ref()?.0));
+        let lost_since = lost.map(|_| was.lost_since.filter(|_| lost_at == old.lost_at).unwrap_or(now));
+        let contact = Contact {
+            silent_since: is_silent.then(|| was.silent_since.unwrap_or(now)),
+            lost_since,
+            evictable_since: was.evictable_since.filter(|_| lost_since == was.lost_since),
+            is_dead: is_silent && is_out_of_service(node),
+            back_since: if is_silent { None } else { was.silent_since.map(|_| now).or(was.back_since) },
+        };
+        let zone = node.metadata.labels.as_ref().and_then(|labels| labels.get(ZONE)).cloned();
+        let tracked = Tracked { contact, zone, lost_at, may_surge: old.may_surge && is_silent };
+        self.count(&tracked, usize::saturating_add);
+        self.nodes.insert(name.clone(), tracked);
+        if contact == was {
+            return Vec::new();
+        }
+        let mut changed = self.apply_brakes(now);
+        changed.push(name);
+        changed
+    }
+
+    /// A node was deleted. Returns the nodes whose [`Contact`] has changed.
+    pub fn forget(&mut self, node: &str, now: Instant) -> Vec<String> {
+        self.take(node);
+        self.apply_brakes(now)
+    }
+
+    /// Sets the share of silent nodes at which the brake applies. Returns the nodes that are silent.
+    pub fn set_brake_percent(&mut self, percent: u32, now: Instant) -> Vec<String> {
+        self.brake_percent = percent as usize;
+        self.apply_brakes(now);
+        let silent = self.nodes.iter().filter(|(_, node)| node.contact.silent_since.is_some());
+        silent.map(|(name, _)| name.clone()).collect()
+    }
+
+    pub fn contact(&self, node: &str, now: Instant) -> Contact {
+        let contact = self.nodes.get(node).map(|node| node.contact).unwrap_or_default();
+        Contact { back_since: contact.back_since.filter(|since| now < *since + RETURNING), ..contact }
+    }
+
+    /// Asks to start extra replicas for the pods of a silent node.
+    ///
+    /// # Errors
+    /// When to ask again, while the brake lets only one node through in each `interval`.
+    pub fn claim_surge(&mut self, node: &str, interval: Duration, now: Instant) -> Result<(), Instant> {
+        let Some(tracked) = self.nodes.get(node).filter(|tracked| !tracked.may_surge) else { return Ok(()) };
+        let is_limited = self.is_braked(tracked) || now < self.began + NEW_LEADER;
+        if let Some(next) = self.last_surge.map(|last| last + interval).filter(|next| is_limited && now < *next) {
+            return Err(next);
+        }
+        self.last_surge = Some(now);
+        self.nodes.entry(node.to_owned()).or_default().may_surge = true;
+        Ok(())
+    }
+
+    fn take(&mut self, node: &str) -> Option<Tracked> {
+        let tracked = self.nodes.remove(node)?;
+        self.count(&tracked, usize::saturating_sub);
+        Some(tracked)
+    }
+
+    fn count(&mut self, node: &Tracked, step: fn(usize, usize) -> usize) {
+        if node.contact.is_dead {
+            return;
+        }
+        let zone = node.zone.clone().map(|zone| self.zones.entry(zone).or_default());
+        for count in zone.into_iter().chain([&mut self.cluster]) {
+            count.nodes = step(count.nodes, 1);
+            count.silent = step(count.silent, usize::from(node.contact.silent_since.is_some()));
+        }
+    }
+
+    /// Many silent nodes more likely mean a broken network than many deaths.
+    fn is_braked(&self, node: &Tracked) -> bool {
+        let zone = node.zone.as_ref().and_then(|zone| self.zones.get(zone));
+        let is_many =
+            |count: &Count| count.silent >= MANY_MIN && count.silent * 100 >= count.nodes * self.brake_percent;
+        zone.into_iter().chain([&self.cluster]).any(is_many)
+    }
+
+    /// Stops the eviction clock of braked nodes, and starts it from zero for the others. Returns those for which that is a change.
+    fn apply_brakes(&mut self, now: Instant) -> Vec<String> {
+        let lost = self.nodes.iter().filter(|(_, node)| node.contact.lost_since.is_some());
+        let changed = lost.filter(|(_, node)| self.is_braked(node) == node.contact.evictable_since.is_some());
+        let changed: Vec<String> = changed.map(|(name, _)| name.clone()).collect();
+        for name in &changed {
+            let since = &mut self.nodes.entry(name.clone()).or_default().contact.evictable_since;
+            *since = since.xor(Some(now));
+        }
+        changed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::nodes::core::{marked_dead, marked_lost};
+
+    const INTERVAL: Duration = Duration::from_secs(2);
+
+    fn healthy(number: usize) -> Node {
+        let labels = json!({ZONE: format!("z{}", number / 3)});
+        serde_json::from_value(json!({"metadata": {"name": format!("n{number}"), "labels": labels}})).unwrap()
+    }
+
+    fn lost(number: usize) -> Node {
+        marked_lost(&healthy(number), Timestamp::UNIX_EPOCH).unwrap()
+    }
+
+    /// Nine nodes in three zones, and a clock that begins when the leader is no longer new.
+    fn cluster() -> (Outages, impl Fn(u64) -> Instant) {
+        let began = Instant::now();
+        let mut outages = Outages::new(began);
+        (0..9).for_each(|number| assert!(outages.observe(&healthy(number), began).is_empty()));
+        (outages, move |seconds| began + NEW_LEADER + Duration::from_secs(seconds))
+    }
+
+    #[test]
+    fn evictions_stop_while_many_are_silent_and_their_time_begins_again_afterwards() {
+        let (mut outages, at) = cluster();
+        outages.observe(&lost(0), at(0));
+        outages.observe(&lost(3), at(1));
+        assert_eq!(outages.contact("n0", at(1)).evictable_since, Some(at(0)));
+        assert!(outages.observe(&lost(6), at(2)).contains(&"n0".to_owned()));
+        assert_eq!(outages.contact("n0", at(2)).evictable_since, None);
+        outages.observe(&healthy(3), at(900));
+        let contact = outages.contact("n0", at(900));
+        assert_eq!((contact.lost_since, contact.evictable_since), (Some(at(0)), Some(at(900))));
+        assert_eq!([900, 960].map(|now| outages.contact("n3", at(now)).back_since), [Some(at(900)), None]);
+    }
+
+    #[test]
+    fn a_silent_zone_is_braked_and_nodes_that_are_known_to_be_dead_do_not_count() {
+        let (mut outages, at) = cluster();
+        outages.observe(&lost(0), at(0));
+        outages.observe(&lost(1), at(0));
+        assert_eq!(outages.contact("n0", at(0)).evictable_since, None);
+        outages.observe(&marked_dead(&lost(1), Timestamp::UNIX_EPOCH).unwrap(), at(5));
+        assert!(outages.contact("n1", at(5)).is_dead);
+        assert_eq!(outages.contact("n0", at(5)).evictable_since, Some(at(5)));
+    }
+
+    #[test]
+    fn extra_replicas_come_for_one_node_at_a_time_only_under_the_brake() {
+        let (mut outages, at) = cluster();
+        for number in [0, 3] {
+            outages.observe(&lost(number), at(0));
+            assert_eq!(outages.claim_surge(&format!("n{number}"), INTERVAL, at(0)), Ok(()));
+        }
+        outages.observe(&lost(6), at(1));
+        outages.observe(&lost(7), at(1));
+        let claims = [("n6", 1), ("n0", 1), ("n6", 2), ("n7", 2)];
+        let claimed = claims.map(|(node, now)| outages.claim_surge(node, INTERVAL, at(now)));
+        assert_eq!(claimed, [Err(at(2)), Ok(()), Ok(()), Err(at(4))]);
+    }
+}

@@ -1,0 +1,201 @@
+//! What the silence of its node means for one pod.
+//!
+//! ```text
+//!   silent        not Ready; a replica is displaced, so that its ReplicaSet starts an extra one     can be undone
+//!   lost          a fenced pod is removed when its lease is over                                    it has stopped
+//!   long lost     evicted after `evictAfter` or its own toleration, as in Kubernetes                its object stays until its node confirms
+//!   proven dead   removed at once                                                                   it has stopped
+//! ```
+//! Pure. Must never remove a pod that may still run.
+
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::Pod;
+use phalanx_api::failover::Settings;
+use phalanx_scheduler::requests::Tolerates;
+
+use super::core::{NO_EXECUTE, UNREACHABLE};
+use super::outage::{Contact, RETURNING};
+use crate::pods::failover::{Doubt, Fencing, fencing, is_displaced};
+use crate::pods::{self, is_exclusive};
+
+/// How long a node must be back before its replicas count again. After a reboot it needs a moment to report that they are not running yet.
+const STEADY_AFTER: Duration = Duration::from_secs(1);
+
+/// What is to happen to a pod.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    Keep,
+    /// Delete it with its grace period.
+    Evict,
+    /// Delete its object at once, which lets a successor take its name and volumes.
+    Remove,
+}
+
+/// The decision on one pod.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Verdict {
+    pub action: Action,
+    /// Why it does not count as ready, whatever its node said last.
+    pub doubt: Option<Doubt>,
+    /// Whether an extra replica should stand in for it, if its workload allows that.
+    pub is_displaced: bool,
+    /// When the verdict changes without any event.
+    pub until: Option<Instant>,
+}
+
+/// Compares deadlines with the present, and remembers the earliest that is still ahead.
+struct Clock {
+    now: Instant,
+    next: Option<Instant>,
+}
+
+impl Clock {
+    fn has_passed(&mut self, since: Option<Instant>, wait: Option<Duration>) -> bool {
+        let Some(due) = since.zip(wait).and_then(|(since, wait)| since.checked_add(wait)) else { return false };
+        if self.now < due {
+            self.next = Some(self.next.map_or(due, |next| next.min(due)));
+        }
+        due <= self.now
+    }
+}
+
+/// Decides on a pod. `settings` are those of its node.
+pub fn verdict(pod: &Pod, node: &Contact, settings: &Settings, now: Instant) -> Verdict {
+    let mut clock = Clock { now, next: None };
+    if node.silent_since.is_none() {
+        let wait = if pods::is_ready(pod) { STEADY_AFTER } else { RETURNING };
+        let is_displaced =
+            is_displaced(pod) && node.back_since.is_some() && !clock.has_passed(node.back_since, Some(wait));
+        return Verdict { action: Action::Keep, doubt: None, is_displaced, until: clock.next };
+    }
+    let lease = match fencing(pod) {
+        Fencing::Off => None,
+        Fencing::NodeLease => Some(Duration::ZERO),
+        // It was last renewed before the node was marked as lost.
+        Fencing::Lease(length) => Some(length),
+    };
+    let is_fenced = clock.has_passed(node.lost_since, lease);
+    let toleration = toleration(pod);
+    let is_bound_to_stay = toleration == Some(None);
+    let is_going = pods::is_terminating(pod);
+    let action = if pods::is_given_up(pod) || pods::is_finished(pod) && !is_going {
+        Action::Keep
+    } else if node.is_dead && (is_going || !is_bound_to_stay) {
+        Action::Remove
+    } else if is_fenced {
+        let is_due = is_going || clock.has_passed(node.lost_since, toleration.unwrap_or(Some(Duration::ZERO)));
+        if is_due { Action::Remove } else { Action::Keep }
+    } else if !is_going && clock.has_passed(node.evictable_since, toleration.unwrap_or(Some(settings.evict_after))) {
+        Action::Evict
+    } else {
+        Action::Keep
+    };
+    let doubt = if is_fenced {
+        Doubt::Fenced
+    } else if node.is_dead || clock.has_passed(node.silent_since, Some(settings.keep_endpoints_for)) {
+        Doubt::NodeNotReady
+    } else {
+        Doubt::NodeSuspect
+    };
+    let is_displaced = pods::is_active(pod) && !is_exclusive(pod) && !is_bound_to_stay;
+    Verdict { action, doubt: Some(doubt), is_displaced, until: clock.next }
+}
+
+/// For how long the pod itself tolerates an unreachable node: `None` if it does not say, `Some(None)` if for ever.
+fn toleration(pod: &Pod) -> Option<Option<Duration>> {
+    let all = pod.spec.iter().flat_map(|spec| spec.tolerations.iter().flatten());
+    let mut matching =
+        all.filter(|toleration| Tolerates::of(toleration).covers(UNREACHABLE, "", NO_EXECUTE)).peekable();
+    matching.peek()?;
+    let shortest = matching.filter_map(|toleration| toleration.toleration_seconds).min();
+    Some(shortest.map(|seconds| Duration::from_secs(u64::try_from(seconds).unwrap_or(0))))
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn pod(annotations: Value, tolerations: Value) -> Pod {
+        let status = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
+        let spec = json!({"containers": [], "tolerations": tolerations});
+        serde_json::from_value(json!({"metadata": {"annotations": annotations}, "spec": spec, "status": status}))
+            .unwrap()
+    }
+
+    fn exclusive(value: &str) -> Pod {
+        pod(json!({"phalanx.dev/exclusive": value}), json!([]))
+    }
+
+    fn tolerating(seconds: Option<i64>) -> Pod {
+        pod(json!({}), json!([{"key": UNREACHABLE, "operator": "Exists", "tolerationSeconds": seconds}]))
+    }
+
+    fn terminating(mut pod: Pod) -> Pod {
+        pod.metadata.deletion_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
+        pod
+    }
+
+    /// The first action other than keeping the pod, and after how many seconds, when each verdict is asked for again at the time that it names.
+    fn fate(pod: &Pod, change: impl Fn(&mut Contact)) -> Option<(Action, u64)> {
+        let began = Instant::now();
+        let since = Some(began);
+        let mut node = Contact { silent_since: since, lost_since: since, evictable_since: since, ..Contact::default() };
+        change(&mut node);
+        let mut now = began;
+        loop {
+            match verdict(pod, &node, &Settings::default(), now) {
+                Verdict { action: Action::Keep, until, .. } => now = until?,
+                Verdict { action, .. } => return Some((action, (now - began).as_secs())),
+            }
+        }
+    }
+
+    #[test]
+    fn silence_removes_only_fenced_pods_and_evicts_others_when_kubernetes_would() {
+        let lost = |pod: &Pod| fate(pod, |_| ());
+        assert_eq!(lost(&exclusive("false")), Some((Action::Evict, 300)));
+        assert_eq!(lost(&tolerating(Some(20))), Some((Action::Evict, 20)));
+        assert_eq!([lost(&tolerating(None)), lost(&tolerating(Some(i64::MAX)))], [None; 2]);
+        assert_eq!(lost(&terminating(exclusive("false"))), None, "it may still run");
+        assert_eq!(lost(&exclusive("true")), Some((Action::Remove, 0)));
+        assert_eq!(lost(&terminating(exclusive("10s"))), Some((Action::Remove, 10)));
+        let patient = Pod { spec: tolerating(Some(20)).spec, ..exclusive("true") };
+        assert_eq!(lost(&patient), Some((Action::Remove, 20)));
+        let suspect = |node: &mut Contact| (node.lost_since, node.evictable_since) = (None, None);
+        assert_eq!([fate(&exclusive("true"), suspect), fate(&tolerating(Some(0)), suspect)], [None; 2]);
+    }
+
+    #[test]
+    fn the_brake_stops_evictions_and_proof_of_death_skips_every_wait() {
+        let braked = |pod: &Pod| fate(pod, |node| node.evictable_since = None);
+        assert_eq!([braked(&tolerating(Some(1))), braked(&exclusive("true"))], [None, Some((Action::Remove, 0))]);
+        let dead = |pod: &Pod| fate(pod, |node| node.is_dead = true);
+        for pod in [exclusive("false"), exclusive("10s"), tolerating(Some(20)), terminating(tolerating(None))] {
+            assert_eq!(dead(&pod), Some((Action::Remove, 0)));
+        }
+        assert_eq!(dead(&tolerating(None)), None, "as a DaemonSet's");
+    }
+
+    #[test]
+    fn a_replica_is_displaced_until_it_is_ready_on_a_node_that_is_steady() {
+        let began = Instant::now();
+        let after = |pod: &Pod, node: &Contact, seconds: u64| {
+            let verdict = verdict(pod, node, &Settings::default(), began + Duration::from_secs(seconds));
+            (verdict.doubt, verdict.is_displaced)
+        };
+        let silent = Contact { silent_since: Some(began), ..Contact::default() };
+        let mut replica = pod(json!({pods::failover::DISPLACED: "true"}), json!([]));
+        assert_eq!(after(&replica, &silent, 0), (Some(Doubt::NodeSuspect), true));
+        assert_eq!(after(&replica, &silent, 50), (Some(Doubt::NodeNotReady), true));
+        assert!(!after(&exclusive("true"), &silent, 0).1, "it must never run twice");
+        let back = Contact { back_since: Some(began), ..Contact::default() };
+        assert_eq!([0, 1].map(|seconds| after(&replica, &back, seconds)), [(None, true), (None, false)]);
+        replica.status = None;
+        assert_eq!([59, 60].map(|seconds| after(&replica, &back, seconds).1), [true, false]);
+    }
+}

@@ -1,0 +1,97 @@
+//! Extra replicas for pods on silent nodes.
+//!
+//! An original pod and the extra pods that stand in for it form a *slot*, which counts as one replica. The node controller marks the pods that need a
+//! stand-in as displaced, and removes the mark when their node is back. Pure. Called by `core`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm, Pod};
+use phalanx_machine::lists::Order;
+
+use crate::pods::failover::{REPLACES, is_displaced, replaces};
+use crate::pods::node_name;
+
+/// An extra pod that is to be created.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Extra {
+    /// The name of the original.
+    pub replaces: String,
+    /// The silent nodes of its slot. An extra pod that waits for room must not start beside the original when that is back.
+    pub avoids: Vec<String>,
+}
+
+impl Extra {
+    /// Makes a pod of the set's template this extra pod.
+    pub fn apply(&self, mut pod: Pod) -> Pod {
+        pod.metadata.annotations.get_or_insert_default().insert(REPLACES.to_owned(), self.replaces.clone());
+        let affinity = pod.spec.get_or_insert_default().affinity.get_or_insert_default();
+        let required =
+            &mut affinity.node_affinity.get_or_insert_default().required_during_scheduling_ignored_during_execution;
+        let terms = &mut required.get_or_insert_default().node_selector_terms;
+        if terms.is_empty() {
+            terms.push(NodeSelectorTerm::default());
+        }
+        // A field selector takes one value.
+        let avoided = self.avoids.iter().map(|node| NodeSelectorRequirement {
+            key: "metadata.name".to_owned(),
+            operator: "NotIn".to_owned(),
+            values: Some(vec![node.clone()]),
+        });
+        terms.iter_mut().for_each(|term| term.match_fields.get_or_insert_default().extend(avoided.clone()));
+        pod
+    }
+}
+
+/// The active pods of one replica, the original or else the oldest first.
+pub struct Slot(Vec<Arc<Pod>>);
+
+impl Slot {
+    /// Groups the active pods of a set.
+    pub fn all(active: &[Arc<Pod>]) -> Vec<Slot> {
+        let mut slots: BTreeMap<&str, Vec<Arc<Pod>>> = BTreeMap::new();
+        active.iter().for_each(|pod| slots.entry(original(pod)).or_default().push(Arc::clone(pod)));
+        let ordered = slots.into_values().map(|mut pods| {
+            pods.order_by_key(|pod| (replaces(pod).is_some(), pod.metadata.creation_timestamp.clone()));
+            Slot(pods)
+        });
+        ordered.collect()
+    }
+
+    /// The pod by which the slot is ranked when the set shrinks.
+    pub fn first(&self) -> &Arc<Pod> {
+        &self.0[0]
+    }
+
+    pub fn pods(&self) -> &[Arc<Pod>] {
+        &self.0
+    }
+
+    /// The extra pod that it lacks.
+    pub fn missing(&self) -> Option<Extra> {
+        self.0.iter().all(|pod| is_displaced(pod)).then(|| Extra {
+            replaces: original(self.first()).to_owned(),
+            avoids: self.0.iter().filter_map(|pod| node_name(pod)).map(str::to_owned).collect(),
+        })
+    }
+
+    /// The extra pods that it no longer needs: all that came after the first one in place.
+    pub fn surplus(&self) -> &[Arc<Pod>] {
+        match self.0.iter().position(|pod| !is_displaced(pod)) {
+            // Its original is gone, so it need not avoid that node any more. A plain replica takes its place.
+            Some(0) if replaces(self.first()).is_some() && node_name(self.first()).is_none() => &self.0,
+            Some(kept) => &self.0[kept + 1..],
+            None => &[],
+        }
+    }
+}
+
+/// Whether any of these pods is displaced, or an extra one.
+pub fn is_under_way(active: &[Arc<Pod>]) -> bool {
+    active.iter().any(|pod| is_displaced(pod) || replaces(pod).is_some())
+}
+
+/// The name of the original in a pod's slot.
+pub fn original(pod: &Pod) -> &str {
+    replaces(pod).or(pod.metadata.name.as_deref()).unwrap_or_default()
+}

@@ -1,0 +1,145 @@
+//! Drives the leader's table, and sends the probes and inquiries that it asks for. Part of `endpoint`.
+
+use tokio::sync::mpsc;
+
+use super::{Leading, NodeEvent, PINGS_MAX, Ping, Shared, State, TUNE_EVERY_MS};
+use crate::lease::{LeaseAction, LeaseEvent, Millis};
+use crate::wire::LeaseDatagram;
+
+impl Shared {
+    /// Gives the leader's table the present round trips, timeouts and number of voters.
+    pub(super) fn tune(&self) {
+        let now = self.now();
+        {
+            let mut state = self.state.lock();
+            if state.leading.is_none() || now < state.next_tune {
+                return;
+            }
+            state.next_tune = now + TUNE_EVERY_MS;
+        }
+        let (peers, voters) = (self.transport.peers(), self.servers.borrow().len());
+        let State { leading: Some(leading), ranges: (cluster, own), .. } = &mut *self.state.lock() else { return };
+        leading.table.set_voters(voters);
+        let peers = peers.iter().map(|peer| (&peer.node, peer.rtt_ms.map(|ms| ms as Millis)));
+        for (node, round_trip_ms) in peers.chain([(self.transport.node(), None)]) {
+            leading.table.tune(node, round_trip_ms, own.get(&**node).copied().or(*cluster));
+        }
+    }
+
+    /// Brings an event to the leader's core, if this leads, and does what it says.
+    pub(super) fn lease(&self, event: LeaseEvent) {
+        let now = self.now();
+        // What is to be sent once the lock is released.
+        let (mut outbox, mut own) = (Vec::new(), Vec::new());
+        {
+            let mut state = self.state.lock();
+            if !state.quorum {
+                return;
+            }
+            let State { leading: Some(leading), leaving, .. } = &mut *state else { return };
+            for action in leading.table.on_event(event, now) {
+                match action {
+                    LeaseAction::Probe { node, via } => {
+                        for peer in via {
+                            outbox.push((peer, LeaseDatagram::Probe { node: node.clone() }));
+                        }
+                        own.push(node);
+                    }
+                    LeaseAction::Lost { node, incarnation, silent_ms } => {
+                        tracing::warn!(node, incarnation, silent_ms, "node lost");
+                        leading.tell(NodeEvent::Lost { node, incarnation, silent_ms });
+                    }
+                    LeaseAction::Away { node } => {
+                        tracing::warn!(node, "node suspect");
+                        leading.tell(NodeEvent::Away { node });
+                    }
+                    LeaseAction::Inquire { node, round } => {
+                        let inquiry = LeaseDatagram::Inquire { node, round };
+                        outbox.extend(self.servers.borrow().iter().map(|server| (server.clone(), inquiry.clone())));
+                    }
+                    LeaseAction::Back { node, incarnation } => {
+                        tracing::info!(node, incarnation, "node renews its lease");
+                        // It is awaited no more, unless it says that it ends.
+                        leaving.retain(|name, (boot, _)| *boot > 0 || *name != node);
+                        // To a new leader all are back, and also who is about to end.
+                        let ends = leaving.get(&node).is_some_and(|(boot, until)| *boot == incarnation && *until > now);
+                        leading.tell(NodeEvent::Back { node: node.clone(), incarnation });
+                        if ends {
+                            leading.tell(NodeEvent::Leaving { node });
+                        }
+                    }
+                    LeaseAction::Confirm => {
+                        leading.followers.clear();
+                        for server in self.servers.borrow().iter() {
+                            outbox.push((server.clone(), LeaseDatagram::Confirm { term: leading.term }));
+                        }
+                    }
+                }
+            }
+        }
+        for (node, datagram) in outbox {
+            self.send(&node, &datagram);
+        }
+        let me = self.transport.node().to_string();
+        for node in own {
+            self.ping(node, me.clone());
+        }
+    }
+
+    pub(super) fn confirmed(&self, server: &str, term: u64, follows: bool) {
+        let majority = {
+            // A copy: elsewhere the state is locked first.
+            let servers = self.servers.borrow().clone();
+            let mut state = self.state.lock();
+            let Some(leading) = state.leading.as_mut().filter(|leading| leading.term == term && follows) else {
+                return;
+            };
+            if !servers.iter().any(|s| s == server) || leading.followers.iter().any(|s| s == server) {
+                return;
+            }
+            leading.followers.push(server.to_owned());
+            // Its own answer comes back to it by loopback and counts like the others'.
+            leading.followers.len() * 2 > servers.len()
+        };
+        // A store knows who votes. Some of those servers may not, and others may never have come.
+        if majority || self.heard_ago().is_some() {
+            self.lease(LeaseEvent::Confirmed { majority: true });
+        }
+    }
+
+    pub(super) fn ping(&self, node: String, asked_by: String) {
+        let id = {
+            let mut state = self.state.lock();
+            if state.pings.len() >= PINGS_MAX {
+                return;
+            }
+            let id = state.next_ping;
+            state.next_ping += 1;
+            let ping = Ping { node: node.clone(), asked_by, sent: self.now() };
+            state.pings.insert(id, ping);
+            id
+        };
+        self.send(&node, &LeaseDatagram::Ping { id });
+    }
+
+    pub(super) fn report(&self, ping: Ping, reached: bool) {
+        if *ping.asked_by == **self.transport.node() {
+            self.lease(LeaseEvent::Probed { node: ping.node, by: ping.asked_by, reached });
+        } else {
+            self.send(&ping.asked_by, &LeaseDatagram::Probed { node: ping.node, reached });
+        }
+    }
+}
+
+impl Leading {
+    pub(super) fn tell(&mut self, event: NodeEvent) {
+        let is_loss = matches!(event, NodeEvent::Lost { .. });
+        match self.events.try_send(event) {
+            Ok(()) => self.losses += u64::from(is_loss),
+            Err(mpsc::error::TrySendError::Full(event)) => {
+                tracing::error!(?event, "the control plane does not keep up with lost and returning nodes");
+            }
+            Err(mpsc::error::TrySendError::Closed(_)) => {}
+        }
+    }
+}

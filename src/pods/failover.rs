@@ -1,0 +1,88 @@
+//! What a pod's object records about failover: whether it is fenced, and what the silence of its node has done to it.
+//!
+//! Pure. The node controller writes the annotations and reasons named here; ReplicaSets, Services and `why` read them.
+
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::state::condition;
+pub use phalanx_api::failover::{Fencing, STATEFUL_NAME};
+pub use phalanx_api::meta::DISPLACED;
+use phalanx_api::meta::EXCLUSIVE;
+
+/// The annotation of an extra pod that stands in for a [`DISPLACED`] one: the name of the original.
+pub const REPLACES: &str = "phalanx.dev/replaces";
+
+/// Why the control plane, and not the pod's node, has set `Ready` to false.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Doubt {
+    /// The node has been silent briefly. The pod still serves where no other can.
+    NodeSuspect,
+    /// The node has been silent for long, or is known to be dead.
+    NodeNotReady,
+    /// The pod's lease has ended, so it has been stopped. Only its node can make it ready again.
+    Fenced,
+}
+
+impl Doubt {
+    /// The doubt that a pod's `Ready` condition records.
+    pub fn of(pod: &Pod) -> Option<Self> {
+        let reason = condition(pod, "Ready").filter(|ready| ready.status == "False")?.reason.as_deref()?;
+        [Self::NodeSuspect, Self::NodeNotReady, Self::Fenced].into_iter().find(|doubt| doubt.reason() == reason)
+    }
+
+    pub fn reason(self) -> &'static str {
+        match self {
+            Self::NodeSuspect => "NodeSuspect",
+            Self::NodeNotReady => "NodeNotReady",
+            Self::Fenced => "Fenced",
+        }
+    }
+
+    pub fn message(self) -> &'static str {
+        match self {
+            Self::NodeSuspect | Self::NodeNotReady => "Its node does not respond.",
+            Self::Fenced => "Its lease has ended, so its node has stopped it.",
+        }
+    }
+}
+
+/// Whether a pod belongs to a StatefulSet, or did before the set was deleted with `--cascade=orphan`: another set may adopt it.
+pub fn is_stateful(pod: &Pod) -> bool {
+    let meta = &pod.metadata;
+    let named = meta.labels.as_ref().and_then(|labels| labels.get(STATEFUL_NAME));
+    meta.owner_references.iter().flatten().any(|owner| owner.kind == "StatefulSet")
+        || named.is_some_and(|name| Some(name) == meta.name.as_ref())
+}
+
+pub fn fencing(pod: &Pod) -> Fencing {
+    Fencing::of_pod(|key| annotation(pod, key), is_stateful(pod))
+}
+
+/// Whether a pod is fenced: its node stops it before the cluster may start it elsewhere.
+pub fn is_exclusive(pod: &Pod) -> bool {
+    fencing(pod) != Fencing::Off
+}
+
+/// Whether a pod is fenced only because that was the cluster's default.
+pub fn is_fenced_by_default(pod: &Pod) -> bool {
+    is_exclusive(pod) && annotation(pod, EXCLUSIVE).is_none_or(|text| Fencing::parse(text).is_err())
+}
+
+/// Whether two copies of a pod must never run at once, by fencing or by waiting for proof.
+pub fn must_run_once(pod: &Pod) -> bool {
+    is_stateful(pod) || is_exclusive(pod)
+}
+
+/// See [`DISPLACED`].
+pub fn is_displaced(pod: &Pod) -> bool {
+    annotation(pod, DISPLACED).is_some()
+}
+
+/// See [`REPLACES`].
+pub fn replaces(pod: &Pod) -> Option<&str> {
+    annotation(pod, REPLACES)
+}
+
+fn annotation<'a>(pod: &'a Pod, key: &str) -> Option<&'a str> {
+    pod.metadata.annotations.as_ref()?.get(key).map(String::as_str)
+}

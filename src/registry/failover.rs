@@ -1,0 +1,57 @@
+//! The cluster's failover settings as stored, and the admission rules that use them.
+//!
+//! Earlier versions fenced every StatefulSet pod, and a cluster that they founded keeps that default. A cluster founded since has the key
+//! [`UNFENCED_KEY`] in its store. So an upgrade writes nothing, and cannot be interrupted half way.
+
+use super::{Registry, codec};
+use phalanx_api::failover::{self, Fencing, SETTINGS_NAME, SETTINGS_NAMESPACE, Settings};
+use phalanx_api::{Object, Status};
+use phalanx_store::{Consistency, Txn};
+
+/// Present in the store of a cluster whose StatefulSet pods are unfenced by default.
+pub const UNFENCED_KEY: &str = "/phalanx/unfenced-by-default";
+
+impl Registry {
+    /// The failover settings, from this server's own replica.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    pub async fn failover_settings(&self) -> Result<Settings, Status> {
+        let exclusive = if self.was_founded_unfenced().await? { Fencing::Off } else { Fencing::NodeLease };
+        Ok(Settings { exclusive, ..Settings::default() }.with_config_map(&self.failover_config_map().await?))
+    }
+
+    /// Whether StatefulSet pods are fenced by default only because an earlier version founded the cluster, and nobody has chosen since.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    pub async fn inherits_fencing(&self) -> Result<bool, Status> {
+        // A cluster that is still being founded has no namespace `default` yet.
+        let namespaces = self.kinds.by_kind("", "v1", "Namespace").ok_or_else(Status::unknown_resource)?;
+        self.get_local(namespaces, None, "default").await?;
+        Ok(!self.was_founded_unfenced().await? && self.failover_config_map().await?["data"]["exclusive"].is_null())
+    }
+
+    async fn was_founded_unfenced(&self) -> Result<bool, Status> {
+        Ok(self.store.get(UNFENCED_KEY, Consistency::Local).await.map_err(codec::store_status)?.0.is_some())
+    }
+
+    /// Null where there is none.
+    async fn failover_config_map(&self) -> Result<Object, Status> {
+        let kind = self.kinds.by_kind("", "v1", "ConfigMap").ok_or_else(Status::unknown_resource)?;
+        Ok(Status::found(self.get_local(kind, Some(SETTINGS_NAMESPACE), SETTINGS_NAME).await)?.unwrap_or_default())
+    }
+
+    /// Marks a new cluster.
+    pub(super) async fn found_unfenced(&self) -> Result<(), Status> {
+        self.store.txn(Txn::create(UNFENCED_KEY.to_owned(), "true")).await.map(drop).map_err(codec::store_status)
+    }
+
+    /// Records the cluster's default fencing in a new StatefulSet pod.
+    pub(super) async fn admit_fencing(&self, pod: &mut Object) -> Result<(), Status> {
+        if failover::is_stateful(pod) {
+            failover::set_default(pod, self.failover_settings().await?.exclusive);
+        }
+        Ok(())
+    }
+}
