@@ -16,6 +16,7 @@ use tokio::sync::watch;
 
 use super::layout::{NodeDir, NodeFile, images, pod_host};
 use super::member::{MemberConfig, MemberError};
+use super::predecessors::owner;
 use phalanx_control::endpoint::LeaseStatus;
 use phalanx_image::{ImageService, Settings};
 use phalanx_network::cni::{self, PluginConfig, PluginNetworks};
@@ -174,12 +175,12 @@ pub(super) async fn prepare(config: &MemberConfig, node: &NodeFile, node_ip: IpA
         Containers::Given(runtimes) => return Ok(Isolation::none(runtimes.clone(), None)),
         Containers::Own(wanted) => *wanted,
     };
-    let process = Arc::new(ProcessRuntime::new()?);
+    let process = Arc::new(ProcessRuntime::new()?.owned_by(owner(node)));
     let (runtimes, refusal) = match wanted {
         DefaultRuntime::Process => (Runtimes::new(process), "it was started with --runtime process".to_owned()),
         _ => match isolate_as_before(config, node, node_ip).await {
             Ok((network, host)) => {
-                let oci = OciRuntime::new()?;
+                let oci = OciRuntime::new()?.owned_by(owner(node));
                 let (privileges, groups) = Privileges::probe();
                 keep_cgroups_in(&config.dir.agent(), &groups)?;
                 let oci = host.iter().fold(oci, OciRuntime::kept_by_pods);

@@ -44,7 +44,9 @@ use super::roles::{Leadership, Refresh, api_address};
 use super::roster::{self, Roster};
 use super::server::{self, Server};
 use super::signing::Signing;
-use super::{admin, agent, backup, contexts, encryption, kubelets, ports, replacement, roots, settings, tenure};
+use super::{
+    admin, agent, backup, contexts, encryption, kubelets, ports, predecessors, replacement, roots, settings, tenure,
+};
 use phalanx_control::endpoint::{Heard, LeaseEndpoint};
 use phalanx_control::lease::LeaseTimes;
 use phalanx_controllers::Profile;
@@ -550,6 +552,9 @@ pub(super) async fn appear(
     let credentials = Arc::new(Credentials::open(&config.dir, &node, clock)?);
     let incarnation = config.dir.next_incarnation(now_s(&credentials.clock))?;
     let transport = ports::transport(config, &node, entry, incarnation, &credentials).await?;
+    if matches!(config.containers, Containers::Own(_)) {
+        predecessors::stop(&config.dir, &node).await?;
+    }
     node.member.transport = ports::told(transport.local_addr(), &config.dir.members()?).to_string();
     let (dir, kept_out) = (config.dir.clone(), Arc::default());
     Ok((NodeIdentity { node, dir, incarnation, kept_out, credentials }, entry, transport))

@@ -12,6 +12,7 @@
 //! figures                 what it counts, for Prometheus
 //! roles, tenure           its actors, and what comes and goes with its lease; `marks`: who is written down as lost
 //! agent, containers       its agent, how that runs pods, and what connects them
+//! predecessors            containers that the same node started from another directory
 //! admin, administration   local control: the socket, and what is done for who may open it; `status`: all nodes in a table; `quorum`: the servers
 //! local, embedded         a cluster of processes, a cluster inside a program; `together`: what both share
 //! replacement, token_key  another authority at once, and another key for tokens of service accounts; `roots`: whom the cluster trusts, for who may
@@ -59,6 +60,7 @@ mod marks;
 pub mod member;
 pub mod membership;
 mod ports;
+mod predecessors;
 pub mod processes;
 mod prompt;
 mod quorum;

@@ -51,19 +51,20 @@ pub fn of_node(table: &BTreeMap<i32, Process>, node: Option<(i32, u64)>, dir: &P
     let dir = whole.as_deref().unwrap_or(dir);
     // Not all that is below: the directory of another node may lie there.
     let agent = NodeDir(dir.to_owned()).agent();
-    let mut found: BTreeSet<i32> = table
-        .values()
-        .filter(|p| {
-            node == Some((p.pid, p.start_ticks))
-                || match p.args.get(1).map(String::as_str) {
-                    Some("shim" | "pod-shim") => p.args.iter().any(|a| Path::new(a).starts_with(&agent)),
-                    // A member that has not got as far as recording itself.
-                    Some("server" | "agent") => p.args.iter().any(|a| Path::new(a) == dir),
-                    _ => false,
-                }
-        })
-        .map(|p| p.pid)
-        .gather();
+    with_descendants(table, |p| {
+        node == Some((p.pid, p.start_ticks))
+            || match p.args.get(1).map(String::as_str) {
+                Some("shim" | "pod-shim") => p.args.iter().any(|a| Path::new(a).starts_with(&agent)),
+                // A member that has not got as far as recording itself.
+                Some("server" | "agent") => p.args.iter().any(|a| Path::new(a) == dir),
+                _ => false,
+            }
+    })
+}
+
+/// The processes that `is_root` selects, and all their descendants.
+pub(super) fn with_descendants(table: &BTreeMap<i32, Process>, is_root: impl Fn(&Process) -> bool) -> BTreeSet<i32> {
+    let mut found: BTreeSet<i32> = table.values().filter(|p| is_root(p)).map(|p| p.pid).gather();
     loop {
         let more: Vec<i32> =
             table.values().filter(|p| found.contains(&p.parent) && !found.contains(&p.pid)).map(|p| p.pid).collect();
@@ -76,6 +77,19 @@ pub fn of_node(table: &BTreeMap<i32, Process>, node: Option<(i32, u64)>, dir: &P
 
 /// SIGKILL to everything of a node, until nothing of it is left: what a power cut does. Returns how many were killed.
 pub fn kill_node(node: Option<(i32, u64)>, dir: &Path) -> usize {
+    let killed = kill_all(|table| of_node(table, node, dir));
+    forget_pods(&NodeDir(dir.to_owned()).agent());
+    killed
+}
+
+/// Removes the secrets and cgroups of an agent whose containers were killed.
+pub(super) fn forget_pods(agent: &Path) {
+    phalanx_node::volumes::memory::forget(agent);
+    phalanx_node::forget_pods(agent);
+}
+
+/// Sends SIGKILL to the processes that `select` finds, until none is left. Returns how many were killed.
+pub(super) fn kill_all(select: impl Fn(&BTreeMap<i32, Process>) -> BTreeSet<i32>) -> usize {
     let mut killed = BTreeSet::new();
     // The first rounds see descendants through their parents; a child whose parent died first would be found no more.
     // So everything found once is remembered, with its start time, until it is gone.
@@ -83,7 +97,7 @@ pub fn kill_node(node: Option<(i32, u64)>, dir: &Path) -> usize {
     for _ in 0..KILL_ROUNDS_MAX {
         let now = table();
         known.retain(|pid, start| now.get(pid).is_some_and(|p| p.start_ticks == *start));
-        for pid in of_node(&now, node, dir) {
+        for pid in select(&now) {
             if let Some(p) = now.get(&pid) {
                 known.insert(pid, p.start_ticks);
             }
@@ -98,9 +112,6 @@ pub fn kill_node(node: Option<(i32, u64)>, dir: &Path) -> usize {
         }
         std::thread::yield_now();
     }
-    let agent = NodeDir(dir.to_owned()).agent();
-    phalanx_node::volumes::memory::forget(&agent);
-    phalanx_node::forget_pods(&agent);
     killed.len()
 }
 

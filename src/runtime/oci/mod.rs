@@ -70,6 +70,10 @@ fn expect_moves() {
     drop(phalanx_tasks::blocking(cgroup::expect_moves));
 }
 
+/// The subcommand of a pod's shim.
+pub(crate) const SHIM_COMMAND: &str = "pod-shim";
+/// The file with the [`SandboxSpec`], in the sandbox's directory.
+pub(crate) const SANDBOX_SPEC: &str = SANDBOX_FILE;
 /// This program, also where its file is out of sight or was replaced.
 const EXECUTABLE: &str = "/proc/self/exe";
 /// The pod's shared memory, in the sandbox's directory.
@@ -112,7 +116,7 @@ impl Role {
     /// The subcommand.
     fn name(self) -> &'static str {
         match self {
-            Self::Shim => "pod-shim",
+            Self::Shim => SHIM_COMMAND,
             Self::Launch => "pod-launch",
             Self::Exec => "pod-exec",
             Self::Join => "pod-join",
@@ -161,6 +165,7 @@ pub struct OciRuntime {
     binary: PathBuf,
     /// What shims hold beside their pods.
     users: Option<PathBuf>,
+    owner: Option<String>,
 }
 
 impl OciRuntime {
@@ -172,7 +177,13 @@ impl OciRuntime {
 
     /// With another program as the shim, whose `main` does so.
     pub fn with_binary(binary: PathBuf) -> Self {
-        Self { binary, users: None }
+        Self { binary, users: None, owner: None }
+    }
+
+    /// Marks its shims as those of one node: see [`running`](crate::shim::running).
+    #[must_use]
+    pub fn owned_by(self, owner: String) -> Self {
+        Self { owner: Some(owner), ..self }
     }
 
     /// For a user's own nodes: their pods keep what these share.
@@ -184,7 +195,8 @@ impl OciRuntime {
     async fn spawn_shim(&self, dir: &Path) -> Result<(), RuntimeError> {
         let patience = Duration::from_millis(SHIM_START_MS_MAX);
         let failed = |why| Err(RuntimeError::Start(why));
-        match start_shim(&self.binary, Role::Shim.name(), dir, self.users.as_deref(), patience).await? {
+        let (users, owner) = (self.users.as_deref(), self.owner.as_deref());
+        match start_shim(&self.binary, SHIM_COMMAND, dir, users, owner, patience).await? {
             Ok(Ready::Serving(_)) => Ok(()),
             Ok(Ready::Failed(why)) => failed(why),
             Ok(Ready::NoVolume { volume, why }) => Err(RuntimeError::Volume { volume, why }),

@@ -68,6 +68,7 @@ const INHERITED_ENV: [&str; 5] = ["PATH", "HOME", "LANG", "TZ", "USER"];
 pub struct ProcessRuntime {
     /// The program that becomes the shim with the arguments `shim <dir>`, and `phalanx` for containers.
     binary: PathBuf,
+    owner: Option<String>,
 }
 
 impl ProcessRuntime {
@@ -80,7 +81,13 @@ impl ProcessRuntime {
     /// With another program as the shim: one whose `main` calls
     /// [`run_shim_if_invoked`](crate::shim::run_shim_if_invoked), such as `phalanx`.
     pub fn with_binary(binary: PathBuf) -> Self {
-        Self { binary }
+        Self { binary, owner: None }
+    }
+
+    /// Marks its shims as those of one node: see [`running`](crate::shim::running).
+    #[must_use]
+    pub fn owned_by(self, owner: String) -> Self {
+        Self { owner: Some(owner), ..self }
     }
 
     /// Completes a spec: the environment of this runtime, and what `phalanx` means.
@@ -130,7 +137,7 @@ impl Runtime for ProcessRuntime {
         let spec = self.complete(spec)?;
         prepare(&spec)?;
         let patience = Duration::from_millis(SHIM_START_MS_MAX);
-        match start_shim(&self.binary, shim::SHIM_COMMAND, &spec.dir, None, patience).await? {
+        match start_shim(&self.binary, shim::SHIM_COMMAND, &spec.dir, None, self.owner.as_deref(), patience).await? {
             Ok(Started::Running(state)) => Ok(ProcessContainer::watch(spec, state, None)),
             Ok(Started::Failed(exit)) => Err(RuntimeError::Start(exit.message.unwrap_or_default())),
             Err(why) => {

@@ -1,0 +1,56 @@
+//! Finds the shims that run on this machine through `/proc`, so also those whose directory was moved or deleted.
+//!
+//! Must never report a process of another user or another PID namespace: its arguments are not trusted, and its paths may mean other files.
+use std::path::{Path, PathBuf};
+
+use procfs::process::Process;
+use serde::Deserialize;
+
+use super::files::{SPEC_FILE, read_json};
+use crate::process::shim::SHIM_COMMAND;
+use crate::{oci, proc};
+
+/// In a shim's environment: the node that started it. Unlike a file, it lasts exactly as long as the shim.
+pub(super) const OWNER_ENV: &str = "PHALANX_SHIM_OWNER";
+
+/// A running shim.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RunningShim {
+    pub pid: i32,
+    pub start_ticks: u64,
+    /// The directory of its container or sandbox, at the time it was started.
+    pub dir: PathBuf,
+    /// What its runtime was given in `owned_by`. Earlier versions did not record it.
+    pub owner: Option<String>,
+}
+
+impl RunningShim {
+    /// Whether `dir` is this shim's directory, moved or copied there.
+    pub fn is_recorded_in(&self, dir: &Path) -> bool {
+        #[derive(Deserialize)]
+        struct Spec {
+            dir: PathBuf,
+        }
+        let names_it = |file: &&str| matches!(read_json(&dir.join(file)), Ok(Some(Spec { dir })) if dir == self.dir);
+        [SPEC_FILE, oci::SANDBOX_SPEC].iter().any(names_it)
+    }
+}
+
+/// The shims of the `process` and `oci` runtimes. Blocks.
+pub fn shims() -> Vec<RunningShim> {
+    let namespace = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/pid")).ok();
+    let (own_namespace, own_user) = (namespace("self"), nix::unistd::getuid().as_raw());
+    let shim = |stat: proc::Stat| {
+        let mut arguments = proc::arguments(stat.pid).into_iter().skip(1);
+        arguments.next().filter(|role| role == SHIM_COMMAND || role == oci::SHIM_COMMAND)?;
+        let dir = PathBuf::from(arguments.next()?);
+        let user = Process::new(stat.pid).and_then(|process| process.status()).ok()?.ruid;
+        if user != own_user || namespace(&stat.pid.to_string()) != own_namespace {
+            return None;
+        }
+        let environment = String::from_utf8_lossy(&proc::environment(stat.pid)).into_owned();
+        let owner = environment.split('\0').find_map(|entry| entry.strip_prefix(OWNER_ENV)?.strip_prefix('='));
+        Some(RunningShim { pid: stat.pid, start_ticks: stat.start_ticks, dir, owner: owner.map(str::to_owned) })
+    };
+    proc::processes().filter(proc::Stat::lives).filter_map(shim).collect()
+}
