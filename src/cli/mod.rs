@@ -5,6 +5,7 @@
 //! client does, the commands that run a cluster call `cluster`. Must never panic on what a user, a file or a server
 //! says. Called by `main`; a failure becomes one line on standard error ([`error::report`]).
 
+pub mod addresses;
 pub mod agent;
 pub mod api_resources;
 pub mod api_versions;
@@ -148,6 +149,7 @@ pub struct Cli {
 
 /// The commands.
 #[derive(Subcommand, Debug)]
+#[allow(clippy::large_enum_variant, reason = "a process has one")]
 pub enum Command {
     /// Shows a cluster that heals itself: starts five nodes, kills one, kills the leader, measures
     Demo(demo::DemoArgs),

@@ -1,26 +1,31 @@
 //! `phalanx server` and what it shares with `phalanx agent`: runs one member of a cluster in this process.
 
-use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use futures::FutureExt;
 use phalanx_machine::errors::in_one_line;
 use phalanx_machine::precedence;
 use serde_json::json;
 
+use super::addresses::{self, OrNone};
 use super::error::print;
 use super::up::Interrupts;
 use super::votes::{self, ServerCommand};
 use super::{CliError, Global};
+use crate::cluster::addresses::{Advertised, ApiEndpoint, is_of_another_machine};
 use crate::cluster::containers::{CniDirs, Containers, DefaultRuntime};
 use crate::cluster::layout::NodeDir;
-use crate::cluster::member::{Member, MemberConfig};
+use crate::cluster::member::{Member, MemberConfig, MemberError};
 use crate::cluster::witness::Witness;
 use crate::network::ClusterNetwork;
 use crate::network::ingress::IngressPorts;
 use crate::network::load_balancer::AddressPool;
 use crate::node::eviction::{self, thresholds, thresholds::ThresholdError};
+use crate::security::join::MemberRecord;
+use crate::security::renewal::system_clock;
 use crate::security::{JoinToken, TokenRole};
 use crate::store::ROUND_TRIP_MS_MAX;
 
@@ -44,16 +49,25 @@ pub struct ServerArgs {
 
     /// Only vote: for a small third machine beside two servers, either of which may then be lost. It keeps a few megabytes, runs no pods and
     /// answers no clients. `phalanx token create --role witness` makes its token
-    #[arg(long, conflicts_with_all = ["api", "shared_api", "kubelet_port", "load_balancer_addresses", "cluster", "pod_cidr", "service_cidr"])]
+    #[arg(long, conflicts_with_all = ["api", "advertise_api", "tls_san", "shared_api", "kubelet_port", "load_balancer_addresses", "cluster", "pod_cidr", "service_cidr"])]
     pub witness: bool,
 
     /// Flags of every member.
     #[command(flatten)]
     pub member: MemberArgs,
 
-    /// Address of its HTTPS face; port 0 lets the system choose, and the choice is kept [default: as for --listen]
-    #[arg(long, value_name = "ADDR")]
+    /// Address of its API (HTTPS), by default at port 6443; port 0 lets the system choose, and the choice is kept [default: as for --listen]
+    #[arg(long, value_name = "ADDR", value_parser = addresses::api)]
     pub api: Option<SocketAddr>,
+
+    /// DNS name or address of a load balancer at which clients reach the API: for its certificate, its kubeconfig and join tokens. It is kept;
+    /// `none` removes it
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = addresses::advertise_api)]
+    pub advertise_api: Option<OrNone<ApiEndpoint>>,
+
+    /// More DNS names or addresses for the certificate of its API; may be repeated. They are kept; `none` removes them
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = addresses::tls_san)]
+    pub tls_san: Vec<OrNone<String>>,
 
     /// Address that all servers on this machine with the same flag answer together, beside their own
     #[arg(long, value_name = "ADDR")]
@@ -104,14 +118,18 @@ pub struct MemberArgs {
     #[arg(long, value_name = "TOKEN", env = "PHALANX_JOIN", hide_env_values = true)]
     pub join: Option<String>,
 
-    /// Name of the node [default: the host name]
+    /// Name of the node [default: the one that its directory has; at first the host name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
 
-    /// Address of its transport (UDP); port 0 lets the system choose, and the choice is kept [default: the one by which this machine reaches the
+    /// Address of its transport (UDP), by default at port 7443; port 0 lets the system choose, and the choice is kept [default: the one by which this machine reaches the
     /// cluster that it joins; 127.0.0.1:0 for a new cluster, and where the cluster is on this machine]
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", value_parser = addresses::listen)]
     pub listen: Option<SocketAddr>,
+
+    /// Address at which other nodes reach this one, if the machine does not have it, as with a cloud's public address. It is kept; `none` removes it
+    #[arg(long, value_name = "IP", value_parser = addresses::advertise_address)]
+    pub advertise_address: Option<OrNone<IpAddr>>,
 
     /// What runs the pods that name no runtime class
     #[arg(long, value_name = "NAME", value_enum, default_value_t)]
@@ -160,18 +178,19 @@ impl MemberArgs {
     /// The name of the node whose directory is `dir`.
     ///
     /// # Errors
-    /// When neither a flag nor the machine says it, or the machine says another one than the directory: nobody has said which of them is wrong, and
-    /// a copy of a directory must not pass for its node on another machine.
+    /// When neither a flag, the directory nor the machine says it, or the directory comes from another machine with another name: a copy of a
+    /// directory must not pass for its node there.
     pub fn node(&self, dir: &NodeDir) -> Result<String, CliError> {
         if let Some(name) = &self.name {
             return Ok(name.clone());
         }
         let machine = host_name()?;
         match dir.known() {
+            Ok(Some(file)) if !is_of_another_machine(dir) => Ok(file.member.name),
             Ok(Some(file)) if file.member.name != machine => {
                 let (place, own) = (dir.0.display(), file.member.name);
                 Err(CliError::new(format!(
-                    "{place} belongs to node {own} of cluster {}, and without --name this one is called {machine}, as its machine: start it with --name {own}, or choose another directory with --dir",
+                    "{place} belongs to node {own} of cluster {} and comes from another machine, and without --name this one is called {machine}, as its machine: start it with --name {own}, or choose another directory with --dir",
                     file.cluster
                 )))
             }
@@ -250,7 +269,7 @@ pub async fn run(args: ServerArgs, global: &Global) -> Result<(), CliError> {
         round_trip: Duration::from_millis(args.round_trip),
     };
     let role = if args.witness { TokenRole::Witness } else { TokenRole::Server };
-    run_member(args.member, role, server, beginning, global).await
+    run_named(args.member, role, (server, args.advertise_api, args.tls_san), beginning, global).await
 }
 
 /// Runs a member until it is asked to stop. Its first and only line on standard output says that it is ready, or why not if others have started it.
@@ -258,6 +277,19 @@ pub async fn run_member(
     args: MemberArgs,
     role: TokenRole,
     server: ServerPart,
+    beginning: (String, Option<ClusterNetwork>),
+    global: &Global,
+) -> Result<(), CliError> {
+    run_named(args, role, (server, None, Vec::new()), beginning, global).await
+}
+
+/// With `--advertise-api` and `--tls-san`.
+type NamedServer = (ServerPart, Option<OrNone<ApiEndpoint>>, Vec<OrNone<String>>);
+
+async fn run_named(
+    args: MemberArgs,
+    role: TokenRole,
+    server: NamedServer,
     beginning: (String, Option<ClusterNetwork>),
     global: &Global,
 ) -> Result<(), CliError> {
@@ -273,7 +305,7 @@ pub async fn run_member(
 async fn run_to_its_end(
     args: MemberArgs,
     role: TokenRole,
-    server: ServerPart,
+    (server, endpoint, tls_sans): NamedServer,
     (cluster, network): (String, Option<ClusterNetwork>),
     global: &Global,
 ) -> Result<(), CliError> {
@@ -284,6 +316,9 @@ async fn run_to_its_end(
     let dir = NodeDir(std::path::absolute(global.directory_of_member())?);
     let name = args.node(&dir)?;
     let join = args.join.as_deref().map(JoinToken::parse).transpose().map_err(CliError::new)?;
+    let advertised = addresses::advertised(&dir, args.advertise_address, endpoint, tls_sans)?;
+    // Now: the file may be replaced while this runs, and the kernel then calls it deleted.
+    let program = std::env::current_exe()?;
     let config = MemberConfig {
         name,
         dir,
@@ -310,11 +345,12 @@ async fn run_to_its_end(
         of_up: args.own_session,
     };
     if role == TokenRole::Witness {
-        return run_witness(config).await;
+        return run_witness(config, advertised, &program).await;
     }
+    let reaping = addresses::reap_earlier_children();
     let mut interrupts = Interrupts::listen()?;
     let member = tokio::select! {
-        member = Member::start(config) => member.map_err(|error| CliError::new(in_one_line(&error)))?,
+        member = Member::start_with(config, advertised, system_clock()) => member.map_err(|error| CliError::new(in_one_line(&error)))?,
         code = interrupts.next_exit_code() => return Err(CliError::interrupted(code)),
     };
     if role == TokenRole::Server {
@@ -322,15 +358,16 @@ async fn run_to_its_end(
         member.shared().write_kubeconfig().map_err(CliError::new)?;
     }
     let record = member.record();
-    let ready = json!({"ready": true, "name": record.name, "transport": record.transport, "api": record.api});
-    print(&format!("{ready}\n"))?;
+    say_ready(record)?;
     tracing::info!(name = record.name, transport = record.transport, api = ?record.api, "ready");
     // A signal ends this process only: its containers go on, and the next start adopts them. So does a fault, after which whoever keeps services
     // running starts it again.
-    let (pods, crashed) = tokio::select! {
-        _ = interrupts.next() => (None, None),
-        pods = member.stop_requested() => (Some(pods), None),
-        why = member.crashed() => (None, Some(why)),
+    let (pods, crashed, moved) = tokio::select! {
+        _ = interrupts.next() => (None, None, None),
+        pods = member.stop_requested() => (Some(pods), None, None),
+        why = member.crashed() => (None, Some(why), None),
+        address = member.moved() => (None, None, Some(address)),
+        () = reaping => (None, None, None),
     };
     if pods.is_none() {
         member.leave();
@@ -339,29 +376,55 @@ async fn run_to_its_end(
     tracing::info!(pods, "stopping");
     let why = crashed.or_else(|| member.removed());
     member.stop(pods).await;
-    why.map_or(Ok(()), |why| Err(CliError::new(in_one_line(&why))))
+    finish(why, moved, &mut interrupts, &program)
+}
+
+fn say_ready(record: &MemberRecord) -> Result<(), CliError> {
+    if addresses::is_restarted() {
+        // Whoever waited for that line may no longer read.
+        return Ok(());
+    }
+    let ready = json!({"ready": true, "name": record.name, "transport": record.transport, "api": record.api});
+    print(&format!("{ready}\n"))
+}
+
+/// Ends the command of a member that has stopped, or starts it again if its machine has `moved` to another address.
+fn finish(
+    failure: Option<MemberError>,
+    moved: Option<IpAddr>,
+    interrupts: &mut Interrupts,
+    program: &Path,
+) -> Result<(), CliError> {
+    match (failure, moved) {
+        (Some(why), _) => Err(CliError::new(in_one_line(&why))),
+        (None, Some(address)) if interrupts.next().now_or_never().is_none() => {
+            tracing::warn!(%address, "this machine has another address; restarting the node there, while its containers run on");
+            Err(addresses::restart(program))
+        }
+        (None, _) => Ok(()),
+    }
 }
 
 /// Likewise a witness.
-async fn run_witness(config: MemberConfig) -> Result<(), CliError> {
+async fn run_witness(config: MemberConfig, advertised: Option<Advertised>, program: &Path) -> Result<(), CliError> {
     let mut interrupts = Interrupts::listen()?;
     let witness = tokio::select! {
-        witness = Witness::start(config) => witness.map_err(|error| CliError::new(in_one_line(&error)))?,
+        witness = Witness::start_with(config, advertised, system_clock()) => witness.map_err(|error| CliError::new(in_one_line(&error)))?,
         code = interrupts.next_exit_code() => return Err(CliError::interrupted(code)),
     };
     let record = witness.record();
-    let ready = json!({"ready": true, "name": record.name, "transport": record.transport, "api": record.api});
-    print(&format!("{ready}\n"))?;
+    say_ready(record)?;
     tracing::info!(name = record.name, transport = record.transport, "ready, as a witness");
-    let crashed = tokio::select! {
-        _ = interrupts.next() => None,
-        () = witness.stop_requested() => None,
-        why = witness.crashed() => Some(why),
+    let (crashed, moved) = tokio::select! {
+        _ = interrupts.next() => (None, None),
+        () = witness.stop_requested() => (None, None),
+        why = witness.crashed() => (Some(why), None),
+        address = witness.moved() => (None, Some(address)),
     };
     tracing::info!("stopping");
     let why = crashed.or_else(|| witness.removed());
     witness.stop().await;
-    why.map_or(Ok(()), |why| Err(CliError::new(in_one_line(&why))))
+    finish(why, moved, &mut interrupts, program)
 }
 
 fn host_name() -> Result<String, CliError> {
@@ -376,7 +439,6 @@ mod tests {
 
     use super::*;
     use crate::cluster::layout::{FORMAT, NodeFile};
-    use crate::security::join::MemberRecord;
 
     fn named(line: &[&str], dir: &NodeDir) -> Result<String, String> {
         let matches = MemberArgs::augment_args(clap::Command::new("agent")).get_matches_from(line);
@@ -385,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_start_that_forgets_the_name_is_told_which_it_was() {
+    fn a_later_start_keeps_the_name_unless_the_directory_comes_from_another_machine() {
         let place = tempfile::tempdir().expect("a directory");
         let dir = NodeDir(place.path().to_owned());
         let machine = host_name().expect("a name");
@@ -396,8 +458,13 @@ mod tests {
             dir.save(&NodeFile { format: FORMAT, cluster_id, cluster, network, member }).expect("saved");
         };
         save("another");
-        let said = named(&["agent"], &dir).expect_err("the machine has another name");
-        assert!(said.contains("belongs to node another of cluster c") && said.contains("--name another"), "{said}");
+        assert_eq!(named(&["agent"], &dir), Ok("another".to_owned()), "the machine was renamed");
+        std::fs::write(dir.0.join("addresses.json"), r#"{"machine": "another"}"#).expect("written");
+        // Not on a machine without an id.
+        if is_of_another_machine(&dir) {
+            let said = named(&["agent"], &dir).expect_err("a copy");
+            assert!(said.contains("belongs to node another of cluster c") && said.contains("--name another"), "{said}");
+        }
         assert_eq!(named(&["agent", "--name", "another"], &dir), Ok("another".to_owned()));
         save(&machine);
         assert_eq!(named(&["agent"], &dir), Ok(machine));

@@ -23,6 +23,10 @@ pub(super) async fn follow(member: Shared) {
         let others: BTreeMap<String, String> = {
             let members = members.borrow_and_update();
             let others = members.iter().filter(|one| one.server_id.is_some() && one.name != member.name());
+            // What it advertises may not be reachable from its own machine.
+            let advertised = &member.me.addresses.advertised;
+            let own = (advertised.address.is_some() || advertised.api.is_some()).then_some(&member.me.node.member);
+            let others = others.chain(own);
             others.filter_map(|one| Some((one.name.clone(), format!("https://{}", api_address(one)?)))).gather()
         };
         if let Err(error) = member.me.credentials.name_servers(&path, cluster, &others) {

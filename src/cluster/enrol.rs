@@ -2,16 +2,19 @@
 //!
 //! Must never overwrite an identity: a directory that has one is another start of the same member. Called by `member`.
 
-use std::net::{IpAddr, SocketAddr};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
+use super::addresses::{AddressFile, Advertised};
 use super::credentials::{authority, has_trusted, trusted_by, write_trusted};
 use super::layout::{FORMAT, LayoutError, NodeDir, NodeFile, refuse_full_disk};
 use super::member::{MemberConfig, MemberError};
-use super::membership::API_NAMES;
+use super::membership::{API_NAMES, MembershipError};
 use super::ports::{self, reached};
 use super::{containers, encryption};
 use phalanx_machine::errors::root_cause;
+use phalanx_machine::lists::Gather;
 use phalanx_network::ClusterNetwork;
 use phalanx_security::join::{JoinRequest, JoinResponse, MemberRecord, Returning, answers, join_by};
 use phalanx_security::renewal::{Clock, now_s};
@@ -33,8 +36,18 @@ pub(super) enum Entry {
 }
 
 /// Finds out who this member is, or has it become one, with a certificate that counts.
-pub(super) async fn enter(config: &MemberConfig, clock: &Clock) -> Result<(NodeFile, Entry), MemberError> {
-    let known = config.dir.load(&config.name)?;
+pub(super) async fn enter(
+    config: &MemberConfig,
+    advertised: Option<Advertised>,
+    clock: &Clock,
+) -> Result<(NodeFile, Entry, Advertised), MemberError> {
+    let mut known = config.dir.load(&config.name)?;
+    let last = AddressFile::load(&config.dir)?;
+    let advertised = advertised.unwrap_or_else(|| last.advertised.clone());
+    if let Some(node) = &mut known {
+        last.follow(&mut node.member, &config.dir.members()?);
+    }
+    refuse_unreachable(config, known.as_ref(), &advertised)?;
     if known.is_none() && config.role == TokenRole::Server {
         // Before there is a cluster, or one has let it in. A server that returns is needed, whatever its file says.
         encryption::refuse_fault(&config.dir).await?;
@@ -58,8 +71,8 @@ pub(super) async fn enter(config: &MemberConfig, clock: &Clock) -> Result<(NodeF
     refuse_other_work(config, &node)?;
     refuse_other_ranges(config, &node)?;
     revive(config, &node, token, clock).await?;
-    follow_address(config, &node, clock)?;
-    Ok((node, entry))
+    certify_names(config, &node, (&last.advertised, &advertised), clock)?;
+    Ok((node, entry, advertised))
 }
 
 /// The token that a member was started with, unless it is of an earlier authority: the command stays the same for years, and has to start the member
@@ -121,10 +134,11 @@ async fn enlist(config: &MemberConfig, token: &JoinToken, clock: &Clock) -> Resu
     config.dir.save_members(&[])?;
     // Whoever is interrupted from here on asks again with the same key, and gets what it was given.
     let key = NodeRequest::kept(&config.dir.pki())?;
-    let places = ports::first_places(config, token, &[]);
+    let server = ports::resolve(&token.address).await;
+    let places = ports::first_places(config, &server, &[]);
     let response = ask(config, (config.role, places), token, key, Returning::default(), clock).await?;
     let mut member = response.member;
-    let [transport, api] = ports::first_places(config, token, &response.members);
+    let [transport, api] = ports::first_places(config, &server, &response.members);
     member.transport = transport.to_string();
     member.api = member.server_id.map(|_| api.to_string());
     let (cluster_id, cluster) = (response.cluster_id, response.cluster);
@@ -179,7 +193,7 @@ async fn revive(
             let Ok(Some((authority, _))) = authority_at_hand(&config.dir, node, clock) else {
                 return Err(lost.into());
             };
-            sign_again(config, node, &authority, &[]).map_err(|_| lost)?;
+            sign_again(config, node, &authority).map_err(|_| lost)?;
             tracing::info!(name = node.member.name, "has another key and certificate, since its key was lost");
             return Ok(());
         }
@@ -191,7 +205,7 @@ async fn revive(
             && let Some((authority, _)) = authority_at_hand(&config.dir, node, clock)?
             && life.is_ahead(authority.life(), now_s)
         {
-            sign_again(config, node, &authority, &[])?;
+            sign_again(config, node, &authority)?;
             tracing::info!(name = node.member.name, "renewed its certificate, which a clock that was ahead had signed");
         }
         return Ok(());
@@ -228,23 +242,56 @@ async fn revive(
         }
     };
     write_trusted(&pki, &trusted, 0)?;
-    sign_again(config, node, &authority, &[])?;
+    sign_again(config, node, &authority)?;
     tracing::info!(name, ended, "renewed its certificate, which had ended");
     Ok(())
 }
 
-/// A server that has moved gets a certificate for where it is now: clients look for it there.
-fn follow_address(config: &MemberConfig, node: &NodeFile, clock: &Clock) -> Result<(), MemberError> {
+/// Gives a server a certificate for all that clients may call it now, without the names that it advertised `before` and no longer does.
+fn certify_names(
+    config: &MemberConfig,
+    node: &NodeFile,
+    (before, advertised): (&Advertised, &Advertised),
+    clock: &Clock,
+) -> Result<(), MemberError> {
     if node.member.server_id.is_none() {
         return Ok(());
     }
-    let given = own_certificate(config)?;
-    let here = ports::places(config, &node.member).into_iter().filter_map(reached);
-    let new: Vec<IpAddr> = here.filter(|ip| !ip.is_loopback() && !given.is_for(*ip)).collect();
-    match new.is_empty() {
-        true => Ok(()),
-        false => sign_again(config, node, &authority(&config.dir.pki(), clock)?, &new),
+    let places = ports::places(config, &node.member);
+    let told = ports::told(places[0], &config.dir.members()?).ip();
+    let here =
+        places.into_iter().filter_map(reached).chain([told]).filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
+    let always = [Ipv4Addr::LOCALHOST, node.network.api_service()].map(IpAddr::from);
+    let mut wanted: Vec<String> = here.chain(always).map(|ip| ip.to_string()).collect();
+    wanted.extend(API_NAMES.into_iter().chain(["localhost"]).map(str::to_owned).chain(advertised.names()));
+
+    let (given, before) = (own_certificate(config)?, before.names());
+    let present: BTreeSet<String> = given.names().into_iter().gather();
+    let names: BTreeSet<String> = present.iter().filter(|name| !before.contains(name)).cloned().chain(wanted).gather();
+    if names == present {
+        return Ok(());
     }
+    let given = given.with_names(&names.into_iter().collect::<Vec<_>>());
+    sign_as(config, node, &authority(&config.dir.pki(), clock)?, &given)
+}
+
+/// An address that leads to this machine is of no use to a member that listens on loopback.
+fn refuse_unreachable(
+    config: &MemberConfig,
+    known: Option<&NodeFile>,
+    advertised: &Advertised,
+) -> Result<(), MemberError> {
+    let Some(address) = advertised.address.filter(|address| !address.is_loopback()) else { return Ok(()) };
+    // A machine that joins finds its address by itself.
+    let joins = known.is_none() && config.join.is_some() && config.transport.is_none();
+    let [transport, _] = ports::places(config, &known.map(|node| node.member.clone()).unwrap_or_default());
+    if joins || !transport.ip().is_loopback() {
+        return Ok(());
+    }
+    Err(MemberError::Membership(MembershipError::Refused(format!(
+        "--advertise-address {address} cannot lead to a node that listens on {}; name this machine's own address, or 0.0.0.0, in --listen (and for a server in --api)",
+        transport.ip()
+    ))))
 }
 
 /// The certificate of this directory.
@@ -254,15 +301,20 @@ fn own_certificate(config: &MemberConfig) -> Result<GivenCertificate, MemberErro
     Ok(GivenCertificate::read(&chain_pem, &trusted_by(&config.dir.pki(), &chain_pem)?)?)
 }
 
-/// Takes the next certificate from an authority that is at hand, also for these addresses.
-fn sign_again(
+/// Takes the next certificate from an authority that is at hand.
+fn sign_again(config: &MemberConfig, node: &NodeFile, authority: &Authority) -> Result<(), MemberError> {
+    sign_as(config, node, authority, &own_certificate(config)?)
+}
+
+/// The same with the names of `given`.
+fn sign_as(
     config: &MemberConfig,
     node: &NodeFile,
     authority: &Authority,
-    more: &[IpAddr],
+    given: &GivenCertificate,
 ) -> Result<(), MemberError> {
     let request = NodeRequest::generate()?;
-    let issued = own_certificate(config)?.renew_at(authority, &node.member.name, &request.csr_pem()?, more)?;
+    let issued = given.renew_at(authority, &node.member.name, &request.csr_pem()?, &[])?;
     Ok(request.accept(issued).save(&config.dir.pki()).map_err(LayoutError::from)?)
 }
 

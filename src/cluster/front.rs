@@ -144,6 +144,11 @@ pub(super) fn unreachable(node: &str, why: &dyn std::fmt::Display) -> Status {
     Status::service_unavailable(format!("node {node}: {why}"), 1)
 }
 
+/// How long to wait for a node's answer: [`ANSWER_DEADLINE`], and the way there and back with one packet lost.
+fn answer_deadline(transport: &Transport, node: &str) -> Duration {
+    ANSWER_DEADLINE + transport.round_trip(node).unwrap_or_default() * 3
+}
+
 /// Does what may take its time at another node, for as long as that one answers at all: else it is given up after [`ANSWER_DEADLINE`].
 pub(super) async fn while_it_answers<T>(
     transport: &Transport,
@@ -151,7 +156,7 @@ pub(super) async fn while_it_answers<T>(
     work: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
     let silence = async {
-        while transport.ask(node, MEMBERSHIP_PATH, &StatusRequest, ANSWER_DEADLINE).await.is_ok() {
+        while transport.ask(node, MEMBERSHIP_PATH, &StatusRequest, answer_deadline(transport, node)).await.is_ok() {
             tokio::time::sleep(ANSWER_DEADLINE).await;
         }
     };
@@ -189,7 +194,7 @@ pub(super) async fn open(
         node_access: view.clone(),
         cluster_view: view,
         join: Arc::new(Door {
-            own: member.me.node.member.clone(),
+            own: member.me.record(),
             roster: member.roster.clone(),
             credentials: credentials.clone(),
             membership: server.membership(),
@@ -338,7 +343,8 @@ impl View {
     }
 
     async fn node_tree(&self, node: &str, path: &str) -> Result<Vec<ActorInfo>, String> {
-        let text = self.transport.ask(node, MEMBERSHIP_PATH, &TreeRequest, ANSWER_DEADLINE).await;
+        let text =
+            self.transport.ask(node, MEMBERSHIP_PATH, &TreeRequest, answer_deadline(&self.transport, node)).await;
         let actors: Vec<ActorInfo> =
             serde_json::from_str(&text.map_err(|e| e.to_string())?).map_err(|e| e.to_string())?;
         let inside = |a: &ActorInfo| {
@@ -353,7 +359,8 @@ impl ClusterView for View {
     async fn status(&self) -> Result<Value, Status> {
         let members = self.roster.members().borrow().clone();
         let asked = members.into_iter().map(|member| {
-            let asked = self.transport.ask(&member.name, MEMBERSHIP_PATH, &StatusRequest, ANSWER_DEADLINE);
+            let deadline = answer_deadline(&self.transport, &member.name);
+            let asked = self.transport.ask(&member.name, MEMBERSHIP_PATH, &StatusRequest, deadline);
             async move {
                 let answer: Option<Value> = asked.await.ok().and_then(|text| serde_json::from_str(&text).ok());
                 NodeAnswer {

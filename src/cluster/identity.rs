@@ -2,15 +2,18 @@
 //!
 //! Must never change while the member runs, but for the credentials, which `renewal` keeps new. Made by `member`.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use phalanx_transport::NodeName;
 
+use super::addresses::AddressFile;
 use super::credentials::Credentials;
 use super::layout::{LayoutError, NodeDir, NodeFile, RunFile};
 use super::processes;
 use phalanx_machine::boot_id;
+use phalanx_security::join::MemberRecord;
 
 /// See the module.
 pub struct NodeIdentity {
@@ -24,12 +27,21 @@ pub struct NodeIdentity {
     pub(super) kept_out: Arc<Mutex<Option<(NodeName, String)>>>,
     /// Who it is to others, and whom it trusts.
     pub credentials: Arc<Credentials>,
+    /// What it advertises, and where its address is.
+    pub(super) addresses: AddressFile,
+    /// The addresses that its flags name.
+    pub(super) pinned: Vec<IpAddr>,
 }
 
 impl NodeIdentity {
     /// Its name.
     pub fn name(&self) -> &str {
         &self.node.member.name
+    }
+
+    /// Its record as other members know it: with the address that it advertises, where `node` has the one that it listens on.
+    pub(super) fn record(&self) -> MemberRecord {
+        self.addresses.advertised.record(&self.node.member)
     }
 }
 

@@ -16,6 +16,7 @@
 //!                 /entering     there while a first start has not got as far as node.json: what is beside it was promised to nobody
 //!                 /incarnation  the number of its last boot
 //!                 /members.json the members as last seen: where to find the others after a full stop
+//!                 /addresses.json  what it advertises, and the interface and machine of its last start: see `addresses`
 //!                 /run.json     the running process; absent when stopped in order
 //!                 /admin.sock   local control
 //!                 /api.sock     servers of `up`: hands the others the sockets of the address that they share
@@ -110,6 +111,7 @@ pub enum LayoutError {
 fn remedy(path: &Path) -> &'static str {
     match path.file_name().and_then(|name| name.to_str()) {
         Some("members.json" | "run.json" | "beginning.json") => "remove this file, it is written anew",
+        Some("addresses.json") => "remove this file, and repeat --advertise-address, --advertise-api and --tls-san",
         Some("node.key" | "node.crt") => {
             "put back a copy of node.key and node.crt, by which the cluster knows this node; without one replace it, see `phalanx node remove --help`"
         }
@@ -337,6 +339,11 @@ impl NodeDir {
     /// Keys and certificates.
     pub fn pki(&self) -> PathBuf {
         self.0.join("pki")
+    }
+
+    /// `addresses.json`.
+    pub(super) fn addresses(&self) -> PathBuf {
+        self.0.join("addresses.json")
     }
 
     /// Local control socket.
@@ -580,7 +587,7 @@ fn check_directory(path: &Path) -> Result<(), LayoutError> {
     }
 }
 
-fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LayoutError> {
+pub(super) fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LayoutError> {
     let text = match read_to_string(path) {
         Ok(text) => text,
         Err(error) if error.source.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -602,7 +609,7 @@ fn load_versioned<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LayoutE
     }
 }
 
-fn save<T: Serialize>(path: &Path, value: &T) -> Result<(), LayoutError> {
+pub(super) fn save<T: Serialize>(path: &Path, value: &T) -> Result<(), LayoutError> {
     let mut text =
         serde_json::to_vec_pretty(value).map_err(|e| LayoutError::Damaged { path: path.into(), why: e.to_string() })?;
     text.push(b'\n');

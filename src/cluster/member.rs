@@ -11,7 +11,7 @@
 //! errors. Started by the CLI's `server` and `agent`, and by whoever embeds a cluster.
 mod error;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -30,6 +30,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 pub use self::error::MemberError;
+use super::addresses::{self, AddressFile, Advertised};
 use super::administration::Administration;
 use super::containers::{self, CniDirs, Containers};
 use super::credentials::Credentials;
@@ -38,6 +39,7 @@ use super::front::{self, View};
 use super::identity::{self, NodeIdentity};
 use super::layout::{NodeDir, make_directory};
 use super::membership::check_name;
+use super::reachability::Reachability;
 use super::removal::{self, Fate};
 use super::renewal::{self, Renewal, Renewing};
 use super::roles::{Leadership, Refresh, api_address};
@@ -157,13 +159,22 @@ impl Member {
         Self::start_by(config, system_clock()).await
     }
 
-    /// The same, with all certificates held against another clock. Not `async`, so that a member is compiled here, and not by whoever starts one.
-    #[inline(never)]
+    /// The same, with all certificates held against another clock.
     pub fn start_by(config: MemberConfig, clock: Clock) -> BoxFuture<'static, Result<Member, MemberError>> {
-        Box::pin(Self::begin(config, clock))
+        Self::start_with(config, None, clock)
     }
 
-    async fn begin(config: MemberConfig, clock: Clock) -> Result<Member, MemberError> {
+    /// The same for a member that advertises something else from now on. Not `async`, so that a member is compiled here, and not by whoever starts one.
+    #[inline(never)]
+    pub fn start_with(
+        config: MemberConfig,
+        advertised: Option<Advertised>,
+        clock: Clock,
+    ) -> BoxFuture<'static, Result<Member, MemberError>> {
+        Box::pin(Self::begin(config, advertised, clock))
+    }
+
+    async fn begin(config: MemberConfig, advertised: Option<Advertised>, clock: Clock) -> Result<Member, MemberError> {
         let limit = phalanx_machine::open_files::raise();
         if limit < phalanx_machine::open_files::RECOMMENDED_MIN {
             tracing::warn!(
@@ -171,7 +182,7 @@ impl Member {
                 "few open files are allowed, which limits connections: raise LimitNOFILE or ulimit -Hn"
             );
         }
-        let (me, entry, transport) = appear(&config, clock).await?;
+        let (me, entry, transport) = appear(&config, advertised, clock).await?;
         let unfinished = Unfinished::new(&transport);
         let outcome = Self::assemble(config, me, entry, transport).await;
         let member = unfinished.over(outcome).await?;
@@ -198,7 +209,7 @@ impl Member {
         };
         me.node.member.api = https.as_ref().map(|(api, _)| api.to_string());
         let events = transport.events();
-        let roster = Arc::new(Roster::open(&me.dir, &me.node.member, &transport)?);
+        let roster = Arc::new(Roster::open(&me.dir, &me.record(), &transport)?);
         let fate = Fate::listen(&me, events, roster.servers());
         match entry {
             Entry::Returns => me.dir.entered()?,
@@ -231,7 +242,8 @@ impl Member {
         }
         let server = store.zip(https.as_ref()).map(|(store, (api, _))| {
             // Tokens and kubeconfigs name it. Nobody finds who listens on all addresses at that one.
-            let addresses = (api_address(&me.node.member).unwrap_or(*api), config.shared_api);
+            let endpoint = me.addresses.advertised.api.as_ref().map(|endpoint| endpoint.authority(api.port()));
+            let addresses = (api_address(&me.record()).unwrap_or(*api), config.shared_api, endpoint);
             Arc::new(Server::start(store, addresses, me.node.network, &roster, &transport, &leases, &figures))
         });
         let shared = Shared {
@@ -261,7 +273,9 @@ impl Member {
             let face = front::open(&shared, server, listener, &mut tasks).await?;
             kubelets::serve(&shared.transport, face.kubelets());
             gateway = Some(face);
+            let reachability = Reachability::new(&shared.me, &shared.roster, &shared.transport);
             let takes_part = tokio::select! {
+                never = reachability.watch() => match never {},
                 part = server.take_part(&shared.me, entry, &shared.roster, &shared.transport) => part?,
                 // What it still runs has to end first, see below.
                 () = fate.removed() => true,
@@ -369,6 +383,11 @@ impl Member {
             None => std::future::pending().await,
         }
         MemberError::Crashed { name: self.shared.name().to_owned() }
+    }
+
+    /// Resolves with the new address when its machine has another one: it is to be stopped without its pods, and its next start listens there.
+    pub async fn moved(&self) -> IpAddr {
+        addresses::moved(&self.shared.me, &self.shared.roster).await
     }
 
     /// Its agent.
@@ -501,8 +520,10 @@ impl Shared {
         let tree = SupervisorSpec::new("member", Strategy::OneForOne).intensity(10, Duration::from_secs(10));
         let (others, lease, credentials) = (roster.clone(), leases.clone(), me.credentials.clone());
         let tree = tree.child(ChildSpec::actor("membership", move || {
-            Refresh::new(me.node.member.clone(), others.clone(), transport.clone(), lease.clone())
+            Refresh::new(me.record(), others.clone(), transport.clone(), lease.clone())
         }));
+        let reachability = Reachability::new(&self.me, &self.roster, &self.transport);
+        let tree = tree.child(ChildSpec::actor("reachability", move || reachability.clone()));
         let Some(server) = server else { return tree };
         let (runtime, registry) = (Handle::current(), server.registry());
         let (signs, meter) = (runtime.clone(), self.view().meter());
@@ -538,6 +559,7 @@ impl Shared {
 /// Finds out who a member is, or has it become one, and opens its transport.
 pub(super) async fn appear(
     config: &MemberConfig,
+    advertised: Option<Advertised>,
     clock: Clock,
 ) -> Result<(NodeIdentity, Entry, Transport), MemberError> {
     check_name(&config.name)?;
@@ -548,7 +570,7 @@ pub(super) async fn appear(
     for dir in [&config.dir.0, &config.dir.pki()] {
         remove_unfinished(dir);
     }
-    let (mut node, entry) = enrol::enter(config, &clock).await?;
+    let (mut node, entry, advertised) = enrol::enter(config, advertised, &clock).await?;
     let credentials = Arc::new(Credentials::open(&config.dir, &node, clock)?);
     let incarnation = config.dir.next_incarnation(now_s(&credentials.clock))?;
     let transport = ports::transport(config, &node, entry, incarnation, &credentials).await?;
@@ -557,7 +579,8 @@ pub(super) async fn appear(
     }
     node.member.transport = ports::told(transport.local_addr(), &config.dir.members()?).to_string();
     let (dir, kept_out) = (config.dir.clone(), Arc::default());
-    Ok((NodeIdentity { node, dir, incarnation, kept_out, credentials }, entry, transport))
+    let (addresses, pinned) = (AddressFile::record(&dir, advertised, &node.member)?, addresses::pinned(config));
+    Ok((NodeIdentity { node, dir, incarnation, kept_out, credentials, addresses, pinned }, entry, transport))
 }
 
 /// The transport of a member whose start is not over. When that is given up half way the transport ends, which its own handlers hold.

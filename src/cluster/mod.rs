@@ -20,6 +20,7 @@
 //! encryption              what is encrypted before it is stored, and with which keys
 //! backup                  all that the cluster knows in a file, and a cluster begun anew from that, or from the last server
 //! signing                 certificates that clients ask for and somebody approves
+//! addresses               what a member advertises, and how it follows a new address; `reachability`: reports blocked UDP
 //! ports, retry            binding what was bound before; trying again
 //! ```
 //! How a member ends:
@@ -29,12 +30,13 @@
 //! `chaos kill`              a power cut: the member and all that it runs are killed
 //! `shutdown`                its pods end for good, before their machine goes, and others replace them
 //! ```
-//! Members keep their ports: the system chooses them at the first start, and later starts bind the same, so that the members find each other after a
+//! Members keep their ports: they are chosen at the first start, and later starts bind the same, so that the members find each other after a
 //! full stop. A port that somebody else has taken meanwhile is a clear error.
 //!
 //! The topmost layer but for the CLI: it may use everything, and nothing but the CLI and programs that embed a cluster may use it.
 #![forbid(unsafe_code)]
 
+pub mod addresses;
 pub mod admin;
 mod administration;
 mod agent;
@@ -64,6 +66,7 @@ mod predecessors;
 pub mod processes;
 mod prompt;
 mod quorum;
+mod reachability;
 mod removal;
 mod renewal;
 mod replacement;

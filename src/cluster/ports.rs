@@ -1,8 +1,8 @@
-//! A member's ports: the system chooses them at the first start, and every later one binds the same, since the others look for it there. A machine may
+//! A member's ports: they are chosen at the first start, and every later one binds the same, since the others look for it there. A machine may
 //! have another address by then, or its user want another port: what the flags say is done, and the member tells the others where it is.
 //!
-//! Who joins a cluster of other machines without being told an address listens on the one from which it reaches them. Everybody else begins on
-//! 127.0.0.1.
+//! Who joins a cluster of other machines without being told an address listens on the one from which it reaches them, at the default
+//! ports unless they are taken. Everybody else begins on 127.0.0.1, at ports that the system chooses.
 //!
 //! Must never take another port than the one that is known, unless it is told to: others may look for the member in vain. Called by `member`.
 
@@ -17,10 +17,16 @@ use super::enrol::Entry;
 use super::layout::NodeFile;
 use super::member::{MemberConfig, MemberError};
 use super::retry::retry;
+use phalanx_security::certificates;
 use phalanx_security::join::{JoinRequest, MemberRecord};
 use phalanx_security::renewal::RENEW_AFTER;
-use phalanx_security::{JoinToken, certificates};
 
+/// The default UDP port of a member's transport.
+pub const TRANSPORT_PORT: u16 = 7443;
+/// The default TCP port of a server's API.
+pub const API_PORT: u16 = 6443;
+/// How long a join waits for the addresses of a name.
+const RESOLVE_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a process that was killed may hold its ports.
 const LAST_LIFE_MAX: Duration = Duration::from_secs(3);
 const LISTEN_RETRY: Duration = Duration::from_millis(10);
@@ -43,14 +49,39 @@ fn place(known: Option<SocketAddr>, said: Option<SocketAddr>) -> SocketAddr {
     }
 }
 
-/// The [`places`] of a member that joins for the first time with this token. Once it has been let in, it also knows the `members`.
-pub(super) fn first_places(config: &MemberConfig, token: &JoinToken, members: &[MemberRecord]) -> [SocketAddr; 2] {
-    let way_to = |to: SocketAddr| {
-        let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-        way(any, to)
-    };
-    let [transport, api] = facing(&token.address, members, way_to);
+/// The address behind the `host:port` of a join token that this machine has a route to; IPv4 if there is a choice. Empty if there is none, which the
+/// join then reports.
+pub(super) async fn resolve(server: &str) -> String {
+    let found = tokio::time::timeout(RESOLVE_DEADLINE, tokio::net::lookup_host(server)).await;
+    let routed = found.into_iter().flatten().flatten().filter(|at| way_to(*at).is_some());
+    routed.min_by_key(SocketAddr::is_ipv6).map(|at| at.to_string()).unwrap_or_default()
+}
+
+/// The [`places`] of a member that joins for the first time through this `server`. Once it has been let in, it also knows the `members`.
+pub(super) fn first_places(config: &MemberConfig, server: &str, members: &[MemberRecord]) -> [SocketAddr; 2] {
+    let [transport, api] = facing(server, members, way_to);
+    let transport = at_default(transport, TRANSPORT_PORT, members.iter().map(|member| member.transport.as_str()));
+    let api = at_default(api, API_PORT, members.iter().filter_map(|member| member.api.as_deref()));
     [config.transport.unwrap_or(transport), config.api.unwrap_or(api)]
+}
+
+/// The default `port` of an address that other machines reach, unless another member has it there: that one may be stopped now, and needs it back.
+fn at_default<'a>(at: SocketAddr, port: u16, mut taken: impl Iterator<Item = &'a str>) -> SocketAddr {
+    let default = SocketAddr::new(at.ip(), port);
+    if at.ip().is_loopback() || taken.any(|taken| taken.parse() == Ok(default)) { at } else { default }
+}
+
+/// The source addresses that this machine's routes choose for a member that had the address `old`: towards the servers, towards that address, and by
+/// default.
+pub(super) fn sources(old: IpAddr, members: &[MemberRecord]) -> Vec<IpAddr> {
+    let servers = members.iter().filter(|member| member.server_id.is_some());
+    let targets =
+        servers.filter_map(|server| server.transport.parse().ok()).chain([SocketAddr::new(old, TRANSPORT_PORT)]);
+    targets.filter_map(way_to).chain(way_out()).collect()
+}
+
+fn way_to(to: SocketAddr) -> Option<IpAddr> {
+    way(if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }, to)
 }
 
 /// Where who joins listens unless it is told: its HTTPS face where it reaches the one that the token names from, and its transport where it reaches
@@ -147,10 +178,23 @@ fn told_by(bound: SocketAddr, members: &[MemberRecord], reached: impl Fn(SocketA
 
 /// Binds a port; at a later start for a while: a process that was killed holds its ports until its last thread has ended, and so does a child
 /// that it was just starting.
-async fn listen<T>(entry: Entry, on: impl Fn() -> Result<T, MemberError>) -> Result<T, MemberError> {
+/// A member that joins takes a free port where the default one is in use, and no flag has `named` it.
+async fn listen<T>(
+    entry: Entry,
+    (at, named): (SocketAddr, bool),
+    on: impl Fn(SocketAddr) -> Result<T, MemberError>,
+) -> Result<T, MemberError> {
     let patience = if entry == Entry::Returns { LAST_LIFE_MAX } else { Duration::ZERO };
     let taken = |error: &MemberError| matches!(error, MemberError::Listen { .. });
-    retry((patience, LISTEN_RETRY), taken, || std::future::ready(on())).await
+    match retry((patience, LISTEN_RETRY), taken, || std::future::ready(on(at))).await {
+        Err(MemberError::Listen { source, .. })
+            if entry == Entry::Joins && !named && source.kind() == ErrorKind::AddrInUse =>
+        {
+            tracing::warn!(%at, "the default port is in use; taking a free one, which firewalls must allow");
+            on(SocketAddr::new(at.ip(), 0))
+        }
+        bound => bound,
+    }
 }
 
 /// Starts the transport where the others look for it.
@@ -161,8 +205,8 @@ pub(super) async fn transport(
     incarnation: u64,
     credentials: &Credentials,
 ) -> Result<Transport, MemberError> {
-    let [bind, _] = places(config, &node.member);
-    let start = || {
+    let [at, _] = places(config, &node.member);
+    let start = |bind| {
         let (quic, trust) = (credentials.quic()?, certificates(&credentials.trusted().borrow())?);
         let name = node.member.name.as_str();
         let mut settings = TransportConfig::new(node.cluster.as_str(), name, incarnation, bind, quic, trust);
@@ -170,12 +214,18 @@ pub(super) async fn transport(
         let started = Transport::start(settings).inspect(|transport| transport.set_renew_after(RENEW_AFTER));
         started.map_err(|error| match error {
             StartError::Bind { addr, source } => {
-                MemberError::Listen { addr, what: "transport", source, flag: "--listen" }
+                let is_foreign = source.kind() == ErrorKind::AddrNotAvailable;
+                let flag = if is_foreign {
+                    "--listen (an address that only leads here, as with NAT, belongs in --advertise-address)"
+                } else {
+                    "--listen"
+                };
+                MemberError::Listen { addr, what: "transport", source, flag }
             }
             other => other.into(),
         })
     };
-    listen(entry, start).await
+    listen(entry, (at, config.transport.is_some()), start).await
 }
 
 /// Binds a server's HTTPS face.
@@ -184,20 +234,20 @@ pub(super) async fn https(
     node: &NodeFile,
     entry: Entry,
 ) -> Result<(SocketAddr, TcpListener), MemberError> {
-    let [_, addr] = places(config, &node.member);
-    let bind = || {
+    let [_, at] = places(config, &node.member);
+    let bind = |addr: SocketAddr| {
         let bound = TcpListener::bind(addr).and_then(|listener| {
             listener.set_nonblocking(true)?;
             Ok((listener.local_addr()?, listener))
         });
         bound.map_err(|source| MemberError::Listen { addr, what: "HTTPS", source, flag: "--api" })
     };
-    listen(entry, bind).await
+    listen(entry, (at, config.api.is_some()), bind).await
 }
 
 #[cfg(test)]
 mod tests {
-    use phalanx_security::TokenRole;
+    use phalanx_security::{JoinToken, TokenRole};
 
     use super::*;
     use crate::member::Member;
@@ -245,6 +295,16 @@ mod tests {
         for token in ["127.0.0.1:6443", "198.51.100.1:6443", "localhost:6443"] {
             assert_eq!(at(token, &["10.0.0.1:5"]), "127.0.0.1:0 127.0.0.1:0", "{token}");
         }
+    }
+
+    #[test]
+    fn the_default_port_is_taken_on_other_machines_unless_a_member_has_it() {
+        let at = |own: &str, taken: &str| {
+            at_default(own.parse().expect("an address"), TRANSPORT_PORT, ["", taken].into_iter()).to_string()
+        };
+        assert_eq!(at("192.0.2.2:0", "192.0.2.1:7443"), "192.0.2.2:7443");
+        assert_eq!(at("192.0.2.2:0", "192.0.2.2:7443"), "192.0.2.2:0");
+        assert_eq!(at("127.0.0.1:0", ""), "127.0.0.1:0");
     }
 
     #[test]

@@ -201,7 +201,7 @@ async fn a_server_that_is_interrupted_while_it_joins_goes_on_when_it_is_started_
     let join = token(&n1, TokenRole::Server, 1).await;
     let config = world.config("n2", TokenRole::Server, Some(&join));
     // Let in, and ended before it had written down who it is.
-    let (node, _) = enrol::enter(&config, &world.clock()).await.expect("let in");
+    let (node, _, _) = enrol::enter(&config, None, &world.clock()).await.expect("let in");
     // The same with a store that nobody has heard of.
     config.dir.enter().expect("written");
     std::fs::create_dir_all(config.dir.store()).expect("made");
@@ -224,7 +224,7 @@ async fn servers_that_were_let_in_and_never_came_can_be_removed_one_after_the_ot
     let n1 = world.found("n1").await;
     let join = token(&n1, TokenRole::Server, 1).await;
     for name in ["n2", "n3"] {
-        enrol::enter(&world.config(name, TokenRole::Server, Some(&join)), &world.clock()).await.expect("let in");
+        enrol::enter(&world.config(name, TokenRole::Server, Some(&join)), None, &world.clock()).await.expect("let in");
     }
     let removal = removal(&n1);
     for name in ["n2", "n3"] {

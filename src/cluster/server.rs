@@ -64,6 +64,8 @@ pub struct Server {
     pub(super) api: SocketAddr,
     /// Where it answers together with others.
     pub(super) shared_api: Option<SocketAddr>,
+    /// `host:port` of a load balancer or a DNS name, for kubeconfigs and join tokens.
+    endpoint: Option<String>,
     network: ClusterNetwork,
     /// Are asked about what is written through it.
     webhooks: Arc<Webhooks>,
@@ -102,7 +104,7 @@ pub(super) async fn store_config(
 ) -> StoreConfig {
     let allowed = roster.voters();
     let network = QuicTransport::new(transport.clone(), move |peer| allowed.borrow().iter().any(|s| s == peer));
-    let (cluster, member) = (&me.node.cluster_id, &me.node.member);
+    let (cluster, member) = (&me.node.cluster_id, me.record());
     let mut config = StoreConfig::new(cluster, id, &member.name, &member.transport, me.dir.store(), network);
     config.figures = figures.clone();
     config.log_keys = me.credentials.log_keys();
@@ -135,7 +137,7 @@ impl Server {
     /// Serves nodes and other servers from the store.
     pub(super) fn start(
         (store, faults): (ReplicatedStore, StoreFaults),
-        (api, shared_api): (SocketAddr, Option<SocketAddr>),
+        (api, shared_api, endpoint): (SocketAddr, Option<SocketAddr>, Option<String>),
         network: ClusterNetwork,
         roster: &Arc<Roster>,
         transport: &Transport,
@@ -172,6 +174,7 @@ impl Server {
             faults,
             api,
             shared_api,
+            endpoint,
             network,
             webhooks,
             metrics,
@@ -236,9 +239,9 @@ impl Server {
         }
     }
 
-    /// Where clients find it: at the address that it shares with others, if there is one.
+    /// Where clients find it: at the endpoint that it advertises, else at the address that it shares with others, if there is one.
     pub(super) fn url(&self) -> String {
-        format!("https://{}", self.shared_api.unwrap_or(self.api))
+        format!("https://{}", self.endpoint.clone().unwrap_or_else(|| self.shared_api.unwrap_or(self.api).to_string()))
     }
 
     /// Makes a join token.
@@ -250,7 +253,8 @@ impl Server {
     ) -> Result<String, MembershipError> {
         let (signing, other_roots) = credentials.fingerprints()?;
         let expires_s = now_s(&credentials.clock).saturating_add(i64::try_from(ttl_s).unwrap_or(i64::MAX));
-        let mut token = self.membership().create_token(&self.api.to_string(), &signing, role, expires_s).await?;
+        let address = self.endpoint.clone().unwrap_or_else(|| self.api.to_string());
+        let mut token = self.membership().create_token(&address, &signing, role, expires_s).await?;
         // The root that signs may be another when the token is used.
         token.roots_sha256 = other_roots;
         Ok(token.render())
@@ -340,7 +344,9 @@ impl Server {
             enter_raft(me, roster, transport).await?;
         } else {
             // Without a vote it is missed by nobody, but what runs on its machine is.
-            return Ok(servers.iter().any(|server| server.voter && server.name == me.name()));
+            return Ok(
+                servers.iter().any(|server| server.voter && server.name == me.name()) && !has_moved(me, &servers)
+            );
         }
         Ok(true)
     }
@@ -351,7 +357,7 @@ impl Server {
         let node = &me.node;
         let (id, name, network) = (node.cluster_id.clone(), node.cluster.clone(), node.network);
         let record = ClusterRecord { id, name, network, next_index: node.member.index + 1 };
-        membership.found(&record, &node.member).await
+        membership.found(&record, &me.record()).await
     }
 }
 
@@ -370,7 +376,12 @@ pub(super) async fn unless_full(
     }
 }
 
-/// Has the others take back a server without a vote, as soon as somebody leads: it may have moved, and may be given a vote by now.
+/// Whether Raft knows this member at another address. The others would dial that one after their next start.
+pub(super) fn has_moved(me: &NodeIdentity, servers: &[phalanx_store::Member]) -> bool {
+    servers.iter().any(|server| server.name == me.name() && server.addr != me.record().transport)
+}
+
+/// Has the others take back a server that has moved or has no vote, as soon as somebody leads: it may be given a vote by now.
 pub(super) async fn come_back(member: Shared) {
     while let Err(error) = enter_raft(&member.me, &member.roster, &member.transport).await {
         tracing::debug!(error = in_one_line(&error), "nobody has taken this server back into Raft yet; trying again");
@@ -379,11 +390,12 @@ pub(super) async fn come_back(member: Shared) {
 
 /// Asks one server after the other until the leader has let this one in.
 pub(super) async fn enter_raft(me: &NodeIdentity, roster: &Roster, transport: &Transport) -> Result<(), MemberError> {
-    let (request, servers) = (AddServer { transport: me.node.member.transport.clone() }, roster.servers());
+    let (request, servers) = (AddServer { transport: me.record().transport }, roster.servers());
     let ask_all = || async {
         let mut last = Status::service_unavailable("no server is known", 1);
         let servers = servers.borrow().clone();
-        for server in servers.iter().filter(|server| *server != me.name()) {
+        // The only server has nobody but itself to tell that it has moved.
+        for server in servers.iter().filter(|server| *server != me.name() || servers.len() == 1) {
             let asked = transport.ask(server, MEMBERSHIP_PATH, &request, ADD_SERVER_ATTEMPT);
             let added = async { asked.await.map_err(|error| unreachable(server, &error)) };
             match while_it_answers(transport, server, added).await {

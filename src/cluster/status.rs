@@ -130,6 +130,7 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
         "encryption": unencrypted(nodes),
         "replacingAuthority": replacing,
         "inheritsFencing": leading.is_some_and(|answer| answer["inheritsFencing"] == true),
+        "neverConnected": knows.and_then(|answer| super::reachability::never_connected(&answer["members"], nodes)),
     });
     merged["advice"] = json!(advice(&merged));
     merged
@@ -250,6 +251,7 @@ pub fn advice(status: &Value) -> Vec<String> {
             "no new pods go to {shut_down} since `phalanx shutdown`: switch the machine off, or restart the node to take that back"
         ));
     }
+    lines.extend(status["neverConnected"].as_str().map(str::to_owned));
     lines.extend(unisolated(status));
     lines
 }

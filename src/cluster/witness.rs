@@ -23,10 +23,12 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::addresses::{self, Advertised};
 use super::admin::{self, AdminRequest, AdminResponse};
 use super::enrol::Entry;
 use super::identity::{self, NodeIdentity};
 use super::member::{MemberConfig, MemberError, Shared, Unfinished, appear};
+use super::reachability::Reachability;
 use super::removal::{self, Fate};
 use super::roster::Roster;
 use super::{front, replacement, server};
@@ -47,14 +49,23 @@ impl Witness {
         Self::start_by(config, system_clock()).await
     }
 
-    /// The same, with all certificates held against another clock. Not `async`, as [`Member::start_by`](super::member::Member::start_by).
-    #[inline(never)]
+    /// The same, with all certificates held against another clock.
     pub fn start_by(config: MemberConfig, clock: Clock) -> BoxFuture<'static, Result<Witness, MemberError>> {
-        Box::pin(Self::begin(config, clock))
+        Self::start_with(config, None, clock)
     }
 
-    async fn begin(config: MemberConfig, clock: Clock) -> Result<Witness, MemberError> {
-        let (me, entry, transport) = appear(&config, clock).await?;
+    /// See [`Member::start_with`](super::member::Member::start_with).
+    #[inline(never)]
+    pub fn start_with(
+        config: MemberConfig,
+        advertised: Option<Advertised>,
+        clock: Clock,
+    ) -> BoxFuture<'static, Result<Witness, MemberError>> {
+        Box::pin(Self::begin(config, advertised, clock))
+    }
+
+    async fn begin(config: MemberConfig, advertised: Option<Advertised>, clock: Clock) -> Result<Witness, MemberError> {
+        let (me, entry, transport) = appear(&config, advertised, clock).await?;
         let unfinished = Unfinished::new(&transport);
         let outcome = Self::assemble(&config, me, entry, transport).await;
         unfinished.over(outcome).await
@@ -71,7 +82,7 @@ impl Witness {
             return Err(MemberError::NoCluster { dir: me.dir.0.display().to_string() });
         };
         let events = transport.events();
-        let roster = Arc::new(Roster::open(&me.dir, &me.node.member, &transport)?);
+        let roster = Arc::new(Roster::open(&me.dir, &me.record(), &transport)?);
         let fate = Fate::listen(&me, events, roster.servers());
         match entry {
             Entry::Returns => me.dir.entered()?,
@@ -114,7 +125,9 @@ impl Witness {
                 }
             };
             let enters = server::enter_raft(&shared.me, &shared.roster, &shared.transport);
+            let reachability = Reachability::new(&shared.me, &shared.roster, &shared.transport);
             tokio::select! {
+                never = reachability.watch() => match never {},
                 entered = server::unless_full(&shared.me.dir, full, enters) => entered?,
                 () = fate.removed() => {}
             }
@@ -123,6 +136,9 @@ impl Witness {
         let actors = system.start(shared.actors(Vec::new())).await.map_err(|e| MemberError::Actors(e.into()))?;
         actors.start_child(shared.renewal(None)).await.map_err(|e| MemberError::Actors(e.into()))?;
         let mut tasks = JoinSet::new();
+        if server::has_moved(&shared.me, &store.status().members) {
+            tasks.spawn(phalanx_tasks::task(server::come_back(shared.clone())));
+        }
         tasks.spawn(phalanx_tasks::task(follow(shared.clone(), store.leadership())));
         tasks.spawn(phalanx_tasks::task(removal::keep_out(shared.clone())));
         let dir = &shared.me.dir;
@@ -173,6 +189,11 @@ impl Witness {
     pub async fn crashed(&self) -> MemberError {
         self.store.crashed().await;
         MemberError::Crashed { name: self.record().name.clone() }
+    }
+
+    /// See [`Member::moved`](super::member::Member::moved).
+    pub async fn moved(&self) -> std::net::IpAddr {
+        addresses::moved(&self.shared.me, &self.shared.roster).await
     }
 
     /// Stops in order.

@@ -66,6 +66,11 @@ pub fn restore_for(child: Pid) {
     }
 }
 
+/// Returns to the original limit, for a process that is about to replace itself with a new start of the node.
+pub fn lower() {
+    restore_for(rustix::process::getpid());
+}
+
 fn set_soft(process: Option<Pid>, wanted: u64) {
     let maximum = getrlimit(Resource::Nofile).maximum;
     let current = Some(wanted.min(maximum.unwrap_or(u64::MAX)));

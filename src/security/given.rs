@@ -128,6 +128,19 @@ impl GivenCertificate {
         authority.sign_member(group, least, csr_pem, node, &self.dns, &ips)
     }
 
+    /// Its subject alternative names: DNS names and addresses.
+    pub fn names(&self) -> Vec<String> {
+        self.dns.iter().cloned().chain(self.ips.iter().map(IpAddr::to_string)).collect()
+    }
+
+    /// The same with these subject alternative names in place of its own, for a [renewal](Self::renew_at).
+    #[must_use]
+    pub fn with_names(mut self, names: &[String]) -> Self {
+        self.ips = names.iter().filter_map(|name| name.parse().ok()).collect();
+        self.dns = names.iter().filter(|name| name.parse::<IpAddr>().is_err()).cloned().collect();
+        self
+    }
+
     /// Whether clients may find the node at this address.
     pub fn is_for(&self, address: IpAddr) -> bool {
         self.ips.contains(&address)

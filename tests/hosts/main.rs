@@ -1,4 +1,5 @@
 //! Real containers on several machines: images, addresses, services and names, while things are killed and replaced.
+mod addresses;
 mod api;
 mod bad_weather;
 mod callers;

@@ -261,7 +261,8 @@ pub struct Timings {
     pub keep_alive_ms: u64,
     /// A peer from which nothing came for so long is lost. A killed process is only seen by this: nothing else is sent.
     pub idle_timeout_ms: u64,
-    /// A dial (handshake and hello together) is given up after this.
+    /// A dial (handshake and hello together) is given up after this. It takes two to four round trips, and more where a packet is lost. A dial that
+    /// gets no answer at all ends with the idle timeout.
     pub connect_timeout_ms: u64,
     /// First pause between dials; doubles with each failure.
     pub backoff_initial_ms: u64,
@@ -295,7 +296,7 @@ impl Default for Timings {
         Self {
             keep_alive_ms: 250,
             idle_timeout_ms: 1_000,
-            connect_timeout_ms: 2_000,
+            connect_timeout_ms: 5_000,
             backoff_initial_ms: 50,
             backoff_max_ms: 2_000,
             request_read_ms: 30_000,

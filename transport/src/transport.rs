@@ -251,6 +251,18 @@ impl Transport {
         self.is_own(node) || self.node.peer(node).is_some_and(|slot| slot.link().is_some())
     }
 
+    /// Whether `node` is not connected, and no refusal by either side is the reason: nothing is heard of it.
+    pub fn is_silent(&self, node: &str) -> bool {
+        let is_refused =
+            self.node.peer(node).is_some_and(|slot| slot.lock().trouble.as_ref().is_some_and(|t| t.refused));
+        !self.is_connected(node) && !is_refused
+    }
+
+    /// The smoothed round-trip time to `node`. `None` without a connection, and for one's own name.
+    pub fn round_trip(&self, node: &str) -> Option<Duration> {
+        self.node.with_link(node, |link| link.conn.rtt())
+    }
+
     /// Where the connection to `node` leads now, whoever made it. `None` without one, and for one's own name.
     pub fn connected_at(&self, node: &str) -> Option<SocketAddr> {
         let link = self.node.peer(node)?.link()?;

@@ -238,6 +238,25 @@ fn a_cut_of_one_direction_is_down_on_both_sides() {
 }
 
 #[test]
+fn nodes_far_apart_connect_and_stay_connected() {
+    for (seed, one_way) in [(1, ms(190)..=ms(310)), (2, ms(400)..=ms(450))] {
+        let round_trip = *one_way.start() * 2..=*one_way.end() * 2 + ms(50);
+        let mut stage = Stage::new(seed, one_way);
+        for node in NODES {
+            stage.node(node, boot);
+        }
+        connected(&mut stage);
+        // Both ends dial, and the later connection may replace the first.
+        stage.pass(ms(3_000));
+        let settled = stage.noted();
+        stage.pass(ms(20_000));
+        assert_eq!(stage.noted(), settled, "{}", stage.history());
+        let measured = stage.run("a", |node| async move { node.transport.round_trip("b") });
+        assert!(measured.is_some_and(|measured| round_trip.contains(&measured)), "{measured:?}");
+    }
+}
+
+#[test]
 fn a_round_trip_takes_twice_the_latency() {
     let mut stage = stage(14);
     connected(&mut stage);
