@@ -54,6 +54,22 @@ impl Remote for Relayed {
     type Reply = ByteBuf;
 }
 
+/// The header of a stream of assignments on its way through such a server.
+#[derive(Serialize, Deserialize)]
+pub(super) struct RelayedStream {
+    /// The agent, once a server has vouched for it.
+    pub node: Option<String>,
+    /// The newest term that the agent knows. The server in between may still follow a deposed leader.
+    pub term: u64,
+}
+
+impl RelayedStream {
+    pub fn encode(&self) -> bytes::Bytes {
+        // A string and a number always encode.
+        serde_json::to_vec(self).unwrap_or_default().into()
+    }
+}
+
 /// What an agent says. It speaks for the node whose certificate it holds, and only for that.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -23,7 +23,7 @@ mod leading;
 mod promises;
 mod returns;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -159,6 +159,8 @@ struct State {
     led: Option<u64>,
     /// What this server has promised.
     promises: Promises,
+    /// The servers that are known to wait out promises.
+    keep_promises: HashSet<String>,
     /// This node's requests for promises.
     requests: Rounds,
     /// Until then those requests are for as long as a restart takes: the only server has announced one.
@@ -220,6 +222,7 @@ impl LeaseEndpoint {
                 said_leaving: None,
                 led: None,
                 promises,
+                keep_promises: HashSet::new(),
                 requests: Rounds::default(),
                 server_restarts_until: 0,
                 ranges: Default::default(),
@@ -505,12 +508,16 @@ impl Shared {
             LeaseDatagram::Expired { node, round, expired_ms } if self.is_server(&peer.node) => {
                 self.expired(&peer.node, node, round, expired_ms);
             }
+            LeaseDatagram::KeepsPromises { asks } if self.is_server(&peer.node) => {
+                self.keeps_promises(&peer.node, asks)
+            }
             LeaseDatagram::Restarting if self.is_server(&peer.node) => self.server_restarts(),
             LeaseDatagram::Grant { .. }
             | LeaseDatagram::LapsedFor { .. }
             | LeaseDatagram::Promise { .. }
             | LeaseDatagram::Inquire { .. }
             | LeaseDatagram::Expired { .. }
+            | LeaseDatagram::KeepsPromises { .. }
             | LeaseDatagram::Restarting
             | LeaseDatagram::Lapsed { .. }
             | LeaseDatagram::Leader { .. }
@@ -659,6 +666,7 @@ impl Shared {
     fn tick(&self) {
         self.ask_quorum();
         self.renewal(RenewalEvent::Tick);
+        self.greet_servers();
         self.ask_for_promises();
         self.tune();
         self.lease(LeaseEvent::Tick);

@@ -10,8 +10,8 @@
 //! promises had all expired by `q`. That majority shares a server with any majority that promised, so the node's lease was over by `q`. A server that
 //! restarts has forgotten its promises, and assumes that it made the longest one to every node.
 //!
-//! Promises count only for [`BRIDGE_MS`] after a leader's last grant. So a leader that gets no majority of answers, as among servers of an earlier
-//! version, waits for [`PROMISED_MS_MAX`] instead.
+//! Promises count only for [`BRIDGE_MS`] after a leader's last grant. So a leader that gets no majority of answers waits for [`PROMISED_MS_MAX`]
+//! instead. A server makes no promises while it is connected to one of an earlier version, which would not wait them out.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
@@ -26,28 +26,30 @@ const REPEAT_MS: Millis = 50;
 /// Rounds that wait for answers. A newer one replaces the oldest.
 const ROUNDS_MAX: usize = 32;
 
-/// Questions to all servers, each known by the time at which it was sent, and who has agreed to each.
+/// Questions to all servers, each known by the time at which it was sent, with who has agreed and how many could.
 #[derive(Debug, Default)]
-pub(crate) struct Rounds(VecDeque<(Millis, BTreeSet<String>)>);
+pub(crate) struct Rounds(VecDeque<(Millis, BTreeSet<String>, usize)>);
 
 impl Rounds {
     /// Begins a round, unless the last one has just begun.
     pub fn begin(&mut self, now: Millis) -> bool {
-        if self.0.back().is_some_and(|(at, _)| now < at + REPEAT_MS) {
+        if self.0.back().is_some_and(|(at, ..)| now < at + REPEAT_MS) {
             return false;
         }
         if self.0.len() == ROUNDS_MAX {
             self.0.pop_front();
         }
-        self.0.push_back((now, BTreeSet::new()));
+        self.0.push_back((now, BTreeSet::new(), 0));
         true
     }
 
     /// Records that a server agreed. Returns whether a majority of `voters` has, in this round.
     pub fn agree(&mut self, round: Millis, server: &str, voters: usize) -> bool {
-        let Some((_, agreed)) = self.0.iter_mut().find(|(at, _)| *at == round) else { return false };
+        let Some((_, agreed, most)) = self.0.iter_mut().find(|(at, ..)| *at == round) else { return false };
         agreed.insert(server.to_owned());
-        agreed.len() * 2 > voters
+        // While members change, servers differ in how many they know.
+        *most = voters.max(*most);
+        agreed.len() * 2 > *most
     }
 }
 

@@ -149,6 +149,11 @@ pub enum LeaseDatagram {
         /// How many milliseconds ago.
         expired_ms: u64,
     },
+    /// Between servers: the sender waits out promises when it leads.
+    KeepsPromises {
+        /// Whether it wants to know the same of the receiver.
+        asks: bool,
+    },
     /// The only server is about to restart: nodes should ask for a promise that outlasts this.
     Restarting,
 }

@@ -90,8 +90,8 @@ pub use halt::Ending;
 pub use leftovers::{cgroup_of, forget_pods, has_isolated, keep_cgroups_in};
 pub use node_info::{KUBELET_VERSION, NodeActor};
 pub use phalanx_plane::{
-    AssignmentEvent, ControlPlane, ControlPlaneError, EventRecord, EventType, Feed, FeedEvent, IssuedToken, PodReport,
-    PodTokenRequest, ReportOutcome, references,
+    AssignmentEvent, ControlPlane, ControlPlaneError, EventRecord, EventType, Feed, FeedEvent, IssuedToken, PodId,
+    PodReport, PodTokenRequest, ReportOutcome, references,
 };
 pub use pod::PodActor;
 pub use report::{EVENTS_WAITING_MAX, Reporter};

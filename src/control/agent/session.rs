@@ -24,8 +24,8 @@ use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 use super::feed::FeedClient;
 use crate::endpoint::LeaseStatus;
 use crate::session::{
-    ASSIGNMENT_FRAME_BYTES_MAX, ASSIGNMENTS_PATH, AgentEvent, Frame, RELAY_PATH, Relayed, Request, SESSION_PATH,
-    SessionCall,
+    ASSIGNMENT_FRAME_BYTES_MAX, ASSIGNMENTS_PATH, AgentEvent, Frame, RELAY_PATH, Relayed, RelayedStream, Request,
+    SESSION_PATH, SessionCall,
 };
 use phalanx_api::{typed, typed_text};
 use phalanx_plane::storage::{DrivenVolume, StorageDriver, VolumeOf};
@@ -166,11 +166,13 @@ impl ControlPlane for RemoteControlPlane {
 
     async fn assignments(&self) -> Result<mpsc::Receiver<AssignmentEvent>, ControlPlaneError> {
         let leader = self.leader();
-        let Some((name, _)) = &leader else { return Err(ControlPlaneError("no server leads".into())) };
+        let Some((name, term)) = &leader else { return Err(ControlPlaneError("no server leads".into())) };
         // The sending half stays open for as long as the agent listens.
         let opened = match self.relay(name) {
             None => self.transport.open_stream(name, ASSIGNMENTS_PATH, Bytes::new()),
-            Some(server) => self.transport.open_stream(&server, RELAY_PATH, Bytes::new()),
+            Some(server) => {
+                self.transport.open_stream(&server, RELAY_PATH, RelayedStream { node: None, term: *term }.encode())
+            }
         };
         let (send, recv) = tokio::select! {
             opened = opened => opened.map_err(|e| ControlPlaneError(e.to_string()))?,

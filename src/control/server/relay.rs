@@ -7,13 +7,12 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use phalanx_transport::{Peer, Transport};
 use tokio::sync::watch;
 
 use super::session::SessionServer;
 use crate::endpoint::LeaseStatus;
-use crate::session::{RELAY_PATH, Relayed};
+use crate::session::{RELAY_PATH, Relayed, RelayedStream};
 
 /// How long the leader may take to answer. The agent gives up about then.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
@@ -73,15 +72,15 @@ pub fn serve(
             }
         }
     });
-    // The header of a stream is the node that it is for, or empty.
     transport.serve_stream(RELAY_PATH, move |peer, header, mut send, _recv| {
         let relay = relay.clone();
         async move {
-            let node = (!header.is_empty()).then(|| String::from_utf8_lossy(&header).into_owned());
+            let Ok(RelayedStream { node, term }) = serde_json::from_slice(&header) else { return };
             match relay.route(&peer, node) {
-                Ok(Route::Serve(node)) => relay.sessions.assign(&node, send).await,
+                Ok(Route::Serve(node)) => relay.sessions.assign(&node, term, send).await,
                 Ok(Route::Forward(leader)) => {
-                    let opened = relay.transport.open_stream(&leader, RELAY_PATH, Bytes::from(peer.node.to_string()));
+                    let header = RelayedStream { node: Some(peer.node.to_string()), term }.encode();
+                    let opened = relay.transport.open_stream(&leader, RELAY_PATH, header);
                     if let Ok((_send, mut assignments)) = opened.await {
                         // However it ends, the agent opens another.
                         let _ = tokio::io::copy(&mut assignments, &mut send).await;

@@ -97,7 +97,7 @@ impl SessionServer {
         let streams = server.clone();
         transport.serve_stream(ASSIGNMENTS_PATH, move |peer, _, send, _recv| {
             let server = streams.clone();
-            async move { server.assign(&peer.node, send).await }
+            async move { server.assign(&peer.node, 0, send).await }
         });
         server
     }
@@ -107,9 +107,9 @@ impl SessionServer {
         self.desk().ok_or(NOT_LEADER)?.answer(node, body).await
     }
 
-    /// Sends this node its assignments, until the session ends.
-    pub(super) async fn assign(&self, node: &str, send: SendStream) {
-        let Some(desk) = self.desk().filter(|desk| !(desk.is_witness)(node)) else { return };
+    /// Sends this node its assignments, until the session ends, if this server leads in `term` or a later one.
+    pub(super) async fn assign(&self, node: &str, term: u64, send: SendStream) {
+        let Some(desk) = self.desk().filter(|desk| desk.term >= term && !(desk.is_witness)(node)) else { return };
         // The desk is not kept: its end is the stream's end.
         let Ok(events) = tokio::time::timeout(OPEN_DEADLINE, desk.open(node)).await else { return };
         drop(desk);

@@ -84,9 +84,31 @@ impl Shared {
         if !self.is_server(self.transport.node()) {
             return;
         }
-        let (voters, now) = (self.servers.borrow().len(), self.now());
+        let (servers, now) = (self.servers.borrow().clone(), self.now());
+        // A server of an earlier version would replace the node's pods in spite of the promise.
+        let is_earlier = |server: &String| !self.state.lock().keep_promises.contains(server);
+        if servers.iter().any(|server| is_earlier(server) && self.transport.is_connected(server)) {
+            return;
+        }
+        let voters = servers.len();
         let for_ms = self.state.lock().promises.promise(&peer.node, for_ms, now);
         self.send(&peer.node, &LeaseDatagram::Promise { boot, round, for_ms, voters });
+    }
+
+    pub(super) fn keeps_promises(&self, server: &str, asks: bool) {
+        self.state.lock().keep_promises.insert(server.to_owned());
+        if asks {
+            self.send(server, &LeaseDatagram::KeepsPromises { asks: false });
+        }
+    }
+
+    /// As a server, asks those that have not said so yet whether they wait out promises.
+    pub(super) fn greet_servers(&self) {
+        let servers = self.servers.borrow().clone();
+        if servers.iter().any(|server| **server == **self.transport.node()) {
+            let unknown = servers.iter().filter(|server| !self.state.lock().keep_promises.contains(*server));
+            unknown.for_each(|server| self.send(server, &LeaseDatagram::KeepsPromises { asks: true }));
+        }
     }
 
     pub(super) fn promised(&self, server: &str, boot: u64, round: Millis, for_ms: Millis, voters: usize) {
