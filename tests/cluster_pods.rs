@@ -89,25 +89,41 @@ fn pods_of_a_killed_node_are_replaced_on_the_others() {
 #[test]
 fn a_worker_that_was_gone_has_its_own_pods_alone() {
     let cluster = Cluster::with_nodes(4, 1);
-    a_node_that_comes_back_stops_what_was_replaced(&cluster);
+    a_node_that_comes_back_keeps_its_pods_unless_they_were_removed(&cluster);
     cluster.take_pods(4);
     a_node_cut_off_and_healed_ends_up_with_exactly_its_pods(&cluster);
 }
 
-fn a_node_that_comes_back_stops_what_was_replaced(cluster: &Cluster) {
+fn a_node_that_comes_back_keeps_its_pods_unless_they_were_removed(cluster: &Cluster) {
     cluster.apply(&deployment(6));
     let before = cluster.settled(6);
     let victim = an_agent_of(&before, 1);
     // Its containers go on without it: to the others it looks as if the machine had died.
     cluster.kill_process(&victim);
-    cluster.wait_for("replaced", || {
-        let pods = cluster.list("pods").unwrap_or_default();
-        pods.len() == 6 && pods.iter().all(|pod| is_ready(pod) && pod["spec"]["nodeName"] != *victim)
-    });
+    stand_ins_are_ready(cluster, &victim, 6);
     assert_eq!(cluster.running()[&victim], before[&victim], "nobody was there to stop them");
+    cluster.must(&["chaos", "start", &victim]);
+    assert_eq!(cluster.settled(6), before, "the originals stay, and the stand-ins go");
+
+    cluster.kill_process(&victim);
+    let taint = "node.kubernetes.io/out-of-service:NoExecute";
+    cluster.must(&["taint", "node", &victim, taint]);
+    cluster.wait_for("removed on proof", || {
+        cluster.list("pods").is_some_and(|pods| pods.iter().all(|pod| pod["spec"]["nodeName"] != *victim))
+    });
+    stand_ins_are_ready(cluster, &victim, 6);
+    cluster.must(&["taint", "node", &victim, &format!("{taint}-")]);
     cluster.must(&["chaos", "start", &victim]);
     let after = cluster.settled(6);
     assert!(!after.contains_key(&victim), "{after:?}");
+}
+
+fn stand_ins_are_ready(cluster: &Cluster, silent: &str, replicas: usize) {
+    cluster.wait_for("all replicas are ready elsewhere", || {
+        let pods = cluster.list("pods").unwrap_or_default();
+        let ready = pods.iter().filter(|pod| is_ready(pod));
+        ready.clone().count() == replicas && ready.clone().all(|pod| pod["spec"]["nodeName"] != silent)
+    });
 }
 
 fn a_node_cut_off_and_healed_ends_up_with_exactly_its_pods(cluster: &Cluster) {
@@ -115,10 +131,7 @@ fn a_node_cut_off_and_healed_ends_up_with_exactly_its_pods(cluster: &Cluster) {
     let before = cluster.settled(6);
     let victim = an_agent_of(&before, 1);
     cluster.must(&["chaos", "partition", &victim]);
-    cluster.wait_for("replaced", || {
-        let pods = cluster.list("pods").unwrap_or_default();
-        pods.len() == 6 && pods.iter().all(|pod| is_ready(pod) && pod["spec"]["nodeName"] != *victim)
-    });
+    stand_ins_are_ready(cluster, &victim, 6);
     assert_eq!(cluster.running()[&victim], before[&victim], "what is not exclusive goes on");
     // More for it to do when it is back, and less.
     cluster.apply(&deployment(3));

@@ -18,7 +18,9 @@ pub const EXCLUSIVE: &str = "phalanx.dev/exclusive";
 pub const EXCLUSIVE_DEFAULT: &str = "phalanx.dev/exclusive-default";
 /// The annotation of a replica on a silent node, for which its ReplicaSet starts an extra pod.
 pub const DISPLACED: &str = "phalanx.dev/displaced";
-/// The value of the taint `out-of-service` where Phalanx itself has killed or stopped the node. Such a taint goes when the node is back.
+/// The taint by which an administrator states that nothing runs on a node.
+pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
+/// The value of that taint where Phalanx itself has killed or stopped the node. Such a taint goes when the node is back.
 pub const KILLED: &str = "phalanx-killed";
 /// The label of a node whose process `phalanx up` has started, with the value `up`: `phalanx chaos` starts it again.
 pub const STARTED_BY: &str = "phalanx.dev/started-by";

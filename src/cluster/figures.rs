@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn leases_are_counted_by_their_state_and_only_while_this_server_leads() {
         let figures = Figures::default();
-        let lease = |state, age_ms| LeaseView { node: "n".to_owned(), state, age_ms };
+        let lease = |state, age_ms| LeaseView { node: "n".to_owned(), state, age_ms, timeout_ms: 250 };
         let all = [lease(LeaseState::Held, 40), lease(LeaseState::Held, 250), lease(LeaseState::Lost, 9_000)];
         let own = LeaseStatus { leader: None, fenced: false, lapses: 2 };
         let look = |own: &LeaseStatus, all: &[LeaseView]| figures.record(|| leases(&figures, own, all));

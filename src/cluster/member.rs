@@ -403,6 +403,10 @@ impl Member {
     /// Stops in order: hands over the leadership, has clients go to other servers, closes connections, leaves no sign of running behind. Containers
     /// go on running, for the next start to adopt, unless `pods` says that they end, too.
     pub async fn stop(mut self, pods: bool) {
+        if pods && self.fate.is_removed() {
+            // Its removal counts as proof that they have ended, and their successors are about to start.
+            self.agent.halt(&self.system, true);
+        }
         if pods {
             // For the next start. The control plane was told before, while there was one for certain: see `administration`.
             self.agent.halted(&self.system).await;

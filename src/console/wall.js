@@ -217,7 +217,7 @@ export async function wall(place, signal) {
     if (panel.slowed) parts.push(`slowed by ${panel.slowed} ms`);
     const shown = isHit ? 'lost' : panel.state;
     if (panel.element.dataset.state !== shown) panel.element.dataset.state = shown;
-    const lost = `${count} ${count === 1 ? 'pod' : 'pods'} to replace`;
+    const lost = `${count} ${count === 1 ? 'pod' : 'pods'} out of reach`;
     const pods = count === 0 ? 'no pods' : isReady ? `${panel.crowd.ready} of ${count} pods Ready` : lost;
     const state = parts.filter(Boolean).join(' · ');
     // Where panels are small, they tell of trouble alone. Else all have as many lines, so that they keep their height.

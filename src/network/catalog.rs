@@ -11,7 +11,8 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass, NetworkPolicy};
 use phalanx_machine::lists::Gather;
 
-use super::objects::{Change, Object, ObjectKey, SERVICE_NAME_LABEL, UNREACHABLE};
+use super::objects::{Change, OUT_OF_SERVICE, Object, ObjectKey, SERVICE_NAME_LABEL, UNREACHABLE};
+use k8s_openapi::api::core::v1::NodeSpec;
 
 /// A service's namespace and name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -216,10 +217,14 @@ impl Catalog {
         self.slices.get(key).into_iter().flat_map(BTreeMap::values)
     }
 
-    /// The ranges of the pods of nodes that are lost, or away: nobody answers there.
+    /// The ranges of the pods of nodes that are silent and proven dead. Connections to a node that is only silent may recover, and a reset cannot
+    /// be undone.
     pub fn lost_ranges(&self) -> BTreeSet<IpNet> {
         let specs = self.nodes.values().filter_map(|node| node.spec.as_ref());
-        let lost = specs.filter(|spec| spec.taints.iter().flatten().any(|taint| taint.key == UNREACHABLE));
+        let is_dead = |spec: &&NodeSpec| {
+            [UNREACHABLE, OUT_OF_SERVICE].iter().all(|key| spec.taints.iter().flatten().any(|taint| taint.key == *key))
+        };
+        let lost = specs.filter(is_dead);
         let ranges = lost.flat_map(|spec| spec.pod_cidrs.iter().flatten().chain(&spec.pod_cidr));
         ranges.filter_map(|range| range.parse::<IpNet>().ok()).gather()
     }
@@ -302,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pods_of_a_lost_node_are_where_nobody_answers() {
+    fn the_pods_of_a_dead_node_are_where_nobody_answers() {
         let node = |taints| {
             let spec =
                 json!({"podCIDR": "10.1.3.0/24", "podCIDRs": ["10.1.3.0/24", "fd00::300/120"], "taints": taints});
@@ -311,7 +316,10 @@ mod tests {
         let mut catalog = Catalog::default();
         assert!(catalog.apply([node(json!([{"key": "mine", "effect": "NoExecute"}]))]).nodes);
         assert_eq!(catalog.lost_ranges(), BTreeSet::new());
-        catalog.apply([node(json!([{"key": UNREACHABLE, "effect": "NoExecute"}]))]);
+        let taint = |key: &str| json!({"key": key, "effect": "NoExecute"});
+        catalog.apply([node(json!([taint(UNREACHABLE)]))]);
+        assert_eq!(catalog.lost_ranges(), BTreeSet::new(), "it may be alive");
+        catalog.apply([node(json!([taint(UNREACHABLE), taint(OUT_OF_SERVICE)]))]);
         let lost = ["10.1.3.0/24", "fd00::300/120"].map(|range| range.parse().unwrap());
         assert_eq!(catalog.lost_ranges(), BTreeSet::from(lost));
     }

@@ -13,6 +13,8 @@ use serde_json::{Map, Value};
 
 /// The service that an EndpointSlice belongs to.
 pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
+/// The taint of a node on which nothing runs, by somebody's word.
+pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 /// The taint of a node that is lost, or away.
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 

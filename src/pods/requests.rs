@@ -153,7 +153,9 @@ impl PodInfo {
             peer: Arc::new(Peer::of(pod)),
             priority: spec.and_then(|spec| spec.priority).unwrap_or(0),
             images: spec.map(images).unwrap_or_default(),
-            preempts: spec.and_then(|spec| spec.preemption_policy.as_deref()) != Some("Never"),
+            // An extra replica may be needed for a moment only, and a preemption cannot be undone.
+            preempts: spec.and_then(|spec| spec.preemption_policy.as_deref()) != Some("Never")
+                && crate::failover::replaces(pod).is_none(),
             volumes: VolumeNeeds::default(),
             profile: 0,
         }

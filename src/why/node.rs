@@ -2,16 +2,14 @@
 //!
 //! Pure.
 
-use phalanx_api::meta;
+use phalanx_api::meta::{self, OUT_OF_SERVICE};
 use serde_json::Value;
 
 use crate::facts::{Finding, condition, is_ready, stated, written};
 use crate::text::{self, because, list_at, sentence, str_at};
 
-/// Taints with these keys only repeat what conditions say,
+/// Taints with these keys only repeat what conditions say, except for [`OUT_OF_SERVICE`].
 const OWN_TAINTS: &str = "node.kubernetes.io/";
-/// except for the one by which people give a machine up.
-const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 /// What a node says, as a kubelet does, whose pods end before its machine does.
 const SHUTTING_DOWN: &str = "node is shutting down";
 

@@ -41,6 +41,31 @@ fn why(object: Value, events: &[Value]) -> String {
 }
 
 #[test]
+fn a_pod_on_a_silent_node_says_what_it_waits_for_and_what_would_move_it() {
+    let ready = json!({"type": "Ready", "status": "Unknown", "message": "Node stopped renewing its lease."});
+    let node = json!({"metadata": {"name": "n2"}, "status": {"conditions": [ready]}});
+    let proof = "`phalanx taint node n2 node.kubernetes.io/out-of-service:NoExecute`";
+    for (owner, annotations, says, helps) in [
+        (
+            "StatefulSet",
+            json!({meta::EXCLUSIVE_DEFAULT: "false"}),
+            "not started elsewhere",
+            vec![proof, meta::EXCLUSIVE],
+        ),
+        ("Job", json!({}), "until it is evicted", vec![proof]),
+        ("ReplicaSet", json!({meta::DISPLACED: "true"}), "an extra replica", vec![]),
+        ("StatefulSet", json!({meta::EXCLUSIVE: "10s"}), "It is fenced", vec![]),
+    ] {
+        let owners = json!([{"kind": owner, "controller": true}]);
+        let metadata = json!({"name": "p", "ownerReferences": owners, "annotations": annotations});
+        let pod = json!({"metadata": metadata, "spec": {"nodeName": "n2"}});
+        let facts = Facts { nodes: vec![node.clone()], ..Facts::default() };
+        let said = format!("{:?}", lost_node(&pod, &facts).expect("its node is silent"));
+        assert!(said.contains(says) && helps.iter().all(|help| said.contains(help)), "{said}");
+    }
+}
+
+#[test]
 fn each_trouble_is_a_sentence_with_what_would_help() {
     let unplaced = |message: &str| {
         let condition = json!({"type": "PodScheduled", "status": "False", "message": message});

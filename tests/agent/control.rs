@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{ConfigMap, ContainerStatus, Node, NodeStatus, Pod, PodStatus, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
-use phalanx::node::{AssignmentEvent, ControlPlane, ControlPlaneError, EventRecord, PodReport, ReportOutcome};
+use phalanx::node::{AssignmentEvent, ControlPlane, ControlPlaneError, EventRecord, PodId, PodReport, ReportOutcome};
 use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc};
 
@@ -210,6 +210,11 @@ impl ControlPlane for Control {
         self.check()?;
         self.state.lock().node = Some(node);
         Ok(())
+    }
+
+    async fn renew_leases(&self, pods: Vec<PodId>) -> Result<Vec<String>, ControlPlaneError> {
+        self.check()?;
+        Ok(pods.into_iter().map(|pod| pod.uid).filter(|uid| self.state.lock().pods.contains_key(uid)).collect())
     }
 
     async fn assignments(&self) -> Result<mpsc::Receiver<AssignmentEvent>, ControlPlaneError> {

@@ -63,6 +63,72 @@ async fn a_pod_begins_again_on_a_node_that_is_short_of_something_and_takes_no_ot
     assert_eq!(node.control.phase("u2", "Failed").await.reason.as_deref(), Some("Evicted"));
 }
 
+#[tokio::test]
+async fn a_fenced_pod_is_not_ready_and_keeps_its_data_and_logs_until_it_is_removed() {
+    let node = Node::start().await;
+    let sync = node.system().named::<SyncActor>("agent/sync");
+    sync.ask(Unfence).await.unwrap();
+    node.control.apply_exclusive("db", "u1", sh("echo run >> kept; echo hello; exec sleep 1000"));
+    node.control.ready("u1").await;
+    let layout = node.agent().layout().clone();
+    let (kept, log) = (layout.pod_work("u1").join("c/kept"), layout.pod_logs("default", "db", "u1").join("c/0.log"));
+    let has = |path: &Path, text: &str| std::fs::read_to_string(path).is_ok_and(|read| read.contains(text));
+    node.control.until("it has written", |_| has(&log, "hello").then_some(())).await;
+    sync.ask(Fence).await.unwrap();
+    node.control.container("u1", "it is reported as not ready", |of| !of.ready).await;
+    sync.ask(Unfence).await.unwrap();
+    was_cut_off(&node, 1).await;
+    node.control.until("it finds what it wrote", |_| has(&kept, "run\nrun\n").then_some(())).await;
+    assert!(has(&log, "hello"));
+
+    sync.ask(Fence).await.unwrap();
+    node.control.remove("u1", true);
+    node.control.until("its data goes with it", |_| (!kept.exists() && !log.exists()).then_some(())).await;
+}
+
+#[tokio::test]
+async fn a_pod_with_its_own_lease_gets_sigterm_before_that_ends_and_runs_again_when_it_is_renewed() {
+    let node = Node::start().await;
+    let signalled = node.dir.path().join("signalled");
+    let script = format!("trap 'touch {}' TERM; touch armed; while :; do sleep 0.02; done", signalled.display());
+    let spec = sh_with(&script, json!({"readinessProbe": probe("test -e armed", 1)}));
+    node.control.apply_with("db", "u1", spec, json!({"phalanx.dev/exclusive": "4s"}));
+    node.control.ready("u1").await;
+    let first = node.pid("u1", 0);
+    assert_eq!(
+        node.system().named::<SyncActor>("agent/sync").ask(Fence).await.unwrap(),
+        0,
+        "the node's lease is not its own"
+    );
+    node.control.cut();
+    dies(first).await;
+    assert!(signalled.exists());
+    node.control.heal();
+    was_cut_off(&node, 1).await;
+}
+
+#[tokio::test]
+async fn a_fence_that_is_lifted_while_the_pod_runs_stops_nothing_any_more() {
+    let mut node = Node::start().await;
+    let (sync, lease) = (node.system().named::<SyncActor>("agent/sync"), node.agent().lease());
+    lease.hold_until(u64::MAX >> 2);
+    sync.ask(Unfence).await.unwrap();
+    for (name, uid) in [("lifted", "u1"), ("fenced", "u2")] {
+        node.control.apply_exclusive(name, uid, sh(SLEEP));
+        node.control.ready(uid).await;
+    }
+    let (lifted, fenced) = (node.pid("u1", 0), node.pid("u2", 0));
+    node.control.apply_with("lifted", "u1", sh(SLEEP), json!({"phalanx.dev/exclusive": "false"}));
+    let assignment = node.agent().layout().assignment("u1");
+    let is_lifted =
+        |_: &Control| std::fs::read_to_string(&assignment).ok()?.contains(r#"exclusive":"false"#).then_some(());
+    node.control.until("the node has heard of it", is_lifted).await;
+    node.kill_agent();
+    lease.hold_until(1);
+    dies(fenced).await;
+    assert!(alive(lifted));
+}
+
 /// The runtime `sim`, but for containers that begin when they may.
 struct Held {
     sim: SimRuntime,

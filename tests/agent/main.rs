@@ -610,8 +610,9 @@ async fn an_exclusive_pod_runs_only_while_the_node_holds_its_lease() {
     let third = runs_as_another(&node, second).await;
     was_cut_off(&node, 2).await;
 
-    // The agent's process dies: whoever holds the container ends it, since nobody could fence it any more.
+    // The agent's process dies: whoever holds the container ends it with the lease, which nobody renews any more.
     node.kill_agent();
+    lease.hold_until(1);
     dies(third).await;
     assert!(alive(other));
     node.boot().await;

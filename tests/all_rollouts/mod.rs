@@ -34,6 +34,12 @@ fn workload(kind: &str, name: &str, version: u32, command: &str, more: &Value) -
     object.to_string()
 }
 
+fn fenced(workload: &str) -> String {
+    let mut workload: Value = serde_json::from_str(workload).expect("JSON");
+    workload["spec"]["template"]["metadata"]["annotations"] = json!({"phalanx.dev/exclusive": "true"});
+    workload.to_string()
+}
+
 fn of<'a>(pods: &'a [Value], app: &'a str) -> impl Iterator<Item = &'a Value> {
     pods.iter().filter(move |pod| pod["metadata"]["labels"]["app"] == app)
 }
@@ -61,7 +67,7 @@ fn a_node_that_dies_in_the_middle_of_all_rollouts_holds_none_up_and_nothing_excl
         let sleeps = "exec sleep 1000";
         [
             workload("Deployment", "web", version, sleeps, &json!({"replicas": 4})),
-            workload("StatefulSet", "db", version, &exclusive, &json!({"replicas": 3, "serviceName": "db"})),
+            fenced(&workload("StatefulSet", "db", version, &exclusive, &json!({"replicas": 3, "serviceName": "db"}))),
             workload("DaemonSet", "eye", version, sleeps, &json!({})),
         ]
         .join("\n---\n")
@@ -86,6 +92,9 @@ fn a_node_that_dies_in_the_middle_of_all_rollouts_holds_none_up_and_nothing_excl
     let left = [("web", 4), ("db", 3), ("eye", NODES - 1)];
     cluster
         .wait_for("all are updated without it", || run(&cluster.list("pods").unwrap_or_default(), 2, &left, &victim));
+    // A Job's pod may still run there, so it is not started again before somebody vouches that it does not.
+    let taint = "node.kubernetes.io/out-of-service:NoSchedule";
+    cluster.must(&["taint", "node", &victim, taint]);
     cluster.wait_for("the job is complete", || {
         let jobs = cluster.list("jobs.batch").unwrap_or_default();
         let mut conditions = jobs.iter().flat_map(|job| job["status"]["conditions"].as_array().into_iter().flatten());
@@ -101,6 +110,7 @@ fn a_node_that_dies_in_the_middle_of_all_rollouts_holds_none_up_and_nothing_excl
     assert_eq!((indexes.len(), indexes.iter().collect::<BTreeSet<_>>().len()), (INDEXES, INDEXES), "{indexes:?}");
 
     // It comes back with what it had, which is replaced or ends.
+    cluster.must(&["taint", "node", &victim, &format!("{taint}-")]);
     cluster.must(&["chaos", "start", &victim]);
     cluster.must(&["delete", "job", "sum"]);
     cluster.wait_for("its daemon is updated, too", || run(&cluster.list("pods").unwrap_or_default(), 2, &whole, ""));

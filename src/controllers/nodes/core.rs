@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::pods;
 use crate::pods::failover::{DISPLACED, Doubt, is_displaced};
-use phalanx_api::meta::KILLED;
+use phalanx_api::meta::{KILLED, OUT_OF_SERVICE};
 pub use phalanx_network::objects::UNREACHABLE;
 use phalanx_scheduler::requests::{MEMORY_PRESSURE, Tolerates};
 
@@ -26,9 +26,6 @@ const PRESSURES: [(&str, &str); 4] = [
     ("PIDPressure", "node.kubernetes.io/pid-pressure"),
     ("NetworkUnavailable", "node.kubernetes.io/network-unavailable"),
 ];
-
-/// The taint by which an administrator states that nothing runs on a node.
-pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// Conditions that nobody can vouch for once a node is lost, or away.
 const CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
@@ -250,7 +247,7 @@ pub fn is_silent(node: &Node) -> bool {
     taints.any(|taint| taint.key == UNREACHABLE)
 }
 
-/// Whether it is written that nothing runs on the node. That counts only while it is silent, as in Kubernetes.
+/// Whether it is written that nothing runs on the node. That counts only while it is lost.
 pub fn is_out_of_service(node: &Node) -> bool {
     node.spec.iter().flat_map(|spec| spec.taints.iter().flatten()).any(|taint| taint.key == OUT_OF_SERVICE)
 }

@@ -127,6 +127,8 @@ async fn evict(registry: &Registry, pods: &[Arc<Pod>], decided_by: Option<(Strin
         let options = DeleteOptions {
             grace_period_seconds: Some(0),
             uid: pod.metadata.uid.clone(),
+            // Its fence may have been lifted since. Whoever sees the change decides again.
+            resource_version: pod.metadata.resource_version.clone(),
             decided_by: decided_by.clone(),
             ..DeleteOptions::default()
         };
@@ -140,8 +142,8 @@ async fn evict(registry: &Registry, pods: &[Arc<Pod>], decided_by: Option<(Strin
     for (pod, result) in pods.iter().zip(deleted) {
         match result {
             Ok(_) => gone += 1,
-            // Somebody else was first: the taint alone drives them away too.
-            Err(status) if matches!(status.http_code(), 404 | 409) => gone += 1,
+            // Somebody else was first, or it is decided again.
+            Err(status) if matches!(status.http_code(), 404 | 409) => {}
             Err(status) => {
                 let name = pod.metadata.name.as_deref().unwrap_or_default();
                 tracing::warn!(pod = name, %status, "a pod of a lost node could not be deleted");

@@ -29,7 +29,7 @@ pub struct Contact {
     pub lost_since: Option<Instant>,
     /// Since when it is lost and no brake applies.
     pub evictable_since: Option<Instant>,
-    /// It is silent, and there is proof that nothing runs there.
+    /// It is lost, and there is proof that nothing runs there.
     pub is_dead: bool,
     /// When it came back, if that was recently.
     pub back_since: Option<Instant>,
@@ -86,7 +86,7 @@ impl Outages {
             silent_since: is_silent.then(|| was.silent_since.unwrap_or(now)),
             lost_since,
             evictable_since: was.evictable_since.filter(|_| lost_since == was.lost_since),
-            is_dead: is_silent && is_out_of_service(node),
+            is_dead: lost.is_some() && is_out_of_service(node),
             back_since: if is_silent { None } else { was.silent_since.map(|_| now).or(was.back_since) },
         };
         let zone = node.metadata.labels.as_ref().and_then(|labels| labels.get(ZONE)).cloned();

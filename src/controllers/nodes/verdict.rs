@@ -86,7 +86,10 @@ pub fn verdict(pod: &Pod, node: &Contact, settings: &Settings, now: Instant) -> 
     } else if is_fenced {
         let is_due = is_going || clock.has_passed(node.lost_since, toleration.unwrap_or(Some(Duration::ZERO)));
         if is_due { Action::Remove } else { Action::Keep }
-    } else if !is_going && clock.has_passed(node.evictable_since, toleration.unwrap_or(Some(settings.evict_after))) {
+    } else if lease.is_none()
+        && !is_going
+        && clock.has_passed(node.evictable_since, toleration.unwrap_or(Some(settings.evict_after)))
+    {
         Action::Evict
     } else {
         Action::Keep
@@ -164,6 +167,8 @@ mod tests {
         assert_eq!(lost(&terminating(exclusive("false"))), None, "it may still run");
         assert_eq!(lost(&exclusive("true")), Some((Action::Remove, 0)));
         assert_eq!(lost(&terminating(exclusive("10s"))), Some((Action::Remove, 10)));
+        let hasty = Pod { spec: tolerating(Some(5)).spec, ..exclusive("10m") };
+        assert_eq!(lost(&hasty), Some((Action::Remove, 600)), "its owner would replace an evicted pod");
         let patient = Pod { spec: tolerating(Some(20)).spec, ..exclusive("true") };
         assert_eq!(lost(&patient), Some((Action::Remove, 20)));
         let suspect = |node: &mut Contact| (node.lost_since, node.evictable_since) = (None, None);

@@ -117,7 +117,7 @@ mod tests {
         let (used, early) = ("kubernetes.io/csi/d^h", "2026-01-01T00:00:00Z");
         assert_eq!(after("True", early, "a", used), None);
         assert_eq!(after("True", early, "a", "other"), Some(Duration::ZERO));
-        assert_eq!(after("True", early, crate::nodes::core::OUT_OF_SERVICE, used), Some(Duration::ZERO));
+        assert_eq!(after("True", early, phalanx_api::meta::OUT_OF_SERVICE, used), Some(Duration::ZERO));
         assert_eq!(after("Unknown", early, "a", used), Some(Duration::ZERO));
         assert_eq!(after("Unknown", "2026-01-01T00:09:00Z", "a", used), Some(Duration::from_secs(300)));
         assert_eq!(detached_after(None, used, now), Some(Duration::ZERO));
