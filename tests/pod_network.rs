@@ -1,6 +1,9 @@
 //! Pods' interfaces in a real kernel. Each machine and each pod is a network namespace that ends with the test: nothing touches the
 //! machine's own.
 #![cfg(target_os = "linux")]
+#[path = "support/firewalls.rs"]
+mod firewalls;
+
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -405,8 +408,20 @@ async fn pods_of_all_machines_reach_each_other_by_route_or_tunnel() {
     assert_eq!(reach(&site.a, &pods[2].namespace, pods[2].ip()).unwrap().to_string(), "10.244.0.0");
     assert!(site.a.contents().0.contains(&"px-0af400-vxlan".to_owned()));
 
+    // A machine gets another address: its tunnels' source and the others' routes follow.
+    let moved = nodes(&[(0, A), (1, B), (2, "203.0.113.9"), (3, "203.0.113.9")]);
+    let script =
+        "ip address flush eth0; ip address add 203.0.113.9/24 dev eth0; ip route add default via 203.0.113.254";
+    assert!(site.far.within(move || Command::new("sh").args(["-ec", script]).status()).expect("sh").success());
+    for (number, agent) in agents.iter().enumerate() {
+        agent.set_nodes(moved.clone()).await.expect("moved");
+        // The kernel has dropped the routes with the old source; in an agent the keeper restores them.
+        agent.attach(&pods[number].attachment).await.expect("attached again");
+    }
+    reach(&pods[0].namespace, &pods[2].namespace, pods[2].ip()).expect("at the new address");
+
     // Nodes come and go; the rest stays connected.
-    agents[0].set_nodes(nodes(&[(0, A), (1, B), (3, FAR)])).await.expect("one gone");
+    agents[0].set_nodes(nodes(&[(0, A), (1, B), (3, "203.0.113.9")])).await.expect("one gone");
     assert!(reach_within(&pods[0].namespace, &pods[2].namespace, pods[2].ip(), UNREACHED).is_err());
     for reached in [&pods[1], &pods[3]] {
         reach(&pods[0].namespace, &reached.namespace, reached.ip()).expect("still there");

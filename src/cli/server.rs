@@ -19,6 +19,7 @@ use crate::cluster::addresses::{Advertised, ApiEndpoint, is_of_another_machine};
 use crate::cluster::containers::{CniDirs, Containers, DefaultRuntime};
 use crate::cluster::layout::NodeDir;
 use crate::cluster::member::{Member, MemberConfig, MemberError};
+use crate::cluster::pod_paths::PodPathArgs;
 use crate::cluster::witness::Witness;
 use crate::network::ClusterNetwork;
 use crate::network::ingress::IngressPorts;
@@ -142,6 +143,10 @@ pub struct MemberArgs {
     /// Where the programs of CNI plugins are
     #[arg(long, value_name = "DIR", default_value = "/opt/cni/bin")]
     pub cni_plugins: PathBuf,
+
+    /// How pod traffic reaches other machines.
+    #[command(flatten)]
+    pub pod_paths: PodPathArgs,
 
     /// Where clients of Ingresses come in: ports for HTTP and HTTPS, open while there are Ingresses, or `off`
     #[arg(long, value_name = "HTTP,HTTPS", default_value_t)]
@@ -315,6 +320,7 @@ async fn run_to_its_end(
     precedence::take();
     let dir = NodeDir(std::path::absolute(global.directory_of_member())?);
     let name = args.node(&dir)?;
+    args.pod_paths.keep(&dir).map_err(CliError::new)?;
     let join = args.join.as_deref().map(JoinToken::parse).transpose().map_err(CliError::new)?;
     let advertised = addresses::advertised(&dir, args.advertise_address, endpoint, tls_sans)?;
     // Now: the file may be replaced while this runs, and the kernel then calls it deleted.

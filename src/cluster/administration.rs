@@ -218,6 +218,7 @@ impl Shared {
             "delayMs": u64::try_from(delay.as_millis()).unwrap_or(u64::MAX),
             "podsWait": self.pods_wait.get(),
             "podsPlain": self.pods_plain.get(),
+            "podNetwork": *self.pod_network.lock(),
             "shutDown": self.shut_down.load(Ordering::Relaxed),
             "keptOut": self.me.kept_out.lock().as_ref().map(|(_, why)| why.clone()),
             "members": members,

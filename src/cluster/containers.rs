@@ -4,7 +4,7 @@
 //! run as processes, and the node says why. A node that has isolated its pods once keeps to that: it starts, for it may be a server, and they wait.
 //!
 //! Must never touch the machine's network unless the member isolates. Called by `member` when it starts its agent.
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,17 +12,16 @@ use std::time::Duration;
 use phalanx_machine::errors::in_one_line;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
 
 use super::layout::{NodeDir, NodeFile, images, pod_host};
-use super::member::{MemberConfig, MemberError};
+use super::member::{MemberConfig, MemberError, Shared};
+use super::pod_paths;
 use super::predecessors::owner;
-use phalanx_control::endpoint::LeaseStatus;
 use phalanx_image::{ImageService, Settings};
 use phalanx_network::cni::{self, PluginConfig, PluginNetworks};
 use phalanx_network::keeper::Keeper;
 use phalanx_network::pods::{
-    self, Claim, NetworkError, NodeRoute, Overlay, PodInterfaces, PodNetworkConfig, PodReach, PodSide, WayOut,
+    self, Claim, NetworkError, Overlay, PodInterfaces, PodNetworkConfig, PodReach, PodSide, WayOut,
 };
 use phalanx_network::policies::PolicyFilter;
 use phalanx_network::proxy::Proxy;
@@ -35,14 +34,11 @@ use phalanx_runtime::Runtimes;
 use phalanx_runtime::added::{self, AddedRuntime};
 use phalanx_runtime::oci::{OciRuntime, Privileges};
 use phalanx_runtime::process::ProcessRuntime;
-use phalanx_security::join::MemberRecord;
 
 /// How often a node tries to isolate its pods that has done so before: what was refused once may be allowed a moment later.
 const ISOLATION_TRIES: u32 = 5;
 /// The pause between two tries.
 const ISOLATION_RETRY: Duration = Duration::from_secs(1);
-/// The pause before routes to other nodes are tried again that the kernel refused.
-const ROUTES_RETRY: Duration = Duration::from_secs(1);
 /// How often is looked whether the resolver was started anew, at another port.
 const RESOLVER_LOOK: Duration = Duration::from_millis(500);
 /// How often is looked which pods have ports of the machine.
@@ -289,7 +285,8 @@ async fn open(config: &MemberConfig, node: &NodeFile, node_ip: IpAddr) -> Result
     let (cluster, number) = (node.network, node.member.index);
     let claim = Claim::new(&cluster, &node.cluster_id, number)?;
     let plugins = config.cni.is_some();
-    let network = PodNetworkConfig { cluster, number, node_ip, mtu: None, overlay: Overlay::Auto, plugins };
+    let pod_paths::Settings { overlay, mtu } = pod_paths::Settings::load(&config.dir)?;
+    let network = PodNetworkConfig { cluster, number, node_ip, mtu, overlay, plugins };
     let images = ImageService::open(&images(&config.dir.0), Settings::default())?;
     let plugins = config.cni.clone().map(|CniDirs { networks, plugins }| {
         let (records, ranges) = (plugin_records(&config.dir), network.ranges().collect());
@@ -312,12 +309,9 @@ fn plugin_records(dir: &NodeDir) -> PathBuf {
 
 /// Connects an agent's isolated pods: to the node's resolver, to other nodes' pods, as members come and move, to whoever
 /// forwards a port, and to the addresses of load balancers that the node answers for.
-pub(super) async fn connect(
-    agent: Arc<Agent>,
-    filter: Option<ServiceFilter>,
-    (mut members, lease): (watch::Receiver<Vec<MemberRecord>>, watch::Receiver<LeaseStatus>),
-) {
+pub(super) async fn connect(agent: Arc<Agent>, filter: Option<ServiceFilter>, member: Shared) {
     let (Some(isolated), Some(filter)) = (agent.isolated(), filter) else { return };
+    let lease = member.leases.status();
     let in_touch = move || !lease.borrow().fenced;
     if !agent.pod_reach().is_apart()
         && let Err(error) = load_balancer::hold(agent.host_ip(), agent.services().balanced(), in_touch)
@@ -362,7 +356,7 @@ pub(super) async fn connect(
     tokio::select! {
         () = names => {}
         () = tidy(&agent) => {}
-        () = follow(&isolated, &mut members), if !agent.pod_reach().is_apart() => {}
+        () = follow(&member, &agent, &isolated), if !agent.pod_reach().is_apart() => {}
         () = open_ports(&agent), if agent.pod_reach().is_apart() => {}
     }
 }
@@ -474,26 +468,11 @@ async fn clear(node: &NodeFile, plugins: bool) -> Result<(), Refusal> {
     Ok(PolicyFilter::open(range)?.remove()?)
 }
 
-async fn follow(isolated: &Isolated, members: &mut watch::Receiver<Vec<MemberRecord>>) {
-    loop {
-        let nodes = members.borrow_and_update().iter().filter_map(route).collect();
-        match isolated.set_nodes(nodes).await {
-            Ok(()) => {
-                if members.changed().await.is_err() {
-                    return;
-                }
-            }
-            Err(error) => {
-                tracing::warn!(%error, "pods of other nodes cannot be reached");
-                tokio::time::sleep(ROUTES_RETRY).await;
-            }
-        }
+async fn follow(member: &Shared, agent: &Agent, isolated: &Isolated) {
+    match isolated.interfaces().await {
+        Ok(interfaces) => pod_paths::maintain(member, agent, interfaces).await,
+        Err(error) => tracing::warn!(%error, "pods of other nodes cannot be reached"),
     }
-}
-
-fn route(member: &MemberRecord) -> Option<NodeRoute> {
-    let address: SocketAddr = member.transport.parse().ok()?;
-    member.agent.then_some(NodeRoute { number: member.index, address: address.ip() })
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@
 //!                 /addresses.json  what it advertises, and the interface and machine of its last start: see `addresses`
 //!                 /run.json     the running process; absent when stopped in order
 //!                 /admin.sock   local control
+//!                 /pod-network.json  its --overlay and --mtu, if they were ever given
 //!                 /api.sock     servers of `up`: hands the others the sockets of the address that they share
 //!                 /log          what the process says
 //!                 /audit.log    servers: the requests that are recorded, and beside it audit-TIME.log, those before
@@ -111,6 +112,7 @@ pub enum LayoutError {
 fn remedy(path: &Path) -> &'static str {
     match path.file_name().and_then(|name| name.to_str()) {
         Some("members.json" | "run.json" | "beginning.json") => "remove this file, it is written anew",
+        Some("pod-network.json") => "remove this file, and repeat --overlay and --mtu",
         Some("addresses.json") => "remove this file, and repeat --advertise-address, --advertise-api and --tls-san",
         Some("node.key" | "node.crt") => {
             "put back a copy of node.key and node.crt, by which the cluster knows this node; without one replace it, see `phalanx node remove --help`"

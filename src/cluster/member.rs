@@ -149,6 +149,8 @@ pub struct Shared {
     pub(super) pods_wait: Arc<OnceLock<String>>,
     /// Why pods are plain processes there, where it was to isolate them.
     pub(super) pods_plain: Arc<OnceLock<String>>,
+    /// Why pod traffic does not pass between it and other nodes.
+    pub(super) pod_network: Arc<Mutex<Option<String>>>,
     /// Whether its pods were ended for good, as before its machine is switched off. It takes no others until its next start.
     pub(super) shut_down: Arc<AtomicBool>,
 }
@@ -256,6 +258,7 @@ impl Member {
             figures,
             pods_wait: Arc::default(),
             pods_plain: Arc::default(),
+            pod_network: Arc::default(),
             shut_down: Arc::default(),
         };
         let system = System::builder(shared.name()).build().map_err(|e| MemberError::Actors(e.into()))?;
@@ -295,8 +298,7 @@ impl Member {
             }
             tasks.spawn(phalanx_tasks::task(kubelets::listen(shared.clone(), listener)));
         }
-        let news = (shared.roster.members(), shared.leases.status());
-        tasks.spawn(phalanx_tasks::task(containers::connect(agent.clone(), filter.clone(), news)));
+        tasks.spawn(phalanx_tasks::task(containers::connect(agent.clone(), filter.clone(), shared.clone())));
         tasks.spawn(phalanx_tasks::task(settings::keep_addresses(
             shared.registry().map(|registry| registry.unasked()),
             config.load_balancer,

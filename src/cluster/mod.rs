@@ -11,7 +11,7 @@
 //! kubelets                the port where monitoring looks for a kubelet, on every node
 //! figures                 what it counts, for Prometheus
 //! roles, tenure           its actors, and what comes and goes with its lease; `marks`: who is written down as lost
-//! agent, containers       its agent, how that runs pods, and what connects them
+//! agent, containers       its agent, how that runs pods, and what connects them; `pod_paths`: to other machines
 //! predecessors            containers that the same node started from another directory
 //! admin, administration   local control: the socket, and what is done for who may open it; `status`: all nodes in a table; `quorum`: the servers
 //! local, embedded         a cluster of processes, a cluster inside a program; `together`: what both share
@@ -61,6 +61,7 @@ pub mod logs;
 mod marks;
 pub mod member;
 pub mod membership;
+pub mod pod_paths;
 mod ports;
 mod predecessors;
 pub mod processes;

@@ -51,7 +51,8 @@ impl NodeAnswer {
 /// they are. `answers` is null for a node that nobody has asked, as one that is known not to run. What a node says of itself is null when it does not
 /// answer: `links` (see [`links`]), the faults on purpose `cutOff`, `diskFilled` and `delayMs`, `podsWait`, why no new pods go there, `podsPlain`,
 /// why pods are plain processes there that were to be isolated, `shutDown`, whether its pods were ended for good and no others come, and `keptOut`,
-/// why the others do not let it in. A node that is `castOut` can never come back.
+/// why the others do not let it in. A node that is `castOut` can never come back. `podNetwork` is why no pod traffic passes between
+/// the node and others.
 pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) -> bool) -> Value {
     // Who leads keeps leases; an old leader that is cut off keeps some, too, so the newest term counts.
     let leading = nodes
@@ -110,6 +111,7 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
                 "delayMs": field("delayMs"),
                 "podsWait": field("podsWait"),
                 "podsPlain": field("podsPlain"),
+                "podNetwork": field("podNetwork"),
                 "shutDown": field("shutDown"),
                 "keptOut": field("keptOut"),
                 "castOut": is_cast_out(&node.name),
@@ -253,6 +255,7 @@ pub fn advice(status: &Value) -> Vec<String> {
     }
     lines.extend(status["neverConnected"].as_str().map(str::to_owned));
     lines.extend(unisolated(status));
+    lines.extend(super::pod_paths::advice(status));
     lines
 }
 

@@ -110,6 +110,7 @@ impl Witness {
             figures,
             pods_wait: Arc::default(),
             pods_plain: Arc::default(),
+            pod_network: Arc::default(),
             shut_down: Arc::default(),
         };
         let system = System::builder(shared.name()).build().map_err(|e| MemberError::Actors(e.into()))?;

@@ -57,6 +57,8 @@ pub struct Catalog {
     pub ingress_classes: BTreeMap<String, Arc<IngressClass>>,
     /// Known only while there are policies.
     pub pods: BTreeMap<(String, String), Arc<Pod>>,
+    /// See [`Catalog::set_unreachable`].
+    pub(crate) unreachable: BTreeSet<IpNet>,
 }
 
 impl Catalog {
@@ -74,11 +76,21 @@ impl Catalog {
     /// Everything there is: what is missing in it is gone.
     pub fn replace(&mut self, objects: Vec<(ObjectKey, Object)>) -> Touched {
         let before = std::mem::take(self);
+        self.unreachable = before.unreachable;
         let mut touched = self.apply(objects.into_iter().map(|(key, object)| Change::Applied(key, object)));
         touched.services.extend(before.services.into_keys());
         touched.services.extend(before.slices.into_keys());
         (touched.policies, touched.nodes, touched.ingresses) = (true, true, true);
         touched
+    }
+
+    /// Sets the pod ranges that this node's traffic does not reach. Services avoid endpoints there for as long as they have others.
+    pub fn set_unreachable(&mut self, ranges: BTreeSet<IpNet>) -> Touched {
+        if ranges == self.unreachable {
+            return Touched::default();
+        }
+        self.unreachable = ranges;
+        Touched { services: self.services.keys().cloned().gather(), ..Touched::default() }
     }
 
     fn put(&mut self, key: ObjectKey, object: Object, touched: &mut Touched) {

@@ -3,6 +3,7 @@
 //! ```text
 //! plan      whose addresses are whose: one range for pods, a part of it for each node, one range for services
 //! pods      each pod's interface, and the ways between pods, on one machine or many; `cni`: interfaces by others' plugins instead
+//! paths     probes the pod path to other machines: routes or VXLAN, the path MTU, and which nodes are unreachable
 //! objects   what nodes know of Services, EndpointSlices, policies; `catalog` puts it together by service
 //! service   what one port of a service is and where it leads; `ports` makes them from the catalog
 //! table     who makes them true: `services`, the kernel's packet filter, `proxy` where nothing is privileged, or `both_sides`
@@ -31,6 +32,7 @@ mod namespace_test;
 pub mod nft;
 mod notices;
 pub mod objects;
+pub mod paths;
 mod plan;
 pub mod pods;
 pub mod policies;

@@ -96,7 +96,8 @@ impl ServicePorts {
             let slices: Vec<&EndpointSlice> = catalog.slices(key).collect();
             let age = service.metadata.creation_timestamp.as_ref().map_or(jiff::Timestamp::MAX, |at| at.0);
             let mut names = Vec::new();
-            for port in ports_at(key, service, &slices, Place { node: &self.node, zone: self.zone.as_deref() }) {
+            let at = Place { node: &self.node, zone: self.zone.as_deref(), unreachable: &catalog.unreachable };
+            for port in ports_at(key, service, &slices, at) {
                 let name = port.name.clone();
                 let rank = (age, name.clone());
                 for claim in claims(&port) {
@@ -168,12 +169,14 @@ fn claims(port: &ServicePort) -> impl Iterator<Item = Claim> + '_ {
 struct Place<'a> {
     node: &'a str,
     zone: Option<&'a str>,
+    /// The pod ranges that connections from there do not reach.
+    unreachable: &'a BTreeSet<IpNet>,
 }
 
 /// The ports of one service as a node with this name sees them, in a cluster without zones. None for services without an address of their own
 /// (headless, `ExternalName`) and for those of another proxy.
 pub fn service_ports(key: &ServiceKey, service: &Service, slices: &[&EndpointSlice], node: &str) -> Vec<ServicePort> {
-    ports_at(key, service, slices, Place { node, zone: None })
+    ports_at(key, service, slices, Place { node, zone: None, unreachable: &BTreeSet::new() })
 }
 
 fn ports_at(key: &ServiceKey, service: &Service, slices: &[&EndpointSlice], at: Place<'_>) -> Vec<ServicePort> {
@@ -232,8 +235,9 @@ pub(super) fn endpoints_of(
     port: &PortV1,
     slices: &[&EndpointSlice],
     node: &str,
+    unreachable: &BTreeSet<IpNet>,
 ) -> Option<ServicePort> {
-    leading(key, spec, port, slices, Place { node, zone: None }).map(|(port, _)| port)
+    leading(key, spec, port, slices, Place { node, zone: None, unreachable }).map(|(port, _)| port)
 }
 
 /// Also those endpoints that are to be preferred by who asks there, if there are others.
@@ -348,6 +352,11 @@ impl Backends {
                     }
                 }
             }
+        }
+        // If no other endpoint is ready they all stay: avoiding them would gain nothing, and the probes may be wrong.
+        let is_reached = |backend: &Backend| !at.unreachable.iter().any(|range| range.contains(&backend.address.ip()));
+        if found.iter().any(|backend| backend.ready && is_reached(backend)) {
+            found.retain(is_reached);
         }
         Self(found)
     }

@@ -195,3 +195,21 @@ fn an_address_that_two_services_claim_stays_with_the_older_one() {
     assert_eq!(change.removed, ["shop/old"]);
     assert_eq!((change.changed[0].external_ips.len(), change.changed[0].node_port), (1, Some(30001)));
 }
+
+#[test]
+fn endpoints_that_pod_traffic_cannot_reach_are_avoided_while_there_are_others() {
+    let endpoints = |is_ready| {
+        let both =
+            [endpoint("10.244.2.7", "n2", true, true, false), endpoint("10.244.3.7", "n3", is_ready, is_ready, false)];
+        slice("web-1", "web", json!(both))
+    };
+    let mut node = Node::with([web(json!({})), endpoints(true)]);
+    let touched = node.catalog.set_unreachable(BTreeSet::from(["10.244.2.0/24".parse().unwrap()]));
+    node.ports.update(&node.catalog, &touched.services);
+    assert_eq!(addresses(&node.only().endpoints), ["10.244.3.7:8080"]);
+    // A snapshot from the control plane knows nothing of paths.
+    let touched = node.catalog.replace(node.catalog.objects());
+    assert!(node.ports.update(&node.catalog, &touched.services).is_empty());
+    node.change([endpoints(false)]);
+    assert_eq!(addresses(&node.only().endpoints), ["10.244.2.7:8080"]);
+}

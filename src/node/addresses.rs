@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use super::disk::{Assignment, Assignments};
 use super::{Agent, AgentConfig, base};
 use phalanx_network::ClusterNetwork;
+use phalanx_network::paths::Report;
 use phalanx_network::pods::Adopted;
 
 /// A range of IPv4 addresses.
@@ -164,6 +165,12 @@ impl PodAddresses {
 }
 
 impl Agent {
+    /// Takes what probes have found about the paths to other nodes: for the node's condition, and for the endpoints that its services avoid.
+    pub fn set_pod_paths(&self, report: &Report) {
+        self.node.pod_paths.send_replace(report.condition.clone());
+        self.services.paths.send_replace(report.clone());
+    }
+
     /// What its pods with a network of their own are to have there, whether it is there or not.
     pub fn networked_pods(&self) -> Vec<Adopted> {
         let networked = |known: Assignment| match known.ip {

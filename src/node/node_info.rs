@@ -36,6 +36,7 @@ use phalanx_api::discovery::go_arch;
 use phalanx_api::runtime_class;
 use phalanx_network::ingress::{INGRESS_LABEL, INGRESS_READY, IngressPorts};
 use phalanx_network::load_balancer::{Networks, ON_NETWORKS};
+use phalanx_network::paths::{self, POD_NETWORK_READY};
 pub use phalanx_plane::keep_transitions;
 use phalanx_pods::needs::Need;
 use phalanx_runtime::Runtimes;
@@ -98,6 +99,8 @@ pub(crate) struct NodeInfo {
     /// What the machine is short of, as the actor `eviction` saw it last, or not long before.
     pub(super) pressures: watch::Sender<BTreeSet<Pressure>>,
     pub(super) openings: Arc<Openings>,
+    /// Whether pod traffic passes between this node and others, once that is known.
+    pub(super) pod_paths: watch::Sender<Option<paths::Condition>>,
     shutting_down: AtomicBool,
     /// Whether the node is about to stop with all that it runs.
     halts: watch::Sender<bool>,
@@ -121,6 +124,7 @@ impl NodeInfo {
             disk,
             pressures: watch::Sender::default(),
             openings: Arc::default(),
+            pod_paths: watch::Sender::default(),
             shutting_down: AtomicBool::default(),
             halts: watch::Sender::default(),
         }
@@ -306,6 +310,10 @@ impl NodeInfo {
                 (None, None) => condition("PodsIsolated", false, "OtherRuntimes", "an embedding program runs the pods"),
             },
         ];
+        // Not `NetworkUnavailable`, whose taint would leave no node for any pod where a firewall blocks all of them.
+        if let Some(paths) = &*self.pod_paths.borrow() {
+            conditions.push(condition(POD_NETWORK_READY, paths.is_ready, paths.reason, &paths.message));
+        }
         // Who could answer for addresses of load balancers says where.
         let can_answer = self.config.isolated.is_some() && !self.config.pod_reach.is_apart();
         if let Some(networks) = can_answer.then(Networks::here).and_then(Result::ok) {
@@ -356,12 +364,14 @@ impl Actor for NodeActor {
         ctx.spawn(async move {
             let mut reported: Option<(tokio::time::Instant, NodeStatus)> = None;
             let (mut pressures, mut halts) = (node.pressures.subscribe(), node.halts.subscribe());
+            let mut pod_paths = node.pod_paths.subscribe();
             loop {
                 // That pods should go elsewhere, or clients, is told at once.
                 tokio::select! {
                     () = tokio::time::sleep(Duration::from_millis(LOOK_MS)) => {}
                     _ = pressures.changed() => {}
                     _ = halts.changed() => {}
+                    _ = pod_paths.changed() => {}
                     () = node.openings.changed() => {}
                     () = node.devices.changed() => {}
                     () = node.images.changed() => {}

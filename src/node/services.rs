@@ -42,6 +42,7 @@ use phalanx_network::health::Health;
 use phalanx_network::ingress::IngressProxy;
 use phalanx_network::nft::NftError;
 use phalanx_network::objects::{Object, ObjectKey};
+use phalanx_network::paths::Report;
 use phalanx_network::policies::{Objects, is_at};
 use phalanx_network::ports::{ServicePorts, TableChange, port_name};
 use phalanx_network::proxy::Proxy;
@@ -87,6 +88,8 @@ pub struct Services {
     health: Health,
     /// The addresses of load balancers that this node answers for, by service.
     balanced: watch::Sender<BTreeMap<ServiceKey, Ipv4Addr>>,
+    /// Which nodes' pods this node cannot reach.
+    pub(super) paths: watch::Sender<Report>,
     /// Where connections and the resolver run; actors share threads that must not be held up.
     runtime: Handle,
     dns: Mutex<Option<DnsServer>>,
@@ -137,6 +140,7 @@ impl Services {
             ingress,
             health,
             balanced: watch::Sender::default(),
+            paths: watch::Sender::default(),
             catalog: RwLock::new(catalog),
             zone: Arc::new(RwLock::new(Zone::new(&config.cluster_dns.domain)?)),
             runtime,
@@ -367,6 +371,7 @@ struct Follower<'a> {
     services: &'a Services,
     control: &'a dyn ControlPlane,
     ports: ServicePorts,
+    paths: watch::Receiver<Report>,
     /// When the data plane is given everything, from then on changes alone. `None`: it has it.
     replace_at: Option<Instant>,
     /// When policies are to be made true that are not.
@@ -381,7 +386,9 @@ impl<'a> Follower<'a> {
             ports.update(catalog, &all)
         });
         let replace_at = Some(Instant::now() + Duration::from_millis(FIRST_NEWS_MS));
-        Self { services, control, ports, replace_at, enforce_at: replace_at }
+        let mut paths = services.paths.subscribe();
+        paths.mark_changed();
+        Self { services, control, ports, paths, replace_at, enforce_at: replace_at }
     }
 
     async fn run(mut self) {
@@ -407,6 +414,7 @@ impl<'a> Follower<'a> {
                     () = sleep_until(again) => {}
                     () = at(self.replace_at) => self.replace().await,
                     () = at(self.enforce_at) => self.enforce().await,
+                    _ = self.paths.changed() => self.avoid_unreachable().await,
                 }
             }
         }
@@ -427,6 +435,7 @@ impl<'a> Follower<'a> {
                 }
                 () = at(self.replace_at) => self.replace().await,
                 () = at(self.enforce_at) => self.enforce().await,
+                _ = self.paths.changed() => self.avoid_unreachable().await,
             }
             if self.replace_at.is_none() {
                 feed.applied.send_if_modified(|applied| std::mem::replace(applied, pending) != pending);
@@ -486,6 +495,22 @@ impl<'a> Follower<'a> {
             services.changed.send_replace(());
         }
         upto
+    }
+
+    /// Stops sending new connections to pods that this node cannot reach, or resumes.
+    async fn avoid_unreachable(&mut self) {
+        let services = self.services;
+        let unreachable = self.paths.borrow_and_update().unreachable.clone();
+        let touched = services.catalog.write().set_unreachable(unreachable);
+        let change = self.ports.update(&services.catalog.read(), &touched.services);
+        // No pod is about to stop, so requests in flight need not be awaited.
+        drop(services.ingress.update(&services.catalog.read(), &touched));
+        if self.replace_at.is_none()
+            && !change.is_empty()
+            && let Err(error) = services.table.apply(change.changed, change.removed).await
+        {
+            self.refused(&error);
+        }
     }
 
     async fn replace(&mut self) {

@@ -63,6 +63,10 @@ pub fn findings(object: &Value) -> Vec<Finding> {
             found.push(finding.helped_by(help).by([written(pressed)]));
         }
     }
+    if let Some(blocked) = stated(object, "PodNetworkReady").filter(|of| of["status"] == "False") {
+        let finding = Finding::new(because("Its pods are cut off from other nodes", str_at(blocked, "/message")));
+        found.push(finding.by([written(blocked)]));
+    }
     if object["spec"]["unschedulable"] == true {
         let finding = Finding::new("It is cordoned: no new pods come.");
         found.push(finding.helped_by(format!("`phalanx uncordon {name}`, when it is to take pods again")));

@@ -69,7 +69,7 @@ fn pod(name: &str, notes: &str) -> String {
 fn traces(world: &World) -> String {
     let agent = world.node_dir(VICTIM).join("agent");
     world.machines[VICTIM].must(&format!(
-        "cd {} && find pods containers volumes work logs -mindepth 1; pgrep -a sleep | grep 7100; pgrep -fa '[p]od-'; ip -o link show type veth | grep -o ' px[^:@]*'; \
+        "cd {} && find pods containers volumes work logs -mindepth 1; pgrep -a sleep | grep 7100; pgrep -fa '[p]od-'; ip -o link show type veth | grep -v path-probe | grep -o ' px[^:@]*'; \
          grep -o 'agent/[^ ]*' /proc/self/mountinfo; true", agent.display()
     ))
 }

@@ -13,6 +13,7 @@ mod joining;
 mod lifecycle;
 mod load_balancer;
 mod neighbours;
+mod networks;
 mod plugins;
 mod resize;
 mod short;
@@ -224,6 +225,6 @@ fn a_machine_that_was_cut_off_ends_what_was_replaced_when_it_is_back() {
     // The kernel takes back what a pod had a moment after its last process.
     world.wait_for("its interface is gone, too", |world| {
         let interfaces = world.machines[1].must("ip -o link show type veth");
-        !interfaces.lines().any(|line| line.contains(" px"))
+        !interfaces.lines().any(|line| line.contains(" px") && !line.contains("path-probe"))
     });
 }

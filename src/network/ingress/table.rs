@@ -143,7 +143,7 @@ fn lead(catalog: &Catalog, backend: &Backend, node: &str) -> Result<Lead, String
         BackendPort::None => false,
     });
     let slices: Vec<&EndpointSlice> = catalog.slices(key).collect();
-    let leading = port.and_then(|port| endpoints_of(key, spec, port, &slices, node));
+    let leading = port.and_then(|port| endpoints_of(key, spec, port, &slices, node, &catalog.unreachable));
     let http2 = port.and_then(|port| port.app_protocol.as_deref()) == Some(HTTP2);
     leading.filter(|port| port.protocol == Protocol::Tcp).map(|port| Lead { port, http2 }).ok_or_else(|| {
         let port = match wanted {

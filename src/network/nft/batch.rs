@@ -190,6 +190,17 @@ impl Batch {
         });
     }
 
+    /// Adds a rule directly before the one with this number.
+    pub(crate) fn insert_rule(&mut self, table: &Table, chain: &str, before: u64, rule: &Rule) {
+        const EXPRESSIONS: u16 = 4;
+        const POSITION: u16 = 6;
+        self.message(NEW_RULE, CREATE, table, |w| {
+            w.text(2, chain);
+            w.u64(POSITION, before);
+            w.nest(EXPRESSIONS, |w| w.0.extend_from_slice(&rule.expressions.0));
+        });
+    }
+
     /// Makes a set or a map; one that is there must be the same.
     pub fn add_set(&mut self, table: &Table, set: &Set) {
         let id = self.seq;

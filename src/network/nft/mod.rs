@@ -53,6 +53,7 @@ pub(crate) use batch::Deletions;
 pub use batch::{Base, Batch, Family, Hook, Kind, Table};
 pub use connections::Connection;
 pub use memory::Memory;
+pub(crate) use rule::Listed;
 pub use rule::{Field, Ip, LOCAL, ORIGINAL, Rule, state, status};
 pub use set::{Data, Element, Gives, Set, TYPES_MAX, Type, Value, Verdict, bytes};
 pub(crate) use socket::{ACKNOWLEDGE, ROOT_AND_MATCH};

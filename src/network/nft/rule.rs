@@ -147,6 +147,23 @@ impl Rule {
         self.masked_net(field, net, NOT_EQUAL)
     }
 
+    /// The name of the input interface starts with this prefix.
+    #[must_use]
+    pub(crate) fn arrives_on(mut self, prefix: &str) -> Self {
+        self.load(Field::InputInterface, KEY);
+        self.cmp(EQUAL, prefix.as_bytes());
+        self
+    }
+
+    /// The last byte of the IPv4 source address has this value.
+    #[must_use]
+    pub(crate) fn source_ends_with(mut self, byte: u8) -> Self {
+        self.load(Field::Source, KEY);
+        self.bitwise(&[0, 0, 0, u8::MAX], &[0; 4]);
+        self.cmp(EQUAL, &[0, 0, 0, byte]);
+        self
+    }
+
     /// At least one of these bits is set: states, statuses, marks.
     #[must_use]
     pub fn has(self, field: Field, bits: u32) -> Self {
@@ -457,8 +474,33 @@ impl Rule {
 
 const META_MARK: u32 = 3;
 
+/// A rule as the kernel lists it.
+pub(crate) struct Listed {
+    pub number: u64,
+    pub verdict: Option<Verdict>,
+    pub rejects: bool,
+    /// It may not apply to every packet.
+    pub is_conditional: bool,
+}
+
+impl Listed {
+    pub(super) fn read(rule: Attributes<'_>) -> Option<Self> {
+        const EXPRESSIONS: u16 = 4;
+        let mut listed = Self { number: rule.u64(3)?, verdict: verdict(rule), rejects: false, is_conditional: false };
+        for expression in rule.nested(EXPRESSIONS).map(|(_, expression)| Attributes(expression)) {
+            // `match` and `target` wrap the extensions of iptables.
+            match (expression.text(1)?.as_str(), expression.nested(2).text(1).as_deref()) {
+                ("reject", _) | ("target", Some("REJECT")) => listed.rejects = true,
+                ("counter" | "log" | "immediate", _) | ("match", Some("comment")) => {}
+                _ => listed.is_conditional = true,
+            }
+        }
+        Some(listed)
+    }
+}
+
 /// The last verdict in a rule that the kernel lists, if it has one.
-pub(super) fn verdict(rule: Attributes<'_>) -> Option<Verdict> {
+fn verdict(rule: Attributes<'_>) -> Option<Verdict> {
     const EXPRESSIONS: u16 = 4;
     let expressions = rule.nested(EXPRESSIONS).map(|(_, expression)| Attributes(expression));
     let given = expressions.filter(|of| of.text(1).as_deref() == Some("immediate")).filter_map(|of| {

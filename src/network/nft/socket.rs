@@ -13,7 +13,7 @@ use nix::sys::socket::{
 use phalanx_machine::lists::{Gather, Order};
 
 use super::batch::{Batch, Family, NFTABLES, REQUEST, Table, describe, is_of_batch};
-use super::rule::verdict;
+use super::rule::Listed;
 use super::set::{Element, Verdict};
 use super::wire::{Attributes, Message, Writer, messages, u32_at};
 
@@ -154,11 +154,16 @@ impl Socket {
     /// # Errors
     /// [`NftError`]
     pub fn verdicts(&mut self, table: &Table, chain: &str) -> Result<Vec<(u64, Verdict)>, NftError> {
+        Ok(self.listed(table, chain)?.into_iter().filter_map(|rule| Some((rule.number, rule.verdict?))).collect())
+    }
+
+    /// The rules of a chain, in order.
+    pub(crate) fn listed(&mut self, table: &Table, chain: &str) -> Result<Vec<Listed>, NftError> {
         const GET: u16 = NFTABLES | 7;
-        let read = |message: &Message<'_>, into: &mut Vec<(u64, Verdict)>| {
+        let read = |message: &Message<'_>, into: &mut Vec<Listed>| {
             let rule = message.attributes();
             if rule.text(1).as_deref() == Some(&table.name) && rule.text(2).as_deref() == Some(chain) {
-                into.extend(rule.u64(3).zip(verdict(rule)));
+                into.extend(Listed::read(rule));
             }
         };
         let ask = |w: &mut Writer| {

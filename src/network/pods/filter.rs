@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use nix::errno::Errno;
 
 use super::living::{Living, PortEntry};
-use super::{Attachment, HostPort, NetworkError, Node};
+use super::{Attachment, HostPort, NetworkError, Node, firewall};
 use crate::Protocol;
 use crate::keeper::Found;
 use crate::nft::{
@@ -19,8 +19,6 @@ use crate::nft::{
 
 /// What the names of nodes' tables begin with; the node's range follows.
 const PREFIX: &str = "phalanx-pods-";
-/// The chain of `iptables` for all packets that the machine passes on.
-const FORWARD: &str = "FORWARD";
 /// Ports that are open on one address of the machine: address, protocol and port give the pod's address and port.
 const PORTS_OF_ONE: &str = "host-ports-of-one-address";
 /// Ports that are open on all addresses of the machine.
@@ -155,60 +153,6 @@ impl Pods {
             Some(_) => None,
         }
     }
-
-    /// The table of `iptables`, and the chain in it that lets the cluster's packets pass.
-    fn of_others(&self) -> (Table, String) {
-        (Table::new(self.family(), "filter"), format!("PHALANX-{}", self.name(self.cluster)))
-    }
-
-    /// Tells the table of `iptables` to let pods' packets pass: Docker, for one, makes it drop all that it does not know, and no rule of another
-    /// table can undo that. Nothing to do where there is no such table. Whoever loads rules of his own there removes ours. Whether they were
-    /// missing.
-    fn pass_others(&self, socket: &mut Socket) -> Result<bool, NftError> {
-        let (theirs, ours) = self.of_others();
-        let chains = socket.chains(&theirs).or_else(|e| if e.is_missing() { Ok(Vec::new()) } else { Err(e) })?;
-        if !chains.iter().any(|chain| chain == FORWARD) {
-            return Ok(false);
-        }
-        let ends = [Field::Source, Field::Destination];
-        let leads_here = |(_, verdict): &(u64, Verdict)| verdict.chain() == Some(ours.as_str());
-        let is_led_here = socket.verdicts(&theirs, FORWARD)?.iter().any(leads_here);
-        if is_led_here && socket.verdicts(&theirs, &ours)?.len() == ends.len() {
-            return Ok(false);
-        }
-        let mut batch = Batch::new();
-        batch.add_chain(&theirs, &ours, None);
-        batch.flush_chain(&theirs, &ours);
-        for end in ends {
-            let accept = Rule::new(self.ip).within(end, self.cluster).counter().verdict(&Verdict::Accept);
-            batch.add_rule(&theirs, &ours, &accept);
-        }
-        if !is_led_here {
-            batch.add_rule(&theirs, FORWARD, &Rule::new(self.ip).counter().verdict(&Verdict::Jump(ours)));
-        }
-        socket.commit(batch).map(|()| true)
-    }
-
-    /// Takes that back.
-    fn leave_others(&self, socket: &mut Socket) -> Result<(), NftError> {
-        let (theirs, ours) = self.of_others();
-        let chains = socket.chains(&theirs).or_else(|e| if e.is_missing() { Ok(Vec::new()) } else { Err(e) })?;
-        if !chains.contains(&ours) {
-            return Ok(());
-        }
-        let mut batch = Batch::new();
-        for (number, verdict) in socket.verdicts(&theirs, FORWARD)? {
-            if verdict.chain() == Some(ours.as_str()) {
-                batch.delete_rule(&theirs, FORWARD, number);
-            }
-        }
-        batch.delete_chain(&theirs, &ours);
-        match socket.commit(batch) {
-            // Another node that leaves was quicker.
-            Err(error) if error.is_missing() => Ok(()),
-            result => result,
-        }
-    }
 }
 
 /// Makes the node's tables, with the ports of those pods that live.
@@ -224,7 +168,7 @@ pub(super) fn prepare(node: &Node) -> Result<(), NetworkError> {
         socket.commit(pods.rules(&living))?;
     }
     drop(living);
-    pass_others(node).map(drop)
+    firewall::open(node).map(drop)
 }
 
 /// Makes the node's tables with what its living pods have, whatever is in them.
@@ -234,19 +178,9 @@ pub(super) fn make(node: &Node) -> Result<(), NetworkError> {
     Ok(kinds(node).try_for_each(|pods| socket.commit(pods.rules(&living)))?)
 }
 
-/// Lets pods' packets through the filters of others. Whether they were held up.
-pub(super) fn pass_others(node: &Node) -> Result<bool, NetworkError> {
-    let mut socket = Socket::open()?;
-    let mut held_up = false;
-    for pods in kinds(node) {
-        held_up |= pods.pass_others(&mut socket)?;
-    }
-    Ok(held_up)
-}
-
 /// Makes tables anew that others have deleted, or changed. Whether there were any.
 pub(super) fn mend(node: &Node, found: &Found) -> Result<bool, NetworkError> {
-    let mut mended = pass_others(node)?;
+    let mut mended = firewall::open(node)?;
     let living = node.living.lock();
     // It may have left since somebody looked.
     if living.has_left {
@@ -350,7 +284,7 @@ pub(super) fn remove(node: &Node) -> Result<(), NetworkError> {
     Ok(Socket::open()?.commit(batch)?)
 }
 
-/// Takes back what [`pass_others`] has made, once no node of the cluster has tables here any more: all of them need it.
+/// Takes back what [`firewall::open`] has made, once no node of the cluster has tables here any more: all of them need it.
 pub(super) fn leave_others(node: &Node) -> Result<(), NetworkError> {
     let mut socket = Socket::open()?;
     let is_of_cluster = |table: &Table| {
@@ -360,5 +294,5 @@ pub(super) fn leave_others(node: &Node) -> Result<(), NetworkError> {
     if socket.tables()?.iter().any(is_of_cluster) {
         return Ok(());
     }
-    Ok(kinds(node).try_for_each(|pods| pods.leave_others(&mut socket))?)
+    firewall::close(node)
 }

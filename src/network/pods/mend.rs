@@ -169,13 +169,7 @@ async fn restore(node: &Node, net: &Netlink, link: &Link, uid: &str, addresses: 
     let mut was_missing = false;
     for address in addresses {
         net.add_address(link.index, names::gateway(*address)).await?;
-        let route = node.to_pod(*address, link.index);
-        let made = match net.add_route(route).await {
-            // The node's own address is gone, too: the pod is reached all the same.
-            Err(error) if is(&error, Errno::EINVAL) => net.add_route(Route { source: None, ..route }).await,
-            made => made,
-        };
-        match made {
+        match add_pod_route(node, net, *address, link.index).await {
             Err(error) if is(&error, Errno::EEXIST) => {}
             made => {
                 made?;
@@ -184,4 +178,13 @@ async fn restore(node: &Node, net: &Netlink, link: &Link, uid: &str, addresses: 
         }
     }
     Ok(was_missing)
+}
+
+pub(super) async fn add_pod_route(node: &Node, net: &Netlink, address: IpAddr, link: u32) -> io::Result<()> {
+    let route = node.to_pod(address, link);
+    match net.add_route(route).await {
+        // The node's own address is gone: the pod is reached all the same.
+        Err(error) if is(&error, Errno::EINVAL) => net.add_route(Route { source: None, ..route }).await,
+        made => made,
+    }
 }

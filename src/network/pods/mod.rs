@@ -17,15 +17,18 @@
 //! Called by the agent (`node`).
 mod claim;
 mod filter;
+mod firewall;
 mod living;
 mod mend;
 mod names;
 mod namespace;
 pub(super) mod netlink;
 mod nodes;
+pub(crate) mod probe;
 mod rate;
 mod way_out;
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -35,11 +38,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use nix::errno::Errno;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Semaphore};
 
 pub use self::claim::{Claim, is_alive, is_taken_over};
+pub(crate) use self::names::VXLAN_PORT;
 pub use self::namespace::{PodReach, PodSide, dial};
 pub use self::nodes::NodeRoute;
+pub(crate) use self::nodes::Path;
 pub use self::way_out::WayOut;
 
 use self::living::{Known, Living};
@@ -63,9 +69,9 @@ const BRIDGED: [&str; 2] =
     ["/proc/sys/net/bridge/bridge-nf-call-iptables", "/proc/sys/net/bridge/bridge-nf-call-ip6tables"];
 
 /// How packets get from machine to machine.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Overlay {
-    /// By a plain route to machines on the same network, through a VXLAN tunnel to others.
+    /// By a plain route to machines on the same network, through a VXLAN tunnel to others and where probes show that the route fails.
     #[default]
     Auto,
     /// Never through a tunnel: routers between the machines know the pods' ranges.
@@ -230,11 +236,12 @@ struct Node {
     home: File,
     /// Of packets between machines.
     mtu: u32,
-    /// What the node's packets to its pods come from; `None`: from the gateway that the pods have.
-    source: Option<IpAddr>,
+    /// What the node's packets to its pods come from; `None`: from the gateway that the pods have. Follows the node's address.
+    source: parking_lot::Mutex<Option<IpAddr>>,
     /// Whether any node is behind a tunnel, which takes some bytes of each packet.
     tunnelled: AtomicBool,
     living: parking_lot::Mutex<Living>,
+    legacy: parking_lot::Mutex<firewall::LegacyCheck>,
 }
 
 impl Node {
@@ -244,8 +251,8 @@ impl Node {
         let pods = config.cluster.pods;
         let range = config.cluster.node(config.number);
         let range = range.ok_or(NetworkError::NoRange { pods, number: config.number })?;
-        let (tunnelled, living) = (AtomicBool::new(false), parking_lot::Mutex::default());
-        Ok(Self { config, range, home, mtu: ETHERNET_MTU, source: None, tunnelled, living })
+        let (source, tunnelled, living, legacy) = Default::default();
+        Ok(Self { config, range, home, mtu: ETHERNET_MTU, source, tunnelled, living, legacy })
     }
 
     /// The ranges of a node's pods.
@@ -266,7 +273,7 @@ impl Node {
 
     /// Where the node's own packets to services go until they are sent on.
     fn to_services(&self, loopback: u32) -> impl Iterator<Item = Route> + use<> {
-        let (metric, source, own) = (names::metric(self.config.number), self.source, self.own_v6());
+        let (metric, source, own) = (names::metric(self.config.number), *self.source.lock(), self.own_v6());
         self.config.cluster.services().map(move |services| {
             let source = if services.addr().is_ipv4() { source.filter(IpAddr::is_ipv4) } else { own };
             Route { metric, source, ..Route::new(services, Some(loopback)) }
@@ -275,7 +282,7 @@ impl Node {
 
     /// From here on an address is a pod's for everybody on the machine.
     fn to_pod(&self, address: IpAddr, link: u32) -> Route {
-        let source = self.source.filter(|source| source.is_ipv4() == address.is_ipv4());
+        let source = self.source.lock().filter(|source| source.is_ipv4() == address.is_ipv4());
         Route { source, ..Route::host(address, link) }
     }
 
@@ -379,6 +386,15 @@ impl PodInterfaces {
     /// # Errors
     /// The kernel refuses one of the changes; the next call repeats them.
     pub async fn set_nodes(&self, nodes: Vec<NodeRoute>) -> Result<(), NetworkError> {
+        self.set_paths(nodes, BTreeMap::new()).await
+    }
+
+    /// The same, with what probes have found about the paths, by node number.
+    pub(crate) async fn set_paths(
+        &self,
+        nodes: Vec<NodeRoute>,
+        paths: BTreeMap<u32, Path>,
+    ) -> Result<(), NetworkError> {
         let mut ways = self.ways.clone().lock_owned().await;
         self.change(async move |node: &Node| {
             // Who follows the cluster's nodes may do so for a moment longer than this one is there.
@@ -387,11 +403,26 @@ impl PodInterfaces {
             }
             let net = Netlink::open().doing(|| "ask the kernel".into())?;
             // They may have come since the agent started.
-            filter::pass_others(node)?;
-            ways.nodes = Some(nodes);
-            nodes::apply(node, &net, &mut ways).await
+            let opened = firewall::open(node);
+            (ways.nodes, ways.paths) = (Some(nodes), paths);
+            nodes::apply(node, &net, &mut ways).await.and(opened.map(drop))
         })
         .await
+    }
+
+    /// The paths that the kernel has, by node number. Empty if it does not list them.
+    pub(crate) async fn current_paths(&self) -> BTreeMap<u32, Path> {
+        let read = async move |node: &Node| nodes::current_paths(node).await.doing(|| "list the routes".into());
+        self.change(read).await.unwrap_or_default()
+    }
+
+    /// The largest pod packet that the interface toward each node on another machine takes, by node number.
+    pub(crate) async fn ceilings(&self) -> BTreeMap<u32, u32> {
+        self.ways.lock().await.ceilings.clone()
+    }
+
+    pub(crate) fn config(&self) -> &PodNetworkConfig {
+        &self.node.config
     }
 
     /// Restores what others have removed of all this from the kernel. Whether there was anything.
@@ -522,7 +553,7 @@ async fn prepare(mut node: Node) -> Result<Node, NetworkError> {
     let ip = node.config.node_ip;
     let own = net.route_to(ip).await.doing(|| format!("find {ip}"))?.filter(|route| route.local && !ip.is_loopback());
     if let Some(link) = own.and_then(|route| route.link) {
-        node.source = Some(ip);
+        *node.source.get_mut() = Some(ip);
         let link = net.link_at(link).await.doing(|| format!("find the interface with {ip}"))?;
         node.mtu = link.map_or(ETHERNET_MTU, |link| link.mtu);
     }
@@ -583,7 +614,8 @@ async fn pair(
         // It leads to the namespace that the pod had before.
         host.remove_link(link.index).await.doing(doing)?;
     }
-    let overhead = if node.tunnelled.load(Ordering::Relaxed) { names::VXLAN_BYTES } else { 0 };
+    // Probes must be able to fill a plain route, too.
+    let overhead = if node.tunnelled.load(Ordering::Relaxed) && pod.uid != probe::UID { names::VXLAN_BYTES } else { 0 };
     host.add_pair(&name, namespace, node.mtu - overhead).await.doing(doing)?;
     let link = host.link(&name).await.doing(doing)?;
     Ok((link.ok_or(Errno::ENODEV.into()).doing(doing)?, true))
@@ -625,7 +657,7 @@ async fn connect(
         let any = if address.is_ipv4() { Ipv4Net::default().into() } else { Ipv6Net::default().into() };
         let out = Route { via: Some(gateway), ..Route::new(any, Some(eth0.index)) };
         inside.replace_route(out).await.doing(doing)?;
-        match host.add_route(node.to_pod(address, link.index)).await {
+        match mend::add_pod_route(node, host, address, link.index).await {
             Err(error) if is(&error, Errno::EEXIST) => taken(address).await?,
             result => result.doing(doing)?,
         }

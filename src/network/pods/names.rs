@@ -6,6 +6,8 @@ use ipnet::Ipv4Net;
 
 /// Linux takes 15 bytes.
 const NAME_BYTES_MAX: usize = 15;
+/// The prefix of the host ends of pods and of tunnels.
+pub(super) const INTERFACE_PREFIX: &str = "px";
 /// The pods' end of the pair.
 pub(super) const POD_INTERFACE: &str = "eth0";
 /// What every host end carries and every pod has as its gateway: link-local, so that it never leaves the machine.
@@ -14,7 +16,7 @@ const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 /// Who made a route, as `ip route` shows it (`proto 80`); not one that a routing daemon has.
 pub(super) const PROTOCOL: u8 = 80;
 /// VXLAN's port by RFC 7348.
-pub(super) const VXLAN_PORT: u16 = 4789;
+pub(crate) const VXLAN_PORT: u16 = 4789;
 /// What VXLAN puts before a packet over IPv4: Ethernet 14, IP 20, UDP 8, VXLAN 8.
 pub(super) const VXLAN_BYTES: u32 = 50;
 
@@ -38,12 +40,12 @@ pub(super) fn is_host_end(node: u32, name: &str) -> bool {
 }
 
 fn host_ends(node: u32) -> String {
-    format!("px{node:x}-")
+    format!("{INTERFACE_PREFIX}{node:x}-")
 }
 
 /// The end of a node's tunnels, by the range of its pods.
 pub(super) fn tunnel(range: Ipv4Net) -> String {
-    format!("px-{:06x}-vxlan", tunnel_id(range))
+    format!("{INTERFACE_PREFIX}-{:06x}-vxlan", tunnel_id(range))
 }
 
 /// The VXLAN network identifier of the node with this range of pods: packets to them carry it, so that nodes which share a machine share its

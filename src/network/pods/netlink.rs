@@ -49,6 +49,8 @@ const NAMESPACE: u16 = 28;
 /// In [`INFO`].
 const KIND: u16 = 1;
 const DATA: u16 = 2;
+/// In the [`DATA`] of a tunnel.
+const FROM: u16 = 4;
 
 /// Attributes of routes.
 const TO: u16 = 1;
@@ -56,7 +58,10 @@ const OVER: u16 = 4;
 const VIA: u16 = 5;
 const METRIC: u16 = 6;
 const SOURCE: u16 = 7;
+const METRICS: u16 = 8;
 const WAYS: u16 = 9;
+/// In [`METRICS`].
+const PATH_MTU: u16 = 2;
 /// Kinds of routes.
 const UNICAST: u8 = 1;
 const LOCAL: u8 = 2;
@@ -89,6 +94,8 @@ pub(crate) struct Link {
     pub alias: Option<String>,
     pub mtu: u32,
     pub is_up: bool,
+    /// The source address of a tunnel, if it has a fixed one.
+    pub source: Option<IpAddr>,
 }
 
 /// Which packets an interface lets in, by where they say they come from (`rp_filter`).
@@ -111,6 +118,8 @@ pub(crate) struct Route {
     pub metric: u32,
     /// What the machine's own packets come from, if that is not left to the kernel.
     pub source: Option<IpAddr>,
+    /// The largest packet, if that is not left to the interface.
+    pub mtu: Option<u32>,
     /// The addresses are this machine's own.
     pub local: bool,
     /// It was made by an agent.
@@ -119,7 +128,7 @@ pub(crate) struct Route {
 
 impl Route {
     pub fn new(to: IpNet, link: Option<u32>) -> Self {
-        Self { to, via: None, link, metric: 0, source: None, local: false, ours: true }
+        Self { to, via: None, link, metric: 0, source: None, mtu: None, local: false, ours: true }
     }
 
     /// To a single address.
@@ -405,7 +414,6 @@ fn pair(w: &mut Writer, name: &str, other: i32, mtu: u32) {
 
 fn tunnel(w: &mut Writer, name: &str, node: u32, id: u32, from: Ipv4Addr, mtu: u32) {
     const ID: u16 = 1;
-    const FROM: u16 = 4;
     const LEARNS: u16 = 7;
     const PORT: u16 = 15;
     link_header(w, 0, false);
@@ -482,6 +490,9 @@ fn way(w: &mut Writer, route: &Route) {
     if route.metric > 0 {
         number(w, METRIC, route.metric);
     }
+    if let Some(mtu) = route.mtu {
+        w.value(METRICS, |w| number(w, PATH_MTU, mtu));
+    }
 }
 
 /// struct ndmsg.
@@ -505,6 +516,7 @@ fn ip_of(value: &[u8]) -> Option<IpAddr> {
 fn link(message: &Message<'_>) -> Option<Link> {
     let (header, rest) = message.body.split_at_checked(16)?;
     let found = Attributes(rest);
+    let tunnel = Some(found.nested(INFO)).filter(|info| info.text(KIND).as_deref() == Some("vxlan"));
     Some(Link {
         index: u32_at(header, 4),
         name: found.text(NAME).unwrap_or_default(),
@@ -512,6 +524,7 @@ fn link(message: &Message<'_>) -> Option<Link> {
         alias: found.text(ALIAS),
         mtu: found.find(MTU).and_then(number_of).unwrap_or_default(),
         is_up: u32_at(header, 8) & 1 == 1,
+        source: tunnel.and_then(|info| info.nested(DATA).find(FROM)).and_then(ip_of),
     })
 }
 
@@ -535,6 +548,7 @@ fn route(message: &Message<'_>) -> Option<Route> {
         link: link.filter(|_| [UNICAST, LOCAL].contains(&kind)),
         metric: found.find(METRIC).and_then(number_of).unwrap_or_default(),
         source: found.find(SOURCE).and_then(ip_of),
+        mtu: found.nested(METRICS).find(PATH_MTU).and_then(number_of),
         local: kind == LOCAL,
         ours: protocol == names::PROTOCOL,
     })

@@ -97,8 +97,15 @@ fn settings_of_a_link_are_written_as_the_library_writes_them() {
 fn a_link_is_read() {
     let mut said = LinkUnspec::new_with_index(5).up().name("eth0").alias("uid").mtu(1450).link(8).build();
     said.attributes.push(LinkAttribute::TxQueueLen(7));
-    let wanted =
-        Link { index: 5, name: "eth0".into(), peer: Some(8), alias: Some("uid".into()), mtu: 1450, is_up: true };
+    let wanted = Link {
+        index: 5,
+        name: "eth0".into(),
+        peer: Some(8),
+        alias: Some("uid".into()),
+        mtu: 1450,
+        is_up: true,
+        source: None,
+    };
     assert_eq!(heard(RouteNetlinkMessage::NewLink(said), link), wanted);
 }
 
@@ -110,7 +117,7 @@ fn routes_are_written_and_read() {
     let source = Some("192.0.2.7".parse().unwrap());
     for wanted in [
         near,
-        Route { metric: 10_007, source, ..near },
+        Route { metric: 10_007, source, mtu: Some(1230), ..near },
         Route { via: Some("169.254.1.1".parse().unwrap()), ..Route::new(any, Some(2)) },
         Route { via: Some("fe80::1".parse().unwrap()), ..Route::new(pods, Some(2)) },
         Route { local: true, ..near },

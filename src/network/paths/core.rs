@@ -1,0 +1,438 @@
+//! Decides, from acknowledged probes and pings, how pod traffic goes to each node and whether it gets there. Pure.
+//!
+//! Both nodes of a pair must choose the same path, so they share a counter, the *epoch*: probes take the default path in even epochs and the tunnel
+//! in odd ones. A node whose probes are lost increments it, and its peer adopts the higher value.
+//! ```text
+//!  path in use fails ──▶ probes alone try the other path ──┬─ works in both directions ──▶ pod traffic moves to it
+//!         ▲                                                └─ fails too ──▶ the pair is blocked
+//!         └────────────────────────── and keeps trying both ◀──────────────────────┘
+//! ```
+//! Must never read a clock. Driven by `paths`.
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use phalanx_machine::lists::Gather;
+use serde::{Deserialize, Serialize};
+
+use super::{Condition, Member, Report};
+use crate::pods::{NodeRoute, Overlay, Path, PodNetworkConfig, VXLAN_PORT};
+
+/// The shortest time between two batches of rounds.
+pub(super) const TICK: Duration = Duration::from_millis(100);
+/// The rounds in one batch; the others wait for the next.
+const ROUNDS_PER_TICK_MAX: usize = 64;
+/// The interval between rounds with a peer whose path is in doubt, with one that is blocked, and with any other.
+const FAST: Duration = TICK;
+const BLOCKED: Duration = Duration::from_secs(1);
+const SLOW: Duration = Duration::from_secs(2);
+/// With more peers than these, the intervals grow in proportion: a node sends and receives at most 500 rounds a second, and 5 when all is well.
+const FAST_PEERS: u32 = 50;
+const SLOW_PEERS: u32 = 10;
+/// After this many acknowledged pings in a row without a probe, a path has failed. Random loss of any rate does that less than once in 65,000 times.
+const MISSES_MAX: u32 = 16;
+/// The same for a path that has worked, which outlasts a reload of a firewall.
+const MISSES_PROVEN_MAX: u32 = 100;
+/// The same for the path in use of a blocked pair, which is the likelier one to recover.
+const MISSES_BLOCKED_MAX: u32 = 30;
+/// After this many unanswered rounds a peer is down, cut off, or too old to answer. Its lease decides about it then.
+const UNANSWERED_MAX: u32 = 20;
+/// The search for the path MTU ends after this many rounds without a larger probe.
+const SEARCH_ROUNDS: u32 = 8;
+/// The size of the probe that every path carries.
+const SMALL: u32 = 64;
+/// Every IPv4 host accepts packets of this size (RFC 791).
+const MTU_MIN: u32 = 576;
+/// The peers that a condition names; it counts the others.
+const NAMED_MAX: usize = 5;
+
+/// A ping or an acknowledgement, with the sender's view of the pair. Later versions may add fields that have defaults.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Message {
+    pub kind: Kind,
+    pub round: u64,
+    epoch: u32,
+    view: View,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Kind {
+    Ping,
+    Pong,
+    /// A probe of this size has arrived.
+    Arrived(u32),
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct View {
+    overlay: Overlay,
+    /// The sender's probes arrive in this epoch.
+    works: bool,
+    /// The number of peers with which the sender is blocked.
+    blocked: usize,
+    /// Where the receiver's packets come from, if that is not the receiver's address.
+    translated: Option<IpAddr>,
+}
+
+/// The probes and the ping to send to one peer.
+pub(super) struct Round {
+    pub node: u32,
+    pub name: String,
+    pub sizes: Vec<u32>,
+    pub ping: Message,
+}
+
+/// What the kernel is to have.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Routing {
+    pub nodes: Vec<NodeRoute>,
+    pub paths: BTreeMap<u32, Path>,
+}
+
+/// The paths of one node to all others.
+pub(super) struct Paths {
+    config: PodNetworkConfig,
+    nodes: Vec<NodeRoute>,
+    peers: BTreeMap<u32, Peer>,
+    numbers: HashMap<String, u32>,
+    /// The paths that the previous agent left, which are kept until they fail.
+    inherited: BTreeMap<u32, Path>,
+    /// Rounds start at a random number, so that a forged or very late probe acknowledges none.
+    first_round: u64,
+    blocked: usize,
+}
+
+impl Paths {
+    pub fn new(config: PodNetworkConfig, inherited: BTreeMap<u32, Path>, seed: u64) -> Self {
+        let (nodes, peers, numbers) = Default::default();
+        Self { config, nodes, peers, numbers, inherited, first_round: seed >> 1, blocked: 0 }
+    }
+
+    /// A peer whose address has changed starts afresh.
+    pub fn set_members(&mut self, members: Vec<Member>) {
+        self.nodes = members.iter().map(|member| member.route).collect();
+        let mut known = std::mem::take(&mut self.peers);
+        self.numbers.clear();
+        for member in members.into_iter().filter(|member| member.route.number != self.config.number) {
+            let number = member.route.number;
+            self.numbers.insert(member.name.clone(), number);
+            let peer = known.remove(&number).filter(|peer| peer.member == member).unwrap_or_else(|| {
+                let path = self.inherited.remove(&number).unwrap_or_default();
+                Peer::new(member, self.config.overlay, path, self.first_round)
+            });
+            self.peers.insert(number, peer);
+        }
+    }
+
+    /// Sets the largest packet that the interface toward each node takes. Nodes without one share this machine and are not probed.
+    pub fn set_ceilings(&mut self, ceilings: &BTreeMap<u32, u32>) {
+        for (number, peer) in &mut self.peers {
+            peer.ceiling = ceilings.get(number).copied();
+        }
+    }
+
+    /// Returns the answer, if the message needs one.
+    pub fn receive(&mut self, from: &str, message: &Message) -> Option<Message> {
+        let peer = self.peers.get_mut(self.numbers.get(from)?).filter(|peer| peer.ceiling.is_some())?;
+        peer.receive(message);
+        (message.kind == Kind::Ping).then(|| peer.message(Kind::Pong, message.round, self.blocked))
+    }
+
+    /// Returns the rounds that are due. `source_of` returns the address that a peer's control packets come from.
+    pub fn rounds(&mut self, now: Instant, source_of: &dyn Fn(&str) -> Option<IpAddr>) -> Vec<Round> {
+        self.blocked = self.peers.values().filter(|peer| peer.is_blocked()).count();
+        let (count, blocked) = (self.count(), self.blocked);
+        let due = self.peers.values_mut().filter(|peer| peer.due(now, count).is_some_and(|at| at <= now));
+        let start = |peer: &mut Peer| {
+            if let Some(source) = source_of(&peer.member.name) {
+                peer.translated = (source != peer.member.route.address).then_some(source);
+            }
+            peer.start_round(now, blocked)
+        };
+        due.take(ROUNDS_PER_TICK_MAX).map(start).collect()
+    }
+
+    pub fn next_round(&self, now: Instant) -> Option<Instant> {
+        self.peers.values().filter_map(|peer| peer.due(now, self.count())).min()
+    }
+
+    /// Returns the acknowledgement for a probe that has arrived, and who gets it.
+    pub fn acknowledge(&self, node: u32, round: u64, size: u32) -> Option<(&str, Message)> {
+        let peer = self.peers.get(&node)?;
+        Some((&peer.member.name, peer.message(Kind::Arrived(size), round, self.blocked)))
+    }
+
+    pub fn has_remote_peers(&self) -> bool {
+        self.peers.values().any(|peer| peer.ceiling.is_some())
+    }
+
+    pub fn routing(&self) -> Routing {
+        let path = |peer: &Peer| Path { tunnel: peer.tunnel, probe_tunnel: peer.probes_tunnel(), mtu: peer.mtu.limit };
+        let paths = self.peers.iter().map(|(number, peer)| (*number, path(peer))).gather();
+        Routing { nodes: self.nodes.clone(), paths }
+    }
+
+    /// `failure` is the kernel's last refusal of a route, if it still refuses.
+    pub fn report(&self, failure: Option<&str>) -> Report {
+        let blocked: Vec<&Peer> = self.peers.values().filter(|peer| peer.is_blocked()).collect();
+        let unreachable = blocked.iter().flat_map(|peer| self.config.cluster.parts(peer.member.route.number)).gather();
+        let is_known = !blocked.is_empty() || self.peers.values().any(|peer| peer.has_worked);
+        Report { unreachable, condition: is_known.then(|| self.condition(&blocked, failure)) }
+    }
+
+    /// Of a blocked pair, the node behind NAT is at fault, or else the one with more blocked peers, or else both.
+    fn condition(&self, blocked: &[&Peer], failure: Option<&str>) -> Condition {
+        let is_our_fault = |peer: &&Peer| {
+            let theirs = (peer.translated.is_some(), peer.theirs.blocked);
+            // A count of zero is from before the peer noticed.
+            peer.theirs.blocked > 0 && (peer.theirs.translated.is_some(), blocked.len()) >= theirs
+        };
+        let mut names = blocked.iter().take(NAMED_MAX).map(|peer| &*peer.member.name).collect::<Vec<_>>().join(", ");
+        if blocked.len() > NAMED_MAX {
+            names.push_str(&format!(" and {} more", blocked.len() - NAMED_MAX));
+        }
+        let ready = |reason, message| Condition { is_ready: true, reason, message };
+        if blocked.is_empty() {
+            return ready("Reachable", "pod traffic reaches every node that answers probes".to_owned());
+        }
+        if failure.is_none() && !blocked.iter().any(is_our_fault) {
+            return ready(
+                "PeersUnreachable",
+                format!("pod traffic reaches every node that answers probes except {names}"),
+            );
+        }
+        let own = self.nodes.iter().find(|node| node.number == self.config.number);
+        let (address, pods) = (own.map_or(self.config.node_ip, |node| node.address), self.config.cluster.pods);
+        let translated = blocked.iter().find_map(|peer| peer.theirs.translated);
+        let conflict = blocked.iter().any(|peer| {
+            matches!(
+                (self.config.overlay, peer.theirs.overlay),
+                (Overlay::Routes, Overlay::Vxlan) | (Overlay::Vxlan, Overlay::Routes)
+            )
+        });
+        let (reason, cause) = match (failure, translated) {
+            (Some(error), _) => ("RouteFailed", error.to_owned()),
+            (None, Some(seen)) => (
+                "BehindNAT",
+                format!(
+                    "this node is behind NAT (its address is {address}, but its packets arrive from {seen}). Give it an address that the other nodes can reach: a public one with --advertise-address, or one in a VPN"
+                ),
+            ),
+            _ if conflict => ("OverlayMismatch", "their --overlay differs. Use the same value on all nodes".to_owned()),
+            _ if self.config.overlay == Overlay::Routes => (
+                "TrafficBlocked",
+                format!(
+                    "routed packets are dropped. Route and allow {pods} between the nodes, or remove --overlay routes"
+                ),
+            ),
+            _ => (
+                "TrafficBlocked",
+                format!(
+                    "control traffic passes, but pod packets are dropped, also in VXLAN. Allow UDP port {VXLAN_PORT} between the nodes, and forwarding of {pods} on them"
+                ),
+            ),
+        };
+        Condition { is_ready: false, reason, message: format!("no pod traffic passes to or from {names}: {cause}") }
+    }
+
+    fn count(&self) -> u32 {
+        u32::try_from(self.peers.len()).unwrap_or(u32::MAX)
+    }
+}
+
+struct Peer {
+    member: Member,
+    /// This node's own setting.
+    overlay: Overlay,
+    ceiling: Option<u32>,
+    /// Where the peer's packets come from, if that is not its address.
+    translated: Option<IpAddr>,
+    theirs: View,
+    epoch: u32,
+    /// Pod traffic takes the tunnel, even if the peer is on the same network.
+    tunnel: bool,
+    /// Our probes arrive in this epoch.
+    works: bool,
+    has_worked: bool,
+    /// The epochs that have ended since probes last arrived in both directions.
+    failures: u32,
+    /// The last round that was sent, and when.
+    round: u64,
+    sent_at: Option<Instant>,
+    /// The last round before this epoch.
+    round_before: u64,
+    /// The last round whose probe has arrived.
+    delivered: u64,
+    misses: u32,
+    /// The value of `round` at the last miss.
+    missed_in: u64,
+    unanswered: u32,
+    mtu: Mtu,
+}
+
+impl Peer {
+    fn new(member: Member, overlay: Overlay, path: Path, round: u64) -> Self {
+        let tunnel = overlay == Overlay::Vxlan || (overlay == Overlay::Auto && path.tunnel);
+        Self {
+            member,
+            overlay,
+            ceiling: None,
+            translated: None,
+            theirs: View::default(),
+            epoch: tunnel.into(),
+            tunnel,
+            works: false,
+            has_worked: false,
+            failures: 0,
+            round,
+            sent_at: None,
+            round_before: round,
+            delivered: round,
+            misses: 0,
+            missed_in: round,
+            unanswered: 0,
+            mtu: Mtu { limit: path.mtu, ..Mtu::default() },
+        }
+    }
+
+    fn receive(&mut self, message: &Message) {
+        self.unanswered = 0;
+        if message.epoch > self.epoch {
+            self.enter(message.epoch);
+        }
+        self.theirs = View { works: message.view.works && message.epoch == self.epoch, ..message.view };
+        let round = message.round;
+        match message.kind {
+            _ if round <= self.round_before || round > self.round => {}
+            Kind::Arrived(size) => {
+                (self.works, self.misses, self.delivered) = (true, 0, self.delivered.max(round));
+                if let Some(ceiling) = self.ceiling.filter(|_| !self.is_on_trial()) {
+                    self.mtu.arrived(round, size, self.round, ceiling);
+                }
+            }
+            // One miss a round: after an outage the transport delivers the pings that it has queued, all at once.
+            Kind::Pong if round > self.delivered && self.missed_in < self.round => {
+                (self.misses, self.missed_in) = (self.misses + 1, self.round);
+                if self.misses >= self.misses_max() {
+                    self.enter(self.epoch.saturating_add(1));
+                }
+            }
+            Kind::Ping | Kind::Pong => {}
+        }
+        let is_proven = self.works && self.theirs.works;
+        if is_proven {
+            (self.failures, self.has_worked) = (0, true);
+        }
+        if self.is_on_trial() && (is_proven || self.forced().is_some()) {
+            (self.tunnel, self.mtu) = (!self.tunnel, Mtu::default());
+        }
+    }
+
+    fn enter(&mut self, epoch: u32) {
+        (self.epoch, self.round_before, self.failures) = (epoch, self.round, self.failures.saturating_add(1));
+        (self.works, self.theirs.works, self.misses) = (false, false, 0);
+        self.mtu = Mtu { limit: self.mtu.limit, ..Mtu::default() };
+    }
+
+    fn start_round(&mut self, now: Instant, blocked: usize) -> Round {
+        (self.round, self.sent_at, self.unanswered) = (self.round + 1, Some(now), self.unanswered.saturating_add(1));
+        let ceiling = self.ceiling.filter(|_| !self.is_on_trial());
+        let mut sizes = ceiling.map(|ceiling| self.mtu.sizes(ceiling)).unwrap_or_default();
+        sizes.push(SMALL);
+        let ping = self.message(Kind::Ping, self.round, blocked);
+        Round { node: self.member.route.number, name: self.member.name.clone(), sizes, ping }
+    }
+
+    fn message(&self, kind: Kind, round: u64, blocked: usize) -> Message {
+        let view = View { overlay: self.overlay, works: self.works, blocked, translated: self.translated };
+        Message { kind, round, epoch: self.epoch, view }
+    }
+
+    fn due(&self, now: Instant, peers: u32) -> Option<Instant> {
+        self.ceiling?;
+        let scaled = |interval: Duration, up_to: u32| interval * peers.max(up_to) / up_to;
+        let is_settled = self.works && self.theirs.works && self.misses == 0 && self.mtu.is_settled();
+        let interval = match self.is_blocked() && !self.is_on_trial() {
+            _ if is_settled || self.unanswered >= UNANSWERED_MAX => scaled(SLOW, SLOW_PEERS),
+            true => scaled(BLOCKED, FAST_PEERS),
+            false => scaled(FAST, FAST_PEERS),
+        };
+        Some(self.sent_at.map_or(now, |at| at + interval))
+    }
+
+    fn misses_max(&self) -> u32 {
+        match (self.is_on_trial(), self.is_blocked(), self.works) {
+            (false, true, _) => MISSES_BLOCKED_MAX,
+            (false, false, true) => MISSES_PROVEN_MAX,
+            _ => MISSES_MAX,
+        }
+    }
+
+    /// Whether the tunnel is required or ruled out by either node's `--overlay`.
+    fn forced(&self) -> Option<bool> {
+        let set = [self.overlay, self.theirs.overlay].into_iter().find(|overlay| *overlay != Overlay::Auto);
+        set.map(|overlay| overlay == Overlay::Vxlan)
+    }
+
+    fn probes_tunnel(&self) -> bool {
+        self.forced().unwrap_or(self.epoch % 2 == 1)
+    }
+
+    /// Whether probes take another path than pod traffic.
+    fn is_on_trial(&self) -> bool {
+        self.probes_tunnel() != self.tunnel
+    }
+
+    fn is_blocked(&self) -> bool {
+        self.failures >= 2 && self.unanswered < UNANSWERED_MAX
+    }
+}
+
+/// Path MTU discovery by probes, as in RFC 8899, which needs no ICMP. Small probes are the control for large ones, as pings are for small ones.
+#[derive(Default)]
+struct Mtu {
+    /// The path MTU, if it is below the interface's.
+    limit: Option<u32>,
+    /// During a search, the largest size that has arrived.
+    best: Option<u32>,
+    /// The rounds after `since` in which only the small probe has arrived.
+    misses: u32,
+    since: u64,
+}
+
+impl Mtu {
+    fn arrived(&mut self, round: u64, size: u32, last_sent: u64, ceiling: u32) {
+        let current = self.limit.map_or(ceiling, |limit| limit.min(ceiling));
+        if size > self.best.unwrap_or(current) {
+            (self.best, self.misses, self.since) = (Some(size.min(ceiling)), 0, last_sent);
+        } else if size == current && self.best.is_none() {
+            (self.misses, self.since) = (0, self.since.max(round));
+        } else if size == SMALL && round > self.since {
+            self.misses += 1;
+        }
+        match self.best {
+            None if self.misses >= MISSES_MAX => (self.best, self.misses, self.since) = (Some(MTU_MIN), 0, last_sent),
+            Some(best) if best == ceiling || self.misses >= SEARCH_ROUNDS => {
+                *self = Self { limit: (best < ceiling).then_some(best), best: None, misses: 0, since: last_sent };
+            }
+            _ => {}
+        }
+    }
+
+    fn sizes(&self, ceiling: u32) -> Vec<u32> {
+        match (self.best, self.limit) {
+            (Some(best), _) => (0..16).rev().map(|bit| best + (1 << bit)).filter(|size| *size <= ceiling).collect(),
+            // One byte more shows when the path has grown.
+            (None, Some(limit)) if limit < ceiling => vec![limit + 1, limit],
+            (None, _) => vec![ceiling],
+        }
+    }
+
+    fn is_settled(&self) -> bool {
+        self.best.is_none() && self.misses == 0
+    }
+}
+
+#[cfg(test)]
+#[path = "core_test.rs"]
+mod tests;

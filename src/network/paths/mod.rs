@@ -1,0 +1,212 @@
+//! Verifies the pod path to every other machine, falls back to VXLAN, finds the path MTU, and reports the nodes that pod traffic cannot reach.
+//!
+//! ```text
+//!        ── probe, through the pod network ──▶
+//!   A    ── ping, over the control transport ─▶    B
+//!        ◀─ an acknowledgement for each, over the control transport ──
+//! ```
+//! Only a ping that is acknowledged while its probe is not counts against a path. Outages, packet loss, dead peers and older versions that answer
+//! nothing affect both alike, and so change nothing. `core` decides; this file drives it.
+//!
+//! Must never move pod traffic to a path that has not carried probes in both directions, unless `--overlay` asks for it. Called by `cluster`.
+mod core;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use ipnet::IpNet;
+use phalanx_machine::errors::in_one_line;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
+
+use self::core::{Message, Paths, TICK};
+use super::pods::probe::{Arrival, ProbeSocket};
+use super::pods::{NetworkError, NodeRoute, PodInterfaces};
+
+/// The type of the Node condition that [`Report::condition`] describes.
+pub const POD_NETWORK_READY: &str = "PodNetworkReady";
+/// The pause before a change that the kernel refused is retried.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// A node that runs pods.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    pub name: String,
+    pub route: NodeRoute,
+}
+
+/// The authenticated control transport between nodes.
+pub trait Control: Send + Sync {
+    /// Sends a datagram, which may be lost.
+    fn send(&self, node: &str, message: Bytes);
+
+    /// The address that the node's packets come from.
+    fn source_of(&self, node: &str) -> Option<IpAddr>;
+}
+
+/// What a node has found out about its pod paths.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// The pod ranges of nodes that are alive, but with which no pod traffic passes.
+    pub unreachable: BTreeSet<IpNet>,
+    /// `None` until a path to another machine is known to work or to fail.
+    pub condition: Option<Condition>,
+}
+
+/// The state of the condition [`POD_NETWORK_READY`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Condition {
+    pub is_ready: bool,
+    pub reason: &'static str,
+    pub message: String,
+}
+
+/// Keeps the routes to `members`, which may include this node, until their sender is dropped. `inbox` delivers what other nodes have sent through
+/// their [`Control`], with their names. `publish` is called whenever the report changes.
+pub async fn maintain(
+    interfaces: &PodInterfaces,
+    mut members: watch::Receiver<Vec<Member>>,
+    control: &dyn Control,
+    mut inbox: mpsc::Receiver<(String, Bytes)>,
+    publish: &(dyn Fn(&Report) + Sync),
+) {
+    let paths = Paths::new(interfaces.config().clone(), interfaces.current_paths().await, rand::random());
+    let mut driver = Driver { interfaces, control, paths, socket: None, applied: None, failure: None };
+    driver.paths.set_members(members.borrow_and_update().clone());
+    let (mut report, mut ticked_at) = (Report::default(), Instant::now());
+    let mut wake_at = Some(ticked_at);
+    loop {
+        let tick = async {
+            match wake_at {
+                Some(at) => sleep_until(at).await,
+                None => std::future::pending().await,
+            }
+        };
+        let arrival = async {
+            match &driver.socket {
+                Some(socket) => socket.receive().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            // Probes come before pings, so that a busy node is never taken for a blocked one.
+            biased;
+            changed = members.changed() => {
+                if changed.is_err() {
+                    return;
+                }
+                driver.paths.set_members(members.borrow_and_update().clone());
+            }
+            () = tick => {
+                wake_at = driver.tick().await;
+                ticked_at = Instant::now();
+                wake_at = wake_at.map(|at| at.max(ticked_at + TICK));
+                let latest = driver.paths.report(driver.failure.as_ref().map(|(_, error)| error.as_str()));
+                if latest != report {
+                    report = latest;
+                    publish(&report);
+                }
+                continue;
+            }
+            arrival = arrival => driver.acknowledge(arrival.ok()),
+            Some((from, message)) = inbox.recv() => driver.receive(&from, &message),
+        }
+        wake_at = Some(ticked_at + TICK);
+    }
+}
+
+struct Driver<'a> {
+    interfaces: &'a PodInterfaces,
+    control: &'a dyn Control,
+    paths: Paths,
+    /// Open once there is a node on another machine.
+    socket: Option<ProbeSocket>,
+    /// What the kernel has.
+    applied: Option<core::Routing>,
+    /// When to retry a refused change, and the error.
+    failure: Option<(Instant, String)>,
+}
+
+impl Driver<'_> {
+    /// Updates the kernel and sends the probes that are due. Returns when there is more to do.
+    async fn tick(&mut self) -> Option<Instant> {
+        if self.failure.as_ref().is_none_or(|(retry_at, _)| *retry_at <= Instant::now()) {
+            let error = self.apply().await.err().map(|error| in_one_line(&error));
+            if let Some(error) = error.as_ref().filter(|new| self.failure.as_ref().is_none_or(|(_, old)| old != *new)) {
+                tracing::warn!(error, "cannot set up the paths to the pods of other nodes; retrying");
+            }
+            self.failure = error.map(|error| (Instant::now() + RETRY, error));
+        }
+        let retry_at = self.failure.as_ref().map(|(at, _)| *at);
+        let Some(socket) = &self.socket else { return retry_at };
+        let now = Instant::now().into_std();
+        for round in self.paths.rounds(now, &|node| self.control.source_of(node)) {
+            for size in round.sizes {
+                if let Err(error) = socket.send(round.node, round.ping.round, size).await {
+                    tracing::debug!(%error, "cannot send a path probe; reopening the socket");
+                    self.socket = None;
+                    return Some(Instant::now() + RETRY);
+                }
+            }
+            self.send(&round.name, &round.ping);
+        }
+        self.paths.next_round(now).map(Instant::from_std).into_iter().chain(retry_at).min()
+    }
+
+    async fn apply(&mut self) -> Result<(), NetworkError> {
+        let wanted = self.paths.routing();
+        let mut result = Ok(());
+        if self.applied.as_ref() != Some(&wanted) {
+            result = self.interfaces.set_paths(wanted.nodes.clone(), wanted.paths.clone()).await;
+            self.paths.set_ceilings(&self.interfaces.ceilings().await);
+            let applied = self.applied.iter().flat_map(|applied| &applied.paths);
+            for (node, before) in applied {
+                if let Some(now) =
+                    wanted.paths.get(node).filter(|now| (now.tunnel, now.mtu) != (before.tunnel, before.mtu))
+                {
+                    let pods = self.interfaces.config().cluster.node(*node).map(|range| range.to_string());
+                    tracing::info!(
+                        pods,
+                        forced_vxlan = now.tunnel,
+                        mtu = now.mtu,
+                        "the path to another node's pods changes"
+                    );
+                }
+            }
+            self.applied = result.is_ok().then_some(wanted);
+        }
+        // Plugins own the node's range, so it has no address to spare.
+        if self.socket.is_none() && self.paths.has_remote_peers() && !self.interfaces.config().plugins {
+            self.socket = ProbeSocket::open(self.interfaces).await?;
+        }
+        result
+    }
+
+    fn acknowledge(&mut self, arrival: Option<Arrival>) {
+        let Some(Arrival { node, round, size }) = arrival else {
+            self.socket = None;
+            return;
+        };
+        if let Some((name, ack)) = self.paths.acknowledge(node, round, size) {
+            self.send(name, &ack);
+        }
+    }
+
+    fn receive(&mut self, from: &str, message: &[u8]) {
+        // A node that cannot receive probes must not answer pings: its peers would blame the path.
+        if self.socket.is_some()
+            && let Ok(message) = serde_json::from_slice(message)
+            && let Some(answer) = self.paths.receive(from, &message)
+        {
+            self.send(from, &answer);
+        }
+    }
+
+    fn send(&self, node: &str, message: &Message) {
+        if let Ok(message) = serde_json::to_vec(message) {
+            self.control.send(node, message.into());
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Pod traffic on networks as they really are: source address checks, routers, small MTUs, NAT and host firewalls.
+use serde_json::{Value, json};
+
+use super::world::World;
+use super::{Callers, Page, SERVICE, ends_at_once, ready};
+
+/// More than fits into any packet.
+const LARGE_BYTES: usize = 300_000;
+
+/// Three machines, of which h3 is in another subnet, behind the fabric as a router.
+fn two_subnets(programs: &[&'static str]) -> Option<World> {
+    let mut world = World::with(programs, 3)?;
+    world.outside(
+        "set -e; ip address add 10.20.0.254/24 dev br0; ip address add 10.21.0.254/24 dev br0; cd /proc/sys/net/ipv4
+         echo 1 > ip_forward; echo 0 > conf/all/send_redirects; echo 0 > conf/br0/send_redirects",
+    );
+    world.machines[2].address = "10.21.0.3".to_owned();
+    world.machines[2].must("ip address flush eth0 && ip address add 10.21.0.3/24 dev eth0");
+    for (machine, router) in world.machines.iter().zip(["10.20.0.254", "10.20.0.254", "10.21.0.254"]) {
+        // Without segmentation offload the fabric sees packets as a wire would.
+        machine.must(&format!("ip route add default via {router} && ip link set eth0 gso_max_segs 1"));
+    }
+    Some(world)
+}
+
+/// Starts a web server behind the service `web` on each machine. The pods are named after their machines.
+fn serve(world: &World) {
+    world.load_busybox();
+    let script =
+        format!("mkdir /www; cd /www; echo v1 > index.html; head -c {LARGE_BYTES} /dev/zero > large; httpd -f -p 8080");
+    let pod = |name: &str| {
+        json!({
+            "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": "web"}},
+            "spec": {"os": {"name": "linux"}, "nodeName": name, "tolerations": [{"operator": "Exists"}], "containers": [{
+                "name": "web", "image": "busybox", "imagePullPolicy": "Never", "command": ["sh", "-c", script],
+                "ports": [{"name": "http", "containerPort": 8080}], "lifecycle": ends_at_once(),
+                "readinessProbe": {"tcpSocket": {"port": "http"}, "periodSeconds": 1},
+            }]},
+        })
+    };
+    world.apply(&format!("{}\n---\n{}\n---\n{}\n---\n{SERVICE}", pod("h1"), pod("h2"), pod("h3")));
+    world.wait_for("a pod on each machine", |world| ready(world).len() == 3);
+}
+
+fn named(world: &World, resource: &str, name: &str) -> Value {
+    world.list(resource).into_iter().find(|object| object["metadata"]["name"] == name).expect("it exists")
+}
+
+fn in_pod(world: &World, pod: &str, script: &str) -> String {
+    String::from_utf8_lossy(&world.run(0, &["exec", pod, "--", "sh", "-c", script]).stdout).trim().to_owned()
+}
+
+fn pod_ip(world: &World, pod: &str) -> String {
+    named(world, "pods", pod)["status"]["podIP"].as_str().expect("an address").to_owned()
+}
+
+fn wait_for_download(world: &World, from: &str, to: &str) {
+    let script = format!("timeout 2 wget -qO- http://{}:8080/large | wc -c", pod_ip(world, to));
+    let what = format!("a download by {from} from {to}");
+    world.wait_for(&what, |world| in_pod(world, from, &script) == LARGE_BYTES.to_string());
+}
+
+fn wait_for_conditions(world: &World, expected: [&str; 3]) {
+    world.wait_until_gone("the expected conditions", |world| {
+        let state = |name| {
+            let node = named(world, "nodes", name);
+            let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
+            let found = conditions.find(|of| of["type"] == "PodNetworkReady");
+            found.map(|of| format!("{} {}", of["status"], of["reason"]).replace('"', "")).unwrap_or_default()
+        };
+        let found = ["h1", "h2", "h3"].map(state);
+        if found == expected { String::new() } else { format!("{found:?}") }
+    });
+}
+
+#[test]
+fn pods_communicate_despite_source_checks_a_small_path_mtu_and_host_firewalls() {
+    let Some(mut world) = two_subnets(&["nft", "iptables-nft", "iptables-legacy"]) else { return };
+    // The subnet carries only the machines' own addresses, and the router drops large datagrams without an ICMP error.
+    world.outside(
+        "nft 'table bridge cloud { chain c { type filter hook forward priority 0; ip saddr != 10.20.0.0/24 drop; ip daddr != 10.20.0.0/24 drop; }; }
+              table ip vpn { chain c { type filter hook forward priority 0; ip saddr . ip daddr != { 10.20.0.0/24 . 10.20.0.0/24 } meta l4proto udp meta length > 1280 drop; }; }'",
+    );
+    for (machine, iptables) in world.machines.iter().zip(["iptables-nft", "iptables-legacy"]) {
+        machine.must(&format!(
+            "set -e; {iptables} -A INPUT -i lo -j ACCEPT; {iptables} -A INPUT -s 10.20.0.0/15 -j ACCEPT
+             {iptables} -P INPUT DROP; {iptables} -A FORWARD -j REJECT"
+        ));
+    }
+    world.found(1);
+    serve(&world);
+    for (from, to) in [("h1", "h2"), ("h2", "h1"), ("h1", "h3"), ("h3", "h2")] {
+        wait_for_download(&world, from, to);
+    }
+    let to_h3 = format!("ip route get {}", pod_ip(&world, "h3"));
+    world.wait_for("the exact path MTU", |world| world.machines[0].must(&to_h3).contains("mtu 1230"));
+    for pod in ["h1", "h2"] {
+        let script = "nslookup kubernetes.default.svc.cluster.local >/dev/null && nc -w 2 $KUBERNETES_SERVICE_HOST 443 -e true && echo ok";
+        world.wait_for("names and the API", |world| in_pod(world, pod, script) == "ok");
+    }
+    wait_for_conditions(&world, ["True Reachable"; 3]);
+}
+
+#[test]
+fn a_node_behind_nat_says_so_and_services_avoid_its_pods_until_it_is_reachable() {
+    let Some(mut world) = two_subnets(&["nft"]) else { return };
+    world.outside(
+        "nft 'table ip nat { chain out { type nat hook postrouting priority 100; ip saddr 10.21.0.0/24 masquerade; }
+              chain through { type filter hook forward priority 0; ip daddr 10.21.0.0/24 ct state new drop; }; }'",
+    );
+    // h1 is told the tunnel and its size. h2 follows it into the tunnel, and takes the size from its interface.
+    world.machines[1].must("ip link set eth0 mtu 1280");
+    world.found_with(1, &["--overlay", "vxlan", "--mtu", "1280"]);
+    serve(&world);
+    wait_for_conditions(&world, ["True PeersUnreachable", "True PeersUnreachable", "False BehindNAT"]);
+    let status = String::from_utf8_lossy(&world.run(0, &["status"]).stdout).into_owned();
+    assert!(
+        status.contains("h3: no pod traffic passes to or from h1") && status.contains("from 10.20.0.254"),
+        "{status}"
+    );
+
+    wait_for_download(&world, "h2", "h1");
+    assert_eq!(in_pod(&world, "h1", "cat /sys/class/net/eth0/mtu"), "1230");
+    assert!(world.machines[1].must(&format!("ip route get {}", pod_ip(&world, "h1"))).contains("vxlan"));
+
+    let service = named(&world, "services", "web");
+    let page = Page::at(service["spec"]["clusterIP"].as_str().expect("an address"));
+    let endpoints = ["h1", "h2", "h3"].map(|pod| format!("{} . 8080", pod_ip(&world, pod)));
+    let wait_for_endpoints = |machine: usize, expected: [bool; 3]| {
+        world.wait_for("the expected endpoints", |world| {
+            let rules = world.machines[machine].must("nft list ruleset");
+            endpoints.each_ref().map(|endpoint| rules.contains(endpoint)) == expected
+        });
+    };
+    for (machine, expected) in [(1, [true, true, false]), (2, [false, false, true])] {
+        wait_for_endpoints(machine, expected);
+        let (asked, failed) = Callers::start(&world, machine, &page).finish(&world, 30);
+        assert!(failed.is_empty(), "{} of {asked} failed: {failed:?}", failed.len());
+    }
+
+    world.outside("nft flush ruleset");
+    wait_for_conditions(&world, ["True Reachable"; 3]);
+    wait_for_endpoints(1, [true; 3]);
+    wait_for_download(&world, "h2", "h3");
+}
