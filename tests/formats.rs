@@ -1,5 +1,5 @@
-//! Cluster directories that earlier versions left: each opens whole. The first lies beside this repository (`../shared/formats`) and is no part of
-//! it, the others in `formats/`, where the scripts that begin with `make` make them. Without its directory a test says that it was skipped.
+//! Cluster directories that earlier versions left: each opens whole. Those of the releases lie beside this repository (`../shared/formats`),
+//! the others in `formats/`, where the scripts that begin with `make` make them. Without its directory a test says that it was skipped.
 
 use std::io::{BufRead, BufReader};
 use std::net::{TcpListener, UdpSocket};
@@ -138,4 +138,39 @@ fn a_cluster_of_the_first_release_opens_whole() {
     // What is written now joins what was there.
     cluster.must(&["scale", "deployment/web", "-n", "shop", "--replicas", "4"]);
     assert_eq!(object("deployments", "web")["spec"]["replicas"], 4);
+}
+
+#[test]
+fn a_cluster_of_the_second_release_opens_whole_and_keeps_its_fencing() {
+    let Some(cluster) = unpacked("../shared/formats/cluster-766813f2.tar.xz") else { return };
+    cluster.must(&["up", "--detach"]);
+    cluster.all_ready();
+    let object = |name: &str| -> Value {
+        let output = cluster.run(&["get", name, "-n", "shop", "-o", "json"]);
+        serde_json::from_slice(&output.stdout).unwrap_or_default()
+    };
+    for (name, uid) in [
+        ("configmap/settings", "1d15431a-b1f2-42ed-9cee-9be57063b71e"),
+        ("secret/key", "fe2d16d0-40d3-476b-a7a9-2ba02dde2400"),
+        ("deployment/web", "4ea2dc13-27d7-4d07-883a-bd8491c2a7cf"),
+        ("statefulset/db", "f2b6857d-9ed1-493b-9512-26218b7efe16"),
+        ("job/once", "746dbf08-327a-467e-bede-f0c56e6fa497"),
+        ("boat/dinghy", "c3aa6ad3-ae25-49a4-8501-d774a8bfbada"),
+        ("rolebinding/reader", "9d04a934-256e-4538-99f8-fb0649e3d8a5"),
+    ] {
+        assert_eq!(object(name)["metadata"]["uid"], uid, "{name}");
+    }
+    let fencing = |pod: &str| object(pod)["metadata"]["annotations"]["phalanx.dev/exclusive-default"].take();
+    let says_how_to_change_it = || cluster.must(&["status"]).contains("phalanx-failover");
+
+    cluster.must(&["scale", "statefulset/db", "-n", "shop", "--replicas", "3"]);
+    cluster.wait_for("the third pod ready", || is_ready(&object("pod/db-2")));
+    assert_eq!(fencing("pod/db-2"), "true");
+    assert!(says_how_to_change_it());
+
+    cluster.must(&["create", "configmap", "phalanx-failover", "-n", "kube-system", "--from-literal=exclusive=false"]);
+    for pod in ["pod/db-0", "pod/db-1", "pod/db-2"] {
+        cluster.wait_for("its fencing lifted", || fencing(pod) == "false");
+    }
+    cluster.wait_for("the advice gone", || !says_how_to_change_it());
 }
