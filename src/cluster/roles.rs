@@ -109,7 +109,7 @@ impl Refresh {
             return;
         }
         let neighbour = &neighbours[self.next % neighbours.len()];
-        let answer = self.transport.ask(neighbour, MEMBERSHIP_PATH, &Whereabouts, SEEK_DEADLINE);
+        let answer = self.transport.ask(neighbour, MEMBERSHIP_PATH, &Whereabouts, HELLO_DEADLINE);
         let roster = self.roster.clone();
         ctx.spawn(async move {
             match answer.await {
