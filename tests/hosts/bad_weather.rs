@@ -1,9 +1,11 @@
 //! Clusters whose machines hear each other badly.
 use std::time::Duration;
 
+use serde_json::{Value, json};
+
 use super::switch::Weather;
 use super::world::World;
-use super::{Callers, Page, SERVICE, ready, web};
+use super::{Callers, Page, SERVICE, faults, ready, web};
 
 /// What a busy network between two buildings does.
 fn bad() -> Weather {
@@ -14,7 +16,11 @@ fn on(world: &World, machine: &str) -> usize {
     ready(world).iter().filter(|pod| pod["spec"]["nodeName"] == machine).count()
 }
 
-/// Has one pod run on each machine. One that was lost for a moment, as on a busy computer, has left its pod to another, which gives it back here.
+fn uids(world: &World) -> Vec<Value> {
+    world.list("pods").iter().map(|pod| pod["metadata"]["uid"].clone()).collect()
+}
+
+/// Waits until one pod runs on each machine. A machine that was suspect when they were scheduled, as on a busy computer, gets its pod here.
 fn spread(world: &World) {
     world.wait_for("one on each machine", |world| {
         let is_spread = ["h1", "h2", "h3"].iter().all(|machine| on(world, machine) == 1);
@@ -25,7 +31,7 @@ fn spread(world: &World) {
                 world.wait_for("as many as wanted", |world| ready(world).len() == replicas);
             }
         }
-        is_spread
+        is_spread && uids(world).len() == 3
     });
 }
 
@@ -33,6 +39,7 @@ fn spread(world: &World) {
 fn a_cluster_holds_in_bad_weather_and_a_machine_that_is_heard_one_way_is_replaced() {
     let Some(mut world) = World::under(bad(), 7, 3) else { return };
     world.found(1);
+    faults::configure(&world, &json!({"suspectAfterMax": "1s"}));
     world.load_busybox();
     world.apply(&web(3, "v1"));
     world.apply(SERVICE);
@@ -42,13 +49,12 @@ fn a_cluster_holds_in_bad_weather_and_a_machine_that_is_heard_one_way_is_replace
     let page = Page::at(service["spec"]["clusterIP"].as_str().expect("an address"));
 
     // Late and lost frames cost time: no answer, no node and no pod.
-    let before: Vec<_> = ready(&world).iter().map(|pod| pod["metadata"]["uid"].clone()).collect();
+    let before = uids(&world);
     let (asked, failed) = Callers::start(&world, 1, &page).finish(&world, 200);
     assert!(failed.is_empty(), "{} of {asked} failed: {failed:?}", failed.len());
-    let after: Vec<_> = ready(&world).iter().map(|pod| pod["metadata"]["uid"].clone()).collect();
-    assert_eq!(before, after, "pods were replaced although no machine was lost");
+    world.wait_for("the same pods", |world| uids(world) == before);
 
-    // A machine that hears and is not heard, then one that is heard and does not hear: both are lost to the cluster.
+    // A machine that hears and is not heard, then one that is heard and does not hear: both are suspect.
     for (mute, deaf) in [(vec![2], vec![]), (vec![], vec![2])] {
         world.weather(Weather { mute, deaf, ..bad() });
         world.wait_for("replaced on the others", |world| on(world, "h3") == 0 && ready(world).len() == 3);
@@ -56,8 +62,9 @@ fn a_cluster_holds_in_bad_weather_and_a_machine_that_is_heard_one_way_is_replace
         assert!(failed.is_empty(), "{} of {asked} failed beside a lost machine: {failed:?}", failed.len());
         world.weather(bad());
         world.wait_for_nodes();
-        // Room for a pod again, and nothing left of those that were replaced.
-        world.wait_for("the replaced ended", |world| world.machines[2].sh("pgrep -f '[p]od-shim'").stdout.is_empty());
-        spread(&world);
+        world.wait_for("the same pods as before", |world| uids(world) == before && ready(world).len() == 3);
+        world.wait_for("the extra pod has ended", |world| {
+            world.machines.iter().all(|machine| machine.must("pgrep -f '[p]od-shim' | wc -l") == "1\n")
+        });
     }
 }

@@ -3,10 +3,10 @@
 
 use std::path::PathBuf;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
+use super::faults::{self, Fault, apart, between, cut, freeze, leader};
 use super::world::World;
 use super::{ends_at_once, ready};
 
@@ -19,30 +19,49 @@ const LINES_A_LEASE: usize = 50;
 /// The pod goes to this machine where it can.
 const HOME: &str = "home";
 
-fn scribe(world: &World) -> String {
-    let write = "read copy < /proc/sys/kernel/random/uuid; \
-                 while :; do read now idle < /proc/uptime; echo $NODE $copy $now >> /log/lines; usleep 10000; done";
+/// The StatefulSet of the tests that have only one.
+const SCRIBE: &str = "scribe";
+/// A busy computer can make the shortest lease lapse at any time. A fault that ends it in all of so many attempts is the cause.
+const ATTEMPTS: usize = 5;
+
+/// A StatefulSet whose pod asks for fencing with this `lease`. Each copy also writes its id to its log and to an emptyDir. It records SIGTERM, and
+/// keeps writing.
+fn scribe(world: &World, name: &str, lease: &str) -> Value {
+    let write = format!(
+        "read copy < /proc/sys/kernel/random/uuid; echo $copy | tee -a /scratch/copies; trap 'echo $copy >> /log/{name}.term' TERM; \
+         while :; do read now idle < /proc/uptime; echo $NODE $copy $now >> /log/{name}; usleep 10000; done"
+    );
     let at_home = json!({"matchExpressions": [{"key": HOME, "operator": "Exists"}]});
     let prefers = json!({"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": at_home}]});
     json!({
-        "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "scribe"},
+        "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": name},
         "spec": {
-            "serviceName": "scribe", "selector": {"matchLabels": {"app": "scribe"}},
+            "serviceName": name, "selector": {"matchLabels": {"app": name}},
             "template": {
-                "metadata": {"labels": {"app": "scribe"}},
+                "metadata": {"labels": {"app": name}, "annotations": {"phalanx.dev/exclusive": lease}},
                 "spec": {
                     "os": {"name": "linux"}, "affinity": {"nodeAffinity": prefers},
                     "containers": [{
                         "name": "c", "image": "busybox", "imagePullPolicy": "IfNotPresent", "command": ["sh", "-c", write],
                         "env": [{"name": "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}],
-                        "lifecycle": ends_at_once(), "volumeMounts": [{"name": "log", "mountPath": "/log"}],
+                        "lifecycle": if lease == "true" { ends_at_once() } else { json!({}) },
+                        "volumeMounts": [{"name": "log", "mountPath": "/log"}, {"name": "scratch", "mountPath": "/scratch"}],
                     }],
-                    "volumes": [{"name": "log", "hostPath": {"path": log_dir(world), "type": "DirectoryOrCreate"}}],
+                    "volumes": [
+                        {"name": "log", "hostPath": {"path": log_dir(world), "type": "DirectoryOrCreate"}},
+                        {"name": "scratch", "emptyDir": {}},
+                    ],
                 },
             },
         },
     })
-    .to_string()
+}
+
+/// A scribe that can run on this machine only.
+fn pinned(world: &World, name: &str, lease: &str, machine: usize) -> String {
+    let mut set = scribe(world, name, lease);
+    set["spec"]["template"]["spec"]["nodeSelector"] = json!({"kubernetes.io/hostname": world.machines[machine].name});
+    set.to_string()
 }
 
 fn log_dir(world: &World) -> PathBuf {
@@ -80,8 +99,8 @@ fn second_turn(turns: &[Turn]) -> Option<&Turn> {
 }
 
 /// All until now. Fails where two copies have run at once.
-fn turns(world: &World) -> Vec<Turn> {
-    let turns = turns_in(&std::fs::read_to_string(log_dir(world).join("lines")).unwrap_or_default());
+fn turns(world: &World, scribe: &str) -> Vec<Turn> {
+    let turns = turns_in(&std::fs::read_to_string(log_dir(world).join(scribe)).unwrap_or_default());
     if let Some(turn) = second_turn(&turns) {
         panic!("a copy wrote after another had begun: {turn:?} of {turns:#?}");
     }
@@ -89,23 +108,13 @@ fn turns(world: &World) -> Vec<Turn> {
 }
 
 /// Waits until so many more lines are written, the last of them on a machine that is `wanted`.
-fn written(world: &World, lines: usize, what: &str, wanted: impl Fn(&str) -> bool) {
+fn written(world: &World, scribe: &str, lines: usize, what: &str, wanted: impl Fn(&str) -> bool) {
     let all = |turns: &[Turn]| turns.iter().map(|turn| turn.lines).sum::<usize>();
-    let enough = all(&turns(world)) + lines;
+    let enough = all(&turns(world, scribe)) + lines;
     world.wait_for(what, |world| {
-        let turns = turns(world);
+        let turns = turns(world, scribe);
         all(&turns) >= enough && turns.last().is_some_and(|turn| wanted(&turn.node))
     });
-}
-
-fn leader(world: &World) -> usize {
-    let mut found = None;
-    world.wait_for("a leader", |world| {
-        let status: Value = serde_json::from_slice(&world.run(0, &["status", "-o", "json"]).stdout).unwrap_or_default();
-        found = world.machines.iter().position(|machine| status["leader"] == machine.name);
-        found.is_some()
-    });
-    found.expect("it was waited for")
 }
 
 /// Has the pod run on this machine.
@@ -113,7 +122,9 @@ fn bring(world: &World, machine: usize) {
     let name = world.machines[machine].name.as_str();
     world.phalanx(0, &["label", "node", name, &format!("{HOME}=yes")]);
     world.wait_for("the pod is at home", |world| match ready(world).first() {
-        Some(pod) if pod["spec"]["nodeName"] == name => turns(world).last().is_some_and(|turn| turn.node == name),
+        Some(pod) if pod["spec"]["nodeName"] == name => {
+            turns(world, SCRIBE).last().is_some_and(|turn| turn.node == name)
+        }
         Some(_) => {
             world.phalanx(0, &["delete", "pod", "scribe-0", "--wait=false", "--ignore-not-found"]);
             false
@@ -121,71 +132,6 @@ fn bring(world: &World, machine: usize) {
         None => false,
     });
     world.phalanx(0, &["label", "node", name, &format!("{HOME}-")]);
-}
-
-/// A fault, which is over when this is dropped.
-enum Fault<'w> {
-    /// These machines have a table of this name, by which they do not hear all others.
-    Cut(&'w World, String, Vec<usize>),
-    /// A member's process, and the `nsenter` above it, which stops when that does.
-    Frozen([Pid; 2]),
-}
-
-impl Drop for Fault<'_> {
-    fn drop(&mut self) {
-        match self {
-            Fault::Cut(world, table, deaf) => {
-                deaf.iter()
-                    .for_each(|machine| drop(world.machines[*machine].sh(&format!("nft delete table ip {table}"))));
-            }
-            Fault::Frozen(both) => both.iter().for_each(|pid| _ = kill(*pid, Signal::SIGCONT)),
-        }
-    }
-}
-
-/// Loses all that one machine sends to another, where `is_lost` says so of the two. Nobody is told, as with a cable far away.
-fn cut(world: &World, is_lost: impl Fn(usize, usize) -> bool) -> Fault<'_> {
-    let (table, mut deaf) = (format!("cut{}", uuid::Uuid::new_v4().simple()), Vec::new());
-    for to in 0..MACHINES {
-        let unheard = (0..MACHINES).filter(|from| *from != to && is_lost(*from, to));
-        let rules: String = unheard.map(|from| format!("ip saddr {} drop; ", world.machines[from].address)).collect();
-        if !rules.is_empty() {
-            let chain = format!("chain in {{ type filter hook input priority 0; {rules}}}");
-            world.machines[to].must(&format!("nft 'table ip {table} {{ {chain}; }}'"));
-            deaf.push(to);
-        }
-    }
-    Fault::Cut(world, table, deaf)
-}
-
-/// Cuts the ways between these machines and the others.
-fn apart<'w>(world: &'w World, these: &[usize]) -> Fault<'w> {
-    cut(world, |from, to| these.contains(&from) != these.contains(&to))
-}
-
-/// Cuts the ways between a machine and some others.
-fn between(world: &World, one: usize, is_other: impl Fn(usize) -> bool) -> Fault<'_> {
-    cut(world, |from, to| (from == one && is_other(to)) || (to == one && is_other(from)))
-}
-
-/// The process of the member on a machine, and the `nsenter` above it.
-fn member(world: &World, machine: usize) -> [Pid; 2] {
-    let above = world.running[machine].id();
-    let children = std::fs::read_to_string(format!("/proc/{above}/task/{above}/children")).expect("it runs");
-    [children.trim().parse().expect("one child"), i32::try_from(above).expect("a pid")].map(Pid::from_raw)
-}
-
-fn freeze(world: &World, machine: usize) -> Fault<'_> {
-    let both = member(world, machine);
-    kill(both[0], Signal::SIGSTOP).expect("frozen");
-    Fault::Frozen(both)
-}
-
-/// Starts the agent again when it has ended.
-fn restart(world: &mut World) {
-    world.running[AGENT].wait().expect("it ends");
-    world.start(AGENT, "agent", None);
-    drop(world.running.swap_remove(AGENT).wait());
 }
 
 /// Where the pod runs while a fault lasts.
@@ -199,13 +145,13 @@ enum Runs {
 /// Has the pod's machine suffer, until the pod runs as it should and for a lease longer, and then all come to rest.
 fn endure<'w, Over>(world: &'w World, what: &str, machine: usize, runs: Runs, fault: impl FnOnce(&'w World) -> Over) {
     bring(world, machine);
-    let (name, first) = (&world.machines[machine].name, turns(world).len() - 1);
+    let (name, first) = (&world.machines[machine].name, turns(world, SCRIBE).len() - 1);
     let fault = fault(world);
     for _ in 0..2 {
-        written(world, LINES_A_LEASE, what, |node| runs == Runs::Anywhere || node != name);
+        written(world, SCRIBE, LINES_A_LEASE, what, |node| runs == Runs::Anywhere || node != name);
     }
     drop(fault);
-    tell(what, &turns(world)[first..]);
+    tell(what, &turns(world, SCRIBE)[first..]);
 }
 
 fn tell(what: &str, turns: &[Turn]) {
@@ -219,7 +165,7 @@ fn tell(what: &str, turns: &[Turn]) {
 /// Whoever was away would go on with the pod now, if ever.
 fn rest(world: &World) {
     world.wait_for_nodes();
-    written(world, LINES_A_LEASE, "it runs when all is well", |_| true);
+    written(world, SCRIBE, LINES_A_LEASE, "it runs when all is well", |_| true);
 }
 
 #[test]
@@ -227,7 +173,9 @@ fn an_exclusive_pod_never_runs_twice_whatever_befalls_its_machine() {
     let Some(mut world) = World::with(&["nft"], MACHINES) else { return };
     world.found(SERVERS);
     world.load_busybox();
-    world.apply(&scribe(&world));
+    // Each fault is a false alarm, after which the cluster would wait longer for the next one.
+    faults::configure(&world, &json!({"suspectAfterMax": "300ms"}));
+    world.apply(&scribe(&world, SCRIBE, "true").to_string());
 
     type Case = (&'static str, Runs, fn(&World, usize) -> Fault<'_>);
     let cases: [Case; 5] = [
@@ -268,22 +216,120 @@ fn an_exclusive_pod_never_runs_twice_whatever_befalls_its_machine() {
     endure(&world, "an agent's machine reaches no server, then all but the leader", AGENT, Runs::Anywhere, fault);
     rest(&world);
 
-    let kills = |world| kill(member(world, AGENT)[0], Signal::SIGKILL).expect("killed");
+    let kills = |world| faults::signal(world, AGENT, Signal::SIGKILL);
     endure(&world, "an agent is killed, and its machine runs on", AGENT, Runs::Elsewhere, kills);
-    restart(&mut world);
+    faults::start_again(&mut world, &[AGENT], "agent");
     rest(&world);
 
-    // The new agent is back in time, and has its lease passed on. Only the leader could tell it that the pod is still its own.
+    // The new agent is back in time, and learns from a follower that the pod is still its own.
     bring(&world, AGENT);
-    let (first, leader) = (turns(&world).len() - 1, leader(&world));
-    kill(member(&world, AGENT)[0], Signal::SIGTERM).expect("asked to end");
-    world.running[AGENT].wait().expect("it ends");
+    let (first, leader) = (turns(&world, SCRIBE).len() - 1, leader(&world));
+    faults::stop(&mut world, &[AGENT], Signal::SIGTERM);
     // The cut ends with the machines.
     std::mem::forget(between(&world, AGENT, |other| other == leader));
-    restart(&mut world);
+    faults::start_again(&mut world, &[AGENT], "agent");
     let what = "an agent is restarted, and reaches all but the leader";
-    world.wait_for(what, |world| turns(world).len() > first + 1);
-    tell(what, &turns(&world)[first..]);
+    written(&world, SCRIBE, 2 * LINES_A_LEASE, what, |_| true);
+    tell(what, &turns(&world, SCRIBE)[first..]);
+}
+
+/// The id of the copy that runs when all nodes are ready, and for longer than the shortest lease after that.
+fn current_copy(world: &World, scribe: &str) -> String {
+    world.wait_for_nodes();
+    written(world, scribe, LINES_A_LEASE, &format!("{scribe} writes"), |_| true);
+    turns(world, scribe).pop().expect("it has written").copy
+}
+
+/// The scribe `patient`, which has a long lease, must outlive the fault each time; those with the shortest lease in one of [`ATTEMPTS`].
+fn survive(world: &mut World, what: &str, strict: &[&str], fault: impl Fn(&mut World)) {
+    let copies = |world: &World| strict.iter().map(|scribe| current_copy(world, scribe)).collect::<Vec<_>>();
+    let patient = current_copy(world, "patient");
+    for attempt in 1..=ATTEMPTS {
+        let before = copies(world);
+        fault(world);
+        let after = copies(world);
+        assert_eq!(current_copy(world, "patient"), patient, "restarted when {what}");
+        assert!(!log_dir(world).join("patient.term").exists(), "got SIGTERM when {what}");
+        if before == after {
+            return println!("{what}: no restart in attempt {attempt}");
+        }
+    }
+    let logs: Vec<String> = (0..world.machines.len()).map(|machine| world.log(machine)).collect();
+    panic!("a fenced pod was restarted each time {what}\n{}", logs.join("\n"));
+}
+
+#[test]
+fn fenced_pods_survive_a_restart_of_their_agent_or_of_the_only_server() {
+    let Some(mut world) = World::of(2) else { return };
+    world.found(1);
+    world.load_busybox();
+    for (name, lease, machine) in [("on-server", "true", 0), ("on-agent", "true", 1), ("patient", "10s", 1)] {
+        world.apply(&pinned(&world, name, lease, machine));
+    }
+    survive(&mut world, "its agent restarts", &["on-agent"], |world| faults::restart(world, 1, "agent"));
+    let both = ["on-server", "on-agent"];
+    survive(&mut world, "the only server restarts", &both, |world| faults::restart(world, 0, "server"));
+}
+
+#[test]
+fn fenced_pods_survive_the_death_of_the_leader() {
+    let Some(mut world) = World::of(SERVERS + 1) else { return };
+    world.found(SERVERS);
+    world.load_busybox();
+    for (name, lease) in [("strict", "true"), ("patient", "10s")] {
+        world.apply(&pinned(&world, name, lease, AGENT));
+    }
+    survive(&mut world, "the leader is killed", &["strict"], |world| {
+        let leader = leader(world);
+        faults::stop(world, &[leader], Signal::SIGKILL);
+        written(world, "patient", 2 * LINES_A_LEASE, "it writes while the leader is dead", |_| true);
+        faults::start_again(world, &[leader], "server");
+    });
+}
+
+#[test]
+fn a_pod_with_a_long_lease_gets_sigterm_first_and_ends_before_its_successor_starts() {
+    let Some(mut world) = World::with(&["nft"], 2) else { return };
+    world.found(1);
+    world.load_busybox();
+    world.phalanx(0, &["cordon", "h1"]);
+    world.apply(&scribe(&world, SCRIBE, "4s").to_string());
+    let first = current_copy(&world, SCRIBE);
+    world.phalanx(0, &["uncordon", "h1"]);
+
+    let cut = apart(&world, &[1]);
+    written(&world, SCRIBE, LINES_A_LEASE, "a successor", |node| node == "h1");
+    let signalled = std::fs::read_to_string(log_dir(&world).join("scribe.term")).unwrap_or_default();
+    assert!(signalled.contains(&first), "it was killed without SIGTERM\n{}", world.log(1));
+    drop(cut);
+    rest(&world);
+    tell("its machine is cut off", &turns(&world, SCRIBE));
+}
+
+#[test]
+fn a_fenced_pod_keeps_its_empty_dir_and_its_logs() {
+    let Some(mut world) = World::of(2) else { return };
+    world.found(1);
+    // On a busy computer the pod could otherwise be replaced, and a new pod rightly starts empty.
+    faults::configure(&world, &json!({"suspectAfter": "30s", "suspectAfterMax": "30s"}));
+    world.load_busybox();
+    world.apply(&pinned(&world, SCRIBE, "true", 1));
+    let first = current_copy(&world, SCRIBE);
+    let uid = |world: &World| world.list("pods")[0]["metadata"]["uid"].clone();
+    let before = uid(&world);
+
+    faults::stop(&mut world, &[0], Signal::SIGKILL);
+    world.wait_for("the pod is fenced", |world| !world.machines[1].sh("pgrep -f '^sh -c read copy'").status.success());
+    faults::start_again(&mut world, &[0], "server");
+    assert_ne!(current_copy(&world, SCRIBE), first);
+    assert_eq!(uid(&world), before, "it was replaced");
+    world.wait_until_gone("all copies in the emptyDir, and the last but one in the previous log", |world| {
+        let stdout = |args: &[&str]| String::from_utf8_lossy(&world.run(0, args).stdout).into_owned();
+        let kept = stdout(&["exec", "scribe-0", "--", "cat", "/scratch/copies"]);
+        let previous = stdout(&["logs", "scribe-0", "--previous"]);
+        let is_kept = kept.contains(&first) && kept.lines().nth_back(1) == Some(previous.trim());
+        if is_kept { String::new() } else { format!("after {first}: emptyDir {kept:?}, previous log {previous:?}") }
+    });
 }
 
 #[test]

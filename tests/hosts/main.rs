@@ -7,6 +7,7 @@ mod debug;
 mod dual_stack;
 mod ends;
 mod events;
+mod faults;
 mod fencing;
 mod ingress;
 mod joining;
@@ -14,7 +15,9 @@ mod lifecycle;
 mod load_balancer;
 mod neighbours;
 mod networks;
+mod outages;
 mod plugins;
+mod postgres;
 mod resize;
 mod short;
 mod shutdown;
@@ -167,7 +170,9 @@ fn a_service_answers_through_a_rolling_update_and_the_loss_of_a_machine() {
     let callers = Callers::start(&world, 1, &Page::at(&address));
     let (asked, failed) = callers.finish(&world, 20);
     assert!(failed.is_empty(), "{} of {asked} failed after the loss of a machine: {failed:?}", failed.len());
-    // Who was connected to it hears of it when he speaks, and not after a quarter of an hour.
+    // With proof of its death, a client that was connected to it gets a reset, and does not wait for a quarter of an hour.
+    faults::declare_dead(&world, 2);
+    world.wait_for("its pods are deleted", |world| world.list("pods").len() == 4);
     let said = connected.speak();
     assert!(said.contains("reset by peer"), "{said:?}");
 }
@@ -201,7 +206,7 @@ impl Connected {
 }
 
 #[test]
-fn a_machine_that_was_cut_off_ends_what_was_replaced_when_it_is_back() {
+fn a_machine_that_was_cut_off_keeps_its_pod_until_eviction_and_ends_it_when_it_is_back() {
     let Some(mut world) = World::of(2) else { return };
     world.found(1);
     world.load_busybox();
@@ -219,6 +224,13 @@ fn a_machine_that_was_cut_off_ends_what_was_replaced_when_it_is_back() {
         pods.len() == 2 && pods.iter().all(|pod| pod["spec"]["nodeName"] == "h1")
     });
     // Nobody can tell it to stop, and it does not stop by itself: it may be the only one left.
+    assert_eq!(sandboxes(&world), b"1\n");
+    assert_eq!(world.list("pods").len(), 3, "its pod is deleted only when it is evicted");
+    faults::configure(&world, &json!({"evictAfter": "1s"}));
+    world.wait_for("evicted", |world| {
+        let is_kept = |pod: &Value| pod["spec"]["nodeName"] == "h2" && pod["metadata"]["deletionTimestamp"].is_null();
+        !world.list("pods").iter().any(is_kept)
+    });
     assert_eq!(sandboxes(&world), b"1\n");
     world.cable(1, true);
     world.wait_for("nothing left of the pod that was replaced", |world| sandboxes(world) == b"0\n");

@@ -28,6 +28,8 @@ const LOOK: Duration = Duration::from_millis(100);
 pub struct Weather {
     /// One way.
     pub delay: Duration,
+    /// A machine (from 0), and the round trip time that frames to and from it have in addition, plus or minus a quarter.
+    pub distant: Option<(usize, Duration)>,
     /// Of a hundred frames.
     pub lost: u32,
     /// Machines (from 0) that are heard by nobody, though they hear.
@@ -139,7 +141,9 @@ impl Port {
         let receivers = (0..self.machines).filter(|port| *port != self.port && home.is_none_or(|home| home == *port));
         for to in receivers.filter(|port| !weather.deaf.contains(port)) {
             if chance.random_range(0..100) >= weather.lost {
-                let _ = self.late.try_send((due, to, frame.to_owned()));
+                let distant = weather.distant.filter(|(machine, _)| [self.port, to].contains(machine));
+                let one_way = distant.map(|(_, round_trip)| round_trip.mul_f64(chance.random_range(0.375..0.625)));
+                let _ = self.late.try_send((due + one_way.unwrap_or_default(), to, frame.to_owned()));
             }
         }
     }

@@ -10,6 +10,7 @@
 //! killed: the first processes die with it.
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns};
@@ -63,10 +64,10 @@ impl Machine {
     }
 
     /// A command on this machine, in all of its namespaces.
-    pub fn command(&self, program: &str) -> Command {
+    pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         let target = self.pid.to_string();
-        command.args(["--target", &target, "--net", "--mount", "--uts", "--ipc", "--pid", "--", program]);
+        command.args(["--target", &target, "--net", "--mount", "--uts", "--ipc", "--pid", "--"]).arg(program);
         command.stdin(Stdio::null());
         command
     }
@@ -133,6 +134,10 @@ pub struct World {
     pub running: Vec<Child>,
     /// For every member that is started.
     pub flags: Vec<String>,
+    /// The binary that members and commands are started from.
+    pub program: PathBuf,
+    /// The machine that answered the last list. It is asked first, so that a frozen server delays only one.
+    answered: AtomicUsize,
 }
 
 impl World {
@@ -166,7 +171,16 @@ impl World {
         // The machine that the test runs on may be nearly full.
         let flags = ["--eviction-hard", HARD_LOCAL].map(str::to_owned).into();
         let switch = weather.map(|(weather, seed)| Switch::new(dir.path(), machines, weather, seed));
-        let mut world = World { machines: Vec::new(), fabric, switch, dir, running: Vec::new(), flags };
+        let mut world = World {
+            machines: Vec::new(),
+            fabric,
+            switch,
+            dir,
+            running: Vec::new(),
+            flags,
+            program: PHALANX.into(),
+            answered: 0.into(),
+        };
         for number in 1..=machines {
             let mut machine = Machine::boot(&format!("h{number}"), &format!("10.20.0.{number}"));
             machine.asker = Some(machine.asker_of(&world.dir().join(&machine.name)));
@@ -199,7 +213,8 @@ impl World {
         self.running.push(member);
     }
 
-    fn launch(&self, machine: usize, role: &str, token: Option<&str>, more: &[&str]) -> Child {
+    /// Starts a member, waits until it is ready, and leaves its process to the caller.
+    pub fn launch(&self, machine: usize, role: &str, token: Option<&str>, more: &[&str]) -> Child {
         let listen = format!("{}:0", self.machines[machine].address);
         let mut told = vec!["--listen", listen.as_str()];
         if role == "server" {
@@ -217,8 +232,9 @@ impl World {
 
     fn launch_alone(&self, machine: usize, role: &str, token: Option<&str>, more: &[&str]) -> Child {
         let (host, dir) = (&self.machines[machine], self.node_dir(machine));
-        let log = std::fs::File::create(self.dir().join(format!("{}.log", host.name))).expect("a log");
-        let mut command = host.command(PHALANX);
+        let log = self.dir().join(format!("{}.log", host.name));
+        let log = std::fs::File::options().create(true).append(true).open(log).expect("a log");
+        let mut command = host.command(&self.program);
         command.args([role, "--name", &host.name, "--dir"]).arg(&dir);
         command.args(token.into_iter().flat_map(|token| ["--join", token])).args(&self.flags).args(more);
         let mut member = command.stdout(Stdio::piped()).stderr(log).spawn().expect("phalanx starts");
@@ -286,7 +302,7 @@ impl World {
 
     /// `phalanx` on a machine, with any directory.
     pub fn run_in(&self, machine: usize, dir: &Path, args: &[&str]) -> Output {
-        self.machines[machine].command(PHALANX).args(args).env("PHALANX_DIR", dir).output().expect("run")
+        self.machines[machine].command(&self.program).args(args).env("PHALANX_DIR", dir).output().expect("run")
     }
 
     pub fn phalanx(&self, machine: usize, args: &[&str]) -> String {
@@ -299,8 +315,10 @@ impl World {
     pub fn list(&self, resource: &str) -> Vec<Value> {
         let start = Instant::now();
         loop {
-            let mut askers = self.machines.iter().filter_map(|machine| machine.asker.as_ref());
-            if let Some(found) = askers.find_map(|asker| asker.list(resource)) {
+            let (first, count) = (self.answered.load(Ordering::Relaxed), self.machines.len());
+            let ask = |machine: usize| Some((machine, self.machines[machine].asker.as_ref()?.list(resource)?));
+            if let Some((machine, found)) = (first..count).chain(0..first).find_map(ask) {
+                self.answered.store(machine, Ordering::Relaxed);
                 return found;
             }
             assert!(start.elapsed() < PATIENCE, "nobody lists {resource}: {}", self.log(0));
