@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::chance::Chance;
 use crate::linear::{Action, Call, Value};
-use crate::pods;
+use crate::pods::objects;
 use crate::world::World;
 
 /// Watchers end when they see it.
@@ -231,7 +231,7 @@ pub async fn watch(world: Arc<World>, watcher: u64, mut chance: Chance) {
 /// True when it was the last one.
 fn was_delivered(world: &World, watcher: u64, batch: &WatchBatch) -> bool {
     // Whoever gives pods to nodes changes several keys at one revision. No client does.
-    let events = batch.events.iter().filter(|event| !event.kv.key.starts_with(pods::KEYS)).map(|event| {
+    let events = batch.events.iter().filter(|event| !event.kv.key.starts_with(objects::KEYS)).map(|event| {
         world.count("events of watches");
         // A deletion has an empty value, which is no number.
         (event.kv.mod_revision, event.kv.key.to_string(), number(&event.kv.value))

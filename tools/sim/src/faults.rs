@@ -1,7 +1,8 @@
 //! What goes wrong in a simulation, and when: all of it follows from the seed.
 //!
 //! Servers crash, one or all, and come back with their disks; the network is cut in any shape, slow, lossy, or stands still around a server; disks
-//! are slow, or change a bit of a log; the lead is handed on; and servers are replaced by new ones meanwhile. Nodes crash, and have the same network.
+//! are slow, or change a bit of a log; the lead is handed on; and servers are replaced by new ones meanwhile. With nodes there is more:
+//! processes crash or restart in order while their containers run on, machines die with proof, and zones are cut off.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use phalanx_store::{ReplicatedStore, ServerId};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::chance::Chance;
+use crate::members::{End, zone};
 use crate::nodes::{NODE_IDS, is_node};
 use crate::packets::addr;
 use crate::servers::name;
@@ -64,7 +66,7 @@ async fn strike(world: &World, chance: &mut Chance) -> Result<(), String> {
     let ids = world.up();
     let (Some(one), Some((other, store))) = (chance.pick(&ids), chance.pick(&running)) else { return Ok(()) };
     let weather = &world.servers.weather;
-    match chance.below(15) {
+    match chance.below(if world.nodes.is_some() { 21 } else { 15 }) {
         0..=2 => {
             world.strike("crashes", format_args!("{} crashes", called(one)));
             world.crash(one).await;
@@ -120,6 +122,22 @@ async fn strike(world: &World, chance: &mut Chance) -> Result<(), String> {
             if world.servers.spoil(other, chance.below(u64::MAX)).await? {
                 world.strike("damaged logs", format_args!("server {other} crashes, and its log is damaged"));
             }
+        }
+        15 | 16 => {
+            world.strike("orderly restarts", format_args!("{} stops in order", called(one)));
+            world.stop(one, End::Orderly).await;
+        }
+        17 | 18 => {
+            world.strike("process crashes", format_args!("{} crashes, and its containers run on", called(one)));
+            world.stop(one, End::Crash).await;
+        }
+        19 => {
+            world.strike("proven deaths", format_args!("{} dies, with proof", called(one)));
+            world.stop(one, End::ProvenDeath).await;
+        }
+        20 => {
+            world.strike("zone cuts", format_args!("the zone of {} is cut off", called(one)));
+            weather.split(&world.machines(), |id| zone(id) == zone(one));
         }
         _ => {
             let Some((heir, _)) = chance.pick(&running) else { return Ok(()) };

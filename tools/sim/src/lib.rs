@@ -3,7 +3,7 @@
 //! ```text
 //!   faults ──► servers: the whole store (Raft, log, snapshots, watches) ◄── weather: the network between them
 //!                 ▲           ▲
-//!                 │        members: leases of servers and nodes ──► pods: which exclusive ones run where
+//!                 │        members: leases of servers and nodes ──► pods: leader, agents and containers
 //!                 │                                                      │
 //!              clients ──► invariants, one file each ◄───────────────────┘
 //!                             └── linear: is there an order in which all answers are right?
@@ -19,11 +19,12 @@
 //! The servers' requests travel in memory as they are, or, if a run's plan says so, over the real transport and a network of packets.
 //!
 //! Where the plan asks for nodes, they and the servers hold leases, with the real code of both sides over the real transport, and the store says who
-//! leads. Above that is a model of exclusive pods: an assignment is a key of the store, the leader gives the pods of a lost node to others in its own
-//! term, and a node runs what is its own while it holds its lease. Nodes suffer what servers do. A pod must never run twice, and when all is well
-//! again, each machine must hold its lease, and each pod run.
+//! leads. Each machine has an agent that runs replicas, Jobs and StatefulSet pods, fenced and not. The product's own cores decide what happens to them,
+//! and a model carries that out: the header of `pods` says which is which. No container may be stopped that Kubernetes would have left running, unless
+//! it asked for fencing; a fenced or stateful pod must never run twice; and when all is well again, each workload must have exactly its pods. Such a
+//! cluster has storms, or with `--outages` one long outage after the other.
 //!
-//! What is *not* simulated: the gateway and all else above the store, agents with their sessions and containers, threads, clocks that differ, and
+//! What is *not* simulated: the gateway, the registry and the actors above the store, real containers, threads, clocks that differ, and
 //! processes that stand still by themselves: to the others they do, and their own time goes on. Both are played with the cores of leases alone, in
 //! `phalanx_leases`. Snapshots are real files, written when virtual time says so. So is the log of one run in eight; the others have its rows in memory,
 //! where a crash leaves what was written. And what is not quite the same each time: who of several that wait for the same thing goes first, which tokio
@@ -53,6 +54,7 @@ mod many;
 mod members;
 mod nodes;
 mod notes;
+mod outages;
 mod pace;
 mod packets;
 mod plan;
@@ -84,12 +86,17 @@ use tokio::time::{sleep, timeout};
 use chance::Chance;
 use invariants::converges::{agree, lose_leader, run_pods, take_writes};
 use nodes::NODE_IDS;
+use pods::workloads::KINDS;
 use watched::Watched;
 use world::World;
 
 const SHARING_CLIENTS: u64 = 5;
 const LEDGER_CLIENTS: u64 = 2;
 const WATCHERS: u64 = 2;
+/// With outages, one run in so many has a single server.
+const ONE_SERVER_ONE_IN: u64 = 4;
+/// For so many machines there is one workload of each kind.
+const MACHINES_PER_KIND: usize = 6;
 /// Clients go on for so long after all is well again.
 const CALM: Duration = Duration::from_millis(300);
 /// How long a storm takes, where there is calm between two.
@@ -134,6 +141,12 @@ pub fn fresh_seed() -> u64 {
 /// All of a run. An error is what kept it from its end, which is as bad as a broken invariant.
 async fn play(world: &Arc<World>, plan: Plan) -> Result<(), String> {
     let part = |part: u64| Chance::of(plan.seed, part);
+    if plan.outages && plan.nodes > 0 {
+        found(world, if part(0).below(ONE_SERVER_ONE_IN) == 0 { 1 } else { 3 }).await?;
+        populate(world, plan.nodes).await?;
+        outages::recover(world, plan.times()).await?;
+        return outages::live_through(world, plan.seed, plan.times(), world.elapsed() + plan.faults).await;
+    }
     let servers = if plan.with_witness { 2 } else { part(0).within(3..=5) };
     found(world, servers).await?;
     if plan.with_witness {
@@ -208,14 +221,15 @@ async fn found(world: &World, count: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// Adds nodes, and once all machines hold their leases as many exclusive pods as there are machines.
-async fn populate(world: &World, count: u64) -> Result<(), String> {
+/// Adds nodes, and once all machines hold their leases workloads of all kinds.
+async fn populate(world: &Arc<World>, count: u64) -> Result<(), String> {
     let Some(nodes) = &world.nodes else { return Ok(()) };
     for node in 1..=count {
         nodes.start(NODE_IDS + node)?;
     }
     run_pods(world).await?;
-    nodes.cluster.pods.send_replace(world.up().len() as u64);
+    tokio::spawn(outages::observe(Arc::downgrade(world), nodes.cluster.times));
+    nodes.cluster.set_workloads(KINDS.len() * world.machines().len().div_ceil(MACHINES_PER_KIND));
     run_pods(world).await
 }
 

@@ -40,9 +40,15 @@ struct Args {
     /// Two servers and a witness, instead of three to five servers
     #[arg(long, conflicts_with = "transport")]
     witness: bool,
-    /// So many nodes beside the servers, with leases and exclusive pods on all of them. Servers talk over the transport then, too
+    /// So many nodes beside the servers, with leases and pods on all of them. Servers talk over the transport then, too
     #[arg(long, default_value_t = 0, value_name = "N", conflicts_with = "witness", value_parser = clap::value_parser!(u64).range(0..=1_000))]
     nodes: u64,
+    /// Have long outages of nodes, zones and servers, one at a time, instead of storms
+    #[arg(long, requires = "nodes", conflicts_with_all = ["calm", "far"])]
+    outages: bool,
+    /// Evict pods after the default times, minutes, instead of a few seconds
+    #[arg(long, requires = "nodes")]
+    default_times: bool,
     /// Do it to real processes instead: those of a cluster that this `phalanx` starts, and of which nothing is left afterwards
     #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["hours", "seconds", "calm", "far", "jobs", "transport", "witness", "nodes"])]
     processes: Option<PathBuf>,
@@ -74,6 +80,8 @@ fn main() -> ExitCode {
         over_transport: args.transport,
         with_witness: args.witness,
         nodes: args.nodes,
+        outages: args.outages,
+        default_times: args.default_times,
         ..Plan::new(seed, Duration::from_secs(seconds))
     };
     let at_once = args.jobs.unwrap_or_else(|| available_parallelism().unwrap_or(NonZeroUsize::MIN));

@@ -6,31 +6,72 @@
 //!   store: who leads, and did its quorum answer? ──► LeaseEndpoint ◄── datagrams ──► LeaseEndpoint
 //!                                                         │ lost, back                    │ held, or over
 //!                                                         ▼                               ▼
-//!                                                   pods: whose they are            pods: which run here
+//!                                                    pods::leader                    pods::agent
 //! ```
 //! In the place of `cluster`'s `member`, `roles` and `roster`. Here all hear at once who comes and who is gone for good.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
+use parking_lot::Mutex;
+use phalanx_api::failover::Settings;
+use phalanx_controllers::pods::failover::is_displaced;
+use phalanx_controllers::pods::{is_active, is_ready};
 use phalanx_leases::endpoint::{Heard, LeaseEndpoint};
 use phalanx_leases::lease::LeaseTimes;
 use phalanx_store::{ReplicatedStore, ServerId, Store};
 use phalanx_transport::Transport;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
 
 use crate::nodes::is_node;
 use crate::notes::Notes;
 use crate::packets::addr;
-use crate::pods::{self, Term};
+use crate::pods::agent;
+use crate::pods::leader::{self, Desk, Term};
+use crate::pods::machine::Machine;
+use crate::pods::objects::{Objects, name_of};
+use crate::pods::workloads::{Times, Workload, workload_of};
 use crate::servers::name;
+
+const ZONES: u64 = 3;
+/// A leader that no majority answers for this long stops its controllers, as in the product.
+const ISOLATED_MAX: Duration = Duration::from_secs(1);
+
+/// The zone of a server or a node.
+pub fn zone(id: ServerId) -> u64 {
+    id % ZONES
+}
+
+/// How a member's process ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum End {
+    /// As on SIGTERM: it announces its return, secures its lease and hands over the lead. Its containers run on.
+    Orderly,
+    /// As on SIGKILL. Its containers run on.
+    Crash,
+    /// With its containers.
+    PowerLoss,
+    /// The same, and the cluster has proof of it until the next start.
+    ProvenDeath,
+}
 
 /// What all members share.
 pub struct Cluster {
     pub notes: Arc<Notes>,
-    /// How many exclusive pods are wanted, by numbers from 0 on.
-    pub pods: watch::Sender<u64>,
+    pub times: Times,
+    pub settings: Mutex<Settings>,
+    /// The newest that a leader has committed.
+    pub objects: Mutex<Objects>,
+    /// Wakes the leader when members, workloads or proofs change.
+    pub changed: watch::Sender<()>,
+    workloads: AtomicUsize,
+    machines: Mutex<BTreeMap<ServerId, Arc<Machine>>>,
+    proven_dead: Mutex<BTreeSet<ServerId>>,
     /// Who belongs to it, whether or not it runs.
     members: watch::Sender<BTreeSet<ServerId>>,
     /// The names of those that are believed about who leads.
@@ -38,9 +79,19 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub fn new(notes: Arc<Notes>) -> Cluster {
-        let (pods, members, servers) = (watch::Sender::default(), watch::Sender::default(), watch::Sender::default());
-        Cluster { notes, pods, members, servers }
+    pub fn new(notes: Arc<Notes>, times: Times) -> Cluster {
+        Cluster {
+            notes,
+            times,
+            settings: Mutex::new(times.settings()),
+            objects: Mutex::default(),
+            changed: watch::Sender::default(),
+            workloads: AtomicUsize::new(0),
+            machines: Mutex::default(),
+            proven_dead: Mutex::default(),
+            members: watch::Sender::default(),
+            servers: watch::Sender::default(),
+        }
     }
 
     /// A machine belongs to it from now on.
@@ -51,48 +102,112 @@ impl Cluster {
     /// A machine that has ended will not be back.
     pub fn leave(&self, id: ServerId) {
         self.change(|members| members.remove(&id));
+        self.machines.lock().remove(&id);
     }
 
     fn change(&self, change: impl FnOnce(&mut BTreeSet<ServerId>) -> bool) {
         if self.members.send_if_modified(change) {
             let servers = self.members.borrow().iter().filter(|id| !is_node(**id)).map(|id| name(*id)).collect();
             self.servers.send_replace(servers);
+            self.changed.send_replace(());
         }
     }
 
-    /// The names of all members.
-    pub fn names(&self) -> BTreeSet<String> {
-        self.members.borrow().iter().map(|id| name(*id)).collect()
+    pub fn members(&self) -> Vec<ServerId> {
+        self.members.borrow().iter().copied().collect()
+    }
+
+    pub fn machine(&self, id: ServerId) -> Arc<Machine> {
+        self.machines.lock().entry(id).or_insert_with(|| Machine::new(name(id), self.notes.clone())).clone()
+    }
+
+    /// Does to a machine whose process has ended what this end does besides.
+    pub fn ended(&self, id: ServerId, how: End) {
+        self.machine(id).end_session();
+        if matches!(how, End::PowerLoss | End::ProvenDeath) {
+            self.machine(id).lose_power();
+        }
+        if how == End::ProvenDeath {
+            self.prove_dead(id);
+        }
+    }
+
+    pub fn prove_dead(&self, id: ServerId) {
+        self.proven_dead.lock().insert(id);
+        self.changed.send_replace(());
+    }
+
+    pub fn is_proven_dead(&self, id: ServerId) -> bool {
+        self.proven_dead.lock().contains(&id)
+    }
+
+    pub fn workloads(&self) -> usize {
+        self.workloads.load(Ordering::Relaxed)
+    }
+
+    pub fn set_workloads(&self, count: usize) {
+        self.workloads.store(count, Ordering::Relaxed);
+        self.changed.send_replace(());
+    }
+
+    /// What is not yet as it must become without faults.
+    pub fn unsettled(&self) -> Option<String> {
+        let objects = self.objects.lock();
+        for id in self.members() {
+            let (node, machine) = (name(id), self.machine(id));
+            if !machine.has_session() {
+                return Some(format!("{node} holds no lease, or has no session"));
+            }
+            let (bound, running) = (objects.on(&node).map(|pod| name_of(pod).to_owned()), machine.report().running);
+            if bound.collect::<BTreeSet<_>>() != running {
+                return Some(format!("{node} runs other pods than its own: {running:?}"));
+            }
+        }
+        if let Some(pod) = objects.pods.values().find(|pod| !is_active(pod) || !is_ready(pod) || is_displaced(pod)) {
+            return Some(format!("{} is terminating, not ready, or displaced", name_of(pod)));
+        }
+        (0..self.workloads()).find_map(|number| {
+            let pods = objects.pods.values().filter(|pod| workload_of(pod) == number).count();
+            let workload = Workload::numbered(number);
+            (pods != workload.replicas()).then(|| format!("the workload {} has {pods} pods", workload.name))
+        })
     }
 }
 
 /// One boot of a member.
 pub struct Member {
-    boot: Boot,
+    pub boot: Boot,
     tasks: JoinSet<()>,
 }
 
 /// The same, for its own parts.
 #[derive(Clone)]
 pub struct Boot {
-    pub name: String,
     pub cluster: Arc<Cluster>,
+    pub machine: Arc<Machine>,
     pub transport: Transport,
     pub leases: LeaseEndpoint,
 }
 
 impl Member {
     /// Begins with a transport that was just started. Servers have a store.
-    pub fn start(cluster: &Arc<Cluster>, transport: Transport, store: Option<ReplicatedStore>) -> Member {
+    pub fn start(cluster: &Arc<Cluster>, id: ServerId, transport: Transport, store: Option<ReplicatedStore>) -> Member {
+        cluster.proven_dead.lock().remove(&id);
         let heard = store.clone().map(|store| Arc::new(move || store.heard_ago()) as Heard);
         let leases = LeaseEndpoint::start(transport.clone(), LeaseTimes::default(), cluster.servers.subscribe(), heard);
         // The machine on which all of this runs may sleep. Those that are simulated do not.
         leases.share_sleep(true);
-        let boot = Boot { name: transport.node().to_string(), cluster: cluster.clone(), transport, leases };
+        if transport.incarnation() > 1 {
+            leases.restarted();
+        }
+        let boot = Boot { cluster: cluster.clone(), machine: cluster.machine(id), transport, leases };
+        boot.leases.inherit(|| boot.machine.node_lease_left().as_millis() as u64);
+        // The arguments are times of the real clock.
+        let (machine, leases) = (boot.machine.clone(), boot.leases.clone());
+        boot.leases.keep(move |_, _| machine.hold_node_lease(Duration::from_millis(leases.left_ms())));
         let mut tasks = JoinSet::new();
         tasks.spawn(boot.clone().meet_others());
-        tasks.spawn(pods::run_own(boot.clone()));
-        tasks.spawn(pods::end_in_time(boot.clone()));
+        tasks.spawn(agent::run(boot.clone()));
         if let Some(store) = store {
             store.before_handover(boot.leases.giving_up());
             tasks.spawn(boot.clone().hold_office(store));
@@ -100,26 +215,27 @@ impl Member {
         Member { boot, tasks }
     }
 
-    /// Ends it as a power cut does, with all that runs there.
-    pub fn end(mut self) {
-        self.boot.transport.abort();
-        self.boot.end_pods();
+    /// Ends its process. Before an orderly end comes [`Boot::announce_restart`].
+    pub async fn end(mut self, how: End) {
         self.tasks.abort_all();
+        if how == End::Orderly {
+            self.boot.leases.step_down();
+            self.boot.transport.close().await;
+        }
+        self.boot.transport.abort();
+        // Releases the endpoint, which its keeper holds.
+        self.boot.leases.keep(|_, _| ());
     }
 }
 
 impl Boot {
-    /// From now on these pods run here, and no others.
-    pub fn run_pods(&self, pods: BTreeSet<u64>) {
-        self.leases.need(!pods.is_empty());
-        let notes = &self.cluster.notes;
-        let begun = notes.invariants.lock().exclusive.run(notes.elapsed().as_millis(), &self.name, pods);
-        (0..begun).for_each(|_| notes.count("exclusive pods that began"));
-    }
-
-    /// Nothing exclusive runs here any more.
-    pub fn end_pods(&self) {
-        self.cluster.notes.invariants.lock().exclusive.end(&self.name);
+    /// What a member does on SIGTERM while all of it still runs.
+    pub async fn announce_restart(&self, store: Option<&ReplicatedStore>) {
+        self.leases.leave();
+        self.leases.secure_restart().await;
+        if let Some(store) = store {
+            store.hand_over().await;
+        }
     }
 
     /// Has the transport look for the others, for as long as they belong to the cluster.
@@ -138,30 +254,45 @@ impl Boot {
 
     /// Leads the leases while this server leads, and follows whoever else does.
     async fn hold_office(self, store: ReplicatedStore) {
-        let (desk, mut offices) = (pods::serve(&self.transport), store.leadership());
-        // The term in which it leads, and what it does in that.
-        let (mut leading, mut term) = (None, JoinSet::new());
+        let (desk, mut offices) = (leader::serve(&self.transport), store.leadership());
+        // The term in which it leads, and its controllers unless they are stopped.
+        let (mut leading, mut control) = (None, None::<JoinSet<()>>);
+        let mut isolated_since = None;
         loop {
             let office = offices.borrow_and_update().clone();
             if office.in_office {
                 self.leases.quorum(office.is_self);
             }
             let now = office.in_office.then_some(office.term);
-            if leading != now {
+            if leading != now || office.is_self && control.is_none() {
                 leading = now;
                 self.leases.step_down();
-                term.abort_all();
-                *desk.lock() = pods::Desk::default();
-                if let Some(number) = now {
-                    let (store, desk, boot) = (store.in_term(number), desk.clone(), self.clone());
-                    term.spawn(Term { number, store, desk, boot }.lead());
-                }
+                desk.send_replace(Desk::default());
+                control = now.map(|number| {
+                    let term = Term { number, store: store.in_term(number), desk: desk.clone(), boot: self.clone() };
+                    JoinSet::from_iter([term.lead()])
+                });
             }
             if let Some(leader) = office.leader.filter(|_| now.is_none()) {
                 self.leases.follow(&name(leader), office.term);
             }
-            if offices.changed().await.is_err() {
-                return;
+            let is_isolated = control.is_some() && !office.is_self;
+            isolated_since = is_isolated.then(|| isolated_since.unwrap_or_else(Instant::now));
+            let given_up = async {
+                match isolated_since {
+                    Some(since) => sleep_until(since + ISOLATED_MAX).await,
+                    None => pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                changed = offices.changed() => if changed.is_err() {
+                    return;
+                },
+                () = given_up => {
+                    control = None;
+                    desk.send_replace(Desk::default());
+                }
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The nodes of a simulated cluster that are no servers: started, crashed, and started again.
+//! The nodes of a simulated cluster that are no servers: started, stopped, and started again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use phalanx_store::ServerId;
 
-use crate::members::{Cluster, Member};
+use crate::members::{Cluster, End, Member};
 use crate::packets::Wires;
 use crate::servers::name;
 
@@ -49,16 +49,21 @@ impl Nodes {
         let transport = self.wires.start(id, node.boots);
         let transport = transport.map_err(|error| format!("{} does not start: {error}", name(id)))?;
         self.cluster.enter(id);
-        node.member = Some(Member::start(&self.cluster, transport, None));
+        node.member = Some(Member::start(&self.cluster, id, transport, None));
         Ok(())
     }
 
-    /// Ends a node as a power cut does.
-    pub fn crash(&self, id: ServerId) {
+    /// Ends a node's process, if it runs.
+    pub async fn stop(&self, id: ServerId, how: End) {
+        let boot = self.all.lock().get(&id).and_then(|node| Some(node.member.as_ref()?.boot.clone()));
+        if let Some(boot) = boot.filter(|_| how == End::Orderly) {
+            boot.announce_restart(None).await;
+        }
         let member = self.all.lock().get_mut(&id).and_then(|node| node.member.take());
         if let Some(member) = member {
-            member.end();
+            member.end(how).await;
         }
+        self.cluster.ended(id, how);
     }
 
     /// Those that run.
@@ -79,42 +84,12 @@ impl Nodes {
 mod tests {
     use std::time::Duration;
 
-    use tokio::time::{sleep, timeout};
-
-    use super::*;
     use crate::Plan;
-    use crate::invariants::converges::run_pods;
-    use crate::world::World;
-
-    const SOON: Duration = Duration::from_secs(10);
 
     #[test]
     fn promises_hold_in_a_cluster_with_nodes_under_faults() {
-        // Its first fault is the crash of a node, which stays down for longer than its lease.
-        let report = crate::run(Plan { nodes: 3, ..Plan::new(195, Duration::from_secs(2)) }).unwrap();
+        // Two machines stay down for longer than their leases, one of them with proof.
+        let report = crate::run(Plan { nodes: 3, ..Plan::new(202, Duration::from_secs(2)) }).unwrap();
         assert!(report.broken.is_empty() && report.counts.contains_key("lost nodes"), "{report}");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn pods_of_lost_nodes_run_elsewhere_and_a_node_that_lives_is_not_lost_for_ever() {
-        let world = World::new(&Plan { nodes: 2, ..Plan::new(1, Duration::ZERO) }).unwrap();
-        crate::found(&world, 1).await.unwrap();
-        crate::populate(&world, 2).await.unwrap();
-        // Each machine has one of three pods.
-        (1..=2).for_each(|node| world.servers.weather.hold(NODE_IDS + node));
-        let moved = async {
-            while world.counts().get("lost nodes").is_none_or(|lost| *lost < 2) {
-                sleep(Duration::from_millis(1)).await;
-            }
-            // Nobody else is left that could have them.
-            while world.invariants.lock().exclusive.missing(&[name(1)], 0..3).is_some() {
-                sleep(Duration::from_millis(1)).await;
-            }
-        };
-        timeout(SOON, moved).await.expect("in time");
-        world.servers.weather.clear();
-        run_pods(&world).await.unwrap();
-        assert_eq!(world.invariants.lock().exclusive.broken, Vec::<String>::new());
-        world.end().await;
     }
 }

@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::chance::Chance;
+use crate::pods::workloads::Times;
 
 /// With calm between storms, one run in so many has its servers far from each other.
 const FAR_ONE_IN: u64 = 3;
@@ -23,15 +24,33 @@ pub struct Plan {
     pub over_transport: bool,
     /// Two servers and a witness, instead of three to five servers. Not over the transport.
     pub with_witness: bool,
-    /// So many nodes beside the servers, a thousand at most. With any, nodes and servers hold leases and run exclusive pods, and all talk over the
+    /// So many nodes beside the servers, a thousand at most. With any, nodes and servers hold leases and run pods of all kinds, and all talk over the
     /// transport. Takes longer.
     pub nodes: u64,
+    /// With nodes: long outages, one at a time, instead of storms. There are one or three servers, and no clients of the store.
+    pub outages: bool,
+    /// With nodes: the default times of eviction, instead of a few seconds.
+    pub default_times: bool,
 }
 
 impl Plan {
     /// One storm on servers that are near each other, without the transport, a witness or nodes.
     pub fn new(seed: u64, faults: Duration) -> Plan {
-        Plan { seed, faults, calm: Duration::ZERO, far: false, over_transport: false, with_witness: false, nodes: 0 }
+        Plan {
+            seed,
+            faults,
+            calm: Duration::ZERO,
+            far: false,
+            over_transport: false,
+            with_witness: false,
+            nodes: 0,
+            outages: false,
+            default_times: false,
+        }
+    }
+
+    pub(crate) fn times(&self) -> Times {
+        if self.default_times { Times::DEFAULT } else { Times::SHORT }
     }
 
     /// Whether there are connections between machines, and packets.
@@ -51,7 +70,7 @@ impl Plan {
 /// As the program takes it.
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Plan { seed, faults, calm, far, over_transport, with_witness, nodes } = self;
+        let Plan { seed, faults, calm, far, over_transport, with_witness, nodes, outages, default_times } = self;
         write!(f, "--seed {seed} --seconds {}", faults.as_secs())?;
         if !calm.is_zero() {
             write!(f, " --calm {}", calm.as_secs())?;
@@ -59,7 +78,13 @@ impl fmt::Display for Plan {
         if *nodes > 0 {
             write!(f, " --nodes {nodes}")?;
         }
-        let options = [(*far, " --far"), (*over_transport, " --transport"), (*with_witness, " --witness")];
+        let options = [
+            (*far, " --far"),
+            (*over_transport, " --transport"),
+            (*with_witness, " --witness"),
+            (*outages, " --outages"),
+            (*default_times, " --default-times"),
+        ];
         options.into_iter().filter(|(is_on, _)| *is_on).try_for_each(|(_, option)| f.write_str(option))
     }
 }
@@ -76,6 +101,8 @@ mod tests {
         assert_eq!(plan.to_string(), "--seed 7 --seconds 30 --calm 300 --far --witness");
         let plan = Plan { nodes: 10, ..Plan::new(7, Duration::from_secs(30)) };
         assert_eq!(plan.to_string(), "--seed 7 --seconds 30 --nodes 10");
+        let plan = Plan { outages: true, default_times: true, ..plan };
+        assert_eq!(plan.to_string(), "--seed 7 --seconds 30 --nodes 10 --outages --default-times");
     }
 
     #[test]

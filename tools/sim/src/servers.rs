@@ -16,7 +16,7 @@ use phalanx_transport::Transport;
 use tempfile::TempDir;
 
 use crate::chance::Chance;
-use crate::members::{Cluster, Member};
+use crate::members::{Cluster, End, Member};
 use crate::nodes::{NODE_IDS, is_node};
 use crate::packets::{Wires, addr};
 use crate::plan::Plan;
@@ -120,7 +120,7 @@ impl Servers {
         let store = self.config(id, boots > 0, disk, raft).start().await;
         let store = store.map_err(|error| failed(&error))?;
         let member = self.cluster.as_ref().zip(transport.clone());
-        let member = member.map(|(cluster, transport)| Member::start(cluster, transport, Some(store.clone())));
+        let member = member.map(|(cluster, transport)| Member::start(cluster, id, transport, Some(store.clone())));
         if let Some(server) = self.all.lock().get_mut(&id) {
             (server.store, server.transport, server.member, server.boots) = (Some(store), transport, member, boots + 1);
         }
@@ -159,20 +159,33 @@ impl Servers {
 
     /// Ends a server as a power cut does: what its disk has not taken is lost.
     pub async fn crash(&self, id: ServerId) {
-        let _hands = self.hands.lock().await;
-        self.stop(id).await;
+        self.stop(id, End::PowerLoss).await;
     }
 
-    async fn stop(&self, id: ServerId) {
+    /// Ends a server's process, if it runs. Without nodes every end is a power cut.
+    pub async fn stop(&self, id: ServerId, how: End) {
+        let _hands = self.hands.lock().await;
+        let running = |server: &Server| Some((server.member.as_ref()?.boot.clone(), server.store.clone()));
+        let running = self.all.lock().get(&id).and_then(running);
+        if let Some((boot, store)) = running.filter(|_| how == End::Orderly) {
+            boot.announce_restart(store.as_ref()).await;
+        }
+        self.end_process(id, how).await;
+    }
+
+    async fn end_process(&self, id: ServerId, how: End) {
         let take = |server: &mut Server| (server.store.take(), server.transport.take(), server.member.take());
         let taken = self.all.lock().get_mut(&id).map(take);
         let Some((store, transport, member)) = taken else { return };
         // First of all, so that not one packet more leaves it.
+        if let Some(member) = member {
+            member.end(how).await;
+        }
         if let Some(transport) = transport {
             transport.abort();
         }
-        if let Some(member) = member {
-            member.end();
+        if let Some(cluster) = &self.cluster {
+            cluster.ended(id, how);
         }
         if let Some(store) = store {
             store.abort().await;
@@ -214,7 +227,7 @@ impl Servers {
     /// Ends a server that was taken out, for good.
     pub async fn retire(&self, id: ServerId) {
         let _hands = self.hands.lock().await;
-        self.stop(id).await;
+        self.end_process(id, End::PowerLoss).await;
         self.all.lock().remove(&id);
         if let Some(cluster) = &self.cluster {
             cluster.leave(id);

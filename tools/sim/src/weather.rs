@@ -98,6 +98,25 @@ impl Weather {
         self.state.lock().cut.insert((from, to));
     }
 
+    /// Cuts all links between the machines on one side and the others.
+    pub fn split(&self, all: &[ServerId], is_on_one_side: impl Fn(ServerId) -> bool) {
+        for (from, to) in all.iter().flat_map(|from| all.iter().map(move |to| (*from, *to))) {
+            if is_on_one_side(from) != is_on_one_side(to) {
+                self.cut(from, to);
+            }
+        }
+    }
+
+    /// Whether messages travel in both directions between two machines.
+    pub fn is_open(&self, a: ServerId, b: ServerId) -> bool {
+        let state = self.state.lock();
+        [(a, b), (b, a)].iter().all(|way| !state.cut.contains(way) && !state.still.contains(&way.0))
+    }
+
+    pub fn is_lossy(&self) -> bool {
+        self.state.lock().lost_percent > 0
+    }
+
     /// Keeps everything from and to a server back until [`Weather::clear`]: to the others it stands still.
     pub fn hold(&self, server: ServerId) {
         self.state.lock().still.insert(server);

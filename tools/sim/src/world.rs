@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use phalanx_store::ServerId;
 
-use crate::members::Cluster;
+use crate::members::{Cluster, End};
 use crate::nodes::{Nodes, is_node};
 use crate::notes::Notes;
 use crate::pace::{Pace, Storms};
@@ -29,7 +29,7 @@ impl World {
     pub fn new(plan: &Plan) -> io::Result<World> {
         let (notes, weather) = (Arc::new(Notes::begin()), Weather::new(plan));
         let wires = plan.has_transport().then(|| Wires::new(weather.clone(), plan.seed));
-        let cluster = (plan.nodes > 0).then(|| Arc::new(Cluster::new(notes.clone())));
+        let cluster = (plan.nodes > 0).then(|| Arc::new(Cluster::new(notes.clone(), plan.times())));
         let nodes = wires.clone().zip(cluster.clone()).map(|(wires, cluster)| Nodes::new(wires, cluster));
         let servers = Servers::new(plan, weather, wires, cluster)?;
         Ok(World { servers, nodes, pace: Pace::default(), storms: Mutex::default(), notes })
@@ -44,6 +44,11 @@ impl World {
     /// The number of the calm that it is now, if it is any.
     pub fn calm(&self) -> Option<u64> {
         self.pace.is_calm().then(|| self.storms.lock().count)
+    }
+
+    /// All members of a cluster with nodes, whether or not they run.
+    pub fn machines(&self) -> Vec<ServerId> {
+        self.nodes.iter().flat_map(|nodes| nodes.cluster.members()).collect()
     }
 
     /// The machines that run: servers, the witness, too, and nodes.
@@ -68,16 +73,21 @@ impl World {
 
     /// Ends a machine as a power cut does.
     pub async fn crash(&self, id: ServerId) {
+        self.stop(id, End::PowerLoss).await;
+    }
+
+    /// Ends a machine's process.
+    pub async fn stop(&self, id: ServerId, how: End) {
         match &self.nodes {
-            Some(nodes) if is_node(id) => nodes.crash(id),
-            _ => self.servers.crash(id).await,
+            Some(nodes) if is_node(id) => nodes.stop(id, how).await,
+            _ => self.servers.stop(id, how).await,
         }
     }
 
     /// Ends all machines.
     pub async fn end(&self) {
-        if let Some(nodes) = &self.nodes {
-            nodes.up().into_iter().for_each(|id| nodes.crash(id));
+        for id in self.machines().into_iter().filter(|id| is_node(*id)) {
+            self.crash(id).await;
         }
         self.servers.end().await;
     }

@@ -1,12 +1,11 @@
 //! When nothing is wrong any more, every server takes writes again within a bounded time, and all come to have the same. So do nodes hold their leases
-//! again, and exclusive pods run. The servers go on without any one of them.
+//! again, and each workload has exactly its pods running. The servers go on without any one of them.
 
 use std::time::Duration;
 
 use phalanx_store::{Consistency, KeyValue, RangeRequest, ServerId, Store, Txn};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::servers::name;
 use crate::world::World;
 
 /// In virtual time, after the last fault. An election takes a part of a second, and the transport some seconds until it dials again.
@@ -48,15 +47,12 @@ pub async fn lose_leader(world: &World) -> Result<(), String> {
     take_writes(world, "without the leader").await
 }
 
-/// Waits until each machine holds its lease, and each exclusive pod runs. In a run without nodes nobody has either.
+/// Waits until each machine holds its lease, and each workload has exactly its pods running. In a run without nodes nobody has either.
 pub async fn run_pods(world: &World) -> Result<(), String> {
     let Some(nodes) = &world.nodes else { return Ok(()) };
     let deadline = Instant::now() + CALM_MAX;
     loop {
-        let machines: Vec<String> = world.up().into_iter().map(name).collect();
-        let pods = *nodes.cluster.pods.borrow();
-        let missing = world.invariants.lock().exclusive.missing(&machines, 0..pods);
-        match missing {
+        match nodes.cluster.unsettled() {
             None => return Ok(()),
             Some(what) if Instant::now() >= deadline => {
                 return Err(format!("all converges: after {CALM_MAX:?} without faults {what}"));

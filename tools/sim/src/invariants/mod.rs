@@ -6,6 +6,7 @@ pub mod acknowledged;
 pub mod answered;
 pub mod converges;
 pub mod exclusive;
+pub mod harm;
 pub mod leader;
 pub mod linearizable;
 pub mod revisions;
@@ -14,6 +15,7 @@ pub mod watches;
 use acknowledged::Acknowledged;
 use answered::Answered;
 use exclusive::Exclusive;
+use harm::Harm;
 use leader::Leader;
 use linearizable::Linearizable;
 use revisions::Revisions;
@@ -24,6 +26,7 @@ pub struct Invariants {
     pub acknowledged: Acknowledged,
     pub answered: Answered,
     pub exclusive: Exclusive,
+    pub harm: Harm,
     pub leader: Leader,
     pub linearizable: Linearizable,
     pub revisions: Revisions,
@@ -39,6 +42,7 @@ impl Invariants {
         let broken = of("acknowledged writes survive", self.acknowledged.broken.clone())
             .chain(of("requests are answered while nothing is wrong", self.answered.broken.clone()))
             .chain(of("exclusive pods run at most once", self.exclusive.broken.clone()))
+            .chain(of("no container is stopped that Kubernetes would leave running", self.harm.broken.clone()))
             .chain(of("one server leads", self.leader.broken.clone()))
             .chain(of("histories are linearizable", unordered))
             .chain(of("revisions grow and are never given twice", self.revisions.broken.clone()))

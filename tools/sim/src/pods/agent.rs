@@ -1,0 +1,139 @@
+//! The agent of one boot: keeps a session with the leader, renews the leases of pods that have their own, and has its `machine` run them.
+
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::time::Duration;
+
+use phalanx_api::failover::Fencing;
+use phalanx_transport::Remote;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::members::Boot;
+
+/// The transport's paths of [`Assignments`] and [`Renew`].
+pub const PATH: &str = "pods";
+pub const RENEW_PATH: &str = "pod-leases";
+/// How long the leader holds back an answer that has no news.
+pub const HOLD_MAX: Duration = Duration::from_millis(500);
+/// How long an agent waits for that answer.
+const ANSWER_MAX: Duration = Duration::from_secs(1);
+/// The pause after a request that failed, and between two checks of the pods' own leases.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// What a node needs to know of a pod.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Assigned {
+    pub name: String,
+    pub workload: usize,
+    /// Its [`Fencing`], as text.
+    pub exclusive: String,
+    pub must_run_once: bool,
+    pub is_terminating: bool,
+}
+
+impl Assigned {
+    pub fn fencing(&self) -> Fencing {
+        Fencing::parse(&self.exclusive).expect("the leader sends valid values")
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    pub running: BTreeSet<String>,
+    /// Terminating pods whose containers have ended.
+    pub terminated: BTreeSet<String>,
+}
+
+/// A node asks the leader of a term for its pods.
+#[derive(Serialize, Deserialize)]
+pub struct Assignments {
+    pub term: u64,
+    /// The previous answer; `None` begins a session.
+    pub known: Option<Vec<Assigned>>,
+    pub report: Report,
+}
+
+impl Remote for Assignments {
+    const NAME: &'static str = "Assignments";
+    type Reply = Vec<Assigned>;
+}
+
+/// A node asks to renew the leases of these pods. The answer lists those that are renewed.
+#[derive(Serialize, Deserialize)]
+pub struct Renew {
+    pub pods: Vec<String>,
+}
+
+impl Remote for Renew {
+    const NAME: &'static str = "Renew";
+    type Reply = Vec<String>;
+}
+
+/// Runs until its task is aborted.
+pub async fn run(boot: Boot) {
+    boot.machine.start_from_disk();
+    boot.leases.need(boot.machine.needs_node_lease());
+    let check = async {
+        loop {
+            boot.machine.check_own_leases();
+            sleep(PAUSE).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = follow(&boot) => {}
+        () = renew(&boot) => {}
+        () = check => {}
+    }
+}
+
+/// Begins a new session whenever the lease or the leader changes. Only a session that began with the lease held may start pods that depend on it.
+async fn follow(boot: &Boot) {
+    let (mut lease, mut lapses) = (boot.leases.status(), 0);
+    loop {
+        let status = lease.borrow_and_update().clone();
+        boot.machine.end_session();
+        if status.fenced || status.lapses != lapses {
+            lapses = status.lapses;
+            boot.machine.fence();
+        }
+        let session = async {
+            let Some((leader, term)) = &status.leader else { return pending::<()>().await };
+            let mut known = None;
+            loop {
+                let request = Assignments { term: *term, known: known.take(), report: boot.machine.report() };
+                let Ok(pods) = boot.transport.ask(leader, PATH, &request, ANSWER_MAX).await else {
+                    sleep(PAUSE).await;
+                    continue;
+                };
+                boot.machine.assign(&pods, !status.fenced);
+                boot.leases.need(boot.machine.needs_node_lease());
+                known = Some(pods);
+            }
+        };
+        tokio::select! {
+            biased;
+            changed = lease.changed() => if changed.is_err() {
+                return;
+            },
+            () = session => {}
+        }
+    }
+}
+
+async fn renew(boot: &Boot) {
+    loop {
+        let (asked, leased) = (Instant::now(), boot.machine.own_leases());
+        let leader = boot.leases.status().borrow().leader.clone();
+        let mut pause = PAUSE;
+        if let (Some(lease), Some((leader, _))) = (leased.values().min(), leader) {
+            let request = Renew { pods: leased.keys().cloned().collect() };
+            if let Ok(renewed) = boot.transport.ask(&leader, RENEW_PATH, &request, lease.answer_within()).await {
+                renewed.iter().for_each(|pod| boot.machine.extend(pod, asked + leased[pod].holds_for()));
+                pause = lease.renew_every();
+            }
+        }
+        sleep_until(asked + pause).await;
+    }
+}

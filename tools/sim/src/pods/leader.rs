@@ -1,0 +1,359 @@
+//! The control plane of one term: records what the leases say, applies the real verdicts, and answers agents.
+//!
+//! As in the product, a node is told its pods only when its return is committed, and a pod's clocks start only when its node's loss is committed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Node, Pod, PodCondition};
+use phalanx_controllers::nodes::core::{is_away, is_lost, judged, marked_away, marked_back, marked_dead, marked_lost};
+use phalanx_controllers::nodes::outage::Outages;
+use phalanx_controllers::nodes::verdict::{Action, verdict};
+use phalanx_controllers::pods::failover::{REPLACES, fencing, is_displaced};
+use phalanx_controllers::pods::{is_ready, is_terminating, must_run_once, node_name};
+use phalanx_leases::endpoint::NodeEvent;
+use phalanx_store::{ReplicatedStore, ServerId};
+use phalanx_transport::Transport;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::agent::{Assigned, Assignments, HOLD_MAX, PATH, RENEW_PATH, Renew, Report};
+use super::objects::{Objects, has_pod, name_of, read_node};
+use super::workloads::{Owner, Workload, reconcile, schedule, workload_of};
+use crate::invariants::harm::Listed;
+use crate::members::{Boot, zone};
+use crate::servers::name;
+
+/// The pause after a read or write that failed.
+const RETRY: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    Held,
+    Away,
+    Lost,
+}
+
+/// What a leader shares with the sessions of agents. Empty on a server that does not lead.
+#[derive(Clone, Default)]
+pub struct Desk {
+    term: Option<(u64, ReplicatedStore)>,
+    /// What the lease table has said in this term.
+    standings: BTreeMap<String, Standing>,
+    /// The pods of each node that may have a session.
+    assigned: BTreeMap<String, Vec<Assigned>>,
+    reports: BTreeMap<String, Report>,
+}
+
+/// Answers agents from now on.
+pub fn serve(transport: &Transport) -> watch::Sender<Desk> {
+    let desk = watch::Sender::<Desk>::default();
+    let (assigning, renewing) = (desk.clone(), desk.clone());
+    transport.serve(PATH, move |peer, request: Assignments| assign(assigning.clone(), peer.node.to_string(), request));
+    transport.serve(RENEW_PATH, move |peer, Renew { pods }: Renew| {
+        let term = renewing.borrow().term.clone();
+        async move {
+            let (_, store) = term.ok_or("this server does not lead")?;
+            let node = read_node(&store, &peer.node).await.ok_or("the node cannot be read")?;
+            let mut renewed = Vec::new();
+            for pod in pods {
+                if !is_lost(&node) && has_pod(&store, &pod).await {
+                    renewed.push(pod);
+                }
+            }
+            Ok::<_, String>(renewed)
+        }
+    });
+    desk
+}
+
+/// Takes a node's report, and answers when its pods differ from those that it knows, or after [`HOLD_MAX`].
+async fn assign(desk: watch::Sender<Desk>, node: String, request: Assignments) -> Result<Vec<Assigned>, String> {
+    let Assignments { term, known, report } = request;
+    let leading = desk.borrow().term.clone().filter(|(number, _)| *number == term);
+    let (_, store) = leading.ok_or("this server does not lead in that term")?;
+    if known.is_none() {
+        // A session begins with the node's registration, which needs a quorum.
+        read_node(&store, &node).await.ok_or("the node cannot be read")?;
+    }
+    desk.send_if_modified(|desk| {
+        desk.assigned.contains_key(&node) && desk.reports.insert(node.clone(), report.clone()) != Some(report)
+    });
+    let is_news = |desk: &Desk| desk.assigned.get(&node).is_some_and(|pods| known.as_ref() != Some(pods));
+    let _ = timeout(HOLD_MAX, desk.subscribe().wait_for(is_news)).await;
+    let pods = desk.borrow().assigned.get(&node).cloned();
+    pods.ok_or_else(|| format!("the return of {node} is not committed"))
+}
+
+/// One term of a server that leads.
+pub struct Term {
+    pub number: u64,
+    /// Writes only in this term.
+    pub store: ReplicatedStore,
+    pub desk: watch::Sender<Desk>,
+    pub boot: Boot,
+}
+
+impl Term {
+    /// Runs until its task is aborted.
+    pub async fn lead(self) {
+        let objects = self.read().await;
+        let those = |are: fn(&Node) -> bool| -> Vec<String> {
+            objects.nodes.iter().filter(|(_, node)| are(node)).map(|(name, _)| name.clone()).collect()
+        };
+        let leases = &self.boot.leases;
+        if leases.start_left_ms() > 0 {
+            leases.await_away(those(is_away));
+        }
+        let lost = those(is_lost);
+        self.desk.send_modify(|desk| {
+            desk.term = Some((self.number, self.store.clone()));
+            desk.standings = lost.iter().map(|node| (node.clone(), Standing::Lost)).collect();
+        });
+        let members = self.boot.cluster.members().into_iter().map(|id| (name(id), 0));
+        let mut events = leases.lead(self.number, members, &lost);
+        let hear = async {
+            while let Some(event) = events.recv().await {
+                self.hear(event);
+            }
+        };
+        tokio::select! {
+            biased;
+            () = hear => {}
+            () = self.control(objects) => {}
+        }
+    }
+
+    async fn read(&self) -> Objects {
+        loop {
+            match Objects::read(&self.store).await {
+                Some(objects) => return objects,
+                None => sleep(RETRY).await,
+            }
+        }
+    }
+
+    fn hear(&self, event: NodeEvent) {
+        let notes = &self.boot.cluster.notes;
+        let (node, standing) = match event {
+            NodeEvent::Back { node, .. } => (node, Standing::Held),
+            NodeEvent::Away { node } => {
+                notes.count("suspect nodes");
+                (node, Standing::Away)
+            }
+            NodeEvent::Lost { node, .. } => {
+                notes.count("lost nodes");
+                notes.invariants.lock().exclusive.lost(notes.elapsed().as_millis(), &node);
+                (node, Standing::Lost)
+            }
+            NodeEvent::Leaving { .. } => return,
+        };
+        self.desk.send_modify(|desk| {
+            if standing != Standing::Held {
+                desk.assigned.remove(&node);
+                desk.reports.remove(&node);
+            }
+            desk.standings.insert(node, standing);
+        });
+    }
+
+    async fn control(&self, mut objects: Objects) {
+        let mut outages = Outages::new(Instant::now().into_std());
+        let (mut desk, mut outside) = (self.desk.subscribe(), self.boot.cluster.changed.subscribe());
+        // An earlier write may still land, until another one has.
+        let mut is_unsure = true;
+        loop {
+            self.show(&objects);
+            outside.mark_unchanged();
+            let heard = desk.borrow_and_update().clone();
+            let mut pass = Pass::new(self, &objects, &heard, &mut outages);
+            pass.run();
+            let Pass { next, due, counts, .. } = pass;
+            if is_unsure || next != objects {
+                let written = next.write(&objects, &self.store).await;
+                is_unsure = written.is_none();
+                let Some(written) = written else {
+                    sleep(RETRY).await;
+                    objects = self.read().await;
+                    continue;
+                };
+                objects = written;
+                counts.into_iter().for_each(|what| self.boot.cluster.notes.count(what));
+                self.publish(&objects, &heard);
+                continue;
+            }
+            self.publish(&objects, &heard);
+            let deadline = async {
+                match due {
+                    Some(due) => sleep_until(due).await,
+                    None => pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                _ = desk.changed() => {}
+                _ = outside.changed() => {}
+                () = deadline => {}
+            }
+        }
+    }
+
+    /// Shows committed objects to the invariants.
+    fn show(&self, objects: &Objects) {
+        let cluster = &self.boot.cluster;
+        let mut newest = cluster.objects.lock();
+        if objects.revision <= newest.revision {
+            return;
+        }
+        *newest = objects.clone();
+        let active = objects.pods.values().filter(|pod| pod.metadata.deletion_timestamp.is_none());
+        let listed = active.map(|pod| Listed {
+            name: name_of(pod).to_owned(),
+            node: node_name(pod).map(str::to_owned),
+            workload: Workload::numbered(workload_of(pod)),
+            original: pod.metadata.annotations.as_ref().and_then(|all| all.get(REPLACES)).cloned(),
+        });
+        cluster.notes.invariants.lock().harm.list(listed.collect());
+    }
+
+    /// Gives their pods to the nodes that held their lease when these objects were decided, and still do.
+    fn publish(&self, objects: &Objects, heard: &Desk) {
+        let assigned = |pod: &Arc<Pod>| Assigned {
+            name: name_of(pod).to_owned(),
+            workload: workload_of(pod),
+            exclusive: fencing(pod).text(),
+            must_run_once: must_run_once(pod),
+            is_terminating: is_terminating(pod),
+        };
+        self.desk.send_if_modified(|desk| {
+            let is_held =
+                |node: &&String| [heard, desk].iter().all(|desk| desk.standings.get(*node) == Some(&Standing::Held));
+            let held = objects.nodes.keys().filter(is_held);
+            let all = held.map(|node| (node.clone(), objects.on(node).map(assigned).collect())).collect();
+            std::mem::replace(&mut desk.assigned, all) != desk.assigned
+        });
+    }
+}
+
+/// One round of all controllers. Verdicts go by what is committed.
+struct Pass<'a> {
+    boot: &'a Boot,
+    committed: &'a Objects,
+    heard: &'a Desk,
+    outages: &'a mut Outages,
+    time: Timestamp,
+    next: Objects,
+    /// When a verdict changes by itself.
+    due: Option<Instant>,
+    /// What to count if `next` is committed.
+    counts: Vec<&'static str>,
+}
+
+impl<'a> Pass<'a> {
+    fn new(term: &'a Term, committed: &'a Objects, heard: &'a Desk, outages: &'a mut Outages) -> Self {
+        // Whole seconds, as the API stores them.
+        let time = Timestamp::UNIX_EPOCH + Duration::from_secs(term.boot.cluster.notes.elapsed().as_secs());
+        let (boot, next) = (&term.boot, committed.clone());
+        Pass { boot, committed, heard, outages, time, next, due: None, counts: Vec::new() }
+    }
+
+    fn run(&mut self) {
+        let (cluster, committed) = (&self.boot.cluster, self.committed);
+        let (members, now) = (cluster.members(), Instant::now().into_std());
+        let names: BTreeSet<String> = members.iter().map(|id| name(*id)).collect();
+        for (name, node) in &committed.nodes {
+            self.outages.observe(node, now);
+            if !names.contains(name) {
+                // As `node remove` does.
+                self.boot.leases.forget(name);
+                self.outages.forget(name, now);
+                self.next.nodes.remove(name);
+                self.next.pods.retain(|_, pod| node_name(pod) != Some(name));
+            }
+        }
+        for id in members {
+            self.mark(id);
+            for pod in committed.on(&name(id)) {
+                self.judge(pod, &name(id));
+            }
+        }
+        for number in 0..cluster.workloads() {
+            reconcile(&mut self.next, number, cluster.times, self.time);
+        }
+        schedule(&mut self.next);
+    }
+
+    /// Records a node's standing, and the proof of its death.
+    fn mark(&mut self, id: ServerId) {
+        let name = name(id);
+        let Some(standing) = self.heard.standings.get(&name) else { return };
+        let node = self.next.nodes.entry(name.clone()).or_insert_with(|| {
+            let mut node = Node::default();
+            node.metadata.name = Some(name.clone());
+            node.metadata.labels = Some([("topology.kubernetes.io/zone".to_owned(), zone(id).to_string())].into());
+            Arc::new(node)
+        });
+        let mut marked = match standing {
+            Standing::Held => marked_back(node, self.time),
+            Standing::Away => marked_away(node, self.time),
+            Standing::Lost => marked_lost(node, self.time),
+        };
+        if *standing != Standing::Held && self.boot.cluster.is_proven_dead(id) {
+            self.boot.leases.proven_dead(&name);
+            marked = marked.or_else(|| marked_dead(node, self.time));
+        }
+        if let Some(marked) = marked {
+            *node = Arc::new(marked);
+        }
+    }
+
+    fn judge(&mut self, pod: &Pod, node: &str) {
+        let (name, now, settings) = (name_of(pod), Instant::now().into_std(), *self.boot.cluster.settings.lock());
+        let contact = self.outages.contact(node, now);
+        let verdict = verdict(pod, &contact, &settings, now);
+        self.look_again(verdict.until);
+        match verdict.action {
+            Action::Remove => {
+                self.counts.push(if contact.is_dead { "pods removed on proof" } else { "pods removed after fencing" });
+                self.next.pods.remove(name);
+            }
+            Action::Evict => {
+                self.counts.push("evicted pods");
+                self.next.delete_gracefully(name, self.time);
+            }
+            Action::Keep => {
+                let mut displaced = verdict.is_displaced;
+                if displaced && !is_displaced(pod) {
+                    let is_replica = matches!(Workload::numbered(workload_of(pod)).owner, Owner::ReplicaSet(_));
+                    let claim = is_replica.then(|| self.outages.claim_surge(node, settings.surge_interval, now));
+                    self.look_again(claim.and_then(Result::err));
+                    displaced = claim == Some(Ok(()));
+                    self.counts.extend(displaced.then_some("displaced replicas"));
+                }
+                if let Some(judged) = judged(pod, verdict.doubt, displaced, self.time) {
+                    self.next.change(name, |pod| *pod = judged);
+                } else if let Some(report) = self.heard.reports.get(node) {
+                    self.take_report(pod, report);
+                }
+            }
+        }
+    }
+
+    fn take_report(&mut self, pod: &Pod, report: &Report) {
+        let (name, runs) = (name_of(pod), report.running.contains(name_of(pod)));
+        if report.terminated.contains(name) {
+            self.next.pods.remove(name);
+        } else if runs != is_ready(pod) {
+            let status = if runs { "True" } else { "False" }.to_owned();
+            let ready = PodCondition { type_: "Ready".to_owned(), status, ..PodCondition::default() };
+            self.next.change(name, |pod| pod.status.get_or_insert_default().conditions = Some(vec![ready]));
+        }
+    }
+
+    fn look_again(&mut self, at: Option<std::time::Instant>) {
+        self.due = self.due.into_iter().chain(at.map(Instant::from_std)).min();
+    }
+}

@@ -1,0 +1,211 @@
+//! What outlives an agent: the assignments on disk, the containers, and the lease files by which shims end fenced ones.
+//!
+//! Containers start at once and ignore SIGTERM, so each runs for as long as it possibly can. Every start, signal and end is reported to the invariants.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use phalanx_api::failover::{Fencing, LeaseStep, PodLease};
+use tokio::time::{Instant, sleep};
+
+use super::agent::{Assigned, Report};
+use super::workloads::Workload;
+use crate::notes::Notes;
+
+/// `terminationGracePeriodSeconds` of all pods.
+const GRACE: Duration = Duration::from_secs(1);
+/// The shortest and the longest time between two checks of a shim.
+const LOOK_MIN: Duration = Duration::from_millis(5);
+const LOOK_MAX: Duration = Duration::from_millis(50);
+
+pub struct Machine {
+    name: String,
+    notes: Arc<Notes>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    disk: Vec<Assigned>,
+    containers: BTreeMap<String, Container>,
+    node_lease: Option<Instant>,
+    own_leases: BTreeMap<String, Instant>,
+    /// Its agent holds the node's lease and has heard from the leader since.
+    has_session: bool,
+}
+
+struct Container {
+    fencing: Fencing,
+    /// When SIGKILL follows, if it was signalled.
+    killed_at: Option<Instant>,
+}
+
+impl State {
+    /// How much is left of the lease that a pod depends on, if any.
+    fn lease_left(&self, pod: &str, fencing: Fencing) -> Option<Duration> {
+        match fencing {
+            Fencing::Off => None,
+            Fencing::NodeLease => Some(left(self.node_lease)),
+            Fencing::Lease(_) => Some(left(self.own_leases.get(pod).copied())),
+        }
+    }
+}
+
+fn left(until: Option<Instant>) -> Duration {
+    until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
+}
+
+impl Machine {
+    /// Its shims run until it is dropped.
+    pub fn new(name: String, notes: Arc<Notes>) -> Arc<Machine> {
+        let machine = Arc::new(Machine { name, notes, state: Mutex::default() });
+        let weak = Arc::downgrade(&machine);
+        tokio::spawn(async move {
+            while let Some(pause) = Weak::upgrade(&weak).map(|machine| machine.look()) {
+                sleep(pause).await;
+            }
+        });
+        machine
+    }
+
+    /// Only the disk survives.
+    pub fn lose_power(&self) {
+        let mut state = self.state.lock();
+        state.containers.keys().for_each(|pod| self.notes.invariants.lock().exclusive.end(pod));
+        *state = State { disk: std::mem::take(&mut state.disk), ..State::default() };
+    }
+
+    pub fn hold_node_lease(&self, left: Duration) {
+        self.state.lock().node_lease = Some(Instant::now() + left);
+    }
+
+    pub fn node_lease_left(&self) -> Duration {
+        left(self.state.lock().node_lease)
+    }
+
+    pub fn needs_node_lease(&self) -> bool {
+        self.state.lock().disk.iter().any(|pod| pod.fencing() == Fencing::NodeLease)
+    }
+
+    pub fn has_session(&self) -> bool {
+        self.state.lock().has_session
+    }
+
+    pub fn end_session(&self) {
+        self.state.lock().has_session = false;
+    }
+
+    /// Starts the pods that need not wait for the control plane.
+    pub fn start_from_disk(&self) {
+        let mut state = self.state.lock();
+        for pod in state.disk.clone().iter().filter(|pod| !pod.must_run_once) {
+            self.start(&mut state, pod);
+        }
+    }
+
+    /// Makes these the machine's pods. `holds_lease`: the node has held its lease since the session began.
+    pub fn assign(&self, pods: &[Assigned], holds_lease: bool) {
+        let mut state = self.state.lock();
+        for gone in std::mem::replace(&mut state.disk, pods.to_vec()) {
+            if pods.iter().all(|pod| pod.name != gone.name) {
+                self.stop(&mut state, &gone.name, Duration::ZERO);
+                state.own_leases.remove(&gone.name);
+            }
+        }
+        state.has_session = holds_lease;
+        for pod in pods {
+            match pod.fencing() {
+                _ if pod.is_terminating => self.stop(&mut state, &pod.name, GRACE),
+                Fencing::Off => self.start(&mut state, pod),
+                Fencing::NodeLease if holds_lease && !left(state.node_lease).is_zero() => self.start(&mut state, pod),
+                Fencing::NodeLease | Fencing::Lease(_) => {}
+            }
+        }
+    }
+
+    /// Kills the containers that depend on the node's lease.
+    pub fn fence(&self) {
+        let mut state = self.state.lock();
+        for pod in state.disk.clone().iter().filter(|pod| pod.fencing() == Fencing::NodeLease) {
+            self.stop(&mut state, &pod.name, Duration::ZERO);
+        }
+    }
+
+    /// The pods that have a lease of their own.
+    pub fn own_leases(&self) -> BTreeMap<String, PodLease> {
+        let own = |pod: &Assigned| match pod.fencing() {
+            Fencing::Lease(length) => Some((pod.name.clone(), PodLease(length))),
+            Fencing::Off | Fencing::NodeLease => None,
+        };
+        self.state.lock().disk.iter().filter_map(own).collect()
+    }
+
+    pub fn extend(&self, pod: &str, until: Instant) {
+        self.state.lock().own_leases.insert(pod.to_owned(), until);
+    }
+
+    /// Starts or stops those pods, as their leases require.
+    pub fn check_own_leases(&self) {
+        let mut state = self.state.lock();
+        for pod in state.disk.clone() {
+            let Fencing::Lease(length) = pod.fencing() else { continue };
+            match PodLease(length).step(left(state.own_leases.get(&pod.name).copied())) {
+                LeaseStep::Run => self.start(&mut state, &pod),
+                LeaseStep::Stop { grace } => self.stop(&mut state, &pod.name, grace),
+            }
+        }
+    }
+
+    pub fn report(&self) -> Report {
+        let state = self.state.lock();
+        let running = state.containers.iter().filter(|(_, container)| container.killed_at.is_none());
+        let terminated =
+            state.disk.iter().filter(|pod| pod.is_terminating && !state.containers.contains_key(&pod.name));
+        Report {
+            running: running.map(|(pod, _)| pod.clone()).collect(),
+            terminated: terminated.map(|pod| pod.name.clone()).collect(),
+        }
+    }
+
+    /// Does what the shims do, and returns when to do it again.
+    fn look(&self) -> Duration {
+        let mut state = self.state.lock();
+        let time_left = |(pod, container): (&String, &Container)| {
+            let grace = container.killed_at.map(|at| left(Some(at)));
+            Some((pod.clone(), state.lease_left(pod, container.fencing).into_iter().chain(grace).min()?))
+        };
+        let limited: Vec<(String, Duration)> = state.containers.iter().filter_map(time_left).collect();
+        for (pod, _) in limited.iter().filter(|(_, left)| left.is_zero()) {
+            self.stop(&mut state, pod, Duration::ZERO);
+        }
+        let next = limited.iter().map(|(_, left)| *left + Duration::from_millis(1)).min();
+        next.map_or(LOOK_MAX, |next| next.clamp(LOOK_MIN, LOOK_MAX))
+    }
+
+    fn start(&self, state: &mut State, pod: &Assigned) {
+        if pod.is_terminating || state.containers.contains_key(&pod.name) {
+            return;
+        }
+        state.containers.insert(pod.name.clone(), Container { fencing: pod.fencing(), killed_at: None });
+        self.notes.count("started containers");
+        if Workload::numbered(pod.workload).must_run_once() {
+            let at_ms = self.notes.elapsed().as_millis();
+            self.notes.invariants.lock().exclusive.start(at_ms, &self.name, &pod.name, pod.workload);
+        }
+    }
+
+    fn stop(&self, state: &mut State, pod: &str, grace: Duration) {
+        let Some(container) = state.containers.get_mut(pod) else { return };
+        let mut invariants = self.notes.invariants.lock();
+        if container.killed_at.is_none() {
+            container.killed_at = Some(Instant::now() + grace);
+            self.notes.count(invariants.harm.stop(self.notes.elapsed(), pod));
+        }
+        if grace.is_zero() {
+            state.containers.remove(pod);
+            invariants.exclusive.end(pod);
+        }
+    }
+}
