@@ -89,3 +89,27 @@ fn pods_are_not_sent_to_a_server_that_only_its_own_machine_reaches() {
     let all = server(3, "0.0.0.0:3");
     assert_eq!(apis(&[near, all]), ["192.0.2.7:3"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_runs_controllers_only_while_a_majority_answers() {
+    let world = World::new();
+    let n1 = world.found("n1").await;
+    let join = token(&n1, TokenRole::Server, 1).await;
+    let n2 = world.start("n2", TokenRole::Server, Some(&join)).await.expect("joins");
+    let controls = |server: &Member| server.system().tree().iter().any(|actor| actor.path.ends_with("/controllers"));
+    eventually("both vote", || async { n1.shared().roster.voters().borrow().len() == 2 }).await;
+    eventually("the first one runs the controllers", || async {
+        // Under load an election may have moved them.
+        n2.shared().as_server().expect("a server").store.hand_over().await;
+        controls(&n1)
+    })
+    .await;
+
+    n2.abort().await;
+    eventually("they have stopped", || async { !controls(&n1) }).await;
+
+    let n2 = world.start("n2", TokenRole::Server, None).await.expect("comes back");
+    eventually("they run on one server again", || async { controls(&n1) != controls(&n2) }).await;
+    n2.stop(true).await;
+    n1.stop(true).await;
+}
