@@ -127,7 +127,9 @@ impl Outages {
     pub fn claim_surge(&mut self, node: &str, interval: Duration, now: Instant) -> Result<(), Instant> {
         let Some(tracked) = self.nodes.get(node).filter(|tracked| !tracked.may_surge) else { return Ok(()) };
         let is_limited = self.is_braked(tracked) || now < self.began + NEW_LEADER;
-        if let Some(next) = self.last_surge.map(|last| last + interval).filter(|next| is_limited && now < *next) {
+        let next = self.last_surge.map(|last| last + interval).filter(|next| is_limited && now < *next);
+        // Nodes that have returned add no load: their extra replicas are on their way out.
+        if let Some(next) = next.filter(|_| self.nodes.values().any(|other| other.may_surge)) {
             return Err(next);
         }
         self.last_surge = Some(now);
@@ -236,5 +238,17 @@ mod tests {
         let claims = [("n6", 1), ("n0", 1), ("n6", 2), ("n7", 2)];
         let claimed = claims.map(|(node, now)| outages.claim_surge(node, INTERVAL, at(now)));
         assert_eq!(claimed, [Err(at(2)), Ok(()), Ok(()), Err(at(4))]);
+    }
+
+    #[test]
+    fn under_a_new_leader_a_node_that_has_returned_does_not_delay_the_next_one() {
+        let now = Instant::now();
+        let mut outages = Outages::new(now);
+        outages.observe(&lost(0), now);
+        assert_eq!(outages.claim_surge("n0", INTERVAL, now), Ok(()));
+        outages.observe(&lost(1), now);
+        assert_eq!(outages.claim_surge("n1", INTERVAL, now), Err(now + INTERVAL));
+        outages.observe(&healthy(0), now);
+        assert_eq!(outages.claim_surge("n1", INTERVAL, now), Ok(()));
     }
 }
