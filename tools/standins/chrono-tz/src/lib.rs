@@ -1,2 +1,0 @@
-//! Nothing: see the manifest.
-#![forbid(unsafe_code)]
