@@ -3,7 +3,6 @@
 //! The aggregated form (v2, v2beta1) answers a client in two requests; the older form, one document for each group version,
 //! is still what `kubectl auth can-i`, `drain` and the Python dynamic client read.
 
-use phalanx_machine::lists::{Gather, Order};
 use serde_json::{Value, json};
 
 use super::kinds::{Subresource, group_version};
@@ -84,7 +83,7 @@ pub fn api_resource_list(kinds: &Kinds, group: &str, version: &str) -> Option<Ob
     if resources.is_empty() {
         return None;
     }
-    resources.order_by(|a, b| a.0.cmp(&b.0));
+    resources.sort_by(|a, b| a.0.cmp(&b.0));
     let resources: Vec<Value> = resources.into_iter().map(|(_, entry)| entry).collect();
     Some(json!({
         "kind": "APIResourceList",
@@ -146,7 +145,7 @@ pub fn aggregated(kinds: &Kinds, core: bool, format: Aggregated) -> Object {
                         .map(AsRef::as_ref)
                         .filter(|kind| kind.group == group && kind.version == *version)
                         .collect();
-                    resources.order_by(|a, b| a.plural.cmp(&b.plural));
+                    resources.sort_by(|a, b| a.plural.cmp(&b.plural));
                     let resources: Vec<Value> = resources.into_iter().map(resource).collect();
                     json!({"version": version, "resources": resources, "freshness": "Current"})
                 })
@@ -200,7 +199,7 @@ pub fn version() -> Object {
         ("compiler", "rustc".to_owned()),
         ("platform", platform),
     ];
-    Value::Object(fields.into_iter().map(|(name, value)| (name.to_owned(), Value::from(value))).gather())
+    Value::Object(fields.into_iter().map(|(name, value)| (name.to_owned(), Value::from(value))).collect())
 }
 
 /// `v1.36.0+phalanx-0.1.0`: the version of the API, and of what serves it.

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 
-use phalanx_machine::lists::Gather;
 use serde_json::{Map, Value, json};
 
 use super::fields::{entries, items, text};
@@ -160,7 +159,7 @@ fn claim(limit: &Value, claim: &Object, faults: &mut Vec<String>) {
 /// The resources that a pod or one of its containers names.
 pub(crate) fn names<'a>(spec: &'a Value, part: &str) -> BTreeSet<&'a str> {
     let containers = ["containers", "initContainers"].into_iter().flat_map(|list| items(&spec[list]));
-    containers.chain([spec]).flat_map(|of| entries(&of["resources"][part]).keys().map(String::as_str)).gather()
+    containers.chain([spec]).flat_map(|of| entries(&of["resources"][part]).keys().map(String::as_str)).collect()
 }
 
 /// What a pod asks for at once, or is limited to: all its containers and sidecars, or an init container beside the sidecars before it;

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use phalanx_machine::lists::Gather;
 use serde_json::{Map, Value, json};
 
 use super::custom::openapi as custom_openapi;
@@ -22,7 +21,7 @@ pub fn index(kinds: &Kinds) -> Object {
             let hash = hash(document(kinds, &path)?.to_string().as_bytes());
             Some((path.clone(), json!({"serverRelativeURL": format!("/openapi/v3/{path}?hash={hash}")})))
         })
-        .gather();
+        .collect();
     json!({"paths": paths})
 }
 
@@ -49,7 +48,7 @@ pub fn document(kinds: &Kinds, path: &str) -> Option<Object> {
         }
     }
     let mut schemas: Map<String, Value> =
-        needed.into_iter().map(|id| (id.get().name.to_owned(), type_schema(id.get()))).gather();
+        needed.into_iter().map(|id| (id.get().name.to_owned(), type_schema(id.get()))).collect();
     for kind in &served {
         if let Some(custom) = &kind.custom {
             schemas.insert(object_name(kind), custom_openapi::schema(kind, custom));
@@ -137,7 +136,7 @@ fn type_schema(ty: &'static Type) -> Value {
     }
     if !ty.fields.is_empty() {
         let properties: Map<String, Value> =
-            ty.fields.iter().map(|field| (field.name.to_owned(), field_schema(field))).gather();
+            ty.fields.iter().map(|field| (field.name.to_owned(), field_schema(field))).collect();
         schema.insert("properties".to_owned(), Value::Object(properties));
         let required: Vec<&str> = ty.fields.iter().filter(|field| field.required).map(|field| field.name).collect();
         if !required.is_empty() {
@@ -371,7 +370,7 @@ fn operation(kind: &Kind, verb: &str, id: &str, answer: &str, extra: &[Value]) -
             // Nobody has said how to merge the lists of a custom kind.
             let taken =
                 types.into_iter().filter(|ty| kind.custom.is_none() || *ty != super::patch::STRATEGIC_MERGE_PATCH);
-            Value::Object(taken.map(|ty| (ty.to_owned(), json!({"schema": patch}))).gather())
+            Value::Object(taken.map(|ty| (ty.to_owned(), json!({"schema": patch}))).collect())
         }
         _ => return operation,
     };

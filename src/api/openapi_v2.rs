@@ -2,7 +2,6 @@
 //!
 //! The old form has no alternatives and no nulls; what has either is described as any value (`ToStructuralOpenAPIV2` of apiextensions-apiserver).
 
-use phalanx_machine::lists::Gather;
 use serde_json::{Map, Value, json};
 
 use super::discovery::{MAJOR, MINOR};
@@ -116,7 +115,7 @@ fn operations(item: Value) -> Value {
         }
         (method, operation)
     });
-    Value::Object(each.gather())
+    Value::Object(each.collect())
 }
 
 /// The type of a parameter stands beside its name.

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use phalanx_machine::lists::Gather;
 use serde_json::{Map, Value};
 
 use crate::fields::{entries, items, text};
@@ -261,7 +260,7 @@ fn profiles(pod: &Pod<'_>, field: &str) -> (Vec<String>, Vec<String>) {
     let by_pod = wrong(pod.own());
     let by = setters(by_pod.is_some(), &pod.with(|context| wrong(context).is_some()));
     let all = pod.containers().filter_map(|each| wrong(&each["securityContext"])).chain(by_pod);
-    (by, all.gather::<BTreeSet<String>>().into_iter().collect())
+    (by, all.collect::<BTreeSet<String>>().into_iter().collect())
 }
 
 fn app_armor(pod: &Pod<'_>) -> Found {
@@ -287,7 +286,7 @@ fn added(pod: &Pod<'_>, allowed: &[&str]) -> Option<String> {
         added.filter(|name| !allowed.contains(name)).map(str::to_owned).collect()
     };
     let by = pod.with(|context| !more(context).is_empty());
-    let all: BTreeSet<String> = pod.containers().flat_map(|each| more(&each["securityContext"])).gather();
+    let all: BTreeSet<String> = pod.containers().flat_map(|each| more(&each["securityContext"])).collect();
     let detail = || format!("{} must not include {} in securityContext.capabilities.add", named(&by), quoted(&all));
     (!by.is_empty()).then(detail)
 }
@@ -342,7 +341,7 @@ fn host_ports(pod: &Pod<'_>) -> Found {
     };
     let by: Vec<&str> =
         pod.containers().filter(|each| !ports(each).is_empty()).map(|each| text(each, "name")).collect();
-    let all: BTreeSet<String> = pod.containers().flat_map(ports).gather();
+    let all: BTreeSet<String> = pod.containers().flat_map(ports).collect();
     let detail = || {
         let (uses, what) = (plural(by.len(), "uses", "use"), plural(all.len(), "hostPort", "hostPorts"));
         format!("{} {uses} {what} {}", named(&by), all.iter().map(String::as_str).collect::<Vec<_>>().join(", "))
@@ -360,8 +359,8 @@ fn probed_hosts(pod: &Pod<'_>) -> Found {
         hosts.filter(|host| !host.is_empty()).map(str::to_owned).collect()
     };
     let by = pod.containers().filter(|each| !hosts(each).is_empty()).map(|each| text(each, "name"));
-    let by: Vec<&str> = by.gather::<BTreeSet<&str>>().into_iter().collect();
-    let all: BTreeSet<String> = pod.containers().flat_map(hosts).gather();
+    let by: Vec<&str> = by.collect::<BTreeSet<&str>>().into_iter().collect();
+    let all: BTreeSet<String> = pod.containers().flat_map(hosts).collect();
     let what = plural(all.len(), "probe or lifecycle host", "probe or lifecycle hosts");
     let detail = || format!("{} {} {what} {}", named(&by), plural(by.len(), "uses", "use"), quoted(&all));
     (!by.is_empty()).then(|| ("probe or lifecycle host", detail()))
@@ -375,7 +374,7 @@ fn privileged(pod: &Pod<'_>) -> Found {
 fn proc_mount(pod: &Pod<'_>) -> Found {
     let other = |context: &Value| context["procMount"].as_str().filter(|kind| *kind != "Default").map(str::to_owned);
     let by = pod.with(|context| other(context).is_some());
-    let all: BTreeSet<String> = pod.containers().filter_map(|each| other(&each["securityContext"])).gather();
+    let all: BTreeSet<String> = pod.containers().filter_map(|each| other(&each["securityContext"])).collect();
     let detail = || format!("{} must not set securityContext.procMount to {}", named(&by), quoted(&all));
     (!by.is_empty()).then(|| ("procMount", detail()))
 }
@@ -391,7 +390,7 @@ fn se_linux(pod: &Pod<'_>) -> Found {
     let by = setters(wrong(pod.own()), &pod.with(wrong));
     let all: Vec<&Value> = pod.containers().map(|each| &each["securityContext"]).chain([pod.own()]).collect();
     let kinds = all.iter().filter(|context| other(context)).map(|context| text(&context["seLinuxOptions"], "type"));
-    let kinds: BTreeSet<&str> = kinds.gather();
+    let kinds: BTreeSet<&str> = kinds.collect();
     let kinds = (!kinds.is_empty()).then(|| format!("{} {}", plural(kinds.len(), "type", "types"), quoted(kinds)));
     let fields = ["user", "role"].into_iter().filter(|field| all.iter().any(|context| has(context, field)));
     let what: Vec<String> = kinds.into_iter().chain(fields.map(|field| format!("{field} may not be set"))).collect();
@@ -463,7 +462,7 @@ fn volumes(pod: &Pod<'_>) -> Found {
     let wrong: Vec<&Value> = items(&pod.spec["volumes"]).iter().filter(is_wrong).collect();
     let kind = |volume: &Value| entries(volume).keys().find(|key| *key != "name").cloned();
     let kinds = wrong.iter().map(|volume| kind(volume).unwrap_or_else(|| "unknown".to_owned()));
-    let kinds: BTreeSet<String> = kinds.gather();
+    let kinds: BTreeSet<String> = kinds.collect();
     let detail = || {
         let (count, names) = (wrong.len(), quoted(wrong.iter().map(|volume| text(volume, "name"))));
         let what = plural(kinds.len(), "restricted volume type", "restricted volume types");

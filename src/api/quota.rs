@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use phalanx_machine::lists::Gather;
 use serde_json::{Map, Value};
 
 use super::fields::{entries, items, text};
@@ -181,14 +180,14 @@ pub fn is_counted(quota: &Object) -> bool {
 /// What the quota counts of this.
 pub fn counted(quota: &Object, usage: &Usage) -> Usage {
     let hard = entries(&quota["spec"]["hard"]);
-    usage.iter().filter(|(name, _)| hard.contains_key(*name)).map(|(name, amount)| (name.clone(), *amount)).gather()
+    usage.iter().filter(|(name, _)| hard.contains_key(*name)).map(|(name, amount)| (name.clone(), *amount)).collect()
 }
 
 /// The status of a quota of which this much is used.
 pub fn status(quota: &Object, used: &Usage) -> Value {
     let hard = entries(&quota["spec"]["hard"]);
     let amount = |name: &String| used.get(name).copied().unwrap_or(Quantity::ZERO).to_string();
-    let used: Map<String, Value> = hard.keys().map(|name| (name.clone(), amount(name).into())).gather();
+    let used: Map<String, Value> = hard.keys().map(|name| (name.clone(), amount(name).into())).collect();
     let mut status = Map::new();
     if !hard.is_empty() {
         status.insert("hard".to_owned(), Value::Object(hard.clone()));
@@ -211,7 +210,7 @@ pub fn corrected(read: &Object, counted: &Value, now: &Object) -> Option<Value> 
         let charged = amount(&now["status"], name).minus(&amount(&read["status"], name));
         (name.clone(), amount(counted, name).plus(&charged))
     };
-    let used: Usage = entries(&now["spec"]["hard"]).keys().map(corrected).gather();
+    let used: Usage = entries(&now["spec"]["hard"]).keys().map(corrected).collect();
     Some(status(now, &used))
 }
 
@@ -226,7 +225,7 @@ pub fn charge(quota: &Object, kind: &Kind, object: &Object, more: &Usage) -> Res
     }
     let read = |of: &Value, name: &str| Quantity::from_value(&of[name]).unwrap_or(Quantity::ZERO);
     let (status, hard) = (&quota["status"]["used"], &quota["spec"]["hard"]);
-    let mut used: Usage = entries(hard).keys().map(|name| (name.clone(), read(status, name))).gather();
+    let mut used: Usage = entries(hard).keys().map(|name| (name.clone(), read(status, name))).collect();
     let mut over = [Vec::new(), Vec::new(), Vec::new()];
     for (resource, amount) in more {
         let (before, most) = (read(status, resource), read(hard, resource));

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use phalanx_machine::lists::Order;
 use serde_json::{Map, Value};
 
 use super::kinds::Rules;
@@ -101,7 +100,7 @@ impl LabelSelector {
 impl std::fmt::Display for LabelSelector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut requirements: Vec<&Requirement> = self.requirements.iter().collect();
-        requirements.order_by(|a, b| a.key.cmp(&b.key));
+        requirements.sort_by(|a, b| a.key.cmp(&b.key));
         for (at, Requirement { key, operator }) in requirements.into_iter().enumerate() {
             if at > 0 {
                 f.write_str(",")?;
@@ -288,7 +287,7 @@ impl Parser {
                 }
             }
         }
-        values.order();
+        values.sort();
         values.dedup();
         Ok(values)
     }

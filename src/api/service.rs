@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use phalanx_machine::lists::Gather;
 use serde_json::{Map, Value, json};
 
 use super::meta::{annotation, child_mut};
@@ -398,7 +397,7 @@ fn keep_node_ports(before: &Value, after: &mut Value) {
 /// Unless the writer names one that the service did not have. Ports may come, go and change together with the type.
 fn drop_node_ports(before: &Value, after: &mut Value) {
     let numbers = |spec: &Value| -> BTreeSet<u16> {
-        ports(spec).iter().filter_map(|port| port_number(&port["nodePort"])).gather()
+        ports(spec).iter().filter_map(|port| port_number(&port["nodePort"])).collect()
     };
     if !numbers(before).is_superset(&numbers(after)) {
         return;

@@ -7,7 +7,6 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use phalanx_machine::lists::Order;
 use regex::Regex;
 
 use super::check::{Loop, LoopKind, Node};
@@ -399,7 +398,7 @@ impl<'a> Gathered<'a> {
                 if !are_ordered(self.sorted.iter().map(|(key, _)| key)) {
                     return failed("list elements must be comparable");
                 }
-                self.sorted.order_by(|(a, _), (b, _)| a.order(b).unwrap_or(Ordering::Equal));
+                self.sorted.sort_by(|(a, _), (b, _)| a.order(b).unwrap_or(Ordering::Equal));
                 Value::list(self.sorted.into_iter().map(|(_, item)| item).collect())
             }
             _ => Value::Map(Entries::Made(Arc::new(self.entries))),

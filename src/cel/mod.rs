@@ -25,7 +25,6 @@ mod value;
 use std::collections::HashMap;
 use std::fmt;
 
-use phalanx_machine::lists::Order;
 use serde_json::Value as Json;
 
 pub use estimate::ANY;
@@ -197,7 +196,7 @@ impl Program {
         let mut checker = check::Checker::new(declared, text.len());
         let (plan, returns) = checker.plan(&expr);
         if !checker.faults.is_empty() {
-            checker.faults.order_by_key(|fault| fault.at);
+            checker.faults.sort_by_key(|fault| fault.at);
             return Err(wrong(checker.faults));
         }
         let used: Vec<Variable> = checker.used.iter().map(|number| declared.variables[*number].clone()).collect();

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use phalanx_machine::lists::Gather;
 use serde_json::Value as Json;
 
 use super::{RESERVED, escape};
@@ -122,7 +121,7 @@ impl Type {
     /// An object with these fields, by their names in JSON. What no expression can name is not in it.
     pub fn object(name: &str, fields: impl IntoIterator<Item = (String, Type)>) -> Self {
         let known = fields.into_iter().filter_map(|(name, of)| Some((escape(&name)?, Field { name, of })));
-        Type::Object(Arc::new(Object { name: name.to_owned(), fields: known.gather() }))
+        Type::Object(Arc::new(Object { name: name.to_owned(), fields: known.collect() }))
     }
 
     /// What a structural schema (OpenAPI v3) describes. `None`: something that expressions do not see, such as fields that are kept though nobody
@@ -160,7 +159,7 @@ impl Type {
                 }
                 let known = schema["properties"].as_object().into_iter().flatten();
                 let mut fields: BTreeMap<String, Type> =
-                    known.filter_map(|(name, schema)| Some((name.clone(), of(schema)?))).gather();
+                    known.filter_map(|(name, schema)| Some((name.clone(), of(schema)?))).collect();
                 if is_resource {
                     let names = || ["name", "generateName"].map(|name| (name.to_owned(), Type::String));
                     for name in ["apiVersion", "kind"] {
@@ -169,7 +168,7 @@ impl Type {
                     let known = fields.remove("metadata");
                     let mut metadata: BTreeMap<String, Type> = match &known {
                         Some(Type::Object(known)) => {
-                            known.fields.values().map(|field| (field.name.clone(), field.of.clone())).gather()
+                            known.fields.values().map(|field| (field.name.clone(), field.of.clone())).collect()
                         }
                         _ => BTreeMap::new(),
                     };

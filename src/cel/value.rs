@@ -13,7 +13,6 @@ use std::sync::{Arc, LazyLock};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use jiff::SignedDuration;
-use phalanx_machine::lists::Gather;
 use serde_json::{Map, Number, Value as Json};
 
 use super::eval::Meter;
@@ -246,7 +245,7 @@ impl<'a> Value<'a> {
     /// An object of values that were worked out before.
     pub fn fields(fields: impl IntoIterator<Item = (String, Value<'a>)>) -> Self {
         let entries = fields.into_iter().map(|(name, value)| (Key::String(name.into()), value));
-        Value::Map(Entries::Made(Arc::new(entries.gather())))
+        Value::Map(Entries::Made(Arc::new(entries.collect())))
     }
 
     /// What `quantity(text)` gives. `None`: the text is none.
@@ -378,7 +377,7 @@ impl<'a> Value<'a> {
                     Key::String(name) => Ok((name.to_string(), value.json(room)?)),
                     _ => Err(failed("only maps with keys of type string have a form in JSON")),
                 };
-                Json::Object(entries.iter().map(field).try_gather()?)
+                Json::Object(entries.iter().map(field).collect::<Result<_, _>>()?)
             }
             Value::Type(_) | Value::Opaque(_) => {
                 return Err(failed(format!("a value of type {} has no form in JSON", self.type_name())));
@@ -643,7 +642,7 @@ fn copied(json: &Json, room: &mut usize) -> Result<Json, RunError> {
 
 fn fields_copied(fields: &Map<String, Json>, room: &mut usize) -> Result<Json, RunError> {
     let fields = fields.iter().map(|(name, field)| copied(field, room).map(|field| (name.clone(), field)));
-    Ok(Json::Object(fields.try_gather()?))
+    Ok(Json::Object(fields.collect::<Result<_, _>>()?))
 }
 
 impl<'a> Entries<'a> {

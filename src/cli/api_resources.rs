@@ -1,7 +1,6 @@
 //! `phalanx api-resources`: the kinds of objects that the server serves.
 
 use clap::{Args, ValueEnum};
-use phalanx_machine::lists::Order;
 use serde_json::json;
 
 use super::client::ApiClient;
@@ -64,10 +63,10 @@ impl ApiResourcesArgs {
     /// What is wanted, in its order.
     fn chosen(&self, mut resources: Vec<Resource>) -> Vec<Resource> {
         resources.retain(|resource| self.wants(resource));
-        resources.order_by(|a, b| (&a.group, &a.plural, &a.version).cmp(&(&b.group, &b.plural, &b.version)));
+        resources.sort_by(|a, b| (&a.group, &a.plural, &a.version).cmp(&(&b.group, &b.plural, &b.version)));
         match self.sort_by {
-            Some(SortBy::Name) => resources.order_by(|a, b| a.plural.cmp(&b.plural)),
-            Some(SortBy::Kind) => resources.order_by(|a, b| a.kind.cmp(&b.kind)),
+            Some(SortBy::Name) => resources.sort_by(|a, b| a.plural.cmp(&b.plural)),
+            Some(SortBy::Kind) => resources.sort_by(|a, b| a.kind.cmp(&b.kind)),
             None => {}
         }
         resources

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
-use phalanx_machine::lists::Gather;
 
 use super::client::ApiClient;
 use super::discovery::Resources;
@@ -21,6 +20,6 @@ pub async fn run(_args: ApiVersionsArgs, global: &Global) -> Result<(), CliError
     let client = ApiClient::connect(global).await?;
     let resources = Resources::discover(&client).await?.0;
     drop(progress);
-    let versions: BTreeSet<String> = resources.iter().map(|resource| resource.api_version()).gather();
+    let versions: BTreeSet<String> = resources.iter().map(|resource| resource.api_version()).collect();
     print(&versions.into_iter().map(|version| format!("{version}\n")).collect::<String>())
 }

@@ -1,7 +1,6 @@
 //! `phalanx auth`: whom the server takes this user for, and what they may do; `reconcile` adds rights.
 
 use clap::{Args, Subcommand};
-use phalanx_machine::lists::Order;
 use serde_json::{Value, json};
 
 use super::client::ApiClient;
@@ -163,7 +162,7 @@ fn rules(status: &Value) -> Vec<Vec<String>> {
             rows.push(vec![String::new(), format!("[{path}]"), "[]".to_owned(), listed(rule, "/verbs")]);
         }
     }
-    rows.order();
+    rows.sort();
     rows.dedup();
     rows.insert(0, header.map(str::to_owned).into());
     rows

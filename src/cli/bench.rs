@@ -20,7 +20,6 @@ use clap::{Args, Subcommand};
 use comfy_table::{CellAlignment, Table, presets};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use phalanx_machine::lists::{Gather, Order};
 use serde_json::{Map, Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -170,7 +169,7 @@ pub async fn run(args: BenchArgs, global: &Global) -> Result<(), CliError> {
     let stopped = cluster.down().await.map_err(CliError::new);
     let nodes = cluster.nodes();
     // Finds nothing to kill after an orderly stop.
-    phalanx_tasks::blocking(move || nodes.iter().for_each(|n| drop(cluster.kill(&n.name))))
+    tokio::task::spawn_blocking(move || nodes.iter().for_each(|n| drop(cluster.kill(&n.name))))
         .await
         .map_err(CliError::new)?;
     drop(progress);
@@ -295,7 +294,7 @@ impl Bench<'_> {
         let begun = Instant::now();
         self.board.kill(node);
         let (cluster, name) = (self.cluster.clone(), node.to_owned());
-        let killed = phalanx_tasks::blocking(move || cluster.cut_power(&name)).await.map_err(CliError::new)?;
+        let killed = tokio::task::spawn_blocking(move || cluster.cut_power(&name)).await.map_err(CliError::new)?;
         killed.map_err(CliError::new)?;
         Ok(begun)
     }
@@ -388,7 +387,7 @@ fn percentile(sorted: &[Duration], percent: usize) -> Duration {
 
 fn summary(taken: &[Duration]) -> [(&'static str, f64); 4] {
     let mut sorted = taken.to_vec();
-    sorted.order();
+    sorted.sort();
     let ms = |d: Duration| (d.as_secs_f64() * 10_000.0).round() / 10.0;
     [
         ("p50_ms", ms(percentile(&sorted, 50))),
@@ -401,7 +400,7 @@ fn summary(taken: &[Duration]) -> [(&'static str, f64); 4] {
 fn summary_json(samples: &Samples) -> Value {
     let mut out = Map::new();
     for (kind, taken) in samples {
-        let mut entry: Map<String, Value> = summary(taken).into_iter().map(|(k, v)| (k.to_owned(), v.into())).gather();
+        let mut entry: Map<String, Value> = summary(taken).into_iter().map(|(k, v)| (k.to_owned(), v.into())).collect();
         entry.insert("rounds".into(), taken.len().into());
         out.insert(kind.name().to_owned(), entry.into());
     }

@@ -88,7 +88,7 @@ async fn serve<T>(listener: TcpListener, args: DemoServerArgs, stop: impl Future
     let stopping = watch::Sender::new(false);
     let begin = |stream: TcpStream, peer: SocketAddr, permit: Option<OwnedSemaphorePermit>| {
         let (service, mut stopping) = (service.clone(), stopping.subscribe());
-        phalanx_tasks::spawn(async move {
+        tokio::spawn(async move {
             let _permit = permit;
             let answer = service_fn(|request| {
                 let response = service.answer(&request, peer);

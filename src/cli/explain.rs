@@ -1,7 +1,6 @@
 //! `phalanx explain`: what the fields of a kind mean, as the server's OpenAPI document says.
 
 use clap::Args;
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 use super::client::ApiClient;
@@ -177,7 +176,7 @@ impl<'a> Schemas<'a> {
         let indent = "  ".repeat(around.len());
         let required = list_at(schema, "/required");
         let mut fields: Vec<(&String, &Value)> = schema["properties"].as_object().into_iter().flatten().collect();
-        fields.order_by_key(|(name, _)| *name);
+        fields.sort_by_key(|(name, _)| *name);
         for (name, field) in fields {
             let needed = if required.iter().any(|known| known == name.as_str()) { " -required-" } else { "" };
             out.push_str(&format!("{indent}{name}\t<{}>{needed}\n", self.type_name(field, 0)));

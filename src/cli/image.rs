@@ -97,7 +97,7 @@ pub async fn run(args: ImageArgs, global: &Global) -> Result<(), CliError> {
         return pull(&dir, images, docker_config).await;
     }
     // It reads and writes files all the time.
-    let text = phalanx_tasks::blocking(move || obey(args.command, &dir, form)).await.map_err(CliError::new)??;
+    let text = tokio::task::spawn_blocking(move || obey(args.command, &dir, form)).await.map_err(CliError::new)??;
     print(&text)
 }
 

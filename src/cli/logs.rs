@@ -281,7 +281,7 @@ async fn follow_all(
     let mut tasks = tokio::task::JoinSet::new();
     for source in sources {
         let (client, sender, args) = (client.clone(), sender.clone(), args.clone());
-        tasks.spawn(phalanx_tasks::task(async move {
+        tasks.spawn(async move {
             let prefix = if args.prefix { source.prefix() } else { String::new() };
             let stream = match client.stream_in_time(&source.path(tail, &args), "*/*").await {
                 Ok(stream) => stream,
@@ -296,7 +296,7 @@ async fn follow_all(
                     return;
                 }
             }
-        }));
+        });
     }
     drop(sender);
     let mut failed = false;

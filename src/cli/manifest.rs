@@ -7,7 +7,6 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
-use phalanx_machine::lists::Order;
 use phalanx_machine::percent;
 use serde_json::{Value, json};
 
@@ -330,7 +329,7 @@ fn files_below(dir: &Path, recursive: bool) -> Result<Vec<PathBuf>, CliError> {
         .map(|e| e.map(|e| e.path()))
         .collect::<Result<_, _>>()
         .map_err(failed)?;
-    entries.order();
+    entries.sort();
     let mut files = Vec::new();
     for entry in entries {
         if entry.is_dir() {

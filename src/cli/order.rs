@@ -4,7 +4,6 @@
 
 use std::cmp::Ordering;
 
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 use super::CliError;
@@ -21,7 +20,7 @@ pub fn sort(items: &mut [Value], path: &str, object: impl Fn(&Value) -> &Value) 
     if !items.is_empty() && items.iter().all(|item| key(item).is_none()) {
         return Err(CliError::new(format!("couldn't find any field with path \"{path}\" in the list of objects")));
     }
-    items.order_by(|a, b| compare(key(a).as_ref(), key(b).as_ref()));
+    items.sort_by(|a, b| compare(key(a).as_ref(), key(b).as_ref()));
     Ok(())
 }
 

@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use phalanx_machine::lists::Order;
 use phalanx_machine::percent;
 pub use phalanx_why::text::selector_text;
 use serde_json::Value;
@@ -88,7 +87,7 @@ pub async fn all(client: &ApiClient, what: &str) -> Result<(Vec<Value>, Value), 
         .ok_or_else(|| CliError::new(format!("{what} is nothing that has pods")))?;
     let list = client.get(&format!("{pods_path}{}", query(&[("labelSelector", &selector)]))).await?;
     let mut pods = text::list_at(&list, "/items").to_vec();
-    pods.order_by_key(usefulness);
+    pods.sort_by_key(usefulness);
     Ok((pods, named))
 }
 

@@ -16,7 +16,8 @@ use axum::response::Response;
 use axum::serve::Listener;
 use clap::Args;
 use nix::sys::stat::{Mode, umask};
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio_util::either::Either;
 
 use super::console::forward::Way;
 use super::console::{refusal, refuse_others};
@@ -117,13 +118,13 @@ pub(super) enum Clients {
 }
 
 impl Listener for Clients {
-    type Io = phalanx_tasks::Stream;
+    type Io = Either<TcpStream, UnixStream>;
     type Addr = ();
 
     async fn accept(&mut self) -> (Self::Io, Self::Addr) {
         let client = match self {
-            Self::Port(listener) => phalanx_tasks::stream(Listener::accept(listener).await.0),
-            Self::Socket(listener) => phalanx_tasks::stream(Listener::accept(listener).await.0),
+            Self::Port(listener) => Either::Left(Listener::accept(listener).await.0),
+            Self::Socket(listener) => Either::Right(Listener::accept(listener).await.0),
         };
         (client, ())
     }

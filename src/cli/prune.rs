@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use phalanx_machine::lists::Gather;
 use serde_json::{Value, json};
 
 use super::apply::ApplyArgs;
@@ -98,7 +97,7 @@ pub async fn left_over(
 ) -> Result<Vec<(Resource, Value)>, CliError> {
     let kept: HashSet<String> = applied.iter().map(Intent::path).collect();
     let of_namespaces = applied.iter().filter(|intent| intent.resource.namespaced);
-    let namespaces: BTreeSet<&str> = of_namespaces.map(|intent| intent.namespace.as_str()).gather();
+    let namespaces: BTreeSet<&str> = of_namespaces.map(|intent| intent.namespace.as_str()).collect();
     // Who has not named the kinds cannot help it that one of them is deprecated.
     let unwarned = client.unwarned();
     let asker = if args.prune_allowlist.is_empty() { &unwarned } else { client };

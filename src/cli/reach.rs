@@ -13,7 +13,6 @@ use axum::http::Uri;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command};
 use kube::config::{AuthInfo, Cluster, Config, Kubeconfig, NamedAuthInfo, NamedCluster, NamedContext};
 use parking_lot::Mutex;
-use phalanx_machine::lists::Gather;
 use serde_json::{Map, Value};
 
 use super::client::Logins;
@@ -250,7 +249,7 @@ impl Reach {
         let user = named(USER, config.auth_infos.iter().map(|known| &known.name).collect())?;
         let is_about_cluster = [SERVER, AUTHORITY, INSECURE, SERVER_NAME].iter().any(|flag| self.get(flag).is_some());
         let field = |flag: &&str| Some((flag.trim_start_matches('-').to_owned(), Value::from(self.get(flag)?)));
-        let identity: Map<String, Value> = IDENTITY.iter().filter_map(field).gather();
+        let identity: Map<String, Value> = IDENTITY.iter().filter_map(field).collect();
         if cluster.is_none() && user.is_none() && identity.is_empty() && !is_about_cluster {
             return Ok(config);
         }

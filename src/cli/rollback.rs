@@ -5,7 +5,6 @@
 use std::collections::HashSet;
 
 use clap::Args;
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 use super::client::{ApiClient, JSON, Payload};
@@ -64,7 +63,7 @@ pub async fn run(args: RollbackArgs, global: &Global) -> Result<(), CliError> {
     let resources = Resources::discover(&client).await?;
     let mut targets = if args.what.is_empty() { everything(&resources) } else { resources.targets(&args.what)? };
     let turn = |plural: &str| FIRST.iter().position(|first| *first == plural).unwrap_or(FIRST.len());
-    targets.order_by_key(|target| turn(&target.resource.plural));
+    targets.sort_by_key(|target| turn(&target.resource.plural));
     let past = client.at(&args.to);
     let mut outcomes = Outcomes::new(args.trial, global.output());
     let (mut has_found, mut hidden, kinds) = (false, Hidden::default(), targets.len());

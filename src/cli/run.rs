@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use futures::StreamExt;
-use phalanx_machine::lists::Gather;
 use phalanx_machine::percent;
 use serde_json::{Value, json};
 
@@ -285,7 +284,7 @@ pub fn pairs(texts: &[String], what: &str) -> Result<Value, CliError> {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), Value::from(value))),
         _ => Err(CliError::new(format!("invalid {what}: {text}: expected NAME=VALUE"))),
     };
-    Ok(Value::Object(texts.iter().map(pair).try_gather()?))
+    Ok(Value::Object(texts.iter().map(pair).collect::<Result<_, _>>()?))
 }
 
 /// The environment of a container, from `NAME=VALUE` each.

@@ -3,7 +3,6 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
-use phalanx_machine::lists::{Gather, Order};
 use phalanx_machine::percent;
 use serde_json::{Map, Value, json};
 
@@ -239,7 +238,8 @@ pub async fn run(args: SetArgs, global: &Global) -> Result<(), CliError> {
                 Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), Value::from(value))),
                 _ => Err(CliError::new(format!("\"{pair}\": expected NAME=VALUE behind the objects"))),
             };
-            let labels: Map<String, Value> = labels.iter().flat_map(|word| word.split(',')).map(label).try_gather()?;
+            let labels: Map<String, Value> =
+                labels.iter().flat_map(|word| word.split(',')).map(label).collect::<Result<_, _>>()?;
             if labels.is_empty() {
                 return Err(CliError::new("which pods? Give their labels behind the objects, as NAME=VALUE"));
             }
@@ -359,7 +359,7 @@ fn change_of(container: &Value, fields: &Value) -> Value {
     if let Some(variables) = change.get_mut("env").and_then(Value::as_array_mut) {
         let order = order_after(list_at(container, "/env"), variables);
         // Kubernetes refuses a patch whose own order is another.
-        variables.order_by_key(|new| order.iter().position(|of| of["name"] == new["name"]));
+        variables.sort_by_key(|new| order.iter().position(|of| of["name"] == new["name"]));
         change["$setElementOrder/env"] = order.into();
     }
     change

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 
 use clap::{Args, Subcommand, ValueEnum};
-use phalanx_machine::lists::Order;
 use phalanx_machine::percent;
 use serde_json::Value;
 
@@ -144,7 +143,7 @@ fn total(pod: &Value) -> Amount {
 /// What was measured, in the order in which it is shown.
 fn sorted(items: &[Value], sort_by: Option<SortBy>, of: impl Fn(&Value) -> Amount) -> Vec<(&Value, Amount)> {
     let mut rows: Vec<(&Value, Amount)> = items.iter().map(|item| (item, of(item))).collect();
-    rows.order_by(|(a, uses_a), (b, uses_b)| {
+    rows.sort_by(|(a, uses_a), (b, uses_b)| {
         let most_first = match sort_by {
             Some(SortBy::Cpu) => uses_b.cpu.cmp(&uses_a.cpu),
             Some(SortBy::Memory) => uses_b.memory.cmp(&uses_a.memory),

@@ -245,12 +245,12 @@ where
             }
         };
         let handler = handler.clone();
-        tasks.spawn(phalanx_tasks::task(async move {
+        tasks.spawn(async move {
             let _permit = permit;
             if let Err(error) = answer(stream, handler.as_ref()).await {
                 tracing::debug!(%error, "a caller of the admin socket went away");
             }
-        }));
+        });
     }
 }
 

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use phalanx_actors::System;
 use phalanx_api::meta::STARTED_BY;
-use phalanx_machine::lists::Gather;
 
 use super::containers::{self, Isolation};
 use super::figures;
@@ -53,7 +52,7 @@ pub(super) async fn start(
     let config = AgentConfig {
         host_ip,
         inner_ip: near.and_then(|network| network.isolated.network.inner_ip()),
-        labels: member.server.iter().flat_map(|_| of_servers.clone()).chain(of_up).gather(),
+        labels: member.server.iter().flat_map(|_| of_servers.clone()).chain(of_up).collect(),
         eviction: config.eviction.clone(),
         cluster_dns: ClusterDns { addresses: vec![node.network.dns_service().into()], ..base.cluster_dns.clone() },
         ingress: config.ingress,

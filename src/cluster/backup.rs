@@ -27,7 +27,6 @@ use std::time::Duration;
 
 use phalanx_machine::errors::in_one_line;
 use phalanx_machine::files::{FileError, sync_directory};
-use phalanx_machine::lists::Gather;
 use phalanx_transport::server_name;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -106,7 +105,7 @@ fn record<T: DeserializeOwned>(copy: &StoreCopy, key: &'static str) -> Result<T,
 
 /// Runs what blocks where that is allowed.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    phalanx_tasks::blocking(work).await?
+    tokio::task::spawn_blocking(work).await?
 }
 
 /// Writes all that the cluster knows to a file in this server's directory, and says where.
@@ -455,7 +454,7 @@ impl Left {
             others.iter().filter(|one| one.server_id.is_some()).filter_map(|one| living.get_key_value(&one.name));
         let most = servers.max_by_key(|(_, last)| **last).filter(|(_, last)| **last > self.remains.copy.position());
         let ahead = most.map(|(name, _)| name.clone());
-        Ok(Living { names: living.into_keys().gather(), ahead })
+        Ok(Living { names: living.into_keys().collect(), ahead })
     }
 
     /// Has it begin anew, alone. `dir` is where it was looked for: what the others have left running there ends. Its old store stays beside the new one.

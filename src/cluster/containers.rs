@@ -434,7 +434,7 @@ pub(super) async fn forget(dir: &Path, node: &NodeFile) -> Result<(), Refusal> {
         None => {
             let dir = NodeDir(dir.into());
             let undone = cni::forget(&plugin_records(&dir)).await;
-            (undone, phalanx_tasks::blocking(move || unmount(&dir.agent())).await?)
+            (undone, tokio::task::spawn_blocking(move || unmount(&dir.agent())).await?)
         }
     };
     let had_plugins = plugin_records(&NodeDir(dir.into())).exists();

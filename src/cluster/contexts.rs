@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use phalanx_machine::errors::in_one_line;
-use phalanx_machine::lists::Gather;
 
 use super::member::Shared;
 use super::roles::api_address;
@@ -27,7 +26,7 @@ pub(super) async fn follow(member: Shared) {
             let advertised = &member.me.addresses.advertised;
             let own = (advertised.address.is_some() || advertised.api.is_some()).then_some(&member.me.node.member);
             let others = others.chain(own);
-            others.filter_map(|one| Some((one.name.clone(), format!("https://{}", api_address(one)?)))).gather()
+            others.filter_map(|one| Some((one.name.clone(), format!("https://{}", api_address(one)?)))).collect()
         };
         if let Err(error) = member.me.credentials.name_servers(&path, cluster, &others) {
             tracing::warn!(error = in_one_line(&error), "the kubeconfig does not name all servers");

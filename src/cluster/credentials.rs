@@ -19,7 +19,6 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use phalanx_machine::errors::in_one_line;
-use phalanx_machine::lists::Gather;
 use phalanx_transport::{Identity, Transport};
 use tokio::sync::watch;
 
@@ -202,7 +201,7 @@ impl Credentials {
         }
         let secs =
             |(name, until_s): (&String, &i64)| (name.as_str().into(), u64::try_from(*until_s).unwrap_or_default());
-        transport.set_outdated(outdated.iter().map(secs).gather());
+        transport.set_outdated(outdated.iter().map(secs).collect());
         if let Some(https) = self.https.get() {
             https.count_after(by_user(&outdated));
         }
@@ -359,7 +358,7 @@ fn replace_text(path: &Path, text: &str) -> Result<(), FileError> {
 }
 
 fn by_user(outdated: &Outdated) -> BTreeMap<String, i64> {
-    outdated.iter().map(|(name, until_s)| (node_user(name), *until_s)).gather()
+    outdated.iter().map(|(name, until_s)| (node_user(name), *until_s)).collect()
 }
 
 fn quic(identity: &ClientIdentity) -> Result<Identity, AuthorityError> {

@@ -18,7 +18,6 @@ use std::time::Duration;
 use phalanx_api::Kinds;
 use phalanx_api::validate::{dns_label, dns_subdomain};
 use phalanx_machine::errors::in_one_line;
-use phalanx_machine::lists::Gather;
 use phalanx_registry::VERSIONS_PREFIX;
 use phalanx_security::at_rest::{EncryptionFile, KeyError};
 use phalanx_store::{ReplicatedStore, SecretKey};
@@ -184,8 +183,8 @@ pub(super) async fn tell(member: &Shared, forget: bool) -> Result<Value, String>
     // What was opened stays in memory.
     let is_held = |key: &&String| now.held.contains(*key) || now.closed.contains_key(*key) || now.encrypted == 0;
     let leaves = now.key.as_ref().filter(|key| !is_held(key));
-    let closed: Map<String, Value> = now.closed.iter().map(|(key, of)| (key.clone(), json!(names(of)))).gather();
-    let holders: Map<String, Value> = now.closed.keys().map(|key| (key.clone(), json!(store.holders(key)))).gather();
+    let closed: Map<String, Value> = now.closed.iter().map(|(key, of)| (key.clone(), json!(names(of)))).collect();
+    let holders: Map<String, Value> = now.closed.keys().map(|key| (key.clone(), json!(store.holders(key)))).collect();
     let prefixes = now.prefixes.iter().filter(|prefix| !prefix.starts_with(VERSIONS_PREFIX));
     Ok(json!({
         "prefixes": prefixes.collect::<Vec<_>>(),

@@ -14,7 +14,6 @@ use super::membership::{API_NAMES, MembershipError};
 use super::ports::{self, reached};
 use super::{containers, encryption};
 use phalanx_machine::errors::root_cause;
-use phalanx_machine::lists::Gather;
 use phalanx_network::ClusterNetwork;
 use phalanx_security::join::{JoinRequest, JoinResponse, MemberRecord, Returning, answers, join_by};
 use phalanx_security::renewal::{Clock, now_s};
@@ -266,8 +265,8 @@ fn certify_names(
     wanted.extend(API_NAMES.into_iter().chain(["localhost"]).map(str::to_owned).chain(advertised.names()));
 
     let (given, before) = (own_certificate(config)?, before.names());
-    let present: BTreeSet<String> = given.names().into_iter().gather();
-    let names: BTreeSet<String> = present.iter().filter(|name| !before.contains(name)).cloned().chain(wanted).gather();
+    let present: BTreeSet<String> = given.names().into_iter().collect();
+    let names: BTreeSet<String> = present.iter().filter(|name| !before.contains(name)).cloned().chain(wanted).collect();
     if names == present {
         return Ok(());
     }

@@ -45,7 +45,7 @@ pub(super) fn serve(member: &Shared, system: &System, agent: &Arc<Agent>) {
         async move {
             allowed?;
             // Not on the thread that carries the leases.
-            let text = phalanx_tasks::blocking(move || text(&of, &system, &agent)).await;
+            let text = tokio::task::spawn_blocking(move || text(&of, &system, &agent)).await;
             text.map_err(|error| error.to_string())
         }
     });

@@ -181,9 +181,9 @@ pub(super) async fn open(
         shared: server.shared_api.map(|address| {
             let serving = watch::Sender::new(true);
             let sockets = Sockets::new(&member.me.dir, address);
-            tasks.spawn(phalanx_tasks::task(sockets.clone().give()));
+            tasks.spawn(sockets.clone().give());
             let shared = SharedAddress { address, serving: serving.subscribe(), sockets: sockets.clone() };
-            tasks.spawn(phalanx_tasks::task(tenure::keep_in_touch(member.leases.status(), serving, sockets)));
+            tasks.spawn(tenure::keep_in_touch(member.leases.status(), serving, sockets));
             shared
         }),
         client_ca: certificates(&credentials.trusted().borrow())?,

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use kube::Config;
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use phalanx_api::yaml;
-use phalanx_machine::lists::Gather;
 use serde_json::Value;
 
 /// Several files as one, by kubectl's rules: of what two of them have, or set, the first says it.
@@ -106,7 +105,7 @@ fn texts(value: Value) -> Value {
     match value {
         Value::Number(number) => Value::String(number.to_string()),
         Value::Array(items) => Value::Array(items.into_iter().map(texts).collect()),
-        Value::Object(fields) => Value::Object(fields.into_iter().map(|(name, value)| (name, texts(value))).gather()),
+        Value::Object(fields) => Value::Object(fields.into_iter().map(|(name, value)| (name, texts(value))).collect()),
         other => other,
     }
 }

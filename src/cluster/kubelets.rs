@@ -43,7 +43,7 @@ pub(super) fn serve(transport: &Transport, kubelets: Kubelets) {
         let client = std::str::from_utf8(&header).ok().and_then(|client| client.parse::<SocketAddr>().ok());
         async move {
             if let Some(client) = client {
-                kubelets.serve(&peer.node, client, phalanx_tasks::stream(tokio::io::join(recv, send))).await;
+                kubelets.serve(&peer.node, client, tokio::io::join(recv, send)).await;
             }
         }
     });
@@ -81,12 +81,12 @@ pub(super) async fn listen(member: Shared, listener: TcpListener) {
         match listener.accept().await {
             Ok((tcp, client)) => {
                 let member = member.clone();
-                connections.spawn(phalanx_tasks::task(async move {
+                connections.spawn(async move {
                     let _place = place;
                     if let Err(error) = carry(&member, tcp, client).await {
                         tracing::debug!(%client, %error, "a connection for a kubelet broke off");
                     }
-                }));
+                });
             }
             Err(error) => {
                 tracing::warn!(%error, "a connection for a kubelet cannot be taken");

@@ -565,7 +565,7 @@ impl LocalCluster {
         let word: Value = line.as_ref().ok().and_then(|line| serde_json::from_str(line).ok()).unwrap_or_default();
         if word["ready"] == true {
             // Reaped when it ends, for as long as this process lives; else by init.
-            phalanx_tasks::spawn(async move { child.wait().await });
+            tokio::spawn(async move { child.wait().await });
             return Ok(());
         }
         let why = word["why"].as_str().map(str::to_owned);

@@ -10,8 +10,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
-use phalanx_machine::lists::Gather;
-
 /// Nodes that one write speaks of.
 const AT_ONCE: usize = 64;
 
@@ -34,7 +32,7 @@ pub struct Marks {
 impl Marks {
     /// Of a leader that finds these written down.
     pub fn new(lost: impl IntoIterator<Item = String>) -> Marks {
-        Marks { written: lost.into_iter().gather(), ..Marks::default() }
+        Marks { written: lost.into_iter().collect(), ..Marks::default() }
     }
 
     pub fn lost(&mut self, node: &str, incarnation: u64) {

@@ -167,7 +167,6 @@ impl Member {
     }
 
     /// The same for a member that advertises something else from now on. Not `async`, so that a member is compiled here, and not by whoever starts one.
-    #[inline(never)]
     pub fn start_with(
         config: MemberConfig,
         advertised: Option<Advertised>,
@@ -284,7 +283,7 @@ impl Member {
                 () = fate.removed() => true,
             };
             if !takes_part {
-                tasks.spawn(phalanx_tasks::task(server::come_back(shared.clone())));
+                tasks.spawn(server::come_back(shared.clone()));
             }
         }
 
@@ -294,28 +293,24 @@ impl Member {
         actors.start_child(shared.renewal(Some(&agent))).await.map_err(|e| MemberError::Actors(e.into()))?;
         if let Some(listener) = kubelet {
             if let Some(listener) = kubelets::bind_inside(&listener, agent.node_ip()).await {
-                tasks.spawn(phalanx_tasks::task(kubelets::listen(shared.clone(), listener)));
+                tasks.spawn(kubelets::listen(shared.clone(), listener));
             }
-            tasks.spawn(phalanx_tasks::task(kubelets::listen(shared.clone(), listener)));
+            tasks.spawn(kubelets::listen(shared.clone(), listener));
         }
-        tasks.spawn(phalanx_tasks::task(containers::connect(agent.clone(), filter.clone(), shared.clone())));
-        tasks.spawn(phalanx_tasks::task(settings::keep_addresses(
+        tasks.spawn(containers::connect(agent.clone(), filter.clone(), shared.clone()));
+        tasks.spawn(settings::keep_addresses(
             shared.registry().map(|registry| registry.unasked()),
             config.load_balancer,
-        )));
+        ));
         if shared.server.is_some() {
-            tasks.spawn(phalanx_tasks::task(encryption::follow(shared.clone())));
-            tasks.spawn(phalanx_tasks::task(backup::schedule::follow(shared.clone())));
-            tasks.spawn(phalanx_tasks::task(contexts::follow(shared.clone())));
+            tasks.spawn(encryption::follow(shared.clone()));
+            tasks.spawn(backup::schedule::follow(shared.clone()));
+            tasks.spawn(contexts::follow(shared.clone()));
         }
-        tasks.spawn(phalanx_tasks::task(tenure::need_lease(shared.leases.clone(), agent.exclusive())));
-        tasks.spawn(phalanx_tasks::task(tenure::fence(system.clone(), shared.leases.status(), agent.lease())));
-        tasks.spawn(phalanx_tasks::task(tenure::share_sleep(
-            shared.leases.clone(),
-            shared.name().to_owned(),
-            shared.roster.members(),
-        )));
-        tasks.spawn(phalanx_tasks::task(removal::keep_out(shared.clone())));
+        tasks.spawn(tenure::need_lease(shared.leases.clone(), agent.exclusive()));
+        tasks.spawn(tenure::fence(system.clone(), shared.leases.status(), agent.lease()));
+        tasks.spawn(tenure::share_sleep(shared.leases.clone(), shared.name().to_owned(), shared.roster.members()));
+        tasks.spawn(removal::keep_out(shared.clone()));
 
         let dir = &shared.me.dir;
         let listener =
@@ -327,13 +322,13 @@ impl Member {
             agent: agent.clone(),
             stopping: stopping.clone(),
         };
-        tasks.spawn(phalanx_tasks::task(admin::serve(listener, move |request| administration.clone().answer(request))));
+        tasks.spawn(admin::serve(listener, move |request| administration.clone().answer(request)));
         identity::record_running(dir)?;
         let (removed, stop) = (fate.removed(), stopping.clone());
-        tasks.spawn(phalanx_tasks::task(async move {
+        tasks.spawn(async move {
             removed.await;
             stop.send_replace(Some(true));
-        }));
+        });
         let others = shared.roster.servers().borrow().iter().any(|server| server != shared.name());
         if entry == Entry::Returns && others {
             fate.first_word().await;

@@ -23,7 +23,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use phalanx_machine::lists::Gather;
 use phalanx_transport::server_name;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -294,7 +293,7 @@ impl Membership {
         }
         let number = cluster.next_index;
         cluster.next_index += 1;
-        let taken = self.members(Consistency::Local).await?.iter().map(|member| member.index).gather();
+        let taken = self.members(Consistency::Local).await?.iter().map(|member| member.index).collect();
         let member = MemberRecord {
             name: request.node.clone(),
             index: index_of(number, &taken, |index| cluster.network.node(index).is_some()),

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use phalanx_machine::errors::in_one_line;
-use phalanx_machine::lists::Gather;
 use phalanx_node::has_isolated;
 use phalanx_runtime::proc;
 use phalanx_runtime::shim::running::{RunningShim, shims};
@@ -37,7 +36,7 @@ pub(super) fn owner(node: &NodeFile) -> String {
 /// The same node is running from another directory, with containers.
 pub(super) async fn stop(dir: &NodeDir, node: &NodeFile) -> Result<(), MemberError> {
     let (own, me, members) = (dir.clone(), node.clone(), dir.members()?);
-    let stopped = phalanx_tasks::blocking(move || {
+    let stopped = tokio::task::spawn_blocking(move || {
         let found = find(&own, &me, &members, shims())?;
         terminate(&found);
         Ok::<_, MemberError>(found)
@@ -53,7 +52,7 @@ pub(super) async fn stop(dir: &NodeDir, node: &NodeFile) -> Result<(), MemberErr
         let agent = place.agent();
         let was_isolated = has_isolated(&agent) || has_isolated(&dir.agent());
         // It fails only by a panic, which is logged.
-        let _ = phalanx_tasks::blocking(move || processes::forget_pods(&agent)).await;
+        let _ = tokio::task::spawn_blocking(move || processes::forget_pods(&agent)).await;
         if was_isolated && let Err(error) = containers::forget(&place.0, known.as_ref().unwrap_or(node)).await {
             let error = in_one_line(&*error);
             tracing::warn!(dir = %place.0.display(), error, "cannot remove all mounts and routes of the previous directory");
@@ -129,7 +128,7 @@ fn terminate(found: &BTreeMap<PathBuf, Vec<RunningShim>>) {
             "containers of a previous directory are still running; stopping them, so that no pod runs twice"
         );
     }
-    let shims: BTreeSet<(i32, u64)> = found.values().flatten().map(|shim| (shim.pid, shim.start_ticks)).gather();
+    let shims: BTreeSet<(i32, u64)> = found.values().flatten().map(|shim| (shim.pid, shim.start_ticks)).collect();
     let is_shim = |process: &processes::Process| shims.contains(&(process.pid, process.start_ticks));
     let table = processes::table();
     // The runtime's own helpers stay: one of them may serve a volume that a container still writes to.

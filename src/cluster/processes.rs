@@ -8,7 +8,6 @@ use std::path::Path;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use phalanx_machine::lists::Gather;
 
 use super::layout::NodeDir;
 use phalanx_runtime::proc::{self, Stat};
@@ -31,7 +30,7 @@ pub struct Process {
 
 /// The process table. Zombies are left out: they are dead.
 pub fn table() -> BTreeMap<i32, Process> {
-    proc::processes().filter_map(living).map(|process| (process.pid, process)).gather()
+    proc::processes().filter_map(living).map(|process| (process.pid, process)).collect()
 }
 
 /// One process, if it lives.
@@ -64,7 +63,7 @@ pub fn of_node(table: &BTreeMap<i32, Process>, node: Option<(i32, u64)>, dir: &P
 
 /// The processes that `is_root` selects, and all their descendants.
 pub(super) fn with_descendants(table: &BTreeMap<i32, Process>, is_root: impl Fn(&Process) -> bool) -> BTreeSet<i32> {
-    let mut found: BTreeSet<i32> = table.values().filter(|p| is_root(p)).map(|p| p.pid).gather();
+    let mut found: BTreeSet<i32> = table.values().filter(|p| is_root(p)).map(|p| p.pid).collect();
     loop {
         let more: Vec<i32> =
             table.values().filter(|p| found.contains(&p.parent) && !found.contains(&p.pid)).map(|p| p.pid).collect();

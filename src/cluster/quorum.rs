@@ -3,7 +3,6 @@
 //!
 //! Must never call a cluster safe by the word of a server that is behind: who leads is asked.
 
-use phalanx_machine::lists::Gather;
 use phalanx_store::RESERVE_BYTES;
 use serde_json::{Value, json};
 
@@ -70,14 +69,14 @@ pub fn stand(leading: Option<&Value>, nodes: &[NodeAnswer]) -> Value {
             let behind = last?.saturating_sub(answer["store"]["applied"].as_u64()?);
             (behind > BEHIND_MAX).then(|| (node.name.clone(), behind.into()))
         })
-        .gather();
+        .collect();
     let short: serde_json::Map<String, Value> = nodes
         .iter()
         .filter_map(|node| {
             let free = node.answer.as_ref()?["store"]["freeBytes"].as_u64()? >> 20;
             (free < ROOM_MIB_MIN).then(|| (node.name.clone(), free.into()))
         })
-        .gather();
+        .collect();
     let spare = able - (all / 2 + 1);
     // Whoever hears from a leader holds a lease. A voter that nobody has asked may hear from one that those here do not reach.
     let is_any = |fenced: bool| answers().any(|answer| answer["fenced"] == fenced);

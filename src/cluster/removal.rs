@@ -255,7 +255,7 @@ impl Fate {
     ) -> Self {
         let (to, word) = watch::channel(Word::None);
         let (boot, kept_out, me) = (me.incarnation, me.kept_out.clone(), me.name().to_owned());
-        let task = phalanx_tasks::spawn(async move {
+        let task = tokio::spawn(async move {
             loop {
                 let is_server = |node: &str| node != me && servers.borrow().iter().any(|server| server == node);
                 match events.recv().await {

@@ -26,7 +26,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use phalanx_machine::errors::in_one_line;
-use phalanx_machine::lists::Gather;
 use phalanx_transport::{AskError, Remote};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -138,7 +137,7 @@ fn in_the_way(answers: &BTreeMap<String, Answer>, without_lost: bool) -> BTreeMa
         Answer::Unknowing => Some("it runs an earlier version".to_owned()),
         Answer::Lost => (!without_lost).then(|| "it is lost".to_owned()),
     };
-    answers.iter().filter_map(|(name, answer)| Some((name.as_str(), why(answer)?))).gather()
+    answers.iter().filter_map(|(name, answer)| Some((name.as_str(), why(answer)?))).collect()
 }
 
 /// Goes one step further, if all members are ready, and says how far it is; with `anew` it makes another root first, whatever is under way. With
@@ -230,7 +229,7 @@ async fn ask(member: &Shared, living: Vec<String>, asked: &Follow) -> BTreeMap<S
             (name, answer)
         }
     });
-    join_all(all).await.into_iter().gather()
+    join_all(all).await.into_iter().collect()
 }
 
 /// What is being done, for people.

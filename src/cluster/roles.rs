@@ -13,7 +13,6 @@ use phalanx_actors::{
     TimerRef,
 };
 use phalanx_machine::errors::in_one_line;
-use phalanx_machine::lists::Gather;
 use phalanx_transport::Transport;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -285,7 +284,7 @@ impl Leadership {
         }
         if self.ahead.is_none() {
             let ahead = watches::read_ahead();
-            let reading = self.runtime.spawn(phalanx_tasks::task(ahead.clone().follow(self.server.registry())));
+            let reading = self.runtime.spawn(ahead.clone().follow(self.server.registry()));
             self.ahead = Some((ahead, AbortOnDropHandle::new(reading)));
         }
     }
@@ -400,7 +399,7 @@ impl Leadership {
             fault: None,
         });
         let assignments = Assignments::start(&watches.pods, &runtime);
-        let lost: BTreeSet<&str> = lost.iter().map(String::as_str).gather();
+        let lost: BTreeSet<&str> = lost.iter().map(String::as_str).collect();
         let standings = Standings::new(members.iter().map(|member| {
             let is_lost = lost.contains(&*member.name);
             (member.name.clone(), if is_lost { Standing::Lost } else { Standing::Held })
@@ -439,7 +438,7 @@ impl Leadership {
             is_made: self.is_made.clone(),
         });
         let again = self.server.sessions.clone().keep_registered(watches.nodes.subscribe());
-        let registering = AbortOnDropHandle::new(self.runtime.spawn(phalanx_tasks::task(again)));
+        let registering = AbortOnDropHandle::new(self.runtime.spawn(again));
         self.nth += 1;
         self.term = Some(Term {
             nth: self.nth,
@@ -498,7 +497,7 @@ impl Leadership {
         let Some(term) = &mut self.term else { return };
         let members = self.roster.members();
         let members = members.borrow();
-        let names: BTreeSet<&str> = members.iter().map(|member| &*member.name).gather();
+        let names: BTreeSet<&str> = members.iter().map(|member| &*member.name).collect();
         for lease in self.leases.leases() {
             if names.contains(&*lease.node) {
                 continue;
@@ -572,7 +571,7 @@ impl Leadership {
 /// Where pods reach the API. A server that answers on its own machine alone is of use where no other does, as on a cluster of one machine.
 fn api_addresses<'a>(members: impl Iterator<Item = &'a MemberRecord>) -> BTreeSet<SocketAddr> {
     let servers = members.filter(|member| member.server_id.is_some());
-    let mut apis: BTreeSet<SocketAddr> = servers.filter_map(api_address).gather();
+    let mut apis: BTreeSet<SocketAddr> = servers.filter_map(api_address).collect();
     if apis.iter().any(|api| !api.ip().is_loopback()) {
         apis.retain(|api| !api.ip().is_loopback());
     }

@@ -111,7 +111,7 @@ pub(super) async fn store_config(
     // Who it is was written down behind its store.
     config.known = entry == Entry::Returns;
     let place = me.dir.0.clone();
-    let sync = phalanx_tasks::blocking(move || sync_time(&place)).await;
+    let sync = tokio::task::spawn_blocking(move || sync_time(&place)).await;
     // What cannot be measured has the usual time. A disk that takes nothing shows at once.
     config.timings = ElectionTimings::for_pace(sync.ok().and_then(Result::ok).unwrap_or_default(), round_trip);
     // Whatever the others measure, they are silent for as long.
@@ -284,7 +284,7 @@ impl Server {
             let (store, membership, roster) = (store.clone(), membership.clone(), roster.clone());
             // Not to stop half way when the asker gives up.
             async move {
-                let work = phalanx_tasks::spawn(async move {
+                let work = tokio::spawn(async move {
                     let members = membership.members(Consistency::Linearizable).await;
                     let members = members.map_err(|error| in_one_line(&error))?;
                     let record = members.iter().find(|r| *r.name == *peer.node).cloned();

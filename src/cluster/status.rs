@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use phalanx_machine::lists::Gather;
 use phalanx_security::join::MemberRecord;
 use phalanx_transport::{PeerInfo, PeerState};
 use serde_json::{Map, Value, json};
@@ -195,10 +194,10 @@ fn elsewhere(knows: Option<&Value>, nodes: &[NodeAnswer], is_elsewhere: impl Fn(
 /// `{node, rttMs}`, or null where all are down. `rttMs` has each that is up, by its node, and null where they are many.
 pub fn links(me: &str, members: &[MemberRecord], peers: &[PeerInfo]) -> Value {
     // The transport remembers whom it has ever met.
-    let others: BTreeSet<&str> = members.iter().map(|member| member.name.as_str()).filter(|name| *name != me).gather();
+    let others: BTreeSet<&str> = members.iter().map(|member| member.name.as_str()).filter(|name| *name != me).collect();
     let up: Vec<&PeerInfo> =
         peers.iter().filter(|peer| peer.state == PeerState::Connected && others.contains(&*peer.node)).collect();
-    let reached: BTreeSet<&str> = up.iter().map(|peer| &*peer.node).gather();
+    let reached: BTreeSet<&str> = up.iter().map(|peer| &*peer.node).collect();
     let tenths = |ms: f64| (ms * 10.0).round() / 10.0;
     let slowest = up
         .iter()
@@ -206,7 +205,7 @@ pub fn links(me: &str, members: &[MemberRecord], peers: &[PeerInfo]) -> Value {
         .max_by(|(one, _), (other, _)| one.total_cmp(other))
         .map(|(rtt_ms, node)| json!({"node": node, "rttMs": tenths(rtt_ms)}));
     let each = (others.len() <= LINKS_TOLD_MAX).then(|| {
-        up.iter().map(|peer| (peer.node.to_string(), json!(peer.rtt_ms.map(tenths)))).gather::<Map<String, Value>>()
+        up.iter().map(|peer| (peer.node.to_string(), json!(peer.rtt_ms.map(tenths)))).collect::<Map<String, Value>>()
     });
     json!({
         "up": reached.len(),

@@ -17,7 +17,6 @@ use std::time::Duration;
 use futures::future::join_all;
 use jiff::Timestamp;
 use phalanx_machine::errors::in_one_line;
-use phalanx_machine::lists::Gather;
 use phalanx_transport::{AskError, Remote};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -117,7 +116,7 @@ async fn tell(member: &Shared, members: Vec<String>, is_replaced: bool) -> BTree
             Some((name, why))
         }
     });
-    join_all(all).await.into_iter().flatten().gather()
+    join_all(all).await.into_iter().flatten().collect()
 }
 
 fn in_words(reasons: &BTreeMap<String, String>) -> String {

@@ -55,7 +55,6 @@ impl Witness {
     }
 
     /// See [`Member::start_with`](super::member::Member::start_with).
-    #[inline(never)]
     pub fn start_with(
         config: MemberConfig,
         advertised: Option<Advertised>,
@@ -138,25 +137,25 @@ impl Witness {
         actors.start_child(shared.renewal(None)).await.map_err(|e| MemberError::Actors(e.into()))?;
         let mut tasks = JoinSet::new();
         if server::has_moved(&shared.me, &store.status().members) {
-            tasks.spawn(phalanx_tasks::task(server::come_back(shared.clone())));
+            tasks.spawn(server::come_back(shared.clone()));
         }
-        tasks.spawn(phalanx_tasks::task(follow(shared.clone(), store.leadership())));
-        tasks.spawn(phalanx_tasks::task(removal::keep_out(shared.clone())));
+        tasks.spawn(follow(shared.clone(), store.leadership()));
+        tasks.spawn(removal::keep_out(shared.clone()));
         let dir = &shared.me.dir;
         let listener =
             admin::listen(dir).map_err(|source| MemberError::Socket { dir: dir.0.display().to_string(), source })?;
         let stopping = watch::Sender::new(false);
         let (of, tree, stop) = (shared.clone(), system.clone(), stopping.clone());
-        tasks.spawn(phalanx_tasks::task(admin::serve(listener, move |request| {
+        tasks.spawn(admin::serve(listener, move |request| {
             let answer = answer(&of, &tree, &stop, &request);
             async move { answer }
-        })));
+        }));
         identity::record_running(dir)?;
         let (removed, stop) = (fate.removed(), stopping.clone());
-        tasks.spawn(phalanx_tasks::task(async move {
+        tasks.spawn(async move {
             removed.await;
             stop.send_replace(true);
-        }));
+        });
         if entry == Entry::Returns {
             fate.first_word().await;
         }

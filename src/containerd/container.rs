@@ -59,7 +59,7 @@ impl CriContainer {
         let (tell, exit) = watch::channel(ended(status));
         if exit.borrow().is_none() {
             let (service, id, log, group) = (service.clone(), id.clone(), spec.log_path.clone(), group.clone());
-            phalanx_tasks::spawn(async move {
+            tokio::spawn(async move {
                 let mut running = service.running();
                 let mut log_look = interval_at(tokio::time::Instant::now() + LOG_LOOK, LOG_LOOK);
                 let mut memory_look = interval(MEMORY_LOOK);
@@ -114,7 +114,7 @@ impl CriContainer {
 /// Ends all processes of a container. True if there were any.
 async fn bury(group: &Cgroup) -> bool {
     let group = group.clone();
-    let killed = phalanx_tasks::blocking(move || {
+    let killed = tokio::task::spawn_blocking(move || {
         let (found, since) = (group.kill(), Instant::now());
         while group.kill() && since.elapsed() < END_MAX {
             std::thread::sleep(END_LOOK);
@@ -164,7 +164,7 @@ impl Container for CriContainer {
             // The image may have another signal for it, which containerd knows. Its answer comes when the container has ended.
             SIGTERM => {
                 let (mut runtime, request) = (self.service.runtime(), self.stop(PATIENCE_S));
-                phalanx_tasks::spawn(async move {
+                tokio::spawn(async move {
                     if let Err(error) = runtime.stop_container(request).await {
                         tracing::debug!(%error, "containerd was not there until a container had ended");
                     }
@@ -248,7 +248,7 @@ impl Container for CriContainer {
             return Err(RuntimeError::NotRunning);
         }
         let group = self.group.clone();
-        let read = phalanx_tasks::blocking(move || group.stats());
+        let read = tokio::task::spawn_blocking(move || group.stats());
         read.await.map_err(|error| RuntimeError::Start(error.to_string()))
     }
 

@@ -18,7 +18,6 @@ use phalanx_image::{
     Collected, Credentials, Disk, IDENTITY_TOKEN, ImageError, ImageService, PullPolicy, PullRequest, REGISTRY_TOKEN,
     ReadyImage, Settings, full_name, pinned, reference,
 };
-use phalanx_machine::lists::Order;
 use phalanx_runtime::Images;
 use serde_json::Value;
 use tonic::Status;
@@ -123,7 +122,7 @@ fn idle(
             idle.push((unused, image));
         }
     }
-    idle.order_by_key(|(unused, _)| std::cmp::Reverse(*unused));
+    idle.sort_by_key(|(unused, _)| std::cmp::Reverse(*unused));
     idle.into_iter().map(|(_, image)| image.clone()).collect()
 }
 

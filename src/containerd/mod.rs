@@ -90,7 +90,7 @@ impl CriRuntime {
         // What a killed agent was about to give to a container.
         staging::clear(&staging)?;
         let service = Service::new(socket.to_owned(), agent);
-        phalanx_tasks::spawn(remove_leftovers(Arc::downgrade(&service)));
+        tokio::spawn(remove_leftovers(Arc::downgrade(&service)));
         let images = CriImages::new(service.clone(), policy);
         Ok(Self { service, images, plugin, guards: Arc::default(), network: tokio::sync::OnceCell::new(), staging })
     }
@@ -422,7 +422,7 @@ async fn blocking(
     what: &'static str,
     work: impl FnOnce() -> std::io::Result<()> + Send + 'static,
 ) -> Result<(), RuntimeError> {
-    let done = phalanx_tasks::blocking(work).await.map_err(std::io::Error::other).and_then(|done| done);
+    let done = tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other).and_then(|done| done);
     done.map_err(|error| RuntimeError::Start(format!("cannot {what}: {error}")))
 }
 

@@ -98,7 +98,7 @@ impl Service {
             trouble: watch::Sender::default(),
         });
         let of = Arc::downgrade(&service);
-        phalanx_tasks::spawn(async move {
+        tokio::spawn(async move {
             loop {
                 tokio::time::sleep(LOOK).await;
                 let Some(service) = of.upgrade() else { return };

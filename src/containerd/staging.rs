@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
 use phalanx_machine::errors::in_one_line;
-use phalanx_machine::lists::Order;
 use phalanx_runtime::{Mount, RuntimeError, proc};
 
 /// Where the sources of a container's mounts are, for as long as this lives.
@@ -94,7 +93,7 @@ pub fn unmount(path: &Path) -> Result<(), RuntimeError> {
 /// The mount points of this process, deepest first.
 fn mounted() -> Vec<PathBuf> {
     let mut all: Vec<PathBuf> = proc::mounts().map(|mount| mount.mount_point).collect();
-    all.order_by_key(|place| std::cmp::Reverse(place.components().count()));
+    all.sort_by_key(|place| std::cmp::Reverse(place.components().count()));
     all
 }
 

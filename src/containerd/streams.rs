@@ -39,7 +39,7 @@ pub async fn open(url: &str, stdin: bool, tty: bool) -> io::Result<Session> {
     let streams = streams.into_iter().chain([(STDERR, "stderr", !tty), (RESIZE, "resize", tty)]);
     let streams: Vec<(u32, &'static str)> =
         streams.filter(|(_, _, wanted)| *wanted).map(|(stream, kind, _)| (stream, kind)).collect();
-    phalanx_tasks::spawn(async move {
+    tokio::spawn(async move {
         if let Err(error) = relay(connection, far, &streams).await {
             tracing::debug!(%error, "a connection to a container broke off");
         }
@@ -53,7 +53,7 @@ async fn connect(url: &str) -> io::Result<impl AsyncRead + AsyncWrite + Send + u
     let stream = TcpStream::connect(&authority).await?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-    phalanx_tasks::spawn(connection.with_upgrades());
+    tokio::spawn(connection.with_upgrades());
     let request = Request::post(uri.path())
         .header(HOST, authority)
         .header(CONNECTION, "Upgrade")

@@ -12,7 +12,6 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::ResourceQuota;
 use k8s_openapi::apimachinery::pkg::api::resource;
 use phalanx_api::quantity::Quantity;
-use phalanx_machine::lists::Gather;
 use phalanx_registry::{ApiObject, InformerEvent};
 use tokio::sync::broadcast;
 
@@ -97,7 +96,7 @@ fn left(quota: &ResourceQuota) -> BTreeMap<&str, Quantity> {
     let used = quota.status.as_ref().and_then(|status| status.used.as_ref());
     let hard = quota.spec.iter().flat_map(|spec| spec.hard.iter().flatten());
     let used = |name: &str| amount(used.and_then(|used| used.get(name)));
-    hard.map(|(name, most)| (name.as_str(), amount(Some(most)).minus(&used(name)))).gather()
+    hard.map(|(name, most)| (name.as_str(), amount(Some(most)).minus(&used(name)))).collect()
 }
 
 fn amount(text: Option<&resource::Quantity>) -> Quantity {

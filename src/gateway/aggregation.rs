@@ -30,7 +30,6 @@ use hyper::upgrade::OnUpgrade;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use parking_lot::Mutex;
 use phalanx_machine::errors::in_one_line;
-use phalanx_machine::lists::Order;
 use phalanx_machine::percent;
 use phalanx_network::any_certificate;
 use phalanx_network::ingress::headers::{Host, Origin, end_with_connection, to_pod, upgrade_of};
@@ -214,7 +213,7 @@ fn remotes(informer: &Informer<APIService>) -> Vec<(Object, Remote)> {
     let services = services.iter().filter_map(|service| serde_json::to_value(&**service).ok());
     let mut remotes: Vec<(Object, Remote)> =
         services.filter_map(|service| Remote::of(&service).map(|remote| (service, remote))).collect();
-    remotes.order_by(|(_, a), (_, b)| a.name.cmp(&b.name));
+    remotes.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
     remotes
 }
 

@@ -22,7 +22,6 @@ use axum::response::Response;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::Body as _;
-use phalanx_machine::lists::Gather;
 use rand::Rng;
 use serde_json::{Value, json};
 
@@ -263,7 +262,7 @@ fn event(came: &Came<'_>, level: Level, now: jiff::Timestamp) -> Value {
                 ("subresource", subresource),
             ];
             let said = parts.into_iter().filter(|(_, value)| !value.is_empty());
-            event["objectRef"] = Value::Object(said.map(|(part, value)| (part.to_owned(), value.into())).gather());
+            event["objectRef"] = Value::Object(said.map(|(part, value)| (part.to_owned(), value.into())).collect());
         }
     }
     event

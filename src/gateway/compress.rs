@@ -53,7 +53,7 @@ pub async fn answer(response: Response, places: &Semaphore) -> Response {
     let whole = body.collect().await.map_or_else(|_| Bytes::new(), |whole| whole.to_bytes());
     let text = whole.clone();
     // Some milliseconds for each megabyte, in which others are served.
-    let packed = phalanx_tasks::blocking(move || pack(&text)).await;
+    let packed = tokio::task::spawn_blocking(move || pack(&text)).await;
     let Ok(Ok(packed)) = packed else { return Response::from_parts(head, Body::from(whole)) };
     head.headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     head.headers.append(header::VARY, HeaderValue::from_static("Accept-Encoding"));

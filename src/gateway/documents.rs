@@ -8,7 +8,6 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::Response;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use phalanx_machine::lists::{Gather, Order};
 use serde_json::{Value, json};
 
 use super::aggregation::Others;
@@ -110,7 +109,7 @@ impl Documents {
             let url = format!("/openapi/v3/{path}?hash={hash}");
             Some((path, json!({"serverRelativeURL": url})))
         };
-        let mut paths: serde_json::Map<String, Value> = groups.into_iter().filter_map(entry).gather();
+        let mut paths: serde_json::Map<String, Value> = groups.into_iter().filter_map(entry).collect();
         for (path, document) in others.documents() {
             let url = format!("/openapi/v3/{path}?hash={}", document.hash);
             paths.entry(path).or_insert_with(|| json!({"serverRelativeURL": url}));
@@ -148,7 +147,7 @@ pub fn paths(kinds: &Kinds) -> Value {
         [group].into_iter().chain(versions)
     });
     let mut paths: Vec<String> = PATHS.into_iter().map(str::to_owned).chain(of_groups).collect();
-    paths.order();
+    paths.sort();
     json!({ "paths": paths })
 }
 

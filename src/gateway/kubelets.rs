@@ -13,7 +13,7 @@ use axum::{Extension, Router};
 use futures::future::BoxFuture;
 use phalanx_machine::errors::in_one_line;
 use phalanx_machine::percent;
-use phalanx_tasks::Stream;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
 
 use super::certificates::Certificates;
@@ -40,12 +40,21 @@ struct Kubelet {
 
 impl Kubelets {
     /// Answers a connection to a node until it ends. `client`: who has made it, as the node says. Not `async`, so that what answers is compiled here.
-    #[inline(never)]
-    pub fn serve<'a>(&'a self, node: &'a str, client: SocketAddr, stream: Stream) -> BoxFuture<'a, ()> {
+    pub fn serve<'a>(
+        &'a self,
+        node: &'a str,
+        client: SocketAddr,
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    ) -> BoxFuture<'a, ()> {
         Box::pin(self.serve_one(node, client, stream))
     }
 
-    async fn serve_one(&self, node: &str, client: SocketAddr, stream: Stream) {
+    async fn serve_one(
+        &self,
+        node: &str,
+        client: SocketAddr,
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    ) {
         let Ok(_place) = self.room.try_acquire() else {
             return tracing::debug!(%client, node, "too many connections to kubelets: one more is cut off");
         };

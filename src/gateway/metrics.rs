@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use axum::http::HeaderMap;
 use axum::response::Response;
-use phalanx_machine::lists::Gather;
 use serde_json::{Value, json};
 
 use super::negotiate::form;
@@ -82,7 +81,7 @@ async fn measure(gate: &Gate, kind: &Kind, objects: &[Object]) -> Vec<Object> {
         NODES => meta::name(object).to_owned(),
         _ => object["spec"]["nodeName"].as_str().unwrap_or_default().to_owned(),
     };
-    let nodes: BTreeSet<String> = objects.iter().map(place).filter(|node| !node.is_empty()).gather();
+    let nodes: BTreeSet<String> = objects.iter().map(place).filter(|node| !node.is_empty()).collect();
     let asked = nodes.into_iter().map(|node| async move {
         match gate.node_access.usage(&node).await {
             Ok(usage) => Some((node, usage)),

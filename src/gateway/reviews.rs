@@ -6,7 +6,6 @@
 use axum::body::Body;
 use axum::http::{HeaderMap, header};
 use axum::response::Response;
-use phalanx_machine::lists::Gather;
 use serde_json::{Value, json};
 
 use super::authorize::{Authorizer, Decision};
@@ -137,7 +136,7 @@ fn subject(spec: &Value) -> User {
         name: text(spec, "user").to_owned(),
         uid: text(spec, "uid").to_owned(),
         groups: texts(&spec["groups"]),
-        extra: extra.map(|(key, values)| (key.clone(), texts(values))).gather(),
+        extra: extra.map(|(key, values)| (key.clone(), texts(values))).collect(),
     }
 }
 

@@ -38,7 +38,7 @@ use super::lasting::{self, Lasting};
 use super::routes::{self, Gate, Peer};
 use super::{Extras, GatewayConfig, Listen, Patience, SharedAddress, aggregation, flow, respond, unread};
 use phalanx_security::renewal::{Clock, now_s};
-use phalanx_tasks::{Stream, stream};
+use tokio::io::{AsyncRead, AsyncWrite};
 
 /// Connections at once to an address, of which 10,000 may be watches of clients that speak HTTP/1; more wait in the socket's queue. As many may come
 /// over the nodes, in the place of their kubelets; more are cut off. A low limit of open files allows fewer: see [`open_files::admit`].
@@ -162,19 +162,18 @@ pub async fn start(config: GatewayConfig, clock: Clock, extras: Extras) -> Resul
     gate.join_patience = extras.patience.join;
     if let Some(issuers) = gate.issuers.clone() {
         let stopping = stopping.clone();
-        phalanx_tasks::spawn(async move { issuers.follow(stopping).await });
+        tokio::spawn(async move { issuers.follow(stopping).await });
     }
     let gate = Arc::new(gate);
     // Ends when the gateway stops.
-    phalanx_tasks::spawn(aggregation::follow(Arc::clone(&gate)));
-    phalanx_tasks::spawn(flow::follow(gate.flow.clone(), gate.registry.clone(), stopping.clone()));
-    phalanx_tasks::spawn(lasting::follow(lasting, gate.registry.clone(), stopping.clone()));
+    tokio::spawn(aggregation::follow(Arc::clone(&gate)));
+    tokio::spawn(flow::follow(gate.flow.clone(), gate.registry.clone(), stopping.clone()));
+    tokio::spawn(lasting::follow(lasting, gate.registry.clone(), stopping.clone()));
     let end = End { leaving: leaving.clone(), stopping: stopping.clone(), patience: extras.patience };
     let kubelets = Kubelets { gate: Arc::clone(&gate), tls: tls.clone(), end: end.clone(), room: room() };
     let router = routes::router(gate);
-    let sharing =
-        config.shared.map(|shared| phalanx_tasks::spawn(share(shared, tls.clone(), router.clone(), end.clone())));
-    let accepting = phalanx_tasks::spawn(accept(listener, room(), tls.clone(), router, end, std::future::pending()));
+    let sharing = config.shared.map(|shared| tokio::spawn(share(shared, tls.clone(), router.clone(), end.clone())));
+    let accepting = tokio::spawn(accept(listener, room(), tls.clone(), router, end, std::future::pending()));
     Ok(GatewayHandle {
         local_addr,
         leaving,
@@ -210,14 +209,7 @@ async fn share(mut shared: SharedAddress, tls: Certificates, router: Router, end
             while !left.is_cancelled() {
                 for socket in new_sockets(&shared, accepting.is_empty()).await {
                     let until = left.clone().cancelled_owned();
-                    accepting.spawn(phalanx_tasks::task(accept(
-                        socket,
-                        room.clone(),
-                        tls.clone(),
-                        router.clone(),
-                        end.clone(),
-                        until,
-                    )));
+                    accepting.spawn(accept(socket, room.clone(), tls.clone(), router.clone(), end.clone(), until));
                 }
                 tokio::time::sleep(SHARED_LOOK).await;
             }
@@ -307,10 +299,10 @@ async fn accept(
         match accepted.and_then(|accepted| open_files::admit(&accepted.0, Purpose::Api).map(|()| accepted)) {
             Ok((tcp, address)) => {
                 let served = serve(tcp, address, tls.clone(), router.clone(), end.clone());
-                connections.spawn(phalanx_tasks::task(async move {
+                connections.spawn(async move {
                     let _permit = permit;
                     served.await;
-                }));
+                });
             }
             Err(error) => {
                 // Most often too many open files: connections that end make room.
@@ -321,7 +313,7 @@ async fn accept(
     }
     // The kernel has connected them already, and would cut them off.
     for (tcp, address) in waiting(listener) {
-        connections.spawn(phalanx_tasks::task(serve(tcp, address, tls.clone(), router.clone(), end.clone())));
+        connections.spawn(serve(tcp, address, tls.clone(), router.clone(), end.clone()));
     }
     let drained = async { while connections.join_next().await.is_some() {} };
     tokio::pin!(drained);
@@ -366,14 +358,14 @@ async fn serve(tcp: TcpStream, address: SocketAddr, tls: Certificates, router: R
     // Only a matter of speed.
     let _ = tcp.set_nodelay(true);
     notice_silence(&tcp);
-    if let Err(error) = connection(stream(tcp), address, tls, router, end).await {
+    if let Err(error) = connection(tcp, address, tls, router, end).await {
         tracing::debug!(%address, error = in_one_line(&*error), "an HTTPS connection ended badly");
     }
 }
 
 /// Answers whoever is at the other end of a stream, which `address` names.
 pub(super) async fn connection(
-    client: Stream,
+    client: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     address: SocketAddr,
     tls: Certificates,
     router: Router,
@@ -413,7 +405,7 @@ pub(super) async fn connection(
     let mut server = auto::Builder::new(TokioExecutor::new());
     server.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_DEADLINE);
     server.http2().timer(TokioTimer::new()).keep_alive_interval(KEEP_ALIVE).keep_alive_timeout(KEEP_ALIVE_DEADLINE);
-    let serving = server.serve_connection_with_upgrades(TokioIo::new(stream(client)), service);
+    let serving = server.serve_connection_with_upgrades(TokioIo::new(client), service);
     tokio::pin!(serving);
     let unknown = async {
         tokio::time::sleep(patience.stranger).await;

@@ -49,7 +49,7 @@ impl Drop for Unread {
             && !body.is_end_stream()
             && let Ok(runtime) = Handle::try_current()
         {
-            runtime.spawn(phalanx_tasks::task(discard(body)));
+            runtime.spawn(discard(body));
         }
     }
 }

@@ -7,7 +7,6 @@ use std::fmt;
 
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use base64::{Engine, alphabet};
-use phalanx_machine::lists::{Gather, Order};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -76,7 +75,7 @@ impl Credentials {
             Some(Value::Null) => return Ok(vec![]),
             Some(_) => return Err(wrong(FORM)),
             // The older form has the registries at its top. What else is there are settings.
-            None => file.into_iter().filter(|(_, login)| is_login(login)).gather(),
+            None => file.into_iter().filter(|(_, login)| is_login(login)).collect(),
         };
         let mut all = vec![];
         for (registry, login) in logins {
@@ -130,7 +129,7 @@ impl Credentials {
     pub fn fitting<'a>(all: &'a [Self], host: &str, repository: &str) -> Vec<&'a Self> {
         let mut fitting: Vec<(String, &Self)> =
             all.iter().filter_map(|one| Some((one.fits(host, repository)?, one))).collect();
-        fitting.order_by(|(a, _), (b, _)| b.cmp(a));
+        fitting.sort_by(|(a, _), (b, _)| b.cmp(a));
         fitting.into_iter().map(|(_, one)| one).collect()
     }
 }

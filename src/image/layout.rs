@@ -13,7 +13,6 @@ use oci_spec::image::{
     ConfigBuilder, Descriptor, Digest, ImageConfigurationBuilder, ImageIndexBuilder, ImageManifestBuilder, MediaType,
     OciLayoutBuilder, RootFsBuilder,
 };
-use phalanx_machine::lists::Order;
 use tar::{EntryType, Header};
 
 use super::{ImageError, digest_of, full_name};
@@ -154,7 +153,7 @@ fn applets(busybox: &Path) -> Result<Vec<String>, ImageError> {
         .filter(|name| !name.is_empty() && !name.contains('/') && *name != "busybox")
         .map(str::to_owned)
         .collect();
-    applets.order();
+    applets.sort();
     applets.dedup();
     if !listed.status.success() || !applets.iter().any(|applet| applet == "sh") {
         let path = busybox.display();

@@ -11,7 +11,6 @@ use std::time::{Duration, SystemTime};
 use jiff::Timestamp;
 use oci_spec::image::{Digest, ImageConfiguration};
 use parking_lot::Mutex;
-use phalanx_machine::lists::Order;
 use tokio::sync::Semaphore;
 
 use super::policy::{Needs, Policy};
@@ -137,7 +136,7 @@ struct Inner {
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ImageError> + Send + 'static,
 ) -> Result<T, ImageError> {
-    match phalanx_tasks::blocking(work).await {
+    match tokio::task::spawn_blocking(work).await {
         Ok(done) => done,
         Err(error) => match error.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),
@@ -333,7 +332,7 @@ fn collect(store: &ImageStore, settings: &Settings, disk: Disk) -> Result<Collec
     };
     let mut idle: Vec<(SystemTime, Image)> =
         store.list()?.into_iter().filter_map(|image| Some((idle(&image)?, image))).collect();
-    idle.order_by_key(|(last, _)| *last);
+    idle.sort_by_key(|(last, _)| *last);
     let mut freed = 0;
     for (_, image) in idle {
         if freed >= excess {

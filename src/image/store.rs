@@ -23,7 +23,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use oci_spec::image::{Descriptor, Digest, DigestAlgorithm, ImageConfiguration, ImageManifest};
-use phalanx_machine::lists::{Gather, Order};
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
@@ -230,7 +229,7 @@ impl ImageStore {
             .into_values()
             .map(|(digest, names, indexes)| self.image(&digest, names, indexes))
             .collect::<Result<Vec<_>, _>>()?;
-        images.order_by(|a, b| a.names.cmp(&b.names));
+        images.sort_by(|a, b| a.names.cmp(&b.names));
         Ok(images)
     }
 
@@ -394,7 +393,7 @@ impl Locked<'_> {
 
     /// The digits of the manifests of all images that somebody needs.
     pub(super) fn used(&self) -> Result<BTreeSet<String>, ImageError> {
-        let named = self.store.names()?.into_values().map(|named| named.manifest.digest().to_owned()).gather();
+        let named = self.store.names()?.into_values().map(|named| named.manifest.digest().to_owned()).collect();
         self.store.used(&named)
     }
 

@@ -12,7 +12,6 @@ use std::time::SystemTime;
 
 use jiff::Timestamp;
 use oci_spec::image::Digest;
-use phalanx_machine::lists::Order;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
@@ -85,7 +84,7 @@ impl Record {
         store.replace(&path, &text)?;
         let written = |entry: &fs::DirEntry| entry.metadata().and_then(|of| of.modified()).unwrap_or(SystemTime::now());
         let mut all: Vec<_> = fs::read_dir(dir).map_err(ImageError::io(dir))?.flatten().collect();
-        all.order_by_key(written);
+        all.sort_by_key(written);
         for entry in all.iter().rev().skip(VETTED_MAX) {
             let _ = fs::remove_file(entry.path());
         }

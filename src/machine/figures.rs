@@ -15,8 +15,6 @@ use metrics::{
     Counter, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Label, Metadata, Recorder, SharedString, Unit,
 };
 
-use crate::lists::Order;
-
 /// The media type of [`Figures::text`].
 pub const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
@@ -83,7 +81,7 @@ impl Figures {
             (series, known.help.clone())
         };
         // By name first, as the format wants it.
-        series.order_by(|(one, _), (other, _)| one.cmp(other));
+        series.sort_by(|(one, _), (other, _)| one.cmp(other));
         let (mut text, mut last) = (String::new(), None);
         for (key, series) in &series {
             let name = key.name();

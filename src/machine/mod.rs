@@ -12,7 +12,6 @@ pub mod figures;
 pub mod files;
 mod inherited;
 pub mod landlock;
-pub mod lists;
 mod memory;
 pub mod open_files;
 pub mod percent;

@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use phalanx_machine::lists::Order;
 
 use super::pods::WayOut;
 use super::proxy::Proxy;
@@ -30,7 +29,7 @@ impl BothSides {
         for port in &mut ports {
             for endpoints in [&mut port.endpoints, &mut port.local_endpoints] {
                 endpoints.iter_mut().for_each(|endpoint| *endpoint = self.way_out.for_pods(*endpoint));
-                endpoints.order();
+                endpoints.sort();
             }
         }
         ports

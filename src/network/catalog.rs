@@ -9,7 +9,6 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass, NetworkPolicy};
-use phalanx_machine::lists::Gather;
 
 use super::objects::{Change, OUT_OF_SERVICE, Object, ObjectKey, SERVICE_NAME_LABEL, UNREACHABLE};
 use k8s_openapi::api::core::v1::NodeSpec;
@@ -90,7 +89,7 @@ impl Catalog {
             return Touched::default();
         }
         self.unreachable = ranges;
-        Touched { services: self.services.keys().cloned().gather(), ..Touched::default() }
+        Touched { services: self.services.keys().cloned().collect(), ..Touched::default() }
     }
 
     fn put(&mut self, key: ObjectKey, object: Object, touched: &mut Touched) {
@@ -238,7 +237,7 @@ impl Catalog {
         };
         let lost = specs.filter(is_dead);
         let ranges = lost.flat_map(|spec| spec.pod_cidrs.iter().flatten().chain(&spec.pod_cidr));
-        ranges.filter_map(|range| range.parse::<IpNet>().ok()).gather()
+        ranges.filter_map(|range| range.parse::<IpNet>().ok()).collect()
     }
 
     /// Whether a pod, by its uid, is an endpoint of any service, ready or not.

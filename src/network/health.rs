@@ -22,7 +22,6 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use k8s_openapi::api::core::v1::Node;
 use parking_lot::RwLock;
-use phalanx_machine::lists::Gather;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -107,7 +106,7 @@ impl Health {
         let mut ports = self.ports.lock();
         ports.retain(|port, _| wanted.contains(port));
         for port in wanted {
-            let listen = || Listener(self.runtime.spawn(phalanx_tasks::task(listen(port, self.state.clone()))));
+            let listen = || Listener(self.runtime.spawn(listen(port, self.state.clone())));
             ports.entry(port).or_insert_with(listen);
         }
     }
@@ -116,7 +115,7 @@ impl Health {
     fn count(&self, catalog: &Catalog, key: &ServiceKey) -> usize {
         let all = catalog.slices(key).flat_map(endpoints).filter(|endpoint| is_ready(endpoint));
         let here = all.filter(|endpoint| self.is_everywhere || endpoint.node_name.as_deref() == Some(&self.node));
-        here.filter_map(|endpoint| endpoint.addresses.first()).gather::<std::collections::BTreeSet<&String>>().len()
+        here.filter_map(|endpoint| endpoint.addresses.first()).collect::<std::collections::BTreeSet<&String>>().len()
     }
 }
 
@@ -148,7 +147,7 @@ async fn listen(port: u16, state: Arc<RwLock<State>>) {
             continue;
         };
         let state = state.clone();
-        phalanx_tasks::spawn(async move {
+        tokio::spawn(async move {
             let _place = place;
             // Who says nothing is of no interest.
             let _ = timeout(Duration::from_millis(ANSWER_MS), talk(client, port, state)).await;

@@ -12,7 +12,6 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Service, ServicePort as PortV1, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
-use phalanx_machine::lists::Order;
 
 use super::catalog::{Catalog, ServiceKey, endpoints};
 use super::{Protocol, ServicePort};
@@ -413,7 +412,7 @@ fn parsed<'a, T: std::str::FromStr>(texts: impl IntoIterator<Item = &'a String>)
 }
 
 fn tidy<T: Ord>(list: &mut Vec<T>) {
-    list.order();
+    list.sort();
     list.dedup();
 }
 

@@ -279,7 +279,7 @@ impl Base {
         }
         self.images.lock().insert(container.name.clone(), image.id.clone());
         let dir = spec.dir.clone();
-        let kept = phalanx_tasks::blocking(move || {
+        let kept = tokio::task::spawn_blocking(move || {
             std::fs::create_dir_all(&dir).map_err(RuntimeError::io("cannot create", &dir))?;
             images.iter().chain([&image]).try_for_each(|image| image.keep_for(&dir)).map_err(unusable)
         });

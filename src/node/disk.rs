@@ -28,7 +28,6 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use parking_lot::Mutex;
-use phalanx_machine::lists::{Gather, Order};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -134,7 +133,7 @@ impl Layout {
             .flatten()
             .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
             .collect();
-        found.order();
+        found.sort();
         found
     }
 
@@ -344,7 +343,7 @@ impl Assignments {
                 last.is_some_and(|attempt| process::is_held(&layout.attempt(known.uid(), &container.name, attempt)))
             })
         };
-        let plain = by_uid.values().filter(is_plain).map(|known| known.uid().to_owned()).gather();
+        let plain = by_uid.values().filter(is_plain).map(|known| known.uid().to_owned()).collect();
         let exclusive = watch::Sender::new(has_exclusive(&by_uid));
         let (by_uid, plain) = (Mutex::new(by_uid), Mutex::new(plain));
         Ok(Self { layout, by_uid, unwritten: Mutex::default(), exclusive, plain })

@@ -7,7 +7,6 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{Container, EnvVarSource, Pod, ResourceFieldSelector};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use phalanx_machine::lists::Order;
 
 pub use phalanx_plane::{Source, SourceKind};
 use phalanx_runtime::env_text;
@@ -56,7 +55,7 @@ pub fn references(container: &Container) -> Vec<(SourceKind, String)> {
         found.extend(source.config_map_key_ref.as_ref().map(|of| (SourceKind::ConfigMap, of.name.clone())));
         found.extend(source.secret_key_ref.as_ref().map(|of| (SourceKind::Secret, of.name.clone())));
     }
-    found.order();
+    found.sort();
     found.dedup();
     found
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use metrics::{Counter, Histogram};
 use phalanx_machine::figures::Figures;
-use phalanx_machine::lists::Gather;
 
 use super::Agent;
 use super::container::Part;
@@ -117,7 +116,7 @@ impl Agent {
         metrics::gauge!(description: "Containers that run", "kubelet_running_containers", "container_state" => "running")
             .set(running.len() as f64);
         metrics::gauge!(description: "Pods of which a container runs", "kubelet_running_pods")
-            .set(running.into_iter().gather::<BTreeSet<String>>().len() as f64);
+            .set(running.into_iter().collect::<BTreeSet<String>>().len() as f64);
     }
 }
 

@@ -10,7 +10,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 
 use phalanx_machine::errors::in_one_line;
 use phalanx_machine::percent;
-use phalanx_tasks::Stream;
+use tokio::io::{AsyncRead, AsyncWrite};
 
 /// What stands before a message: whether it is compressed, in one byte, and its length in four.
 const FRAME_LEN: usize = 5;
@@ -34,7 +34,7 @@ pub enum CallError {
 /// # Errors
 /// The server refuses, is not understood, or answers with more than `answer_bytes_max`.
 pub async fn call(
-    stream: Stream,
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     head: Builder,
     message: &[u8],
     answer_bytes_max: usize,
@@ -49,7 +49,7 @@ pub async fn call(
 /// # Errors
 /// As of [`call`], or the server is gone.
 pub async fn listen(
-    stream: Stream,
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     head: Builder,
     message: &[u8],
     answer_bytes_max: usize,

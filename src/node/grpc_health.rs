@@ -18,7 +18,7 @@ const UNIMPLEMENTED: &str = "12";
 pub(crate) async fn check(stream: TcpStream, authority: &str, service: &str) -> Result<(), String> {
     let method = hyper::Request::post(format!("http://{authority}/grpc.health.v1.Health/Check"))
         .header("user-agent", "kube-probe/1.36");
-    match grpc::call(phalanx_tasks::stream(stream), method, &question(service), ANSWER_BYTES_MAX).await {
+    match grpc::call(stream, method, &question(service), ANSWER_BYTES_MAX).await {
         Ok(answer) => healthy(&answer),
         Err(CallError::Refused { status, .. }) if status == UNIMPLEMENTED => {
             Err("error: this server does not implement the grpc health protocol (grpc.health.v1.Health)".to_owned())

@@ -67,7 +67,7 @@ pub(crate) async fn remove_forgotten(assignments: &Assignments, runtimes: &Runti
             tracing::warn!(uid, "containers run here of a pod that nobody knows; they are left alone");
             continue;
         }
-        let _ = phalanx_tasks::blocking(move || paths.iter().for_each(|path| remove(path))).await;
+        let _ = tokio::task::spawn_blocking(move || paths.iter().for_each(|path| remove(path))).await;
     }
 }
 

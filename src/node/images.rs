@@ -10,7 +10,6 @@ use tokio::sync::Notify;
 
 use phalanx_image::{Collected, ImageError, ImageService};
 use phalanx_machine::errors::in_one_line;
-use phalanx_machine::lists::Order;
 use phalanx_runtime::Runtimes;
 
 /// kubelet's `nodeStatusMaxImages`.
@@ -54,7 +53,7 @@ impl Images {
                 return tracing::debug!(error = %in_one_line(&error), "the images of this node cannot be listed");
             }
         };
-        images.order_by_key(|image| Reverse(image.bytes()));
+        images.sort_by_key(|image| Reverse(image.bytes()));
         let listed = images.iter().take(IMAGES_MAX).map(|image| ContainerImage {
             names: Some(image.ids().into_iter().chain(image.names.clone()).collect()),
             size_bytes: i64::try_from(image.bytes()).ok(),

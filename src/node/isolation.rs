@@ -10,7 +10,6 @@ use k8s_openapi::api::core::v1::{
     AppArmorProfile, Container, Pod, PodSecurityContext, PodSpec, SeccompProfile, SecurityContext,
 };
 use oci_spec::image::ImageConfiguration;
-use phalanx_machine::lists::{Gather, Order};
 
 use super::disk::containers;
 use super::limits::{container_resources, pod_resources, qos};
@@ -234,7 +233,7 @@ fn image_volumes(image: &ImageConfiguration, mounts: &[Mount]) -> Vec<PathBuf> {
             && !mounts.iter().any(|mount| path.starts_with(&mount.destination))
     };
     // In this order what lies deeper comes later.
-    named.map(path).filter(usable).gather::<BTreeSet<PathBuf>>().into_iter().collect()
+    named.map(path).filter(usable).collect::<BTreeSet<PathBuf>>().into_iter().collect()
 }
 
 /// How a container is kept apart. `layers` and `mounts` are passed on.
@@ -279,7 +278,7 @@ fn user(
     for group in shared.into_iter().flat_map(|of| of.supplemental_groups.iter().flatten().chain(&of.fs_group)) {
         groups.extend(id(Some(*group), "supplemental group")?);
     }
-    groups.order();
+    groups.sort();
     groups.dedup();
     Ok(User {
         image: image.config().as_ref().and_then(|config| config.user().clone()).unwrap_or_default(),

@@ -89,7 +89,7 @@ fn open(
     let path = layout.pod_logs(namespace, pod, uid).join(&container).join(format!("{attempt}.log"));
     let run = Run { layout: layout.clone(), uid: uid.to_owned(), container, attempt };
     let (to, from) = mpsc::channel(CHUNKS_WAITING);
-    phalanx_tasks::spawn(async move {
+    tokio::spawn(async move {
         let mut out = Output::new(to, request);
         if let Err(Stop::Failed(error)) = read(&path, &run, &mut out).await {
             let _ = out.to.send(Err(error)).await;
@@ -139,7 +139,7 @@ struct Run {
 impl Run {
     async fn is_over(&self) -> bool {
         let (layout, uid) = (self.layout.clone(), self.uid.clone());
-        let status = phalanx_tasks::blocking(move || layout.read_status(&uid)).await.ok().flatten();
+        let status = tokio::task::spawn_blocking(move || layout.read_status(&uid)).await.ok().flatten();
         let Some(status) = status else { return true };
         let running =
             find(&status, &self.container).filter(|of| of.state.as_ref().is_some_and(|of| of.running.is_some()));
@@ -292,7 +292,7 @@ fn files(log: &Path) -> Vec<(u64, PathBuf)> {
 /// Opens the first file of a log from this number on that there is.
 async fn open_from(log: &Path, number: u64) -> io::Result<Option<(u64, File)>> {
     let log = log.to_owned();
-    let opened = phalanx_tasks::blocking(move || {
+    let opened = tokio::task::spawn_blocking(move || {
         loop {
             let Some((found, path)) = files(&log).into_iter().find(|(of, _)| *of >= number) else { return Ok(None) };
             match container_log::open(&path) {

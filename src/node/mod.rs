@@ -75,7 +75,6 @@ use futures::{FutureExt, Stream};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use phalanx_actors::{Actor, Backoff, ChildSpec, Strategy, SupervisorSpec, System};
-use phalanx_machine::lists::Gather;
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -438,7 +437,7 @@ impl Agent {
         let mut left = BTreeSet::new();
         let runs = |container: &Arc<dyn Container>| container.wait().now_or_never().is_none();
         let running = self.doors.running().into_iter().filter(|(_, container)| runs(container));
-        let running: BTreeSet<String> = running.map(|((uid, _), _)| uid).gather();
+        let running: BTreeSet<String> = running.map(|((uid, _), _)| uid).collect();
         for known in self.assignments.all() {
             // A full mailbox holds a Wake already, and an actor that begins looks by itself.
             let _ = system.named::<PodActor>(&format!("agent/pods/{}", known.key())).tell(Wake);

@@ -37,7 +37,6 @@ use super::status::{
 use super::sync::own_grace;
 use super::{Agent, crash_loop, handler};
 use phalanx_machine::errors::in_one_line;
-use phalanx_machine::lists::Gather;
 use phalanx_pods::has_ended;
 use phalanx_runtime::Runtime;
 
@@ -411,7 +410,7 @@ impl PodActor {
             name: assignment.name().to_owned(),
             uid: self.uid.clone(),
             status,
-            memory_peaks: slots.filter_map(peak).gather(),
+            memory_peaks: slots.filter_map(peak).collect(),
         }
     }
 

@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use phalanx_machine::lists::{Gather, Order};
 use serde::{Deserialize, Serialize};
 
 use super::disk::Assignment;
@@ -60,7 +59,7 @@ impl Pending {
 fn resources(pod: &Pod) -> BTreeMap<String, ResourceRequirements> {
     let containers =
         pod.spec.iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
-    containers.map(|of| (of.name.clone(), of.resources.clone().unwrap_or_default())).gather()
+    containers.map(|of| (of.name.clone(), of.resources.clone().unwrap_or_default())).collect()
 }
 
 /// What is asked for the pod as a whole.
@@ -116,7 +115,7 @@ pub fn settle(running: &[Assignment], allocatable: &BTreeMap<String, Quantity>, 
     let mut held: Vec<[i64; 2]> = running.iter().map(|known| asked(&known.allocated_pod())).collect();
     let mut order: Vec<usize> = (0..running.len()).filter(|at| running[*at].is_unsettled()).collect();
     // Who gives something back makes room; then, as in Kubernetes, who matters most and who has waited longest.
-    order.order_by_key(|at| {
+    order.sort_by_key(|at| {
         let known = &running[*at];
         let grows = asked(&known.pod).iter().zip(held[*at]).any(|(wanted, held)| *wanted > held);
         let priority = known.pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);

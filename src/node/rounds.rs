@@ -80,7 +80,7 @@ impl Rounds {
         loop {
             self.past.keep();
             let (assignments, images) = (self.assignments.clone(), self.images.clone());
-            let walk = phalanx_tasks::blocking(move || {
+            let walk = tokio::task::spawn_blocking(move || {
                 compress_logs(&assignments);
                 images.list();
             });

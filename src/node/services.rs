@@ -25,7 +25,6 @@ use k8s_openapi::api::core::v1::{Pod, PodIP, PodStatus, Service};
 use parking_lot::{Mutex, RwLock};
 use phalanx_actors::{Actor, Ctx, Exit};
 use phalanx_api::service::{BALANCED, BALANCED_BY};
-use phalanx_machine::lists::Gather;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::runtime::Handle;
@@ -154,7 +153,7 @@ impl Services {
             addresses,
             files,
         };
-        let all: BTreeSet<ServiceKey> = services.catalog.read().services().map(|(key, _)| key.clone()).gather();
+        let all: BTreeSet<ServiceKey> = services.catalog.read().services().map(|(key, _)| key.clone()).collect();
         services.name(&all);
         services.balance(&all);
         Ok(services)
@@ -207,7 +206,7 @@ impl Services {
                 (of.pods.values().cloned().chain(self.untold(of)).collect(), of.namespaces.values().cloned().collect());
             (policies, pods, namespaces)
         });
-        let work = phalanx_tasks::blocking(move || {
+        let work = tokio::task::spawn_blocking(move || {
             let policies: Vec<_> = policies.iter().map(|of| &**of).collect();
             let (pods, namespaces): (Vec<_>, Vec<_>) =
                 (pods.iter().map(|of| &**of).collect(), namespaces.iter().map(|of| &**of).collect());
@@ -316,7 +315,7 @@ async fn resolve(services: Arc<Services>) {
             config.cluster_dns.addresses.clone(),
         );
         let start = config.pod_reach.clone().within(start);
-        match services.runtime.spawn(phalanx_tasks::task(start)).await {
+        match services.runtime.spawn(start).await {
             Ok(Ok(Ok(server))) => *services.dns.lock() = Some(server),
             Ok(Ok(Err(error))) => tracing::warn!(error = %in_one_line(&error), "names of services cannot be asked for"),
             Ok(Err(error)) => {
@@ -341,7 +340,7 @@ async fn keep(services: Arc<Services>, mut changed: watch::Receiver<()>, is_sync
         let begun = Instant::now();
         let (revision, objects) = services.look(|catalog| (*services.revision.lock(), catalog.objects()));
         let file = services.files[usize::from(is_synced)].clone();
-        let written = phalanx_tasks::blocking(move || {
+        let written = tokio::task::spawn_blocking(move || {
             let objects = objects.into_iter().map(|(key, object)| (key.kind, object)).collect();
             let text = phalanx_api::typed_text(&Kept { revision, objects })?;
             super::disk::replace(&file, &text, is_synced)

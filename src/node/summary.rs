@@ -62,10 +62,10 @@ impl Summaries {
     pub async fn summary(self: &Arc<Self>) -> Value {
         let (look, usage) = self.meter.seen().await;
         let walker = self.clone();
-        let walk = phalanx_tasks::blocking(move || walker.measure_disks());
+        let walk = tokio::task::spawn_blocking(move || walker.measure_disks());
         let (_, claimed) = tokio::join!(tokio::time::timeout(DISK_PATIENCE, walk), self.claimed());
         let of = self.clone();
-        let summary = phalanx_tasks::blocking(move || {
+        let summary = tokio::task::spawn_blocking(move || {
             let pods = of.assignments.all();
             let mut summary = json!({
                 "node": of.node_summary(&look, &usage),

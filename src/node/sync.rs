@@ -14,7 +14,6 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use phalanx_actors::{
     Actor, Backoff, ChildError, ChildSpec, Ctx, Exit, Handler, Message, Reply, Restart, System, TimerRef,
 };
-use phalanx_machine::lists::Gather;
 use tokio::sync::Notify;
 
 use self::fencing::Renewals;
@@ -302,7 +301,7 @@ impl SyncActor {
             name: &self.agent.config.node,
             labels: &self.labels,
             allocatable: &allocatable,
-            devices: &devices.into_keys().gather(),
+            devices: &devices.into_keys().collect(),
             pressures: &pressures,
             no_apparmor: Machine::look().no_apparmor(isolates),
         };

@@ -25,7 +25,6 @@ use tokio::sync::{mpsc, watch};
 
 use self::storage::{DrivenVolume, StorageDriver, VolumeOf};
 use phalanx_api::validate::is_extended_resource;
-use phalanx_machine::lists::Gather;
 use phalanx_network::objects::{Change, Object, ObjectKey};
 
 /// Where a pod's configuration comes from.
@@ -198,12 +197,12 @@ pub trait ControlPlane: Send + Sync + 'static {
         Ok(match kind {
             SourceKind::ConfigMap => self.config_map(namespace, name).await?.map(|map| {
                 let text = map.data.into_iter().flatten().map(|(key, value)| (key, value.into_bytes()));
-                text.chain(map.binary_data.into_iter().flatten().map(|(key, value)| (key, value.0))).gather()
+                text.chain(map.binary_data.into_iter().flatten().map(|(key, value)| (key, value.0))).collect()
             }),
             SourceKind::Secret => self
                 .secret(namespace, name)
                 .await?
-                .map(|secret| secret.data.into_iter().flatten().map(|(key, value)| (key, value.0)).gather()),
+                .map(|secret| secret.data.into_iter().flatten().map(|(key, value)| (key, value.0)).collect()),
         })
     }
 
@@ -211,7 +210,7 @@ pub trait ControlPlane: Send + Sync + 'static {
     async fn variables(&self, kind: SourceKind, namespace: &str, name: &str) -> Result<Source, ControlPlaneError> {
         let SourceKind::ConfigMap = kind else { return self.source(kind, namespace, name).await };
         let text =
-            |map: ConfigMap| map.data.into_iter().flatten().map(|(key, value)| (key, value.into_bytes())).gather();
+            |map: ConfigMap| map.data.into_iter().flatten().map(|(key, value)| (key, value.into_bytes())).collect();
         Ok(self.config_map(namespace, name).await?.map(text))
     }
 

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaimSpec, TopologySelectorTerm};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use phalanx_machine::lists::Order;
 
 use super::peers::requirements;
 use super::requests::{Operator, Requirement, Term, whole};
@@ -183,8 +182,8 @@ impl FreeVolumes {
     fn side_by_side(&self, mut claims: Vec<Wanted<'_>>) -> Option<Vec<Term>> {
         let mut suiting: Vec<&Free> = self.0.values().collect();
         suiting.retain(|free| claims.iter().any(|claim| free.suits(claim)));
-        suiting.order_by_key(|free| free.bytes);
-        claims.order_by_key(|claim| claim.bytes);
+        suiting.sort_by_key(|free| free.bytes);
+        claims.sort_by_key(|claim| claim.bytes);
         let (mut label, mut by_place) = (None, BTreeMap::<&str, Vec<&Free>>::new());
         for free in suiting {
             let (key, value) = only_place(free.places.as_deref()?)?;

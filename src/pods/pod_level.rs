@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use phalanx_machine::lists::Gather;
 
 /// Whether a pod as a whole may have it: processor time, memory and huge pages.
 fn is_shared(resource: &str) -> bool {
@@ -34,13 +33,13 @@ pub fn requests(spec: &PodSpec) -> BTreeMap<&str, &Quantity> {
     let limits = resources.limits.iter().flatten();
     let limits = limits.filter(|(name, _)| is_huge_pages(name) || !containers().any(|of| asks(of, name)));
     let all = limits.chain(resources.requests.iter().flatten());
-    all.filter(|(name, _)| is_shared(name)).map(|(name, amount)| (&**name, amount)).gather()
+    all.filter(|(name, _)| is_shared(name)).map(|(name, amount)| (&**name, amount)).collect()
 }
 
 /// The limits of the pod as a whole. A container without a limit of its own has them.
 pub fn limits(spec: &PodSpec) -> BTreeMap<&str, &Quantity> {
     let limits = resources(spec).and_then(|resources| resources.limits.as_ref()).into_iter().flatten();
-    limits.filter(|(name, _)| is_shared(name)).map(|(name, amount)| (&**name, amount)).gather()
+    limits.filter(|(name, _)| is_shared(name)).map(|(name, amount)| (&**name, amount)).collect()
 }
 
 #[cfg(test)]

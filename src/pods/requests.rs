@@ -11,7 +11,6 @@ use k8s_openapi::api::core::v1::{
     Container, ContainerStatus, NodeSelectorRequirement, NodeSelectorTerm, Pod, PodSpec, PodStatus, Toleration,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use phalanx_machine::lists::Gather;
 
 use super::needs::Need;
 use super::peers::Peer;
@@ -392,7 +391,7 @@ impl Amounts {
         if asked.is_empty() {
             return Amounts::default();
         }
-        Amounts::of_quantities(&asked.into_iter().map(|(name, amount)| (name.to_owned(), amount.clone())).gather())
+        Amounts::of_quantities(&asked.into_iter().map(|(name, amount)| (name.to_owned(), amount.clone())).collect())
     }
 
     fn replace_by(&mut self, other: Amounts) {

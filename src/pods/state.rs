@@ -12,7 +12,6 @@ use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 use phalanx_api::disruption::DISRUPTION_TARGET;
 use phalanx_api::kinds::{NODE_STOPPED, pod_has_ended as has_ended};
 use phalanx_api::meta::DELETION_COST;
-use phalanx_machine::lists::Order;
 
 pub fn phase(pod: &Pod) -> &str {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
@@ -105,7 +104,7 @@ pub fn to_delete(pods: &[Arc<Pod>], related: &[Arc<Pod>], count: usize) -> Vec<A
     }
     let rank = |pod: &Pod| node_name(pod).and_then(|node| crowd.get(node)).copied().unwrap_or(0);
     let mut order: Vec<&Arc<Pod>> = pods.iter().collect();
-    order.order_by(|a, b| goes_before(a, rank(a), b, rank(b)));
+    order.sort_by(|a, b| goes_before(a, rank(a), b, rank(b)));
     order.into_iter().take(count).cloned().collect()
 }
 

@@ -13,7 +13,6 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, Pod, Volume};
 use k8s_openapi::api::storage::v1::StorageClass;
-use phalanx_machine::lists::Order;
 
 use super::capacities::Capacities;
 use super::free_volumes::{FreeVolumes, LateClass, requested};
@@ -111,7 +110,7 @@ pub fn claims_in_use(pod: &Pod) -> Box<[Arc<str>]> {
     let shared = claims(pod).filter(|(_, is_own)| !is_own);
     let mut keys: Vec<Arc<str>> =
         shared.map(|(name, _)| Arc::from(key(pod.metadata.namespace.as_deref(), &name))).collect();
-    keys.order();
+    keys.sort();
     keys.dedup();
     keys.into()
 }

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use phalanx_machine::lists::Gather;
 
 use super::codec;
 use super::followed::{Change, Followed};
@@ -38,7 +37,7 @@ impl AtHand {
                 match change {
                     Change::All(kvs) => {
                         let read = |kv: &KeyValue| codec::legible(kind, kv).map(|object| (Arc::clone(&kv.key), object));
-                        *objects = kvs.iter().filter_map(read).gather();
+                        *objects = kvs.iter().filter_map(read).collect();
                     }
                     Change::Put(kv) => match codec::legible(kind, &kv) {
                         Some(object) => drop(objects.insert(kv.key, object)),

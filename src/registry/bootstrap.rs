@@ -68,7 +68,6 @@ impl Registry {
     /// Creates the FlowSchemas and PriorityLevelConfigurations that are missing of those that every cluster has. As in Kubernetes they come back when
     /// somebody deletes them: who wants none of one changes it.
     // Not `async`, so that it is compiled here, and not by whoever awaits it.
-    #[inline(never)]
     pub fn ensure_priorities(&self) -> BoxFuture<'_, Result<(), Status>> {
         Box::pin(async move {
             try_join_all(flowcontrol::levels().into_iter().map(|level| self.ensure(level))).await?;

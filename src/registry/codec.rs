@@ -3,7 +3,6 @@
 use std::cell::RefCell;
 
 use bytes::Bytes;
-use phalanx_machine::lists::Gather;
 use serde::Deserialize;
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::{Map, Value};
@@ -135,8 +134,8 @@ pub fn outline_at(kv: &KeyValue, revision: u64) -> Result<Object, Status> {
         ("uid", of.uid),
     ];
     let fields = fields.into_iter().filter(|(_, value)| !value.is_null());
-    let metadata = Value::Object(fields.map(|(name, value)| (name.to_owned(), value)).gather());
-    Ok(Value::Object([("metadata".to_owned(), metadata)].into_iter().gather()))
+    let metadata = Value::Object(fields.map(|(name, value)| (name.to_owned(), value)).collect());
+    Ok(Value::Object([("metadata".to_owned(), metadata)].into_iter().collect()))
 }
 
 /// What says whether a namespace goes.

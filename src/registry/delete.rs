@@ -85,7 +85,6 @@ impl Registry {
     /// # Errors
     /// 404; 409 when a precondition does not hold; 403 for the namespaces and priority classes that every cluster has.
     // Not `async`, so that it is compiled here, and not by whoever awaits a deletion.
-    #[inline(never)]
     pub fn delete<'a>(
         &'a self,
         kind: &'a Kind,

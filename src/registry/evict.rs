@@ -22,7 +22,6 @@ impl Registry {
     /// # Errors
     /// 429 in Kubernetes' words when its budget does not allow it now, and as [`Registry::delete`].
     // Not `async`, as `delete`.
-    #[inline(never)]
     pub fn evict<'a>(
         &'a self,
         kind: &'a Kind,

@@ -83,7 +83,6 @@ pub enum AnyEvent {
 
 impl AnyEvent {
     /// As the type of the informer that it is from.
-    #[inline(never)]
     pub fn typed<K: ApiObject>(self) -> InformerEvent<K> {
         match self {
             AnyEvent::Applied { new, old } => InformerEvent::Applied { new: typed(new), old: old.map(typed) },

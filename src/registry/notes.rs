@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use phalanx_machine::lists::Gather;
 
 use super::Registry;
 
@@ -29,7 +28,7 @@ impl Registry {
     /// What the audit log is to be told, by its keys; likewise.
     pub fn audit_annotations(&self) -> BTreeMap<String, String> {
         let Some(notes) = &self.notes else { return BTreeMap::new() };
-        notes.0.lock().annotations.iter().map(|(key, values)| (key.clone(), values.join(", "))).gather()
+        notes.0.lock().annotations.iter().map(|(key, values)| (key.clone(), values.join(", "))).collect()
     }
 
     pub(super) fn warn(&self, warning: String) {

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use phalanx_machine::lists::Gather;
 use serde_json::Value;
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -230,7 +229,7 @@ impl QuotaChanges {
         }
         loop {
             let batch = self.watch.next().await?.ok()?;
-            let found: BTreeSet<String> = batch.events.iter().filter_map(|event| self.concerns(event)).gather();
+            let found: BTreeSet<String> = batch.events.iter().filter_map(|event| self.concerns(event)).collect();
             if !found.is_empty() {
                 return Some(found);
             }

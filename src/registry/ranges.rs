@@ -14,7 +14,6 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use ipnet::IpNet;
 use jiff::Timestamp;
-use phalanx_machine::lists::Gather;
 use serde_json::json;
 
 use super::write::random_uid;
@@ -160,6 +159,6 @@ impl Registry {
 
     /// What follows on `prefix` in the keys of the store.
     async fn names_below(&self, prefix: &str) -> Result<BTreeSet<String>, Status> {
-        Ok(self.keys(prefix).await?.iter().filter_map(|kv| Some(kv.key.strip_prefix(prefix)?.to_owned())).gather())
+        Ok(self.keys(prefix).await?.iter().filter_map(|kv| Some(kv.key.strip_prefix(prefix)?.to_owned())).collect())
     }
 }

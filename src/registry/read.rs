@@ -141,7 +141,6 @@ impl Registry {
 
     /// The objects of a kind, in one namespace or in all.
     // Not `async`, so that it is compiled here, and not by whoever awaits a list.
-    #[inline(never)]
     pub fn list<'a>(
         &'a self,
         kind: &'a Kind,
@@ -175,7 +174,6 @@ impl Registry {
 
     /// As [`Registry::list`], for who decodes the objects himself: `take` is given each that may be selected by its key, and answers whether it is one
     /// of the page. The list has no items.
-    #[inline(never)]
     pub(super) fn select<'a>(
         &'a self,
         kind: &'a Kind,

@@ -1,6 +1,5 @@
 //! The `scale` subresource: `autoscaling/v1` Scale as a view of an object's `spec.replicas`.
 
-use phalanx_machine::lists::Order;
 use serde_json::{Value, json};
 
 use super::Registry;
@@ -115,7 +114,7 @@ pub fn selector_text(selector: &Value) -> String {
         let key = expression["key"].as_str().unwrap_or_default();
         let mut values: Vec<&str> =
             expression["values"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-        values.order();
+        values.sort();
         let values = values.join(",");
         match expression["operator"].as_str().unwrap_or_default() {
             "In" => terms.push(format!("{key} in ({values})")),
@@ -125,7 +124,7 @@ pub fn selector_text(selector: &Value) -> String {
             _ => {}
         }
     }
-    terms.order();
+    terms.sort();
     terms.join(",")
 }
 

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use phalanx_machine::lists::Order;
 
 use super::followed::{Change, Followed};
 use super::{Registry, codec};
@@ -114,7 +113,7 @@ impl State {
         };
         let mut custom: Vec<&Arc<Kind>> =
             self.definitions.values().flat_map(|definition| &definition.kinds).filter(free).collect();
-        custom.order_by(|a, b| {
+        custom.sort_by(|a, b| {
             a.group.cmp(&b.group).then_with(|| api_order(&a.version, &b.version)).then_with(|| a.plural.cmp(&b.plural))
         });
         Arc::new(custom.into_iter().cloned().fold(fixed.clone(), Kinds::with_shared))

@@ -261,7 +261,6 @@ impl Registry {
     /// The one path by which an existing object changes: read, compute, check, swap; again when another write came first.
     /// With the new object comes the text that is stored of it; see [`Patched::text`]. Not `async`, so that it is compiled here, and not by whoever
     /// awaits a write.
-    #[inline(never)]
     fn modify<'a>(
         &'a self,
         kind: &'a Kind,

@@ -4,7 +4,6 @@
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
-use phalanx_machine::lists::Gather;
 use serde_json::Value;
 
 use super::admission::Written;
@@ -78,7 +77,6 @@ impl Registry {
 
     /// The new object and the text that is stored of it, which is empty when nothing is. Without an author the object says itself who owns what.
     /// Not `async`, so that it is compiled here, and not by whoever awaits a new object.
-    #[inline(never)]
     pub(super) fn create_by<'a>(
         &'a self,
         kind: &'a Kind,
@@ -351,7 +349,7 @@ pub(super) fn author<'a>(options: &'a WriteOptions, subresource: &'a str) -> Aut
 
 /// What a write of a status is about: `prepare_update` takes all else from the present object, and need not be given a copy of it.
 pub(super) fn status_part(metadata: &Value, status: Value) -> Object {
-    Value::Object([("metadata".to_owned(), metadata.clone()), ("status".to_owned(), status)].into_iter().gather())
+    Value::Object([("metadata".to_owned(), metadata.clone()), ("status".to_owned(), status)].into_iter().collect())
 }
 
 /// Whether nothing holds a terminating object any more, so that this write removes it.

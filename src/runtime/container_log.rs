@@ -12,7 +12,6 @@ use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use jiff::Timestamp;
-use phalanx_machine::lists::Order;
 
 /// CRI: longer lines are split.
 pub const LINE_BYTES_MAX: usize = 16 * 1024;
@@ -272,7 +271,7 @@ pub fn rotated(path: &Path) -> Vec<(u64, PathBuf)> {
             Some((sequence, entry.path()))
         })
         .collect();
-    found.order();
+    found.sort();
     // Just being compressed.
     found.dedup_by_key(|(sequence, _)| *sequence);
     found

@@ -53,7 +53,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use jiff::Timestamp;
-use phalanx_machine::lists::Gather;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -364,7 +363,7 @@ pub struct Runtimes {
 impl Runtimes {
     /// `default` serves the pods without `runtimeClassName`.
     pub fn new(default: Arc<dyn Runtime>) -> Self {
-        Self { default: default.name(), by_name: [(default.name(), default)].into_iter().gather() }
+        Self { default: default.name(), by_name: [(default.name(), default)].into_iter().collect() }
     }
 
     pub fn with(mut self, runtime: Arc<dyn Runtime>) -> Self {

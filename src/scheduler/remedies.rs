@@ -10,8 +10,6 @@
 
 use std::collections::BTreeMap;
 
-use phalanx_machine::lists::Order;
-
 use super::fit::Causes;
 use super::plugins::{Plugin, node_affinity, node_resources};
 use super::requests::{Operator, PodInfo, Term};
@@ -217,7 +215,7 @@ fn volumes_of(pod: &PodInfo) -> &[Vec<Term>] {
 fn names_of(terms: &[Term]) -> Option<Vec<&str>> {
     let names: Option<Vec<&[String]>> = terms.iter().map(names_in).collect();
     let mut names: Vec<&str> = names?.into_iter().flatten().map(String::as_str).collect();
-    names.order();
+    names.sort();
     names.dedup();
     Some(names)
 }

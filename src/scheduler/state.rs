@@ -15,7 +15,6 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use phalanx_machine::lists::Order;
 
 use super::budgets::Budgets;
 use super::core::{Buffers, Verdicts};
@@ -499,7 +498,7 @@ impl Snapshot {
         }
         self.numbered = self.nodes.len();
         let mut sorted: Vec<usize> = (0..self.numbered).collect();
-        sorted.order_by(|&a, &b| self.nodes[a].name.cmp(&self.nodes[b].name));
+        sorted.sort_by(|&a, &b| self.nodes[a].name.cmp(&self.nodes[b].name));
         for (number, at) in (0..).zip(sorted) {
             self.room[at].number = number;
         }

@@ -8,7 +8,6 @@ use std::fmt;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use phalanx_machine::lists::Order;
 use phalanx_machine::percent;
 use ring::digest::{SHA256, digest};
 use ring::hmac;
@@ -54,7 +53,7 @@ impl AwsRequest<'_> {
     /// The value of its header `authorization`. `time` is that of the header `x-amz-date`: `20130524T000000Z`.
     pub fn authorization(&self, keys: &AwsKeys, region: &str, time: &str) -> String {
         let mut headers = self.headers.to_vec();
-        headers.order();
+        headers.sort();
         let names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
         let headers: String = headers.iter().map(|(name, value)| format!("{name}:{}\n", value.trim())).collect();
         let (method, path, query) = (self.method, self.path, encoded_query(self.query));
@@ -83,7 +82,7 @@ pub fn checksum(body: &[u8]) -> String {
 pub fn encoded_query(query: &[(&str, &str)]) -> String {
     let mut parts: Vec<String> =
         query.iter().map(|(name, value)| format!("{}={}", percent::encode(name), percent::encode(value))).collect();
-    parts.order();
+    parts.sort();
     parts.join("&")
 }
 

@@ -260,10 +260,10 @@ async fn exchange(
     }
     let address = token.address.clone();
     let tls = connect(token, clock).await?;
-    let stream = hyper_util::rt::TokioIo::new(phalanx_tasks::stream(tls));
+    let stream = hyper_util::rt::TokioIo::new(tls);
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(stream).await.map_err(unreachable(&address))?;
-    let driver = phalanx_tasks::spawn(connection);
+    let driver = tokio::spawn(connection);
     let body = serde_json::to_vec(&Body { request, returning }).map_err(nonsense(&address))?;
     let http = hyper::Request::post(JOIN_PATH)
         .header("host", &address)

@@ -17,7 +17,6 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use openraft::storage::RaftLogStorage;
 use openraft::{EntryPayload, RaftLogReader};
-use phalanx_machine::lists::Gather;
 
 use super::encryption::envelope::{self, SecretKey};
 use super::encryption::{Keys, RECORD_KEY};
@@ -227,7 +226,7 @@ impl Remains {
 }
 
 async fn read(log: &mut LogStore, found: Option<(SnapshotMeta, Image)>) -> io::Result<Remains> {
-    let mut voters: BTreeSet<ServerId> = found.iter().flat_map(|(meta, _)| meta.last_membership.voter_ids()).gather();
+    let mut voters: BTreeSet<ServerId> = found.iter().flat_map(|(meta, _)| meta.last_membership.voter_ids()).collect();
     let (last, image) = found.map_or((None, Image::default()), |(meta, image)| (meta.last_log_id, image));
     let confirmed_index = log_index(log.read_committed().await?).max(log_index(last)).unwrap_or(0);
     let (mut term, mut index) = (last.map_or(0, |last| last.committed_leader_id().term), log_index(last).unwrap_or(0));
@@ -244,7 +243,7 @@ async fn read(log: &mut LogStore, found: Option<(SnapshotMeta, Image)>) -> io::R
             }
         }
         if let EntryPayload::Membership(members) = &entry.payload {
-            voters = members.voter_ids().gather();
+            voters = members.voter_ids().collect();
         }
         if index <= confirmed_index {
             confirmed = state.revision();

@@ -34,7 +34,6 @@ use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use openraft::raft::ClientWriteResponse;
 use openraft::{Config, Instant as _, ReadPolicy, ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
-use phalanx_machine::lists::Gather;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -731,7 +730,7 @@ impl Store for ReplicatedStore {
         // A copy: whoever borrows the metrics twice at a time waits for Raft, which waits for the first to end.
         let metrics = inner.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
-        let voters: BTreeSet<ServerId> = membership.voter_ids().gather();
+        let voters: BTreeSet<ServerId> = membership.voter_ids().collect();
         let members: Vec<Member> = membership
             .nodes()
             .map(|(id, peer)| Member {

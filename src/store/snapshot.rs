@@ -16,7 +16,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use phalanx_machine::files::sync_directory;
-use phalanx_machine::lists::Order;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -333,7 +332,7 @@ impl SnapshotDir {
                 files.push(path);
             }
         }
-        files.order();
+        files.sort();
         Ok(files)
     }
 }

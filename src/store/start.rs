@@ -122,13 +122,11 @@ impl StoreConfig {
 
     /// [`ReplicatedStore::start`], which is compiled by whoever awaits it, with all of Raft behind it. Behind a function that is not `async` it is
     /// compiled once, here, and as fast as the store is to be.
-    #[inline(never)]
     pub fn start(self) -> BoxFuture<'static, Result<ReplicatedStore, StartError>> {
         Box::pin(ReplicatedStore::start(self))
     }
 
     /// The same for [`Witness::start`].
-    #[inline(never)]
     pub fn start_witness(self) -> BoxFuture<'static, Result<Witness, StartError>> {
         Box::pin(Witness::start(self))
     }

@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 
 use phalanx_api::{LabelSelector, meta};
-use phalanx_machine::lists::Gather;
 use serde_json::{Value, json};
 
 use crate::facts::{Facts, Finding};
@@ -60,7 +59,7 @@ fn lacking(pod: &Value, nodes: &[Value]) -> Option<Finding> {
     if taints.iter().any(Vec::is_empty) {
         return None;
     }
-    let taints: BTreeSet<String> = taints.into_iter().flatten().gather();
+    let taints: BTreeSet<String> = taints.into_iter().flatten().collect();
     let taints = listed(&taints.into_iter().collect::<Vec<_>>());
     let why = format!("each node that it selects has a taint that it does not tolerate ({taints})");
     let help = format!("tolerate that, or look at `phalanx why node/{}`", text::name(first));

@@ -4,7 +4,6 @@
 
 use jiff::Timestamp;
 use phalanx_api::quantity::age;
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 use crate::text::{int_at, name, one_line, parse_time, str_at};
@@ -21,7 +20,7 @@ pub fn last_seen(event: &Value) -> Value {
 /// Oldest first. Those of one second are in the order of their names' ends, which say the time more exactly.
 pub fn sort(events: &mut [Value]) {
     let made = |e: &Value| name(e).rsplit('.').next().unwrap_or_default().to_owned();
-    events.order_by_key(|e| (parse_time(&last_seen(e)), made(e)));
+    events.sort_by_key(|e| (parse_time(&last_seen(e)), made(e)));
 }
 
 /// As evidence: `event Unhealthy, 3 times, 28s ago: Readiness probe failed`.

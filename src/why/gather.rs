@@ -8,7 +8,6 @@ use std::fmt::Display;
 
 use async_trait::async_trait;
 use jiff::Timestamp;
-use phalanx_machine::lists::Gather;
 use phalanx_machine::percent;
 use serde_json::{Value, json};
 
@@ -102,7 +101,7 @@ impl<A: Api> Seen<'_, A> {
             .iter()
             .map(|pod| placement::waits_for(pod).unwrap_or_else(|| str_at(pod, "/spec/nodeName")))
             .filter(|node| !node.is_empty())
-            .gather();
+            .collect();
         let asks_all = troubled.iter().copied().any(placement::lacks_network);
         let nodes = match on.iter().collect::<Vec<_>>().as_slice() {
             _ if object["kind"] == "Node" => Some(vec![object.clone()]),
@@ -232,7 +231,7 @@ impl<A: Api> Seen<'_, A> {
         let named: BTreeSet<(&str, &str)> = hooks
             .filter(|service| service.is_object())
             .map(|service| (str_at(service, "/namespace"), str_at(service, "/name")))
-            .gather();
+            .collect();
         if named.len() > HOOKS_MAX {
             return Ok(());
         }

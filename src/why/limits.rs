@@ -3,7 +3,6 @@
 //! Pure.
 
 use phalanx_api::quantity::Quantity;
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 use crate::facts::{Finding, stated, written};
@@ -19,7 +18,7 @@ pub fn quota(object: &Value) -> Option<Finding> {
     let full = hard.iter().filter(|(resource, most)| is_full(resource, most));
     let mut full: Vec<String> =
         full.map(|(resource, most)| format!("{} of {} {resource}", scalar(&used[resource]), scalar(most))).collect();
-    full.order();
+    full.sort();
     if full.is_empty() {
         return None;
     }

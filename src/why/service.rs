@@ -4,7 +4,6 @@
 //! them allows.
 
 use phalanx_api::{LabelSelector, meta};
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 use crate::events;
@@ -141,7 +140,7 @@ fn misnamed(port: &Value, facts: &Facts) -> Option<Finding> {
         .map(|own| scalar(if target.is_string() { &own["name"] } else { &own["containerPort"] }))
         .filter(|own| own != text::NONE)
         .collect();
-    known.order();
+    known.sort();
     known.dedup();
     let (port, target) = (int_at(port, "/port"), scalar(target));
     if known.contains(&target) {

@@ -4,7 +4,6 @@
 
 use jiff::Timestamp;
 pub use phalanx_api::meta::{name, namespace};
-use phalanx_machine::lists::Order;
 use phalanx_machine::percent;
 use serde_json::Value;
 
@@ -44,7 +43,7 @@ pub fn scalar(value: &Value) -> String {
 pub fn pairs(map: &Value, between: &str) -> Vec<String> {
     let Some(map) = map.as_object() else { return Vec::new() };
     let mut pairs: Vec<String> = map.iter().map(|(k, v)| format!("{k}{between}{}", scalar(v))).collect();
-    pairs.order();
+    pairs.sort();
     pairs
 }
 

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 
-use phalanx_machine::lists::Gather;
 use serde_json::Value;
 
 use super::formats::Check;
@@ -324,7 +323,7 @@ pub(super) fn duplicates(schema: &Schema, path: &str, value: &Value, causes: &mu
             let key = |value: &Value| match &schema.list {
                 ListKind::Map(keys) => {
                     let own = keys.iter().filter_map(|key| Some((key.clone(), value.get(key)?.clone())));
-                    Value::Object(own.gather())
+                    Value::Object(own.collect())
                 }
                 _ => value.clone(),
             };

@@ -30,7 +30,6 @@ mod rules_test;
 
 use std::sync::{Arc, OnceLock};
 
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 pub use json_path::JsonPath;
@@ -107,7 +106,7 @@ impl Custom {
         let mut dropped = Vec::new();
         self.schema().prune(object, Some(&mut dropped));
         conform_embedded(self.schema(), &At::Root, object, &mut dropped);
-        dropped.order();
+        dropped.sort();
         unknown.extend(dropped);
         Ok(unknown)
     }

@@ -10,7 +10,6 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use phalanx_cel::{ANY, BUDGET, Budget, Declared, Input, Program, RUN_COST_MAX, RunError, Type, Value as Cel};
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 use super::check::named;
@@ -235,7 +234,7 @@ pub(super) fn definition(schema: &Value, path: &str, causes: &mut Causes) {
     }
     // Those that are hardly to blame are not named.
     costs.retain(|(_, cost)| *cost >= TOTAL_MAX / 100);
-    costs.order_by_key(|(_, cost)| Reverse(*cost));
+    costs.sort_by_key(|(_, cost)| Reverse(*cost));
     for (path, _) in costs.into_iter().take(NAMED_MAX) {
         let why = "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
         causes.forbidden(path, why);

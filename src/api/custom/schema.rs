@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use phalanx_machine::lists::Gather;
 use serde_json::{Map, Value};
 
 use super::formats::Format;
@@ -267,7 +266,7 @@ impl Builder {
             ty,
             nullable: flag("nullable"),
             default: source.get("default").filter(|default| !default.is_null()).cloned(),
-            properties: properties.map(|(name, field)| (name.clone(), self.schema(field))).gather(),
+            properties: properties.map(|(name, field)| (name.clone(), self.schema(field))).collect(),
             additional: match &source["additionalProperties"] {
                 Value::Bool(true) => Additional::Anything,
                 Value::Bool(false) => Additional::Nothing,

@@ -3,7 +3,6 @@
 //! [`KindDef::new`] and [`Rules::NONE`] are a kind about which there is nothing to say; a file names what differs. Rules are pure, and see
 //! conformed objects: every field has its type, though any may be missing.
 
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 use super::{ALL_VERBS, Kind, STATUS_VERBS, Subresource, words};
@@ -164,7 +163,7 @@ impl KindDef {
         let scale = self.has_scale.then(|| SubDef::new("scale", "Scale", STATUS_VERBS).of("autoscaling", "v1"));
         let mut subresources: Vec<Subresource> =
             self.subresources.iter().chain(&status).chain(&scale).map(|sub| sub.served(self)).collect();
-        subresources.order_by(|a, b| a.name.cmp(&b.name));
+        subresources.sort_by(|a, b| a.name.cmp(&b.name));
         Kind {
             short_names: words(self.short_names),
             categories: words(self.categories),

@@ -1,7 +1,6 @@
 //! Node: a machine, or a part of one, that runs pods.
 
 use ipnet::IpNet;
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 use super::{KindDef, PROXY_VERBS, Rules, SubDef};
@@ -157,7 +156,7 @@ fn roles(object: &Object) -> String {
         })
         .filter(|role| !role.is_empty())
         .collect();
-    roles.order();
+    roles.sort();
     roles.dedup();
     if roles.is_empty() { NONE.to_owned() } else { roles.join(",") }
 }

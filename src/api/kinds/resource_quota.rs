@@ -1,6 +1,5 @@
 //! ResourceQuota: how much of everything a namespace may have.
 
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 use super::{KindDef, Rules};
@@ -154,7 +153,7 @@ fn conflicts(scopes: &[&str], shown: &Value, causes: &mut Causes) {
 fn validate_update(old: &Object, new: &Object, causes: &mut Causes) {
     let scopes = |quota: &Object| {
         let mut scopes = items(&quota["spec"]["scopes"]).iter().filter_map(Value::as_str).collect::<Vec<_>>();
-        scopes.order();
+        scopes.sort();
         scopes.dedup();
         scopes.join(",")
     };

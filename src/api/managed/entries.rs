@@ -1,6 +1,5 @@
 //! `metadata.managedFields`: who owns which fields, by manager, operation, subresource and, for updates, version.
 
-use phalanx_machine::lists::{Gather, Order};
 use serde_json::{Map, Value};
 
 use super::set::FieldSet;
@@ -80,7 +79,7 @@ impl Entry {
         ];
         let said =
             fields.into_iter().filter(|(field, value)| !matches!(*field, "subresource" | "time") || *value != "");
-        Value::Object(said.map(|(field, value)| (field.to_owned(), value)).gather())
+        Value::Object(said.map(|(field, value)| (field.to_owned(), value)).collect())
     }
 }
 
@@ -102,7 +101,7 @@ fn sort(entries: &mut [Entry]) {
     fn place(entry: &Entry) -> (bool, [&String; 4]) {
         (!entry.applies, [&entry.time, &entry.manager, &entry.api_version, &entry.subresource])
     }
-    entries.order_by(|a, b| place(a).cmp(&place(b)));
+    entries.sort_by(|a, b| place(a).cmp(&place(b)));
 }
 
 /// Makes `entry` the only one of an object, unless it owns nothing. What it owns comes as `fieldsV1`, and not in the entry.
@@ -127,7 +126,7 @@ fn put(object: &mut Object, entries: Vec<Value>) {
 pub fn limit(entries: &mut Vec<Entry>) {
     let (mut updaters, appliers) = std::mem::take(entries).into_iter().partition::<Vec<_>, _>(|entry| !entry.applies);
     *entries = appliers;
-    updaters.order_by(|a, b| (&a.time, &a.manager).cmp(&(&b.time, &b.manager)));
+    updaters.sort_by(|a, b| (&a.time, &a.manager).cmp(&(&b.time, &b.manager)));
     while updaters.len() > UPDATERS_MAX {
         let oldest = updaters.remove(0);
         let of_its_version = |entry: &Entry| entry.api_version == oldest.api_version;

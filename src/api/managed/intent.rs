@@ -1,6 +1,5 @@
 //! What a manager applies: only the fields that he has an opinion about.
 
-use phalanx_machine::lists::Gather;
 use serde_json::Value;
 
 use super::{schema_of, walk};
@@ -64,7 +63,7 @@ fn meant(sent: &Value, mut stored: Value) -> Value {
                 let value = stored.remove(name).map_or_else(|| sent.clone(), |stored| meant(sent, stored));
                 (name.clone(), value)
             };
-            Value::Object(sent.iter().map(entry).gather())
+            Value::Object(sent.iter().map(entry).collect())
         }
         (Value::Array(sent), Value::Array(stored)) if sent.len() == stored.len() => {
             sent.iter().zip(stored.drain(..)).map(|(sent, stored)| meant(sent, stored)).collect()

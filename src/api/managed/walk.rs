@@ -6,7 +6,6 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use phalanx_machine::lists::Gather;
 use serde_json::{Map, Value};
 
 use super::schema::{Entry, Parts, Schema, Untyped};
@@ -248,7 +247,7 @@ fn merge_list(parts: &Parts<'_>, live: &[Value], applied: &[Value]) -> Option<Ve
         // Several of the same step give way to the applied one.
         known.entry(step).and_modify(|item| *item = None).or_insert(Some(item));
     }
-    let wanted: std::collections::BTreeSet<&str> = applied_steps.iter().map(String::as_str).gather();
+    let wanted: std::collections::BTreeSet<&str> = applied_steps.iter().map(String::as_str).collect();
     let merged = |step: &str, item: &Value| match (parts, known.get(step)) {
         (Parts::Items(_, schema), Some(Some(live))) => {
             let mut next = (*live).clone();

@@ -6,7 +6,6 @@
 //! A merge key may repeat (port 53 over UDP and TCP). Kubernetes changes the first element that has it; here the other keys
 //! of the list, and how often `$setElementOrder` names it, say which element is meant, and whether it is a new one.
 
-use phalanx_machine::lists::{Gather, Order};
 use serde_json::{Map, Value};
 
 use super::DEPTH_MAX;
@@ -248,8 +247,8 @@ fn ordered(key: Option<&str>, merged: Vec<Value>, order: &[Value], before: &[Val
             None => others.push((place(before, &item), item)),
         }
     }
-    named.order_by_key(|(rank, _)| *rank);
-    others.order_by_key(|(rank, _)| *rank);
+    named.sort_by_key(|(rank, _)| *rank);
+    others.sort_by_key(|(rank, _)| *rank);
     let mut result = Vec::with_capacity(named.len() + others.len());
     let mut others = others.into_iter().peekable();
     for (_, item) in named {
@@ -277,7 +276,7 @@ fn new(value: &Value) -> Option<Value> {
         }
         Value::Object(map) => {
             let fields = map.iter().filter(|(name, value)| !value.is_null() && !is_directive(name));
-            Value::Object(fields.filter_map(|(name, value)| Some((name.clone(), new(value)?))).gather())
+            Value::Object(fields.filter_map(|(name, value)| Some((name.clone(), new(value)?))).collect())
         }
         other => other.clone(),
     })
@@ -300,7 +299,7 @@ fn without_directives(map: Map<String, Value>) -> Map<String, Value> {
     map.into_iter()
         .filter(|(key, value)| !value.is_null() && !is_directive(key))
         .map(|(key, value)| (key, clean(value)))
-        .gather()
+        .collect()
 }
 
 fn unknown_directive(directive: &str, map: &Map<String, Value>) -> Status {

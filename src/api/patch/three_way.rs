@@ -14,7 +14,6 @@
 //! is compared by all that tells its elements apart, and sent whole; a value left empty in a map of texts (`PROXY:`) is an
 //! empty text each time, not only when the object is created.
 
-use phalanx_machine::lists::Order;
 use serde_json::{Map, Value, json};
 
 use super::strategic::{DELETE_FROM, PATCH, RETAIN_KEYS, SET_ORDER, field_of, merged_element, struct_of};
@@ -165,7 +164,7 @@ fn retain(patch: &mut Fields, wanted: &Fields, live: &Fields) {
     let is_more = live.keys().any(|name| is_set(live, name) && !is_set(wanted, name));
     if !patch.is_empty() || is_more {
         let mut keys: Vec<&String> = wanted.keys().filter(|name| is_set(wanted, name)).collect();
-        keys.order();
+        keys.sort();
         patch.insert(RETAIN_KEYS.to_owned(), json!(keys));
     }
 }

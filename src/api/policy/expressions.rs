@@ -8,7 +8,6 @@ use phalanx_cel::{
     AUTHORIZER, Authorizer, BUDGET_OF_CONDITIONS, Budget, Declared, Input, Program, Question, RESOURCE_CHECK,
     RUN_COST_MAX, RunError, Type, Value as Cel,
 };
-use phalanx_machine::lists::Gather;
 use serde_json::Value;
 
 use crate::fields::{items, text};
@@ -213,7 +212,7 @@ impl<'a> Scope<'a> {
     /// Gives variables their values, and before them those that they name.
     fn work_out(&mut self, needs: &[usize]) {
         let variables = self.variables;
-        let mut wanted: BTreeSet<usize> = needs.iter().copied().gather();
+        let mut wanted: BTreeSet<usize> = needs.iter().copied().collect();
         let mut order = Vec::new();
         while let Some(at) = wanted.pop_last() {
             if self.known[at].is_none() {

@@ -7,7 +7,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use phalanx_cel::Type;
-use phalanx_machine::lists::Order;
 use serde_json::{Map, Value, json};
 
 use super::expressions::{Compiler, declared, with_authorizer};
@@ -57,7 +56,7 @@ pub fn type_check(policy: &Object, kinds: &Kinds) -> Value {
         let (number, field) = path.trim_start_matches("spec.validations[").split_once(']').unwrap_or_default();
         (number.parse::<usize>().unwrap_or_default(), field.to_owned())
     };
-    found.order_by_key(|(path, _)| place(path));
+    found.sort_by_key(|(path, _)| place(path));
     let warnings: Vec<Value> =
         found.into_iter().map(|(path, all)| json!({"fieldRef": path, "warning": all.join("\n")})).collect();
     let mut status = Map::new();
@@ -88,7 +87,7 @@ fn wanted(spec: &Value, kinds: &Kinds) -> Vec<Arc<Kind>> {
         found.extend(all.take(KINDS_MAX).cloned());
     }
     let name = |kind: &Arc<Kind>| (kind.group.clone(), kind.version.clone(), kind.kind.clone());
-    found.order_by_key(name);
+    found.sort_by_key(name);
     found.dedup_by_key(|kind| name(kind));
     found.truncate(KINDS_MAX);
     found

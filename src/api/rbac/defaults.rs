@@ -5,7 +5,6 @@
 //! one, of the API servers of others that have metrics.
 //! `system:aggregated-metrics-reader` is what metrics-server brings, whose place the cluster itself takes.
 
-use phalanx_machine::lists::Order;
 use serde_json::{Value, json};
 
 use super::{GROUP, PolicyRule, aggregated, missing};
@@ -397,7 +396,7 @@ fn add_kinds(rules: &mut Vec<PolicyRule>, verbs: &'static str, all: &[&KindDef])
         let parts = [("", true), ("/scale", kind.has_scale), ("/status", kind.has_status && is_reading)];
         let resources = &mut rules[at].resources;
         resources.extend(parts.into_iter().filter(|(_, has)| *has).map(|(part, _)| [kind.plural, part].concat()));
-        resources.order();
+        resources.sort();
         // Two versions of a kind are one resource.
         resources.dedup();
     }

@@ -9,7 +9,6 @@ pub(crate) mod form;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use phalanx_machine::lists::{Gather, Order};
 use serde_json::{Map, Value, json};
 
 use super::fields::{items, text};
@@ -250,7 +249,7 @@ pub fn described(missing: Vec<PolicyRule>) -> Vec<String> {
         }
     }
     whole.extend(verbs.into_iter().map(|(rule, verbs)| PolicyRule { verbs, ..rule }));
-    let lines: BTreeSet<String> = whole.iter().map(ToString::to_string).gather();
+    let lines: BTreeSet<String> = whole.iter().map(ToString::to_string).collect();
     lines.into_iter().collect()
 }
 
@@ -259,7 +258,7 @@ pub fn described(missing: Vec<PolicyRule>) -> Vec<String> {
 pub fn aggregated(role: &Object, all: &[Object]) -> Option<Vec<Value>> {
     let selectors = role["aggregationRule"].as_object()?.get("clusterRoleSelectors");
     let mut named: Vec<&Object> = all.iter().filter(|other| meta::name(other) != meta::name(role)).collect();
-    named.order_by_key(|other| meta::name(other));
+    named.sort_by_key(|other| meta::name(other));
     let (mut rules, mut known) = (Vec::new(), HashSet::new());
     for selector in selectors.map(items).unwrap_or_default() {
         // One that cannot be read selects nothing.

@@ -20,8 +20,6 @@
 
 use std::collections::HashMap;
 
-use phalanx_machine::lists::Order;
-
 use super::{Field, Form, ListType, Shape, Type, TypeDef, TypeId};
 
 /// Group, version and kind.
@@ -57,7 +55,7 @@ pub fn parse(text: &'static str, own: &[(Object, &TypeDef)]) -> Vec<Type> {
     }
     types.extend(own.iter().map(|(object, ty)| own_type(*object, ty, &ids)));
     for ty in &mut types {
-        ty.fields.order_by_key(|field| field.name);
+        ty.fields.sort_by_key(|field| field.name);
         ty.fields.shrink_to_fit();
     }
     types

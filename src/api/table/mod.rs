@@ -5,7 +5,6 @@
 mod columns;
 mod rows;
 
-use phalanx_machine::lists::Gather;
 use serde_json::{Map, Value, json};
 
 pub use columns::without_status;
@@ -105,7 +104,7 @@ fn with_rows(columns: Vec<Value>, rows: Vec<Value>, list: &ListMeta<'_>) -> Obje
 fn identity(object: &Object) -> Object {
     let known =
         IDENTITY.iter().filter_map(|field| Some(((*field).to_owned(), object["metadata"].get(*field)?.clone())));
-    json!({"metadata": known.gather::<Map<_, _>>()})
+    json!({"metadata": known.collect::<Map<_, _>>()})
 }
 
 /// The metadata of an object alone, as metadata informers want it.

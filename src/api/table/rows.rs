@@ -1,6 +1,5 @@
 //! What the cells of a row are made of, by the rules of Kubernetes' printers.
 
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 use crate::fields::{entries, items, text_or};
@@ -86,7 +85,7 @@ pub fn balancer(status: &Value) -> String {
         .map(|ingress| text_or(&ingress["ip"], text_or(&ingress["hostname"], "")))
         .filter(|address| !address.is_empty())
         .collect();
-    addresses.order();
+    addresses.sort();
     addresses.dedup();
     addresses.join(",")
 }

@@ -1,6 +1,5 @@
 //! Rules of the annotations that confine containers by Landlock: those that Kubernetes had for AppArmor's.
 
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 use super::{Causes, Path, items, text};
@@ -35,7 +34,7 @@ pub fn update(old: &Object, new: &Object, causes: &mut Causes) {
     let (before, after) = (&old["metadata"]["annotations"], &new["metadata"]["annotations"]);
     let keys = |of: &Value| -> Vec<String> { of.as_object().into_iter().flat_map(|all| all.keys().cloned()).collect() };
     let mut all = [keys(before), keys(after)].concat();
-    all.order();
+    all.sort();
     all.dedup();
     for key in all {
         let Some(name) = key.strip_prefix(PREFIX) else { continue };

@@ -1,6 +1,5 @@
 //! What may change in a pod that exists: by itself, and through the subresources that change a part of it.
 
-use phalanx_machine::lists::{Gather, Order};
 use serde_json::{Map, Value};
 
 use super::{Causes, annotations, items, text};
@@ -79,7 +78,7 @@ fn deadline(before: &Value, after: &Value, causes: &mut Causes) {
 fn tolerations(before: &Value, after: &Value, causes: &mut Causes) {
     let without_time = |toleration: &Value| -> Map<String, Value> {
         let fields = entries(toleration).iter().filter(|(field, _)| *field != "tolerationSeconds");
-        fields.map(|(field, value)| (field.clone(), value.clone())).gather()
+        fields.map(|(field, value)| (field.clone(), value.clone())).collect()
     };
     let kept: Vec<_> = items(&after["tolerations"]).iter().map(without_time).collect();
     if !items(&before["tolerations"]).iter().map(without_time).all(|toleration| kept.contains(&toleration)) {
@@ -227,7 +226,7 @@ fn first_difference(before: &Value, after: &Value, path: &str) -> String {
     match (before, after) {
         (Value::Object(old), Value::Object(new)) => {
             let mut keys: Vec<&String> = old.keys().chain(new.keys()).collect();
-            keys.order();
+            keys.sort();
             for key in keys {
                 let (a, b) = (old.get(key).unwrap_or(&Value::Null), new.get(key).unwrap_or(&Value::Null));
                 if a != b {

@@ -2,7 +2,6 @@
 
 use std::collections::HashSet;
 
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 use super::{Causes, Path, items, names, text};
@@ -144,7 +143,7 @@ fn device_claims(of: &Value, known: &HashSet<&str>, path: Path<'_>, causes: &mut
         named.insert(name);
         if !known.contains(name) {
             let mut names: Vec<&str> = known.iter().copied().collect();
-            names.order();
+            names.sort();
             let among = if names.is_empty() { " which is empty".to_owned() } else { format!(": {}", names.join(", ")) };
             let why = format!("Not found: {name:?}: must be one of the names in pod.spec.resourceClaims{among}");
             causes.push("FieldValueNotFound", field, why);

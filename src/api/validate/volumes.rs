@@ -4,7 +4,6 @@
 
 use std::collections::{HashMap, HashSet};
 
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 use super::remote::{self, Owner};
@@ -98,7 +97,7 @@ pub fn source(volume: &Value, owner: Owner<'_>, path: Path<'_>, causes: &mut Cau
     // A volume has few fields: each is looked up among the sources, and not each source among the fields.
     let there = entries(volume).iter().filter(|(_, of)| !of.is_null());
     let mut there: Vec<_> = there.filter_map(|(name, of)| Some((place_of(name)?, of))).collect();
-    there.order_by_key(|(place, _)| *place);
+    there.sort_by_key(|(place, _)| *place);
     for (at, (place, of)) in there.iter().enumerate() {
         let (name, needed) = SOURCES[*place];
         if at > 0 {

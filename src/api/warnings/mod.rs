@@ -13,7 +13,6 @@ use std::fmt::Display;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use phalanx_machine::lists::Gather;
 use serde_json::Value;
 
 use super::fields::{entries, items, text};
@@ -181,7 +180,7 @@ fn host_name(object: &Object, becomes: &str, said: &mut Said) {
 /// Somebody else may call a finalizer the same, if no domain is in its name.
 fn finalizers(old: Option<&Object>, new: &Object, said: &mut Said) {
     const KUBERNETES: [&str; 3] = ["foregroundDeletion", "kubernetes", "orphan"];
-    let known: BTreeSet<&str> = old.map(meta::finalizers).unwrap_or_default().into_iter().gather();
+    let known: BTreeSet<&str> = old.map(meta::finalizers).unwrap_or_default().into_iter().collect();
     for name in meta::finalizers(new) {
         if !name.contains('/') && !KUBERNETES.contains(&name) && !known.contains(name) {
             let why = "prefer a domain-qualified finalizer name including a path (/) to avoid accidental conflicts with \

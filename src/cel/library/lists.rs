@@ -3,8 +3,6 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use phalanx_machine::lists::Order;
-
 use super::super::RunError;
 use super::super::eval::{Meter, failed, no_overload};
 use super::super::value::{Items, Value, are_ordered};
@@ -55,7 +53,7 @@ pub(super) fn call<'a>(name: &str, args: &[Value<'a>], meter: &mut Meter) -> Opt
                 return failed("list elements must be comparable");
             }
             meter.make_items(all.len())?;
-            all.order_by(|a, b| a.order(b).unwrap_or(Ordering::Equal));
+            all.sort_by(|a, b| a.order(b).unwrap_or(Ordering::Equal));
             Ok(Value::list(all))
         }),
         ("slice", [Value::Int(from), Value::Int(to)]) => {

@@ -2,7 +2,6 @@
 //!
 //! Letters count, not bytes. Patterns are read within a bound, and search in a time that grows with the text alone.
 
-use phalanx_machine::lists::Order;
 use regex::Regex;
 
 use super::super::RunError;
@@ -306,7 +305,7 @@ fn shown(value: &Value<'_>, within: bool, meter: &mut Meter) -> Result<String, R
         }
         Value::Map(entries) => {
             let mut all = entry_texts(entries, meter)?;
-            all.order();
+            all.sort();
             format!("{{{}}}", all.join(", "))
         }
         Value::Opaque(Opaque::Quantity(_)) | Value::Optional(_) => {

@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use phalanx_machine::lists::Gather;
-
 use super::super::eval::failed;
 use super::super::value::{Entries, Key, Opaque, Value};
 use super::Done;
@@ -137,5 +135,5 @@ fn query<'a>(written: &str) -> Value<'a> {
         all.entry(plain(name)).or_default().push(Value::String(plain(value).into()));
     }
     let entries = all.into_iter().map(|(name, values)| (Key::String(name.into()), Value::list(values)));
-    Value::Map(Entries::Made(Arc::new(entries.gather())))
+    Value::Map(Entries::Made(Arc::new(entries.collect())))
 }

@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use futures::StreamExt;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use phalanx_machine::lists::{Gather, Order};
 use serde_json::{Map, Value, json};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -211,7 +210,7 @@ impl Bench {
         let mut each = work.await?;
         let took = begun.elapsed();
         let after = used(&self.client).await?;
-        each.order();
+        each.sort();
         let cpu_s = before.zip(after).map(|(before, after)| after.cpu_s - before.cpu_s);
         Ok(Row { what, took, each, cpu_s, memory_bytes: after.map(|used| used.memory_bytes) })
     }
@@ -365,7 +364,7 @@ fn rows_json(rows: &[Row]) -> Value {
         });
         (row.what.to_owned(), figures)
     };
-    Value::Object(rows.iter().map(row).gather::<Map<_, _>>())
+    Value::Object(rows.iter().map(row).collect::<Map<_, _>>())
 }
 
 fn rows_text(rows: &[Row], args: ApiArgs, server: &str) -> String {

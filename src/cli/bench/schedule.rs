@@ -19,7 +19,6 @@ use k8s_openapi::api::core::v1::{Container, Node, Pod, PodSpec, ResourceRequirem
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use phalanx_actors::{Strategy, SupervisorSpec, System};
-use phalanx_machine::lists::Gather;
 use serde_json::{Map, Value, json};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -171,7 +170,7 @@ impl Bed {
         let ScheduleArgs { nodes, pods, .. } = args;
         let all = text::counted(pods, "pod");
         progress.set(format!("Finding nodes for {all}"));
-        let place = phalanx_tasks::blocking(move || {
+        let place = tokio::task::spawn_blocking(move || {
             let placed = place(args);
             // A million pods leave much behind, which is not to count for what comes.
             phalanx_machine::give_back();
@@ -359,7 +358,7 @@ pub fn node(number: u32, args: ScheduleArgs) -> Result<Node, CliError> {
 /// them, and it is not to be measured how they are made.
 fn pod(number: u32, args: ScheduleArgs) -> Result<Pod, CliError> {
     let application = format!("app-{}", number / APPLICATION_PODS.min(args.nodes));
-    let labels: BTreeMap<String, String> = [("app".to_owned(), application)].into_iter().gather();
+    let labels: BTreeMap<String, String> = [("app".to_owned(), application)].into_iter().collect();
     let requests = [
         ("cpu".to_owned(), Quantity(format!("{POD_CPU_MILLI}m"))),
         ("memory".to_owned(), Quantity(format!("{POD_MEMORY_MIB}Mi"))),
@@ -368,7 +367,7 @@ fn pod(number: u32, args: ScheduleArgs) -> Result<Pod, CliError> {
         name: "c".to_owned(),
         image: Some("registry.k8s.io/pause:3.10".to_owned()),
         resources: Some(ResourceRequirements {
-            requests: Some(requests.into_iter().gather()),
+            requests: Some(requests.into_iter().collect()),
             ..ResourceRequirements::default()
         }),
         ..Container::default()
@@ -411,7 +410,7 @@ fn rows_json(rows: &[Row]) -> Value {
         });
         (row.what.to_owned(), figures)
     };
-    Value::Object(rows.iter().map(row).gather::<Map<_, _>>())
+    Value::Object(rows.iter().map(row).collect::<Map<_, _>>())
 }
 
 fn rows_text(rows: &[Row], args: ScheduleArgs) -> String {

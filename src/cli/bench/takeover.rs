@@ -15,7 +15,6 @@ use clap::Args;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::Pod;
 use phalanx_actors::{Strategy, SupervisorSpec};
-use phalanx_machine::lists::Gather;
 use serde_json::{Map, Value, json};
 
 use super::figures::{Used, known, mib, rounded};
@@ -214,7 +213,7 @@ fn rows_json(rows: &[Row]) -> Value {
         });
         (row.what.to_owned(), figures)
     };
-    Value::Object(rows.iter().map(row).gather::<Map<_, _>>())
+    Value::Object(rows.iter().map(row).collect::<Map<_, _>>())
 }
 
 fn rows_text(rows: &[Row], args: TakeoverArgs) -> String {

@@ -90,7 +90,7 @@ impl Login {
         }
         let (exec, whose) = (self.exec.clone(), self.whose.clone());
         // It goes on when who asked gives up, as after a deadline: somebody may be typing a password.
-        let work = phalanx_tasks::blocking(move || {
+        let work = tokio::task::spawn_blocking(move || {
             let given = match (run(&exec), kept.take()) {
                 (Ok(given), _) => Arc::new(given),
                 // With what has ended the server says why it refuses.

@@ -23,7 +23,6 @@ use kube::client::Body;
 use kube::config::Kubeconfig;
 use parking_lot::RwLock;
 use phalanx_machine::errors::root_cause;
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -465,7 +464,7 @@ fn local(cluster: &LocalCluster, named: &[Uri]) -> Vec<Uri> {
     if !is_named || nodes.iter().all(|node| node.pid.is_none()) {
         return Vec::new();
     }
-    nodes.order_by_key(|node| node.pid.is_none());
+    nodes.sort_by_key(|node| node.pid.is_none());
     nodes.iter().filter_map(|node| node.api_url.as_ref()?.parse().ok()).collect()
 }
 

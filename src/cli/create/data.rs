@@ -5,7 +5,6 @@ use std::path::Path;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
-use phalanx_machine::lists::{Gather, Order};
 use serde_json::{Map, Value, json};
 
 use crate::cli::kustomize::appended;
@@ -131,7 +130,7 @@ impl Data {
             for file in std::fs::read_dir(path).map_err(failed)? {
                 files.push(file.map_err(failed)?.path());
             }
-            files.order();
+            files.sort();
             for file in files.iter().filter(|file| file.is_file()) {
                 let name = file.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
                 entries.push((name, read(file)?));
@@ -149,7 +148,7 @@ impl Data {
             }
         }
         let mut keys: Vec<&String> = entries.iter().map(|(key, _)| key).collect();
-        keys.order();
+        keys.sort();
         match keys.windows(2).find(|pair| pair[0] == pair[1]) {
             Some(pair) => {
                 Err(CliError::new(format!("cannot add key {}, another key by that name already exists", pair[0])))
@@ -211,7 +210,7 @@ impl Secret {
             }
         };
         let data: Map<String, Value> =
-            entries.into_iter().map(|(key, value)| (key, STANDARD.encode(value).into())).gather();
+            entries.into_iter().map(|(key, value)| (key, STANDARD.encode(value).into())).collect();
         let mut object = json!({"apiVersion": "v1", "kind": "Secret", "type": kind, "metadata": {"name": name}});
         if !data.is_empty() {
             object["data"] = Value::Object(data);

@@ -135,12 +135,12 @@ pub async fn run(args: DemoArgs, global: &Global) -> Result<(), CliError> {
     let done = CancellationToken::new();
     let viewer = (out == Out::View).then(|| {
         let (stage, done) = (stage.clone(), done.clone());
-        phalanx_tasks::blocking(move || view::run(&stage.show, stage.begun, &stage.quit, &done))
+        tokio::task::spawn_blocking(move || view::run(&stage.show, stage.begun, &stage.quit, &done))
     });
     let signals = {
         let stage = stage.clone();
         let mut interrupts = Interrupts::listen()?.or_hang_up()?;
-        phalanx_tasks::spawn(async move {
+        tokio::spawn(async move {
             stage.quit_code.store(interrupts.next_exit_code().await, Ordering::SeqCst);
             stage.quit.cancel();
         })
@@ -207,7 +207,7 @@ async fn stop(cluster: &LocalCluster) -> Result<(), CliError> {
     let stopped = cluster.down().await;
     let cluster = cluster.clone();
     // Finds nothing to kill after an orderly stop.
-    phalanx_tasks::blocking(move || {
+    tokio::task::spawn_blocking(move || {
         for node in cluster.nodes() {
             let _ = cluster.kill(&node.name);
         }
@@ -288,7 +288,7 @@ async fn kill(stage: &Stage, cluster: &LocalCluster, node: &str, leader: bool) -
     // The clock runs from before the first SIGKILL.
     stage.tell(Event::Kill { node: node.to_owned(), leader });
     let (cluster, name) = (cluster.clone(), node.to_owned());
-    let killed = phalanx_tasks::blocking(move || cluster.cut_power(&name)).await.map_err(CliError::new)?;
+    let killed = tokio::task::spawn_blocking(move || cluster.cut_power(&name)).await.map_err(CliError::new)?;
     let killed = killed.map_err(CliError::new)?;
     stage.note(match killed {
         1 => format!("1 process of {node} is dead"),
@@ -303,10 +303,10 @@ fn listen(
     mut receiver: mpsc::Receiver<crate::cli::failover::board::Change>,
 ) -> tokio::task::JoinSet<()> {
     let mut tasks = tokio::task::JoinSet::new();
-    tasks.spawn(phalanx_tasks::task(async move {
+    tasks.spawn(async move {
         while let Some(change) = receiver.recv().await {
             stage.tell(Event::Change(change));
         }
-    }));
+    });
     tasks
 }

@@ -1,7 +1,6 @@
 //! The page of a node: what it is, what runs on it, how much of it is asked for.
 
 use jiff::Timestamp;
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 use super::page::{Page, labels, table};
@@ -20,7 +19,7 @@ pub fn page(node: &Value, pods: &[Value], lease: Option<&Value>, now: Timestamp)
         .flatten()
         .filter_map(|(key, _)| key.strip_prefix(ROLE_LABEL))
         .collect();
-    roles.order();
+    roles.sort();
     page.field(0, "Roles", if roles.is_empty() { NONE.to_owned() } else { roles.join(",") });
     labels(&mut page, node);
     page.field(0, "CreationTimestamp", text::long_time(&node["metadata"]["creationTimestamp"]));

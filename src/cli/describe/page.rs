@@ -3,7 +3,6 @@
 //! Pure. Columns follow kubectl's describe: each cell as wide as the widest of its block and two spaces.
 
 use jiff::Timestamp;
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 use crate::cli::events;
@@ -206,7 +205,7 @@ pub fn secret(object: &Value) -> String {
 /// The entries of a map, by name.
 pub fn sorted(map: &Value) -> Vec<(&String, &Value)> {
     let mut entries: Vec<_> = map.as_object().into_iter().flatten().collect();
-    entries.order_by_key(|(key, _)| *key);
+    entries.sort_by_key(|(key, _)| *key);
     entries
 }
 

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 use crate::cli::text;
@@ -224,7 +223,7 @@ impl Board {
     /// The pods of a node, by name; those without one for the empty name.
     pub fn on(&self, node: &str) -> Vec<&PodSeen> {
         let mut pods: Vec<&PodSeen> = self.pods.values().filter(|p| p.node == node).collect();
-        pods.order_by(|a, b| a.name.cmp(&b.name));
+        pods.sort_by(|a, b| a.name.cmp(&b.name));
         pods
     }
 

@@ -25,12 +25,11 @@ pub fn observe(clients: &[(String, ApiClient)], sender: mpsc::Sender<Change>) ->
     for (_, client) in clients {
         let (pods, nodes) = (client.clone(), client.clone());
         let (pod_sender, node_sender) = (sender.clone(), sender.clone());
-        tasks.spawn(phalanx_tasks::task(async move {
+        tasks.spawn(async move {
             let path = format!("/api/v1/namespaces/{NAMESPACE}/pods");
             forever(&pods, &path, &format!("app={APP}"), &pod_sender, true).await;
-        }));
-        tasks
-            .spawn(phalanx_tasks::task(async move { forever(&nodes, "/api/v1/nodes", "", &node_sender, false).await }));
+        });
+        tasks.spawn(async move { forever(&nodes, "/api/v1/nodes", "", &node_sender, false).await });
     }
     tasks
 }

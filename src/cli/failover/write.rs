@@ -34,7 +34,7 @@ pub struct Accepted {
 pub async fn first_accepted(clients: &[ApiClient], limit: Duration) -> Result<Accepted, CliError> {
     let mut loops = JoinSet::new();
     for client in clients {
-        loops.spawn(phalanx_tasks::task(attempts(client.clone())));
+        loops.spawn(attempts(client.clone()));
     }
     let first = tokio::time::timeout(limit, async {
         while let Some(ended) = loops.join_next().await {
@@ -64,7 +64,7 @@ async fn attempts(client: ApiClient) -> Accepted {
             _ = tick.tick() => {
                 let Ok(permit) = room.clone().try_acquire_owned() else { continue };
                 let client = client.clone();
-                under_way.spawn(phalanx_tasks::task(async move {
+                under_way.spawn(async move {
                     let _permit = permit;
                     let name = format!("{LABEL}-{}", uuid::Uuid::new_v4().simple());
                     let object = json!({"apiVersion": "v1", "kind": "ConfigMap",
@@ -72,7 +72,7 @@ async fn attempts(client: ApiClient) -> Accepted {
                     let path = format!("/api/v1/namespaces/{NAMESPACE}/configmaps");
                     let answer = tokio::time::timeout(ATTEMPT_DEADLINE, client.post(&path, &object)).await;
                     matches!(answer, Ok(Ok(_))).then(|| Accepted { at: Instant::now(), name })
-                }));
+                });
             }
         }
     }

@@ -5,8 +5,6 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use phalanx_machine::lists::Order;
-
 use super::change;
 use super::file::{Kustomization, LegacySort, SortOptions};
 use super::files::{Files, Folder, is_remote};
@@ -200,7 +198,7 @@ fn sort(items: &mut [Item], wanted: &SortOptions) -> Result<(), CliError> {
         (Some(at), None) => at,
         (None, None) => order_first.len(),
     };
-    items.order_by(|one, other| rank(one.kind()).cmp(&rank(other.kind())).then_with(|| words(one).cmp(&words(other))));
+    items.sort_by(|one, other| rank(one.kind()).cmp(&rank(other.kind())).then_with(|| words(one).cmp(&words(other))));
     Ok(())
 }
 

@@ -2,7 +2,6 @@
 //!
 //! Which fields that concerns is taken from Kustomize's own tables.
 
-use phalanx_machine::lists::Gather;
 use serde_json::{Map, Value};
 
 use super::fields::{put, visit};
@@ -89,7 +88,7 @@ fn put_into(object: &mut Value, namespace: &str, is_namespaced: bool) {
     if is_namespaced && object["metadata"].is_object() {
         object["metadata"]["namespace"] = namespace.into();
     }
-    let within: Texts = [("namespace".to_owned(), namespace.to_owned())].into_iter().gather();
+    let within: Texts = [("namespace".to_owned(), namespace.to_owned())].into_iter().collect();
     match str_at(object, "/kind") {
         "Namespace" if object["apiVersion"] == "v1" => object["metadata"]["name"] = namespace.into(),
         "APIService" => put(object, "spec/service", false, &within),

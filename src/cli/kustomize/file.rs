@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use phalanx_machine::lists::Gather;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -225,7 +224,7 @@ impl Kustomization {
             return Err(failed(format!("`{name}` is not supported; `kustomize build | phalanx apply -f -` does all")));
         }
         for (name, value) in &fields {
-            let alone: Map<_, _> = [(name.clone(), value.clone())].into_iter().gather();
+            let alone: Map<_, _> = [(name.clone(), value.clone())].into_iter().collect();
             // One by one, so that a message can name the field.
             if let Err(error) = phalanx_yaml::of_value::<Self>(Value::Object(alone)) {
                 let error = error.to_string();
@@ -265,7 +264,7 @@ pub fn without_nulls(fields: Map<String, Value>) -> Map<String, Value> {
             other => other,
         }
     }
-    fields.into_iter().filter(|(_, value)| !value.is_null()).map(|(name, value)| (name, clean(value))).gather()
+    fields.into_iter().filter(|(_, value)| !value.is_null()).map(|(name, value)| (name, clean(value))).collect()
 }
 
 #[cfg(test)]

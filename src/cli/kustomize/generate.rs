@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use phalanx_machine::lists::Gather;
 use serde_json::{Map, Value, json};
 
 use super::file::{Generator, Options, Texts};
@@ -114,7 +113,7 @@ fn object(generator: &Generator, kind: &str, global: &Options, folder: &Folder<'
         [("labels", &own.labels, &global.labels), ("annotations", &own.annotations, &global.annotations)]
     {
         // What a generator says itself counts.
-        let all: Texts = global.iter().chain(own).map(|(key, value)| (key.clone(), value.clone())).gather();
+        let all: Texts = global.iter().chain(own).map(|(key, value)| (key.clone(), value.clone())).collect();
         if !all.is_empty() {
             object["metadata"][field] = json!(all);
         }
@@ -199,7 +198,7 @@ pub fn appended(object: &Value) -> String {
     let data = object.get("data").cloned().unwrap_or_else(|| json!({}));
     let name = object["metadata"]["name"].clone();
     let entries = [("data", data), ("kind", object["kind"].clone()), ("name", name)];
-    let mut content: BTreeMap<_, _> = entries.into_iter().gather();
+    let mut content: BTreeMap<_, _> = entries.into_iter().collect();
     for more in ["binaryData", "type"] {
         content.extend(object.get(more).map(|value| (more, value.clone())));
     }
@@ -211,7 +210,7 @@ pub fn hash(object: &Value) -> String {
     let is_secret = object["kind"] == "Secret";
     let text = |field: &str| object.get(field).cloned().unwrap_or_else(|| "".into());
     let entries = [("data", text("data")), ("kind", text("kind")), ("name", "".into())];
-    let mut content: BTreeMap<_, _> = entries.into_iter().gather();
+    let mut content: BTreeMap<_, _> = entries.into_iter().collect();
     if is_secret {
         content.insert("type", text("type"));
     }
@@ -224,7 +223,7 @@ pub fn hash(object: &Value) -> String {
 
 /// A hash of what Go writes as JSON, with letters in the place of digits and vowels that could make a word.
 fn digits(content: BTreeMap<&str, Value>) -> String {
-    let sorted: BTreeMap<&str, Value> = content.into_iter().map(|(field, value)| (field, in_order(value))).gather();
+    let sorted: BTreeMap<&str, Value> = content.into_iter().map(|(field, value)| (field, in_order(value))).collect();
     // Go writes these so that the text may stand in HTML.
     let text = json!(sorted)
         .to_string()
@@ -250,8 +249,8 @@ fn digits(content: BTreeMap<&str, Value>) -> String {
 fn in_order(value: Value) -> Value {
     match value {
         Value::Object(fields) => {
-            let sorted: BTreeMap<String, Value> = fields.into_iter().gather();
-            Value::Object(sorted.into_iter().gather())
+            let sorted: BTreeMap<String, Value> = fields.into_iter().collect();
+            Value::Object(sorted.into_iter().collect())
         }
         other => other,
     }

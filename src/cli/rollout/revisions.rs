@@ -2,7 +2,6 @@
 //!
 //! A Deployment has them in its ReplicaSets, a DaemonSet and a StatefulSet in ControllerRevisions.
 
-use phalanx_machine::lists::{Gather, Order};
 use phalanx_machine::percent;
 use serde_json::{Map, Value, json};
 
@@ -54,7 +53,7 @@ fn owned_revisions(keepers: &[Value], uid: &str) -> Vec<(u64, Value)> {
     };
     let mut revisions: Vec<(u64, Value)> =
         keepers.iter().filter(is_own).map(|keeper| (revision(keeper), keeper.clone())).collect();
-    revisions.order_by_key(|(number, _)| *number);
+    revisions.sort_by_key(|(number, _)| *number);
     revisions
 }
 
@@ -126,7 +125,7 @@ fn annotations_after(deployment: &Value, set: &Value) -> Map<String, Value> {
         let all = object["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
         all.into_iter().filter(move |(key, _)| ANNOTATIONS_TO_SKIP.contains(&key.as_str()) == is_skipped)
     };
-    of(deployment, true).chain(of(set, false)).gather()
+    of(deployment, true).chain(of(set, false)).collect()
 }
 
 fn no_revision(revisions: &[(u64, Value)], wanted: u64) -> String {

@@ -4,7 +4,6 @@
 
 use std::net::Ipv4Addr;
 
-use phalanx_machine::lists::Gather;
 use serde_json::{Map, Value, json};
 
 use super::SimulateArgs;
@@ -108,7 +107,7 @@ pub fn status(pod: &Value, has_ended: bool, address: &str, now: &str) -> Value {
 /// The node with this number.
 pub fn node(number: u32, args: &SimulateArgs, now: &str) -> Value {
     let name = format!("{NAME}{number:05}");
-    let mut amounts: Map<String, Value> = args.with.iter().map(|(of, amount)| (of.clone(), json!(amount))).gather();
+    let mut amounts: Map<String, Value> = args.with.iter().map(|(of, amount)| (of.clone(), json!(amount))).collect();
     let usual = [("cpu", args.cpu.clone()), ("memory", args.memory.clone()), ("pods", args.pods.to_string())];
     amounts.extend(usual.map(|(of, amount)| (of.to_owned(), json!(amount))));
     let taints = match args.open {

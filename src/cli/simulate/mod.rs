@@ -305,7 +305,7 @@ impl Kubelets {
         let address = core::address(self.begun);
         let work = if step == Step::Finish { self.work } else { Duration::ZERO };
         let (client, requests, pod) = (self.client.clone(), Arc::clone(&self.requests), pod.clone());
-        self.steps.spawn(phalanx_tasks::task(async move {
+        self.steps.spawn(async move {
             tokio::time::sleep(work).await;
             loop {
                 // Nobody closes it.
@@ -318,7 +318,7 @@ impl Kubelets {
                 }
                 tokio::time::sleep(RETRY).await;
             }
-        }));
+        });
     }
 }
 

@@ -5,7 +5,6 @@
 mod functions;
 mod parse;
 
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 use super::{DEPTH_MAX, go_text};
@@ -107,7 +106,7 @@ impl Run<'_> {
                     Value::Object(map) => {
                         // Go goes by the order of the keys.
                         let mut pairs: Vec<(&String, &Value)> = map.iter().collect();
-                        pairs.order_by_key(|(key, _)| *key);
+                        pairs.sort_by_key(|(key, _)| *key);
                         pairs.into_iter().map(|(key, item)| (key.as_str().into(), item)).collect()
                     }
                     Value::Null => Vec::new(),

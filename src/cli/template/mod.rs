@@ -10,7 +10,6 @@ mod json_path;
 
 use std::borrow::Cow;
 
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 pub use columns::parse as field_path;
@@ -118,7 +117,7 @@ fn go_text(value: &Value) -> String {
         Value::Array(items) => format!("[{}]", items.iter().map(go_text).collect::<Vec<_>>().join(" ")),
         Value::Object(map) => {
             let mut pairs: Vec<String> = map.iter().map(|(key, value)| format!("{key}:{}", go_text(value))).collect();
-            pairs.order();
+            pairs.sort();
             format!("map[{}]", pairs.join(" "))
         }
         scalar => text::scalar(scalar),

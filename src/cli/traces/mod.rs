@@ -108,7 +108,7 @@ impl Sender {
     /// Begins to send. Called within a runtime.
     pub fn begin(self) -> Sending {
         let over = CancellationToken::new();
-        Sending { task: phalanx_tasks::spawn(self.run(over.clone())), over }
+        Sending { task: tokio::spawn(self.run(over.clone())), over }
     }
 
     async fn run(mut self, over: CancellationToken) {

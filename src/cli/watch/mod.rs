@@ -88,7 +88,9 @@ async fn show(args: WatchArgs, global: &Global) -> Result<(), CliError> {
     }
     let drawing = {
         let (shown, global) = (shown.clone(), global.clone());
-        phalanx_tasks::blocking(move || view::run(&shown.screen, shown.begun, &wishes, |words| call(words, &global)))
+        tokio::task::spawn_blocking(move || {
+            view::run(&shown.screen, shown.begun, &wishes, |words| call(words, &global))
+        })
     };
     // Only the page on top is filled: what follows another ends with it.
     let mut feeding = JoinSet::new();

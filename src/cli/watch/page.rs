@@ -3,8 +3,6 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, VecDeque};
 
-use phalanx_machine::lists::{Gather, Order};
-
 use crate::cli::text::harmless;
 
 /// Rows that a page keeps; of more the oldest go.
@@ -217,7 +215,7 @@ impl Page {
         let chosen = self.choice();
         (self.header, self.rows) = (header, rows);
         if !self.marked.is_empty() {
-            let there: BTreeSet<(String, String)> = self.rows.iter().map(Row::key).gather();
+            let there: BTreeSet<(String, String)> = self.rows.iter().map(Row::key).collect();
             self.marked.retain(|key| there.contains(key));
         }
         self.arrange(chosen);
@@ -244,7 +242,7 @@ impl Page {
         let at = self.order.and_then(|(column, _)| self.header.iter().position(|title| title == column));
         if let (Some((column, last_first)), Some(at)) = (self.order, at) {
             let cell = |row: &Row| row.cells.get(at).cloned().unwrap_or_default();
-            self.rows.order_by(|a, b| {
+            self.rows.sort_by(|a, b| {
                 let order = match column {
                     // The youngest first.
                     "AGE" => b.created.cmp(&a.created),

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use phalanx_machine::lists::Order;
 use serde_json::Value;
 
 use crate::cli::demo::core::ms;
@@ -187,7 +186,7 @@ impl Wall {
             })
         };
         self.past = text::list_at(events, "/items").iter().filter_map(memory).collect();
-        self.past.order_by_key(|death| death.before_s);
+        self.past.sort_by_key(|death| death.before_s);
         self.past.truncate(RUNS_MAX);
     }
 

@@ -8,7 +8,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use futures::future::join_all;
-use phalanx_machine::lists::Gather;
 use phalanx_security::certificates;
 use phalanx_security::join::MemberRecord;
 use phalanx_security::renewal::{Clock, now_s};
@@ -54,7 +53,7 @@ pub(super) async fn living(
         let answer = transport.ask(server, MEMBERSHIP_PATH, &StatusRequest, ANSWER_WITHIN);
         async move { Some((server.clone(), last_entry(&answer.await.ok()?))) }
     });
-    let mut living: BTreeMap<String, (u64, u64)> = join_all(asked).await.into_iter().flatten().gather();
+    let mut living: BTreeMap<String, (u64, u64)> = join_all(asked).await.into_iter().flatten().collect();
     while let Ok(event) = events.try_recv() {
         // Who says no lives.
         if let PeerEvent::Refused { node: Some(server), reason: Refusal::ByPeer(_), .. } = event {

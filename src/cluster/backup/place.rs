@@ -66,7 +66,7 @@ pub async fn store_at(made: PathBuf, place: Place, passphrase: Option<Vec<u8>>) 
         Place::Store(_) => made.with_extension(format!("{}.tmp", uuid::Uuid::new_v4())),
     };
     let to = file.clone();
-    let kept = phalanx_tasks::blocking(move || keep(&made, &to, passphrase.as_deref()));
+    let kept = tokio::task::spawn_blocking(move || keep(&made, &to, passphrase.as_deref()));
     kept.await.map_err(|error| refused(error.to_string()))??;
     let Place::Store(store) = place else { return Ok(()) };
     let sent = store.upload(&file).await;

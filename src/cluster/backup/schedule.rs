@@ -19,7 +19,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
 use phalanx_machine::errors::in_one_line;
-use phalanx_machine::lists::Order;
 use phalanx_registry::{EventType, ObjectRef, Recorder};
 use phalanx_security::renewal::now_s;
 use phalanx_store::{Consistency, ReplicatedStore, Store, Txn};
@@ -176,7 +175,7 @@ fn superfluous(names: &[String], cluster: &str, keep: usize, made: &str) -> Vec<
     let ours = || names.iter().filter_map(move |name| parts(name, cluster).map(|(time, rest)| (time, rest, name)));
     let mut whole: Vec<(&str, &String)> =
         ours().filter(|(_, rest, _)| *rest == ENDING).map(|(time, _, name)| (time, name)).collect();
-    whole.order_by_key(|(time, _)| (*time <= now, *time));
+    whole.sort_by_key(|(time, _)| (*time <= now, *time));
     let newest = whole.last().map_or("", |(time, _)| *time);
     let begun = ours().filter(|(time, rest, _)| *time < newest && rest.starts_with(ENDING) && rest.ends_with(".tmp"));
     let old = whole.iter().take(whole.len().saturating_sub(keep)).map(|(_, name)| *name);
@@ -404,7 +403,7 @@ impl Folder {
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + Send + 'static) -> Result<T, String> {
-    phalanx_tasks::blocking(work).await.map_err(|error| error.to_string())?
+    tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?
 }
 
 #[cfg(test)]

@@ -29,7 +29,6 @@ use k8s_openapi::api::core::v1::{Namespace, Node as NodeObject, Pod};
 use parking_lot::Mutex;
 use phalanx_actors::ActorInfo;
 use phalanx_machine::errors::in_one_line;
-use phalanx_machine::lists::Gather;
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
@@ -178,7 +177,7 @@ impl Cluster {
         let cluster = Cluster { inner: Arc::new(inner) };
         for at in 0..cluster.inner.nodes.len() {
             let inner = cluster.inner.clone();
-            phalanx_tasks::spawn(async move {
+            tokio::spawn(async move {
                 tokio::select! {
                     biased;
                     () = inner.ended.cancelled() => {}
@@ -422,7 +421,7 @@ impl Cluster {
     /// The supervision tree of every node that runs, by the node's name: each actor's path, state, uptime, restarts and last
     /// exit.
     pub fn tree(&self) -> BTreeMap<String, Vec<ActorInfo>> {
-        self.inner.nodes.iter().filter_map(|node| Some((node.name.clone(), node.tree()?))).gather()
+        self.inner.nodes.iter().filter_map(|node| Some((node.name.clone(), node.tree()?))).collect()
     }
 
     /// Stops everything in order, agents before servers, and removes what is temporary.

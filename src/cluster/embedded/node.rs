@@ -124,7 +124,7 @@ pub(super) struct Access {
 impl Access {
     /// Runs something on the node's own threads; `None` when the node ended before it was done.
     pub async fn run<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> Option<T> {
-        match Spawned(self.on.spawn(phalanx_tasks::task(work))).wait().await {
+        match Spawned(self.on.spawn(work)).wait().await {
             Ok(done) => Some(done),
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             Err(_) => None,
@@ -221,7 +221,7 @@ impl Node {
             of_up: false,
         };
         let start = |config| {
-            let starting = Spawned(on.spawn(phalanx_tasks::task(Member::start(config))));
+            let starting = Spawned(on.spawn(Member::start(config)));
             async {
                 let started = tokio::time::timeout(START_DEADLINE, starting.wait()).await;
                 let started = started.map_err(|_| failed(format!("it hung for {} s", START_DEADLINE.as_secs())))?;
@@ -238,10 +238,10 @@ impl Node {
         let member = started.map_err(|e| failed(in_one_line(&e)))?;
         if let Some(server) = member.shared().server.clone() {
             let (boot, crashed) = (member.shared().me.incarnation, self.crashed.clone());
-            on.spawn(phalanx_tasks::task(async move {
+            on.spawn(async move {
                 server.store.crashed().await;
                 crashed.send_replace(boot);
-            }));
+            });
         }
         *self.running.lock() = Some(Running { member: Some(member), task_runtime, control, tasks });
         self.returns.store(false, Ordering::SeqCst);
@@ -313,7 +313,7 @@ impl Node {
     async fn end_then(&self, turn: OwnedMutexGuard<()>, how: End, then: impl FnOnce() + Send + 'static) -> bool {
         let Some(end) = self.ending(how) else { return false };
         // Waiting for threads blocks. Who gives that up leaves the turn with them until they have ended.
-        let ended = phalanx_tasks::blocking(move || {
+        let ended = tokio::task::spawn_blocking(move || {
             end();
             then();
             drop(turn);

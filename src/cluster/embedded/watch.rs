@@ -112,7 +112,7 @@ pub(super) async fn watch<K: ApiObject>(
     let follow = Follow { inner, kind, namespace, options, known: HashMap::new(), version: 0, events };
     // Here, so that a request that no server accepts fails at once.
     let (items, version) = follow.list().await?;
-    let task = phalanx_tasks::spawn(async move {
+    let task = tokio::spawn(async move {
         let (ended, mut follow) = (follow.inner.ended.clone(), follow);
         let run = async {
             if follow.resync(items, version).await {

@@ -10,7 +10,6 @@ use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use parking_lot::Mutex;
-use phalanx_machine::lists::Order;
 use phalanx_machine::{AS_ITS_USER, seconds};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -86,7 +85,7 @@ impl LocalCluster {
             let mut left = left.lock();
             left.insert(node, ending);
             let mut all: Vec<Ending> = left.values().flatten().cloned().collect();
-            all.order();
+            all.sort();
             tell(&all);
         };
         let ends = nodes.iter().map(|node| self.end_pods_of(node, hurried.clone(), &told));

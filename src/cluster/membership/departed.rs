@@ -10,7 +10,6 @@
 
 use std::collections::BTreeMap;
 
-use phalanx_machine::lists::Gather;
 use serde::{Deserialize, Serialize};
 
 use super::{JOINING_PREFIX, LOST_PREFIX, Membership, MembershipError, decoded, encoded, member_key, votes};
@@ -117,7 +116,7 @@ impl Membership {
             let name = kv.key.strip_prefix(REMOVED_PREFIX).unwrap_or_default().to_owned();
             Ok((name, decoded::<RemovedRecord>(&kv.key, &kv.value)?.until_s))
         };
-        range.kvs.iter().map(read).try_gather()
+        range.kvs.iter().map(read).collect()
     }
 
     /// The members whose certificates count no more: servers of before the cluster was begun anew without them, and those whose removal was

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt;
-use phalanx_machine::lists::Order;
 use phalanx_transport::{RecvStream, SendStream, Transport};
 use serde_json::Value;
 use tokio::io::AsyncWriteExt;
@@ -64,7 +63,7 @@ impl FeedClient {
         let (events, receiver) = mpsc::channel(QUEUE_EVENTS);
         let applied = watch::Sender::new(0);
         let (acks, lease, server) = (applied.subscribe(), self.lease.clone(), (*server).clone());
-        phalanx_tasks::spawn(async move {
+        tokio::spawn(async move {
             let ended = follow(&server, send, recv, events, acks, lease).await;
             tracing::debug!(server, error = ?ended.err(), "the feed ended");
         });
@@ -89,7 +88,7 @@ impl FeedClient {
 /// The servers as a node tries them: itself, then the others from a place that differs from node to node.
 fn preference(me: &str, servers: &[String]) -> Vec<String> {
     let mut others: Vec<String> = servers.iter().filter(|server| *server != me).cloned().collect();
-    others.order();
+    others.sort();
     if !others.is_empty() {
         let mut hasher = DefaultHasher::new();
         me.hash(&mut hasher);

@@ -182,7 +182,7 @@ impl ControlPlane for RemoteControlPlane {
         let mut frames = FramedRead::new(recv, codec);
         let (events, receiver) = mpsc::channel(QUEUE_EVENTS);
         let mut lease = self.lease.clone();
-        phalanx_tasks::spawn(async move {
+        tokio::spawn(async move {
             let _send = send;
             // Of a snapshot that has not come whole yet.
             let mut gathering: Option<(usize, Vec<Arc<Pod>>)> = None;

@@ -52,11 +52,11 @@ impl Assignments {
     pub fn start(pods: &Hub<Pod>, runtime: &Handle) -> Self {
         let shared = Arc::new(Shared { nodes: Mutex::default(), synced: watch::Sender::new(false) });
         let (mut events, index) = (pods.subscribe(), shared.clone());
-        let task = runtime.spawn(phalanx_tasks::task(async move {
+        let task = runtime.spawn(async move {
             while let Some(event) = events.recv().await {
                 index.take(event);
             }
-        }));
+        });
         Self { shared, _task: Arc::new(AbortOnDropHandle::new(task)) }
     }
 

@@ -97,7 +97,7 @@ impl Hub {
     /// Starts on the current runtime.
     pub fn start(registry: Registry) -> Self {
         let shared = Arc::new(Shared { state: Mutex::default(), look: Notify::new(), moved: watch::Sender::new(0) });
-        let task = phalanx_tasks::spawn(run(registry, shared.clone()));
+        let task = tokio::spawn(run(registry, shared.clone()));
         Self { shared, _task: Arc::new(AbortOnDropHandle::new(task)) }
     }
 

@@ -28,7 +28,6 @@ use super::session::WRITE_TRIES;
 use phalanx_api::Status;
 use phalanx_controllers::nodes::core::is_away;
 use phalanx_controllers::nodes::{node_away, node_back, node_lost, remember_loss};
-use phalanx_machine::lists::Gather;
 use phalanx_pods::{is_finished, is_given_up};
 use phalanx_registry::{Api, EventType, ObjectRef, Recorder, Registry, WriteOptions};
 
@@ -76,7 +75,7 @@ struct Stand {
 impl Standings {
     /// As the term finds the nodes.
     pub fn new(nodes: impl IntoIterator<Item = (String, Standing)>) -> Self {
-        let nodes = nodes.into_iter().map(|(name, is)| (name, Stand { is: Some(is), ..Stand::default() })).gather();
+        let nodes = nodes.into_iter().map(|(name, is)| (name, Stand { is: Some(is), ..Stand::default() })).collect();
         Self(Arc::new(StandingsInner { nodes: Mutex::new(nodes), ..StandingsInner::default() }))
     }
 
@@ -232,7 +231,7 @@ impl NodeActor {
         self.writing = true;
         let (deps, node) = (self.deps.clone(), self.name.clone());
         // Ends with the actor: what a past term decided must not be written later.
-        let write = AbortOnDropHandle::new(self.deps.runtime.spawn(phalanx_tasks::task(async move {
+        let write = AbortOnDropHandle::new(self.deps.runtime.spawn(async move {
             match wanted {
                 Standing::Lost => {
                     deps.assignments.synced().await;
@@ -277,7 +276,7 @@ impl NodeActor {
                 }
             }
             Ok(wanted)
-        })));
+        }));
         ctx.pipe(write, move |this, result, ctx| {
             this.writing = false;
             let result = result.unwrap_or_else(|error| Err(Status::internal(error)));
@@ -304,7 +303,7 @@ impl NodeActor {
     fn renew(&mut self, ctx: &mut Ctx<Self>) {
         if self.deps.standings.is(&self.name) == Standing::Held {
             let (registry, node) = (self.deps.registry.clone(), self.name.clone());
-            let renewal = self.deps.runtime.spawn(phalanx_tasks::task(async move { renew(&registry, &node).await }));
+            let renewal = self.deps.runtime.spawn(async move { renew(&registry, &node).await });
             ctx.pipe(renewal, |this, result, _| {
                 if let Ok(Err(status)) = result {
                     tracing::debug!(node = this.name, %status, "the Lease object of a node was not renewed");

@@ -2,7 +2,6 @@
 //!
 //! Must never let a node choose what runs on it, or see more by what it writes. What it may ask for at all is decided before
 //! (`gateway::node_authorizer`, `session`).
-use phalanx_machine::lists::Order;
 use serde_json::{Map, Value};
 
 use phalanx_api::{Object, meta};
@@ -181,7 +180,7 @@ fn forbidden_changes(old: Option<&Map<String, Value>>, new: Option<&Map<String, 
     let both = old.into_iter().chain(new).flat_map(Map::keys);
     let changed = both.filter(|label| value(old, label) != value(new, label) && is_restricted(label));
     let mut changed: Vec<String> = changed.cloned().collect();
-    changed.order();
+    changed.sort();
     changed.dedup();
     changed
 }

@@ -33,7 +33,6 @@ use phalanx_api::{Status, runtime_class, typed, typed_of, typed_text};
 use phalanx_controllers::nodes::core::is_lost;
 use phalanx_controllers::pods::is_active;
 use phalanx_controllers::serviceaccounts::{DEFAULT, ROOT_CERTIFICATE};
-use phalanx_machine::lists::Gather;
 use phalanx_plane::references::{Referred, is_mirror};
 use phalanx_plane::{
     AssignmentEvent, EventType, IssuedToken, PodId, PodReport, ReportOutcome, SourceKind, keep_extended,
@@ -218,7 +217,7 @@ impl Desk {
             return Err(format!("{node} is a witness, which runs nothing"));
         }
         // Not to stop half way when the asker gives up.
-        let work = phalanx_tasks::spawn(async move {
+        let work = tokio::spawn(async move {
             let value = match request {
                 Request::Register { node: object } => json(&self.register(&node, *object).await?),
                 Request::Report { reports } => json(&self.report(&node, reports).await?),
@@ -354,7 +353,7 @@ impl Desk {
     async fn report(&self, node: &str, reports: Vec<PodReport>) -> Result<Vec<ReportOutcome>, Status> {
         let kind = self.registry.api::<Pod>().kind()?.clone();
         let own: BTreeMap<String, Arc<Pod>> =
-            self.assignments.pods(node).into_iter().filter_map(|pod| Some((pod.metadata.uid.clone()?, pod))).gather();
+            self.assignments.pods(node).into_iter().filter_map(|pod| Some((pod.metadata.uid.clone()?, pod))).collect();
         let mut outcomes = vec![ReportOutcome::Ok; reports.len()];
         let (mut written, mut places) = (Vec::new(), Vec::new());
         for (place, report) in reports.into_iter().enumerate() {

@@ -16,7 +16,6 @@ use phalanx_api::Status;
 use phalanx_controllers::serviceaccounts::DEFAULT;
 use phalanx_controllers::volumes::attach::{attachment_name, is_attachable};
 use phalanx_controllers::volumes::core::{refers_to, with_bound_status};
-use phalanx_machine::lists::Gather;
 use phalanx_plane::references::is_mirror;
 use phalanx_plane::storage::{DrivenVolume, StorageDriver, VolumeOf, volume_name};
 use phalanx_pods::volumes::claim_of;
@@ -166,7 +165,7 @@ impl Desk {
         let Some(name) = name.filter(|name| !name.is_empty()) else { return Ok(Texts::new()) };
         let secret = self.registry.api::<Secret>().get(namespace, name).await?;
         let data = secret.data.unwrap_or_default().into_iter();
-        Ok(data.map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned())).gather())
+        Ok(data.map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned())).collect())
     }
 
     /// Whether the volume is attached to the node, and what came of it.
@@ -288,7 +287,7 @@ fn with_drivers(node: &Node, drivers: &[StorageDriver]) -> Node {
     labels.extend(topology);
     next.metadata.labels = Some(labels).filter(|labels| !labels.is_empty());
     let mut annotations = next.metadata.annotations.take().unwrap_or_default();
-    let ids: BTreeMap<&str, &str> = drivers.iter().map(|driver| (&*driver.name, &*driver.node_id)).gather();
+    let ids: BTreeMap<&str, &str> = drivers.iter().map(|driver| (&*driver.name, &*driver.node_id)).collect();
     match ids.is_empty() {
         true => annotations.remove(NODE_IDS),
         false => annotations.insert(NODE_IDS.to_owned(), json!(ids).to_string()),

@@ -11,7 +11,6 @@ use k8s_openapi::api::autoscaling::v2::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
-use phalanx_machine::lists::Gather;
 use phalanx_plane::usage::NodeUsage;
 use serde_json::json;
 use tokio::sync::OnceCell;
@@ -182,7 +181,7 @@ impl Autoscalers {
     }
 
     async fn measure(&self, pods: &[Arc<Pod>]) -> Usages {
-        let nodes: BTreeSet<&str> = pods.iter().filter_map(|pod| pods::node_name(pod)).gather();
+        let nodes: BTreeSet<&str> = pods.iter().filter_map(|pod| pods::node_name(pod)).collect();
         let asked = nodes.into_iter().map(|node| (self.meter)(node.to_owned()));
         Usages::of(join_all(asked).await.into_iter().flatten())
     }

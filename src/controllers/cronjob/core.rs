@@ -14,7 +14,6 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use phalanx_api::kinds::{Schedule, time_zone};
-use phalanx_machine::lists::Order;
 use phalanx_registry::EventType;
 
 use crate::job::facts::over;
@@ -111,7 +110,7 @@ fn status(cron: &CronJob, jobs: &[Arc<Job>], running: &[&Arc<Job>]) -> CronJobSt
     let old = cron.status.clone().unwrap_or_default();
     let ends = jobs.iter().filter_map(|job| job.status.as_ref()?.completion_time.clone());
     let mut running = running.to_vec();
-    running.order_by_key(|job| (job.metadata.creation_timestamp.as_ref().map(|at| at.0), job.metadata.name.clone()));
+    running.sort_by_key(|job| (job.metadata.creation_timestamp.as_ref().map(|at| at.0), job.metadata.name.clone()));
     let active: Vec<ObjectReference> = running.into_iter().map(|job| reference(job)).collect();
     CronJobStatus {
         active: (!active.is_empty()).then_some(active),
@@ -149,7 +148,7 @@ fn surplus(spec: &CronJobSpec, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
             .iter()
             .filter(|job| job.metadata.deletion_timestamp.is_none() && over(job).is_some_and(|how| how.type_ == end))
             .collect();
-        over.order_by_key(|job| {
+        over.sort_by_key(|job| {
             let start = job.status.as_ref().and_then(|status| status.start_time.as_ref()).map(|at| at.0);
             // What never started goes last.
             (start.is_none(), start, revision_of(&job.metadata))

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetSpec, DaemonSetStatus, RollingUpdateDaemonSet};
 use k8s_openapi::api::core::v1::{Node, Pod};
-use phalanx_machine::lists::Order;
 
 use super::placement::{Fit, Placement, is_unchanged, target};
 use super::rollback::Way;
@@ -115,11 +114,11 @@ impl<'a> Pass<'a> {
         for node in view.nodes {
             let name = node.metadata.name.as_deref().unwrap_or_default();
             let mut pods = by_node.remove(name).unwrap_or_default();
-            pods.order_by(|a, b| rank(a).cmp(&rank(b)));
+            pods.sort_by(|a, b| rank(a).cmp(&rank(b)));
             places.push(Place { name, fit: placement.fit(node), pods });
         }
         // In the order of names, so that each pass takes up what the one before it began.
-        places.order_by_key(|place| place.name);
+        places.sort_by_key(|place| place.name);
         let mut plan = Plan::default();
         // A node that does not exist gets no pod, and nobody else ends what waits for it.
         let lost = by_node.into_values().flatten().filter(|pod| pods::node_name(pod).is_none());
@@ -177,7 +176,7 @@ impl<'a> Pass<'a> {
             let (ended, mut running): (Vec<&Arc<Pod>>, Vec<&Arc<Pod>>) =
                 staying.partition(|pod| pods::is_finished(pod));
             // Of several the one stays that serves.
-            running.order_by_key(|pod| !self.is_available(pod));
+            running.sort_by_key(|pod| !self.is_available(pod));
             // Without surge a pod waits until the one before it has ended.
             let is_free = place.pods.is_empty() || surges && ended.is_empty() && running.is_empty();
             self.plan.ended.extend(ended.into_iter().map(|pod| (place.name.to_owned(), Arc::clone(pod))));

@@ -10,7 +10,6 @@ use std::time::Duration;
 use futures::StreamExt;
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use phalanx_machine::lists::Gather;
 use serde_json::json;
 
 use super::edge::Writer;
@@ -91,7 +90,7 @@ impl Definitions {
             .items
             .into_iter()
             .map(|object| (Key::from(meta::name(&object)), core::without_schemas(object)))
-            .gather();
+            .collect();
         Ok((known.keys().cloned().collect(), watch))
     }
 

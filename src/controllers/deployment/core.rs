@@ -13,7 +13,6 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
-use phalanx_machine::lists::Order;
 
 use super::rollout::{desired, is_recreate, max_surge, new_replicas, replicas};
 use super::status::{
@@ -194,7 +193,7 @@ impl Pass<'_> {
 
     pub fn old_by_age(&self) -> Vec<usize> {
         let mut old: Vec<usize> = (0..self.members.len()).filter(|&at| Some(at) != self.new).collect();
-        old.order_by_key(|&at| self.member_age(at));
+        old.sort_by_key(|&at| self.member_age(at));
         old
     }
 
@@ -346,7 +345,7 @@ impl Pass<'_> {
         let Some(limit) = limit.filter(|limit| *limit != i32::MAX) else { return Vec::new() };
         let mut old: Vec<usize> = self.old_by_age();
         old.retain(|&at| self.members[at].set.metadata.deletion_timestamp.is_none());
-        old.order_by_key(|&at| revision(&self.members[at].set.metadata));
+        old.sort_by_key(|&at| revision(&self.members[at].set.metadata));
         let surplus = old.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
         let is_empty = |set: &ReplicaSet| {
             let status = set.status.clone().unwrap_or_default();

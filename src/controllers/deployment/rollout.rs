@@ -6,7 +6,6 @@
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, RollingUpdateDeployment};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use phalanx_machine::lists::Order;
 
 use super::core::Pass;
 use super::status::available;
@@ -192,7 +191,7 @@ impl Pass<'_> {
         let allowed = if wanted > 0 { wanted.saturating_add(surge) } else { 0 };
         let to_add = allowed - total;
         let mut order = active;
-        order.order_by(|&a, &b| {
+        order.sort_by(|&a, &b| {
             let (size_a, size_b) = (replicas(&self.members[a].set), replicas(&self.members[b].set));
             let age = self.member_age(a).cmp(&self.member_age(b));
             // Of equals, grow the youngest and shrink the oldest.

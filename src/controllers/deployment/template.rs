@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, ReplicaSetSpec};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use phalanx_machine::lists::Gather;
 use serde_json::Value;
 
 use super::rollback::COMPLETE;
@@ -104,7 +103,7 @@ impl Fnv {
             }
             Value::Object(fields) => {
                 self.bytes(b"{");
-                for (key, field) in fields.iter().gather::<BTreeMap<&String, &Value>>() {
+                for (key, field) in fields.iter().collect::<BTreeMap<&String, &Value>>() {
                     self.bytes(&(key.len() as u64).to_le_bytes());
                     self.bytes(key.as_bytes());
                     self.value(field);

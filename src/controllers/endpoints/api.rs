@@ -9,7 +9,6 @@ use std::sync::Arc;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use phalanx_machine::lists::Gather;
 use serde_json::json;
 use tokio::sync::watch;
 
@@ -98,7 +97,7 @@ impl Reconciler for ApiService {
 
     async fn reconcile(self: Arc<Self>, _: Key) -> Result<Next, ReconcileError> {
         let servers: BTreeSet<SocketAddr> =
-            self.servers.borrow().iter().filter(|server| server.is_ipv4()).copied().gather();
+            self.servers.borrow().iter().filter(|server| server.is_ipv4()).copied().collect();
         let Some(port) = servers.first().map(SocketAddr::port) else { return Ok(Next::Settled) };
         let service = self.service(port).await?;
         let wanted = core::api_slices(&service, &servers);

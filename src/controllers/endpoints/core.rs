@@ -14,7 +14,6 @@ use k8s_openapi::api::discovery::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use phalanx_machine::lists::{Gather, Order};
 
 use crate::ownership::{Labels, controller_of, controller_reference};
 use crate::pods::failover::Doubt;
@@ -211,7 +210,7 @@ fn labels(service: &Service) -> Labels {
         .iter()
         .flatten()
         .filter(|(key, _)| !matches!(key.as_str(), SERVICE_NAME | MANAGED_BY | HEADLESS));
-    let mut labels: Labels = own.map(|(key, value)| (key.clone(), value.clone())).gather();
+    let mut labels: Labels = own.map(|(key, value)| (key.clone(), value.clone())).collect();
     labels.insert(SERVICE_NAME.to_owned(), service.metadata.name.clone().unwrap_or_default());
     labels.insert(MANAGED_BY.to_owned(), CONTROLLER.to_owned());
     if is_headless(service) {
@@ -280,7 +279,7 @@ fn plan_family(
         groups.entry(ports).or_default().insert(uid, endpoint);
     }
     let mut sorted: Vec<&Arc<EndpointSlice>> = slices.iter().collect();
-    sorted.order_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
+    sorted.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
     let mut drafts: Vec<Draft> = sorted.into_iter().map(|slice| keep(slice, &mut groups)).collect();
     for (ports, endpoints) in groups {
         place(ports, endpoints.into_values().collect(), &mut drafts);
@@ -425,7 +424,7 @@ pub fn legacy(service: &Service, slices: &[Arc<EndpointSlice>]) -> Endpoints {
             name: service.metadata.name.clone(),
             namespace: service.metadata.namespace.clone(),
             labels: Some(labels),
-            annotations: left_out.then(|| [(OVER_CAPACITY.to_owned(), "truncated".to_owned())].into_iter().gather()),
+            annotations: left_out.then(|| [(OVER_CAPACITY.to_owned(), "truncated".to_owned())].into_iter().collect()),
             owner_references: Some(vec![controller_reference("v1", "Service", &service.metadata)]),
             ..ObjectMeta::default()
         },
@@ -446,7 +445,7 @@ pub fn api_slices(service: &Service, servers: &BTreeSet<std::net::SocketAddr>) -
         metadata: ObjectMeta {
             name: Some(if at == 0 { name.to_owned() } else { format!("{name}-{port}") }),
             namespace: service.metadata.namespace.clone(),
-            labels: Some([(SERVICE_NAME.to_owned(), name.to_owned())].into_iter().gather()),
+            labels: Some([(SERVICE_NAME.to_owned(), name.to_owned())].into_iter().collect()),
             owner_references: Some(vec![controller_reference("v1", "Service", &service.metadata)]),
             ..ObjectMeta::default()
         },

@@ -10,7 +10,6 @@ use futures::stream::{iter, once, pending};
 use futures::{FutureExt, StreamExt};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
-use phalanx_machine::lists::Order;
 
 use crate::edge::Writer;
 use crate::pods::is_finished;
@@ -43,7 +42,7 @@ fn surplus(mut pods: Vec<Arc<Pod>>, kept_max: usize) -> Vec<Arc<Pod>> {
     pods.retain(|pod| is_finished(pod));
     let count = pods.len().saturating_sub(kept_max);
     if count > 0 {
-        pods.order_by(|one, other| turn(one).cmp(&turn(other)));
+        pods.sort_by(|one, other| turn(one).cmp(&turn(other)));
     }
     pods.truncate(count);
     pods

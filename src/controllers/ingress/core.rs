@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Node, Secret};
 use k8s_openapi::api::networking::v1::{IngressLoadBalancerIngress, IngressLoadBalancerStatus, IngressStatus};
-use phalanx_machine::lists::Order;
 
 use phalanx_api::Object;
 use phalanx_network::ingress::{INGRESS_READY, certified};
@@ -34,7 +33,7 @@ pub fn front(node: &Node) -> Option<Front> {
 /// `status` of an Ingress. Nodes that share a machine have one address.
 pub fn status(fronts: &BTreeMap<String, Front>) -> IngressStatus {
     let mut addresses: Vec<&String> = fronts.values().flatten().collect();
-    addresses.order();
+    addresses.sort();
     addresses.dedup();
     let ingress = |ip: &String| IngressLoadBalancerIngress { ip: Some(ip.clone()), ..Default::default() };
     let ingress: Vec<_> = addresses.into_iter().map(ingress).collect();

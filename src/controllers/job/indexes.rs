@@ -4,8 +4,6 @@
 
 use std::fmt;
 
-use phalanx_machine::lists::Order;
-
 /// Ranges of indexes, both ends included. They rise, and do not touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Indexes(Vec<(i32, i32)>);
@@ -23,7 +21,7 @@ impl Indexes {
     }
 
     fn of(mut ranges: Vec<(i32, i32)>) -> Indexes {
-        ranges.order();
+        ranges.sort();
         let mut merged: Vec<(i32, i32)> = Vec::with_capacity(ranges.len());
         for (first, last) in ranges {
             match merged.last_mut() {

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
-use phalanx_machine::lists::Gather;
 
 use self::core::{Nodes, Plan, View};
 use super::edge::Writer;
@@ -129,12 +128,12 @@ impl LoadBalancers {
     fn plan(&self, key: &str, service: &Service) -> Plan {
         let services = self.services.lock();
         let others = services.all().filter(|other| core::is_ours(other) && key_of(&other.metadata) != key);
-        let taken = others.filter_map(|other| core::address(other)).gather();
+        let taken = others.filter_map(|other| core::address(other)).collect();
         let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
         let slices = self.slices.lock().in_namespace(namespace);
         let own = slices.iter().filter(|slice| service_of(slice) == service.metadata.name.as_deref());
         let ready = own.flat_map(|slice| endpoints(slice)).filter(|endpoint| is_ready(endpoint));
-        let local = ready.filter_map(|endpoint| endpoint.node_name.clone()).gather();
+        let local = ready.filter_map(|endpoint| endpoint.node_name.clone()).collect();
         let (pool, nodes) = (self.pool.lock(), self.nodes.lock());
         core::plan(service, &View { pool: pool.as_ref(), taken, nodes: &nodes, local })
     }

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition, NamespaceStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use phalanx_machine::lists::Gather;
 
 use phalanx_api::Kind;
 
@@ -129,7 +128,7 @@ pub fn after_sweep(namespace: &Namespace, remains: &Remains, now: Timestamp) -> 
                 let name = if name.contains('.') { name.clone() } else { format!("{name}.") };
                 (name, *count)
             });
-            counted(&dotted.gather(), "resources are remaining", "has")
+            counted(&dotted.collect(), "resources are remaining", "has")
         };
         set("NamespaceContentRemaining", true, "SomeResourcesRemain", message);
     }

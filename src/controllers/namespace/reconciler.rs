@@ -11,7 +11,6 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
-use phalanx_machine::lists::Order;
 
 use super::core::{self, AfterSweep, FINALIZER, Remains, Turn};
 use crate::edge::Writer;
@@ -43,7 +42,7 @@ impl Namespaces {
         let served = registry.served();
         let mut kinds: Vec<_> =
             served.iter().filter(|kind| kind.namespaced && kind.allows("delete")).cloned().collect();
-        kinds.order_by_key(|kind| Turn::of(kind));
+        kinds.sort_by_key(|kind| Turn::of(kind));
         kinds.dedup_by_key(|kind| (kind.group.clone(), kind.kind.clone()));
         let options = DeleteOptions { propagation: Some(Propagation::Background), ..DeleteOptions::default() };
         let mut remains = Remains::default();

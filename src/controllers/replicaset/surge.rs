@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm, Pod};
-use phalanx_machine::lists::Order;
 
 use crate::pods::failover::{REPLACES, is_displaced, replaces};
 use crate::pods::node_name;
@@ -52,7 +51,7 @@ impl Slot {
         let mut slots: BTreeMap<&str, Vec<Arc<Pod>>> = BTreeMap::new();
         active.iter().for_each(|pod| slots.entry(original(pod)).or_default().push(Arc::clone(pod)));
         let ordered = slots.into_values().map(|mut pods| {
-            pods.order_by_key(|pod| (replaces(pod).is_some(), pod.metadata.creation_timestamp.clone()));
+            pods.sort_by_key(|pod| (replaces(pod).is_some(), pod.metadata.creation_timestamp.clone()));
             Slot(pods)
         });
         ordered.collect()

@@ -9,7 +9,6 @@ use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
-use phalanx_machine::lists::Order;
 use serde_json::{Value, json};
 
 use crate::deployment::template::template_hash;
@@ -51,7 +50,7 @@ pub fn name(revision: &ControllerRevision) -> &str {
 
 /// Brings revisions into their order, the oldest first.
 pub fn sort(revisions: &mut [Arc<ControllerRevision>]) {
-    revisions.order_by(|a, b| {
+    revisions.sort_by(|a, b| {
         let created = |of: &ControllerRevision| of.metadata.creation_timestamp.as_ref().map(|at| at.0);
         (a.revision, created(a), name(a)).cmp(&(b.revision, created(b), name(b)))
     });

@@ -8,7 +8,6 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{AttachedVolume, Node, PersistentVolume};
 use k8s_openapi::api::storage::v1::{CSIDriverSpec, VolumeAttachment, VolumeAttachmentSource, VolumeAttachmentSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use phalanx_machine::lists::Order;
 
 use crate::edge::until;
 use crate::nodes::core::is_out_of_service;
@@ -79,7 +78,7 @@ pub fn detached_after(node: Option<&Node>, volume: &str, now: Timestamp) -> Opti
 
 /// What a node's status says of attached volumes.
 pub fn attached(mut names: Vec<String>) -> Option<Vec<AttachedVolume>> {
-    names.order();
+    names.sort();
     let volumes: Vec<_> = names.into_iter().map(|name| AttachedVolume { name, device_path: String::new() }).collect();
     (!volumes.is_empty()).then_some(volumes)
 }

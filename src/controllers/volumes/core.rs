@@ -13,7 +13,6 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use phalanx_machine::lists::Gather;
 
 use crate::ownership::key_of;
 use crate::pods::{is_finished, node_name};
@@ -223,12 +222,12 @@ fn provision(
     ClaimStep::Provision(Box::new(PersistentVolume {
         metadata: ObjectMeta {
             name: Some(name),
-            annotations: Some([(PROVISIONED_BY.to_owned(), LOCAL_PATH.to_owned())].into_iter().gather()),
+            annotations: Some([(PROVISIONED_BY.to_owned(), LOCAL_PATH.to_owned())].into_iter().collect()),
             ..ObjectMeta::default()
         },
         spec: Some(PersistentVolumeSpec {
             access_modes: spec.access_modes.clone(),
-            capacity: requested(spec).map(|size| [("storage".to_owned(), size.clone())].into_iter().gather()),
+            capacity: requested(spec).map(|size| [("storage".to_owned(), size.clone())].into_iter().collect()),
             claim_ref: Some(reference(claim)),
             host_path: Some(HostPathVolumeSource {
                 path: format!("{}/{folder}", base.trim_end_matches('/')),

@@ -48,8 +48,7 @@ impl MetricsReader {
         Arc::new(move |question: Question| -> BoxFuture<'static, Answer> {
             let reader = Arc::clone(&reader);
             // Ends with who asks.
-            let asked =
-                AbortOnDropHandle::new(runtime.spawn(phalanx_tasks::task(async move { reader.read(&question).await })));
+            let asked = AbortOnDropHandle::new(runtime.spawn(async move { reader.read(&question).await }));
             Box::pin(async move { asked.await.unwrap_or_else(|error| Err(error.to_string())) })
         })
     }

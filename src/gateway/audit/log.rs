@@ -10,8 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
-use phalanx_machine::lists::Order;
-
 /// Lines that wait to be written, and how many bytes they may have together.
 const LINES_WAITING: usize = 10_000;
 const BYTES_WAITING: usize = 64 << 20;
@@ -114,7 +112,7 @@ impl Rotated {
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             name.starts_with("audit-") && name.ends_with(".log")
         });
-        old.order();
+        old.sort();
         for path in old.iter().rev().skip(FILES_KEPT) {
             remove_file(path)?;
         }

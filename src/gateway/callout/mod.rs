@@ -73,11 +73,11 @@ impl Callout {
         };
         let stream =
             connector.connect(name, tokio::io::join(from, to)).await.map_err(|error| trust::in_words(&error, &host))?;
-        let stream = TokioIo::new(phalanx_tasks::stream(stream));
+        let stream = TokioIo::new(stream);
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(stream).await.map_err(|error| in_one_line(&error))?;
         // It ends with this call, whatever becomes of that.
-        let _driving = AbortOnDropHandle::new(phalanx_tasks::spawn(async move { drop(connection.await) }));
+        let _driving = AbortOnDropHandle::new(tokio::spawn(async move { drop(connection.await) }));
         let request = request(&uri, within, review)?;
         read(sender.send_request(request).await.map_err(|error| in_one_line(&error))?).await
     }

@@ -180,10 +180,10 @@ pub async fn forward_ports(
                     let port = stream.header("port").parse().unwrap_or_default();
                     let way = Way { to: Destination::Port(port), ..connection.way.clone() };
                     let (access, node) = (connection.access.clone(), connection.node.clone());
-                    tasks.spawn(phalanx_tasks::task(async move {
+                    tasks.spawn(async move {
                         let opened = access.open(&node, way).await;
                         forward(opened, stream, error).await;
-                    }));
+                    });
                 }
                 _ => drop(stream.output.send(Frame::Reset { stream: stream.id, status: REFUSED_STREAM }).await),
             }

@@ -161,7 +161,7 @@ pub async fn forward_ports(connection: Connection, socket: WebSocket, ports: Vec
         let (access, node, replies) = (connection.access.clone(), connection.node.clone(), replies.clone());
         // `ports` is bounded far below 128.
         let channel = 2 * index as u8;
-        tasks.spawn(phalanx_tasks::task(async move {
+        tasks.spawn(async move {
             for channel in [channel, channel + 1] {
                 let _ = replies.send([&[channel][..], &port.to_le_bytes()].concat()).await;
             }
@@ -172,7 +172,7 @@ pub async fn forward_ports(connection: Connection, socket: WebSocket, ports: Vec
             if let Err(status) = done {
                 let _ = replies.send([&[channel + 1], status.message.as_bytes()].concat()).await;
             }
-        }));
+        });
     }
     drop(replies);
     let up = async {

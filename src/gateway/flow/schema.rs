@@ -2,7 +2,6 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use phalanx_machine::lists::Order;
 use serde::Deserialize;
 
 use crate::user::{ACCOUNT_USER, User};
@@ -85,7 +84,7 @@ impl Schemas {
             Some(Schema { name: meta::name(object).to_owned(), spec })
         };
         let mut schemas: Vec<Schema> = objects.iter().filter_map(read).collect();
-        schemas.order_by(|a, b| {
+        schemas.sort_by(|a, b| {
             a.spec.matching_precedence.cmp(&b.spec.matching_precedence).then_with(|| a.name.cmp(&b.name))
         });
         Schemas(schemas)

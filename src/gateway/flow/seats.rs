@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
-use phalanx_machine::lists::Gather;
 use serde_json::Value;
 
 use phalanx_api::{Object, meta};
@@ -93,7 +92,7 @@ impl<T: Ticket> Seats<T> {
     /// Goes by these PriorityLevelConfigurations from now on. Who sits stays.
     pub fn arrange(&mut self, objects: &[Object]) {
         let specs: BTreeMap<String, Spec> =
-            objects.iter().map(|object| (meta::name(object).to_owned(), Spec::of(object))).gather();
+            objects.iter().map(|object| (meta::name(object).to_owned(), Spec::of(object))).collect();
         let sum: usize = specs.values().map(|spec| spec.shares).sum();
         self.levels.retain(|name, level| specs.contains_key(name) || level.running > 0 || !level.queues.is_empty());
         for (name, spec) in specs {

@@ -87,7 +87,7 @@ impl Keys {
     pub async fn renewed(self: &Arc<Self>, place: Option<OwnedSemaphorePermit>) -> Result<(), String> {
         let (keys, wanted) = (Arc::clone(self), Instant::now());
         // A task of its own: who breaks off must neither spoil the answer for others nor have the issuer asked without a pause.
-        let asking = phalanx_tasks::spawn(async move {
+        let asking = tokio::spawn(async move {
             let _place = place;
             keys.ask(wanted).await
         });
@@ -150,11 +150,11 @@ async fn get(url: &str, authorities: &str) -> Result<Bytes, String> {
     let port = authority.port_u16().unwrap_or(HTTPS_PORT);
     let stream = TcpStream::connect((host.as_str(), port)).await.map_err(|error| error.to_string())?;
     let stream = connector.connect(name, stream).await.map_err(|error| trust::in_words(&error, &host))?;
-    let stream = TokioIo::new(phalanx_tasks::stream(stream));
+    let stream = TokioIo::new(stream);
     let connected = hyper::client::conn::http1::handshake::<_, Empty<Bytes>>(stream).await;
     let (mut sender, connection) = connected.map_err(|error| in_one_line(&error))?;
     // It ends with this request, whatever becomes of that.
-    let _driving = AbortOnDropHandle::new(phalanx_tasks::spawn(async move { drop(connection.await) }));
+    let _driving = AbortOnDropHandle::new(tokio::spawn(async move { drop(connection.await) }));
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let request = Request::get(path)
         .header(header::HOST, authority.as_str())

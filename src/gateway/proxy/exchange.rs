@@ -11,8 +11,8 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use phalanx_machine::errors::in_one_line;
 use phalanx_network::ingress::headers::end_with_connection;
-use phalanx_tasks::{Stream, stream};
 use rustls_pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 
@@ -32,17 +32,20 @@ pub async fn exchange(
     request: Request<Body>,
 ) -> Result<Response<Incoming>, String> {
     let way = tokio::io::join(from, to);
-    let Some((connector, name)) = tls else { return send(stream(way), request).await };
+    let Some((connector, name)) = tls else { return send(way, request).await };
     let shaken = tokio::time::timeout(HANDSHAKE_DEADLINE, connector.connect(name, way)).await;
     let way = shaken.map_err(|_| "the TLS handshake took too long".to_owned())?;
-    send(stream(way.map_err(|error| in_one_line(&error))?), request).await
+    send(way.map_err(|error| in_one_line(&error))?, request).await
 }
 
-async fn send(way: Stream, request: Request<Body>) -> Result<Response<Incoming>, String> {
+async fn send(
+    way: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    request: Request<Body>,
+) -> Result<Response<Incoming>, String> {
     let (mut sender, connection) =
         http1::handshake::<_, Body>(TokioIo::new(way)).await.map_err(|error| in_one_line(&error))?;
     // Ends with the answer, or when nobody reads that any more.
-    phalanx_tasks::spawn(async move {
+    tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
             tracing::debug!(error = in_one_line(&error), "a connection behind a proxy ended badly");
         }
@@ -60,7 +63,7 @@ pub fn switched(
     permit: Place,
 ) -> Response<Body> {
     let (behind, end) = (hyper::upgrade::on(&mut answer), permit.end(stopping));
-    phalanx_tasks::spawn(async move {
+    tokio::spawn(async move {
         let _permit = permit;
         let carry = async {
             let Ok((client, behind)) = tokio::try_join!(from_client, behind) else { return };

@@ -74,7 +74,7 @@ impl Followed {
     fn follow<K: ApiObject>(&mut self, registry: &Registry, feed: u32) {
         let (informer, mut events) = Informer::<K>::start(registry, InformerOptions::default());
         let (index, synced) = (Arc::clone(&self.index), Arc::clone(&self.synced));
-        self.tasks.spawn(phalanx_tasks::task(async move {
+        self.tasks.spawn(async move {
             // It goes on for as long as this holds it.
             let _informer = informer;
             let object = |object: &K| serde_json::to_value(object).unwrap_or_default();
@@ -85,7 +85,7 @@ impl Followed {
                     InformerEvent::Resynced => synced.mark(feed),
                 }
             }
-        }));
+        });
     }
 }
 

@@ -9,7 +9,6 @@ use std::fs;
 use std::path::Path;
 
 use jiff::Timestamp;
-use phalanx_machine::lists::Order;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
@@ -158,7 +157,7 @@ pub fn findings(database: &Path, packages: &[Package]) -> Result<Vec<Finding>, I
         finding
     };
     let mut findings: Vec<Finding> = found.into_iter().map(rating).collect();
-    findings.order_by(|a, b| b.severity.cmp(&a.severity).then_with(|| (&a.package, &a.id).cmp(&(&b.package, &b.id))));
+    findings.sort_by(|a, b| b.severity.cmp(&a.severity).then_with(|| (&a.package, &a.id).cmp(&(&b.package, &b.id))));
     findings.dedup();
     Ok(findings)
 }
@@ -260,7 +259,7 @@ impl Affected {
             if !limits.is_empty() && !limits.iter().any(is_before) {
                 return false;
             }
-            events.order_by(|a, b| order(kind, a.version(), b.version()));
+            events.sort_by(|a, b| order(kind, a.version(), b.version()));
             let mut affected = false;
             for event in events {
                 match (&event, order(kind, version, event.version())) {

@@ -7,7 +7,6 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use phalanx_machine::lists::Order;
 use serde::Deserialize;
 
 use super::tree::walk;
@@ -84,7 +83,7 @@ pub fn read(layers: &[PathBuf]) -> Result<Contents, ImageError> {
             }
         }
     }
-    packages.order();
+    packages.sort();
     packages.dedup();
     Ok(Contents { packages, unread })
 }

@@ -4,7 +4,6 @@
 //! Pure. Must never read a report that says nothing of vulnerabilities as one that found none. Called by `gate` and `cli::image`.
 
 use jiff::Timestamp;
-use phalanx_machine::lists::Order;
 use phalanx_machine::percent;
 use serde_json::{Value, json};
 
@@ -106,7 +105,7 @@ fn sarif(run: &Value) -> Vec<Finding> {
 
 fn packages(all: &[Value], purl: impl Fn(&Value) -> Option<&str>) -> Vec<Package> {
     let mut packages: Vec<Package> = all.iter().filter_map(|one| of_purl(purl(one)?)).collect();
-    packages.order();
+    packages.sort();
     packages.dedup();
     packages
 }

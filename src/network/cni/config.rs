@@ -4,7 +4,6 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use phalanx_machine::errors::Cause;
-use phalanx_machine::lists::Gather;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -86,7 +85,7 @@ impl Network {
     pub fn request(&self, plugin: &Map<String, Value>, previous: Option<&Value>, wants: &Wants) -> Map<String, Value> {
         let mut request = plugin.clone();
         let given = wants.iter().filter(|(want, _)| has(plugin, want));
-        let given: Wants = given.map(|(want, value)| (want.clone(), value.clone())).gather();
+        let given: Wants = given.map(|(want, value)| (want.clone(), value.clone())).collect();
         request.remove("capabilities");
         request.insert("name".to_owned(), self.name.clone().into());
         request.insert("cniVersion".to_owned(), self.version.clone().into());

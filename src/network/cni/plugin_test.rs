@@ -1,5 +1,4 @@
 //! Plugins of a few lines that write down how they were called: what is called when, and what is left. Real ones are in `tests/hosts`.
-use phalanx_machine::lists::Order;
 
 use super::*;
 use crate::namespace_test::Namespace;
@@ -126,7 +125,7 @@ async fn what_an_agent_that_never_starts_again_has_left_is_undone_with_its_own_p
     let records = site.0.path().join("records");
     forget(&records).await.unwrap();
     let mut calls = site.calls();
-    calls.order();
+    calls.sort();
     let [first, second] = ["DEL first netns=none previous=yes", "DEL second netns=none previous=yes"];
     assert_eq!(calls, [first, first, second, second]);
     assert_eq!(site.records(), 0);

@@ -13,7 +13,6 @@ use hyper::http::uri::PathAndQuery;
 use hyper::{StatusCode, Uri};
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::Ingress;
-use phalanx_machine::lists::Gather;
 use regex::bytes::{Regex, RegexBuilder};
 
 use super::headers::{Host, Speech, in_url};
@@ -87,7 +86,7 @@ impl Options {
     pub fn of(ingress: &Ingress) -> (Self, Vec<String>) {
         let all = ingress.metadata.annotations.iter().flatten();
         let left = all.filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?, value.trim())));
-        let left: BTreeMap<&str, &str> = left.gather();
+        let left: BTreeMap<&str, &str> = left.collect();
         // Most have none, and all Ingresses are read again when one has changed.
         if left.is_empty() {
             return (Self::default(), Vec::new());

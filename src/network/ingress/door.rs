@@ -15,7 +15,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
 use phalanx_machine::errors::in_one_line;
-use phalanx_tasks::Stream;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
@@ -122,28 +122,28 @@ pub async fn accept(listener: TcpListener, port: u16, tls: Option<TlsAcceptor>, 
         let origin = Origin { client, port, tls: tls.is_some() };
         let client = Client { origin, progress: Progress::new(), _place: Arc::new(place) };
         let (shared, tls) = (shared.clone(), tls.clone());
-        shared.clone().connections.spawn(phalanx_tasks::task(async move {
+        shared.clone().connections.spawn(async move {
             let end = shared.end.clone();
             tokio::select! {
                 () = serve(tcp, client, tls, shared) => {}
                 () = end.cancelled() => {}
             }
-        }));
+        });
     }
 }
 
 async fn serve(tcp: TcpStream, client: Client, tls: Option<TlsAcceptor>, shared: Arc<Shared>) {
     let _ = tcp.set_nodelay(true);
     let stream = Watched::new(tcp, client.progress.clone());
-    let Some(tls) = tls else { return talk(phalanx_tasks::stream(stream), client, shared).await };
+    let Some(tls) = tls else { return talk(stream, client, shared).await };
     match timeout(Duration::from_millis(HANDSHAKE_MS), tls.accept(stream)).await {
-        Ok(Ok(stream)) => talk(phalanx_tasks::stream(stream), client, shared).await,
+        Ok(Ok(stream)) => talk(stream, client, shared).await,
         Ok(Err(error)) => tracing::debug!(client = %client.origin.client, %error, "a TLS handshake failed"),
         Err(_) => tracing::debug!(client = %client.origin.client, "a TLS handshake took too long"),
     }
 }
 
-async fn talk(stream: Stream, client: Client, shared: Arc<Shared>) {
+async fn talk(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, client: Client, shared: Arc<Shared>) {
     let asked = Arc::new(AtomicBool::new(false));
     let (progress, from, stopping) = (client.progress.clone(), client.origin.client, shared.stopping.clone());
     let seen = asked.clone();

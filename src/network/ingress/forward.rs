@@ -160,7 +160,7 @@ async fn forward(shared: &Arc<Shared>, client: &Client, mut request: Request<Inc
         };
         let from_pod = hyper::upgrade::on(&mut answer);
         let (client, end) = (client.clone(), shared.end.clone());
-        phalanx_tasks::spawn(async move {
+        tokio::spawn(async move {
             tokio::select! {
                 () = connect(client, from_client, from_pod) => {}
                 () = end.cancelled() => {}

@@ -239,8 +239,7 @@ impl IngressProxy {
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
         let at = listener.local_addr()?;
-        let accepting =
-            self.runtime.spawn(phalanx_tasks::task(door::accept(listener, at.port(), tls, self.shared.clone())));
+        let accepting = self.runtime.spawn(door::accept(listener, at.port(), tls, self.shared.clone()));
         if scheme == Scheme::Https {
             self.shared.https_port.store(at.port(), Ordering::Relaxed);
         }

@@ -14,9 +14,10 @@ use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
 use phalanx_machine::errors::in_one_line;
-use phalanx_tasks::Stream;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
 
 use super::HEADER_BYTES_MAX;
 use super::headers::Speech;
@@ -130,7 +131,7 @@ impl Pool {
         let _ = stream.set_nodelay(true);
         // Boxed: every request would else take the memory of a handshake, and few need one.
         let stream =
-            if speech.tls { Box::pin(encrypted(stream, speech)).await? } else { phalanx_tasks::stream(stream) };
+            if speech.tls { Either::Left(Box::pin(encrypted(stream, speech)).await?) } else { Either::Right(stream) };
         let (stream, ended) = (TokioIo::new(stream), move |ended: hyper::Result<()>| {
             if let Err(error) = ended {
                 tracing::debug!(%endpoint, error = in_one_line(&error), "a connection to a pod ended badly");
@@ -141,19 +142,19 @@ impl Pool {
             let mut builder = http2::Builder::new(TokioExecutor::new());
             let made = builder.max_header_list_size(HEADER_BYTES_MAX as u32).handshake(stream).await;
             let (sender, connection) = made.map_err(ConnectError::Http)?;
-            phalanx_tasks::spawn(async move { ended(connection.await) });
+            tokio::spawn(async move { ended(connection.await) });
             return Ok(Sender::Http2(sender, 0));
         }
         let made = http1::Builder::new().max_buf_size(HEADER_BYTES_MAX).handshake(stream).await;
         let (sender, connection) = made.map_err(ConnectError::Http)?;
-        phalanx_tasks::spawn(async move { ended(connection.with_upgrades().await) });
+        tokio::spawn(async move { ended(connection.with_upgrades().await) });
         Ok(Sender::Http1(sender))
     }
 
     /// Keeps a connection, once its answer has been read to the end.
     pub fn give_back(self: &Arc<Self>, way: Way, mut sender: Sender) {
         let pool = Arc::downgrade(self);
-        phalanx_tasks::spawn(async move {
+        tokio::spawn(async move {
             if !sender.is_free().await {
                 return;
             }
@@ -176,12 +177,12 @@ impl Pool {
 }
 
 /// Whatever the pod's certificate says: no name of a pod is in any.
-async fn encrypted(stream: TcpStream, speech: Speech) -> Result<Stream, ConnectError> {
+async fn encrypted(stream: TcpStream, speech: Speech) -> Result<Box<TlsStream<TcpStream>>, ConnectError> {
     let connector = if speech.http2 { any_certificate::connector() } else { any_certificate::http1_connector() };
     let connector = connector.map_err(|error| ConnectError::Tls(std::io::Error::other(error)))?;
     let connecting = connector.connect(any_certificate::name(""), stream);
     let connected = timeout(Duration::from_millis(HANDSHAKE_MS), connecting).await;
-    Ok(phalanx_tasks::stream(connected.map_err(|_| ConnectError::Silent)?.map_err(ConnectError::Tls)?))
+    Ok(Box::new(connected.map_err(|_| ConnectError::Silent)?.map_err(ConnectError::Tls)?))
 }
 
 /// Ends connections that have waited too long, until none waits.

@@ -8,7 +8,6 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressClass};
-use phalanx_machine::lists::{Gather, Order};
 use regex::bytes::Regex;
 
 use super::annotations::{Options, compile};
@@ -156,7 +155,7 @@ impl Routes {
         let ours = |ingress: &&Ingress| class_of(ingress).and_then(class).is_some_and(|class| is_ours(class));
         let mut ingresses: Vec<&Ingress> = catalog.ingresses.values().map(|of| &**of).filter(ours).collect();
         // Names are in order already.
-        ingresses.order_by_key(|of| of.metadata.creation_timestamp.as_ref().map_or(jiff::Timestamp::MAX, |at| at.0));
+        ingresses.sort_by_key(|of| of.metadata.creation_timestamp.as_ref().map_or(jiff::Timestamp::MAX, |at| at.0));
         let mut routes = Self { ingresses: ingresses.len(), ..Self::default() };
         // What matches no host and no path: an Ingress without rules is there for nothing else, and goes first.
         let (mut without, mut with) = (None, None);
@@ -171,7 +170,7 @@ impl Routes {
         for host in routes.hosts.all() {
             host.paths.iter_mut().enumerate().for_each(|(age, path)| path.age = age);
             // Stable: of equals the oldest stays first.
-            host.paths.order_by_key(|path| (!matches!(path.matching, Matching::Exact), Reverse(path.text.len())));
+            host.paths.sort_by_key(|path| (!matches!(path.matching, Matching::Exact), Reverse(path.text.len())));
             if !host.paths.iter().any(|path| path.matches("/")) {
                 host.paths.extend(host.root.take());
             }
@@ -248,13 +247,13 @@ impl Routes {
     pub fn backends(&self) -> BTreeSet<&Backend> {
         let hosts = self.hosts.exact.values().chain(self.hosts.wildcard.values()).chain(&self.hosts.every);
         let routes = hosts.flat_map(|host| host.paths.iter().map(|path| &path.route).chain(&host.rest));
-        routes.map(|route| &route.backend).gather()
+        routes.map(|route| &route.backend).collect()
     }
 
     /// Every Secret that is needed.
     pub fn secrets(&self) -> BTreeSet<SecretRef> {
         let all = self.certificates.exact.values().chain(self.certificates.wildcard.values());
-        all.chain(&self.certificates.every).chain(&self.any_certificate).cloned().gather()
+        all.chain(&self.certificates.every).chain(&self.any_certificate).cloned().collect()
     }
 }
 

@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
-use phalanx_machine::lists::Gather;
 
 use super::annotations::Options;
 use super::routes::{Backend, BackendPort, Routes};
@@ -82,7 +81,7 @@ impl Table {
             Some(known) => known.clone(),
             None => Arc::new(Upstream::new(lead(catalog, backend, node))),
         };
-        let upstreams = routes.backends().into_iter().map(|backend| (backend.clone(), upstream(backend))).gather();
+        let upstreams = routes.backends().into_iter().map(|backend| (backend.clone(), upstream(backend))).collect();
         Self { routes, upstreams }
     }
 

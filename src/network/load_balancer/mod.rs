@@ -19,7 +19,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use nix::sys::socket::LinkAddr;
-use phalanx_machine::lists::Gather;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -111,7 +110,7 @@ impl Holder {
         let mut due = Instant::now();
         loop {
             if due <= Instant::now() {
-                let now = wanted.borrow_and_update().values().copied().gather();
+                let now = wanted.borrow_and_update().values().copied().collect();
                 self.lend(&now, in_touch()).await?;
                 due = Instant::now() + Duration::from_millis(LEND_MS);
             }

@@ -10,7 +10,6 @@ use nix::errno::Errno;
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, setsockopt, socket, sockopt,
 };
-use phalanx_machine::lists::{Gather, Order};
 
 use super::batch::{Batch, Family, NFTABLES, REQUEST, Table, describe, is_of_batch};
 use super::rule::Listed;
@@ -179,7 +178,7 @@ impl Socket {
     /// [`NftError`]
     pub fn rules(&mut self, table: &Table) -> Result<BTreeMap<String, usize>, NftError> {
         const GET: u16 = NFTABLES | 7;
-        let mut counts: BTreeMap<String, usize> = self.chains(table)?.into_iter().map(|chain| (chain, 0)).gather();
+        let mut counts: BTreeMap<String, usize> = self.chains(table)?.into_iter().map(|chain| (chain, 0)).collect();
         for chain in self.names(table, GET, 2)? {
             *counts.entry(chain).or_default() += 1;
         }
@@ -227,7 +226,7 @@ impl Socket {
         let what = format!("to list the set {set} of table {}", table.name);
         for _ in 0..LIST_ATTEMPTS {
             let mut found = self.list(&what, GET_ELEMENTS, table.family.number(), in_set(table, set), read)?;
-            found.order();
+            found.sort();
             if found.windows(2).all(|pair| pair[0] != pair[1]) {
                 return Ok(found);
             }
@@ -253,7 +252,7 @@ impl Socket {
             in_set(table, map),
             read,
         )?;
-        found.order();
+        found.sort();
         found.dedup_by(|one, other| one.key == other.key);
         Ok(found)
     }

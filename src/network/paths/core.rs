@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use phalanx_machine::lists::Gather;
 use serde::{Deserialize, Serialize};
 
 use super::{Condition, Member, Report};
@@ -168,14 +167,14 @@ impl Paths {
 
     pub fn routing(&self) -> Routing {
         let path = |peer: &Peer| Path { tunnel: peer.tunnel, probe_tunnel: peer.probes_tunnel(), mtu: peer.mtu.limit };
-        let paths = self.peers.iter().map(|(number, peer)| (*number, path(peer))).gather();
+        let paths = self.peers.iter().map(|(number, peer)| (*number, path(peer))).collect();
         Routing { nodes: self.nodes.clone(), paths }
     }
 
     /// `failure` is the kernel's last refusal of a route, if it still refuses.
     pub fn report(&self, failure: Option<&str>) -> Report {
         let blocked: Vec<&Peer> = self.peers.values().filter(|peer| peer.is_blocked()).collect();
-        let unreachable = blocked.iter().flat_map(|peer| self.config.cluster.parts(peer.member.route.number)).gather();
+        let unreachable = blocked.iter().flat_map(|peer| self.config.cluster.parts(peer.member.route.number)).collect();
         let is_known = !blocked.is_empty() || self.peers.values().any(|peer| peer.has_worked);
         Report { unreachable, condition: is_known.then(|| self.condition(&blocked, failure)) }
     }

@@ -36,7 +36,7 @@ fn node(number: usize, of: usize, overlay: Overlay, inherited: BTreeMap<u32, Pat
     let config = PodNetworkConfig { cluster, number, node_ip, mtu: None, overlay, plugins: false };
     let mut paths = Paths::new(config, inherited, 1_000);
     paths.set_members((0..of).map(member).collect());
-    paths.set_ceilings(&paths.peers.keys().map(|number| (*number, 1500)).gather());
+    paths.set_ceilings(&paths.peers.keys().map(|number| (*number, 1500)).collect());
     paths
 }
 

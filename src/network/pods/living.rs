@@ -7,7 +7,6 @@ use std::collections::btree_map::Entry;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use phalanx_machine::lists::Gather;
 
 use super::Node;
 use super::names;
@@ -92,6 +91,6 @@ impl Living {
     pub fn elements(&self, ip: Ip, set: &str) -> impl Iterator<Item = &Element> {
         let all = self.pods.values().flat_map(|pod| &pod.entries);
         let of_set = all.filter(|(of, place, _)| *of == ip && *place == set);
-        of_set.map(|(_, _, element)| (&element.key, element)).gather::<BTreeMap<&Vec<u8>, &Element>>().into_values()
+        of_set.map(|(_, _, element)| (&element.key, element)).collect::<BTreeMap<&Vec<u8>, &Element>>().into_values()
     }
 }

@@ -514,7 +514,7 @@ pub async fn check_free(plan: &ClusterNetwork) -> Result<(), NetworkError> {
     let doing = || "list the routes".into();
     // It is about the caller's network, whichever thread asks.
     let net = Netlink::open().doing(doing)?;
-    let listed = phalanx_tasks::blocking(move || on_this_thread(async move || net.routes().await.doing(doing)));
+    let listed = tokio::task::spawn_blocking(move || on_this_thread(async move || net.routes().await.doing(doing)));
     let routes = listed.await.map_err(io::Error::from).doing(doing)??;
     refuse_taken(&routes, None, plan.services(), plan.pods())
 }

@@ -6,7 +6,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::Ordering;
 
 use ipnet::IpNet;
-use phalanx_machine::lists::Gather;
 
 use super::netlink::{Netlink, Route, Sources, TunnelEnd};
 use super::{Doing, NetworkError, Node, Overlay, names};
@@ -125,7 +124,7 @@ pub(super) async fn current_paths(node: &Node) -> io::Result<BTreeMap<u32, Path>
         let tunnel = link.is_some() && route.link == link;
         (cluster.node(number)? == to).then_some((number, Path { tunnel, probe_tunnel: tunnel, mtu: route.mtu }))
     };
-    Ok(net.routes().await?.into_iter().filter(|route| route.ours && route.metric == metric).filter_map(path).gather())
+    Ok(net.routes().await?.into_iter().filter(|route| route.ours && route.metric == metric).filter_map(path).collect())
 }
 
 /// Makes the ways to the nodes the only ones that this node has.
@@ -212,7 +211,7 @@ async fn make(
     let is_own =
         |route: &Route| node.ranges_of(node.config.number).chain(node.config.cluster.pods()).any(|own| own == route.to);
     let there = routes.iter().copied().filter(|route| ours(route) && !is_own(route) && route.metric == metric);
-    let mut there: BTreeMap<IpNet, Route> = there.map(|route| (route.to, route)).gather();
+    let mut there: BTreeMap<IpNet, Route> = there.map(|route| (route.to, route)).collect();
     for (pods, (way, mtu)) in wanted {
         let (link, via) = match (*way, tunnel) {
             (Way::Here, _) => (None, None),

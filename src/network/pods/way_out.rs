@@ -125,7 +125,7 @@ impl WayOut {
         let stand_ins = Arc::<Mutex<StandIns>>::default();
         let (end, known) = (CancellationToken::new(), stand_ins.clone());
         let (kernel, ended) = (Mutex::new(kernel), end.clone());
-        let served = phalanx_tasks::spawn(async move {
+        let served = tokio::spawn(async move {
             let choose = |client: SocketAddr| {
                 let all = kernel.lock().connections(UDP).unwrap_or_default();
                 let found = all.iter().find(|connection| connection.client == client)?;
@@ -188,12 +188,12 @@ async fn serve(listener: TcpListener, own: Ipv4Addr, stand_ins: Arc<Mutex<StandI
         };
         let to = getsockopt(&pod, OriginalDst).ok().map(|to| SocketAddrV4::from(SockaddrIn::from(to)));
         let to = to.and_then(|to| stand_ins.lock().meant(to.into(), own));
-        connections.spawn(phalanx_tasks::task(async move {
+        connections.spawn(async move {
             let _place = place;
             if let Err(error) = pass_on(pod, to).await {
                 tracing::debug!(?to, %error, "a pod's connection to the outside has failed");
             }
-        }));
+        });
     }
 }
 

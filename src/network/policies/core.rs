@@ -17,7 +17,6 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::{IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use phalanx_machine::lists::{Gather, Order};
 
 use crate::nft::{Element, Field, Ip, Rule, Type, Value, Verdict};
 use crate::objects::Object;
@@ -162,7 +161,7 @@ impl Plan {
 pub fn plan(node: &str, objects: &Objects<'_>, ip: Ip) -> Plan {
     let labels = |namespace: &Namespace| namespace.metadata.labels.clone().unwrap_or_default();
     let name = |namespace: &Namespace| namespace.metadata.name.clone().unwrap_or_default();
-    let namespaces = objects.namespaces.iter().map(|namespace| (name(namespace), labels(namespace))).gather();
+    let namespaces = objects.namespaces.iter().map(|namespace| (name(namespace), labels(namespace))).collect();
     let pods = objects.pods.iter().filter_map(|pod| Candidate::new(pod, ip)).collect();
     let mut planner = Planner { ip, namespaces, pods, plan: Plan::default() };
     for pod in
@@ -193,7 +192,7 @@ impl<'a> Candidate<'a> {
         }
         let all = status.pod_ips.iter().flatten().map(|ip| ip.ip.as_str()).chain(status.pod_ip.as_deref());
         let mut addresses: Vec<IpAddr> = all.filter_map(|ip| ip.parse().ok()).filter(|a| Ip::of(*a) == ip).collect();
-        addresses.order();
+        addresses.sort();
         addresses.dedup();
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         (!addresses.is_empty()).then_some(Self { pod, namespace, addresses })
@@ -318,7 +317,7 @@ impl Planner<'_> {
         let net: IpNet = block.cidr.parse().ok().filter(|net: &IpNet| Ip::of(net.addr()) == self.ip)?;
         let except = block.except.iter().flatten().filter_map(|net| net.parse::<IpNet>().ok());
         let mut except: Vec<IpNet> = except.filter(|except| net.contains(except)).map(|net| net.trunc()).collect();
-        except.order();
+        except.sort();
         Some(Peer::Block(net.trunc(), except))
     }
 
@@ -328,7 +327,7 @@ impl Planner<'_> {
         if !self.plan.sets.contains_key(&set) {
             let found = self.found(namespace, Some(peer));
             let addresses = found.flat_map(|pod| pod.addresses.iter().map(|ip| Element::new(&[Value::Ip(*ip)])));
-            let addresses = addresses.gather();
+            let addresses = addresses.collect();
             self.plan.sets.insert(set.clone(), (Keys::Addresses, addresses));
         }
         set

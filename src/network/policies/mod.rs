@@ -26,7 +26,6 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use parking_lot::Mutex;
-use phalanx_machine::lists::Gather;
 
 use self::core::{Direction, Plan, plan, rules};
 pub use self::core::{Objects, is_at};
@@ -89,7 +88,7 @@ impl PolicyFilter {
     /// Nothing has changed; one line says why.
     pub fn enforce(&self, node: &str, objects: &Objects<'_>) -> Result<(), NftError> {
         let plans = [Ip::V4, Ip::V6].map(|ip| (ip, plan(node, objects, ip)));
-        self.0.lock().enforce(plans.into_iter().gather())
+        self.0.lock().enforce(plans.into_iter().collect())
     }
 
     /// Deletes the node's tables: every pod is free.
@@ -156,7 +155,7 @@ impl Tables {
     /// Whether the kernel's table has all that a plan says. To make it anew to be sure would cause as many notices as those that were lost.
     fn says(&mut self, table: &Table, ip: Ip, plan: &Plan) -> Result<bool, NftError> {
         let mut wanted: BTreeMap<&str, Elements> =
-            plan.sets.iter().map(|(name, (_, elements))| (name.as_str(), elements.clone())).gather();
+            plan.sets.iter().map(|(name, (_, elements))| (name.as_str(), elements.clone())).collect();
         for direction in [Direction::Ingress, Direction::Egress] {
             wanted.insert(direction.map(), verdicts(plan, direction));
         }
@@ -172,7 +171,7 @@ impl Tables {
             .chains
             .iter()
             .map(|(name, (direction, allowed))| (name.clone(), rules(*direction, allowed, ip).len()))
-            .gather();
+            .collect();
         rules.insert(FORWARD.to_owned(), frame(ip, true).len());
         Ok(self.socket.rules(table)? == rules)
     }
@@ -316,9 +315,9 @@ type Elements = BTreeSet<Element>;
 
 fn verdicts(plan: &Plan, of: Direction) -> Elements {
     let pods = plan.pods.iter().filter(|((direction, _), _)| *direction == of);
-    pods.map(|((_, ip), chain)| Element::new(&[Value::Ip(*ip)]).verdict(Verdict::Jump(chain.clone()))).gather()
+    pods.map(|((_, ip), chain)| Element::new(&[Value::Ip(*ip)]).verdict(Verdict::Jump(chain.clone()))).collect()
 }
 
 fn selves(plan: &Plan) -> Elements {
-    plan.pods.keys().map(|(_, ip)| Element::new(&[Value::Ip(*ip), Value::Ip(*ip)])).gather()
+    plan.pods.keys().map(|(_, ip)| Element::new(&[Value::Ip(*ip), Value::Ip(*ip)])).collect()
 }

@@ -27,7 +27,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
-use phalanx_machine::lists::Gather;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -215,19 +214,13 @@ impl Proxy {
                 let listener = std::net::TcpListener::bind(at)?;
                 listener.set_nonblocking(true)?;
                 let listener = TcpListener::from_std(listener)?;
-                (
-                    listener.local_addr()?,
-                    self.runtime.spawn(phalanx_tasks::task(tcp::accept(listener, via, balancer, shared))),
-                )
+                (listener.local_addr()?, self.runtime.spawn(tcp::accept(listener, via, balancer, shared)))
             }
             Protocol::Udp => {
                 let socket = std::net::UdpSocket::bind(at)?;
                 socket.set_nonblocking(true)?;
                 let socket = UdpSocket::from_std(socket)?;
-                (
-                    socket.local_addr()?,
-                    self.runtime.spawn(phalanx_tasks::task(udp::relay(socket, via, balancer, shared))),
-                )
+                (socket.local_addr()?, self.runtime.spawn(udp::relay(socket, via, balancer, shared)))
             }
             Protocol::Sctp => return Err(io::Error::new(io::ErrorKind::Unsupported, "SCTP needs the packet filter")),
         };
@@ -252,19 +245,19 @@ fn doors(port: &ServicePort) -> BTreeSet<Door> {
         ips.iter().map(|ip| Door { via, at: SocketAddr::new(*ip, port.port) }).collect()
     };
     let node = port.node_port.map(|of| Door { via: Via::Node, at: (Ipv4Addr::UNSPECIFIED, of).into() });
-    of(Via::Cluster, &port.cluster_ips).into_iter().chain(of(Via::External, &port.external_ips)).chain(node).gather()
+    of(Via::Cluster, &port.cluster_ips).into_iter().chain(of(Via::External, &port.external_ips)).chain(node).collect()
 }
 
 #[async_trait]
 impl ServiceTable for Proxy {
     async fn replace(&self, all: Vec<ServicePort>) -> Result<(), ServiceTableError> {
-        let names: BTreeSet<String> = all.iter().map(|port| port.name.clone()).gather();
+        let names: BTreeSet<String> = all.iter().map(|port| port.name.clone()).collect();
         self.change(all, |name| !names.contains(name)).await;
         Ok(())
     }
 
     async fn apply(&self, changed: Vec<ServicePort>, removed: Vec<String>) -> Result<(), ServiceTableError> {
-        let removed: BTreeSet<String> = removed.into_iter().gather();
+        let removed: BTreeSet<String> = removed.into_iter().collect();
         self.change(changed, |name| removed.contains(name)).await;
         Ok(())
     }

@@ -31,7 +31,7 @@ pub async fn accept(listener: TcpListener, via: Via, balancer: Arc<Balancer>, sh
         };
         let Ok(place) = shared.connections.clone().acquire_owned().await else { return };
         let (balancer, end, pods) = (balancer.clone(), shared.end.clone(), shared.pods.clone());
-        phalanx_tasks::spawn(async move {
+        tokio::spawn(async move {
             let _place = place;
             tokio::select! {
                 () = serve(client, from, via, &balancer, &pods) => {}

@@ -64,7 +64,7 @@ pub(crate) async fn pass_on(
             let Some(endpoint) = choose(from) else { continue };
             let (datagrams, waiting) = mpsc::channel(WAITING_MAX);
             let (replies, end, pods) = (socket.clone(), end.clone(), pods.clone());
-            phalanx_tasks::spawn(async move {
+            tokio::spawn(async move {
                 tokio::select! {
                     ended = converse(replies, from, endpoint, waiting, idle, pods) => if let Err(error) = ended {
                         tracing::debug!(%endpoint, %error, "a UDP client lost its endpoint");

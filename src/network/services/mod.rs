@@ -30,7 +30,6 @@ use async_trait::async_trait;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use parking_lot::Mutex;
 use phalanx_machine::errors::{Cause, in_one_line};
-use phalanx_machine::lists::Gather;
 
 use self::core::{Content, MASQUERADE_MARK, Place, REJECT, Ranges, Way, content, number, sets};
 use self::memory::Copies;
@@ -154,11 +153,11 @@ impl ServiceFilter {
             return;
         }
         let filter = self.clone();
-        phalanx_tasks::spawn(async move {
+        tokio::spawn(async move {
             while filter.tables.lock().goes_on_looking() {
                 tokio::time::sleep(Duration::from_millis(ANSWERS_MS_MAX)).await;
                 let filter = filter.clone();
-                let forgotten = phalanx_tasks::blocking(move || {
+                let forgotten = tokio::task::spawn_blocking(move || {
                     let places = filter.tables.lock().places();
                     let astray = |connection: &Connection| places.leads_astray(connection);
                     filter.connections.lock().forget_unanswered(number(Protocol::Tcp), astray)
@@ -175,7 +174,7 @@ impl ServiceFilter {
         work: impl FnOnce(&mut Tables) -> Result<T, E> + Send + 'static,
     ) -> Result<T, ServiceTableError> {
         let tables = Arc::clone(&self.tables);
-        let done = phalanx_tasks::blocking(move || work(&mut tables.lock())).await;
+        let done = tokio::task::spawn_blocking(move || work(&mut tables.lock())).await;
         let done = done.map_or_else(|_| Err("the agent is stopping".into()), |done| done.map_err(Into::into));
         done.map_err(|error: Cause| ServiceTableError(format!("services cannot be changed: {}", in_one_line(&*error))))
     }
@@ -367,9 +366,9 @@ impl Tables {
             let chains = if exists { self.socket.chains(&table)? } else { Vec::new() };
             let found_sets = if exists { self.socket.sets(&table)? } else { Vec::new() };
             self.make(&mut batch, ip);
-            write(&mut batch, &table, &found.difference(&wanted).cloned().gather(), DELETE);
+            write(&mut batch, &table, &found.difference(&wanted).cloned().collect(), DELETE);
             ways.iter().for_each(|way| self.write_way(&mut batch, ip, way));
-            write(&mut batch, &table, &wanted.difference(&found).cloned().gather(), ADD);
+            write(&mut batch, &table, &wanted.difference(&found).cloned().collect(), ADD);
             if !exists {
                 self.memory.restore(&mut batch, ip, &table);
             }

@@ -4,7 +4,6 @@
 //! machine, so what they ask for is done. Only `intelRdt` and the network devices of CDI are not known here.
 use std::path::{Path, PathBuf};
 
-use phalanx_machine::lists::Order;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -134,7 +133,7 @@ pub fn edits(dirs: &[PathBuf], ids: &[String]) -> Result<Edits, String> {
     for dir in dirs.iter().rev() {
         let mut files: Vec<PathBuf> =
             std::fs::read_dir(dir).into_iter().flatten().flatten().map(|file| file.path()).collect();
-        files.order();
+        files.sort();
         specs.extend(files.iter().filter_map(|file| read(file)));
     }
     let (mut edits, mut used) = (Edits::default(), Vec::new());

@@ -11,7 +11,6 @@ use tokio::net::UnixStream;
 
 use crate::grpc;
 use phalanx_api::{Status, read_number, read_parts, write_part};
-use phalanx_tasks::Stream;
 
 /// As long as a kubelet waits for a driver.
 const WITHIN: Duration = Duration::from_secs(45);
@@ -175,9 +174,9 @@ pub async fn listen(socket: &Path, method: &str, hear: &mut (dyn FnMut(Vec<u8>) 
     grpc::listen(stream, head, &[], ANSWER_BYTES_MAX, hear).await.map_err(|error| error.to_string())
 }
 
-async fn reach(socket: &Path, method: &str) -> Result<(Stream, Builder), String> {
+async fn reach(socket: &Path, method: &str) -> Result<(UnixStream, Builder), String> {
     let stream = UnixStream::connect(socket).await.map_err(|error| format!("{}: {error}", socket.display()))?;
-    Ok((phalanx_tasks::stream(stream), hyper::Request::post(format!("http://localhost/{method}"))))
+    Ok((stream, hyper::Request::post(format!("http://localhost/{method}"))))
 }
 
 pub fn text(value: &[u8]) -> Result<String, String> {

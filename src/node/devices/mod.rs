@@ -25,7 +25,6 @@ use std::time::{Duration, SystemTime};
 use k8s_openapi::api::core::v1::Container;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use parking_lot::Mutex;
-use phalanx_machine::lists::{Gather, Order};
 use tokio::sync::{OwnedMutexGuard, watch};
 
 pub use self::cdi::Edits;
@@ -172,7 +171,7 @@ impl Claims {
     /// The pods that need none of their devices any more. Of one that has ended and is still there, a driver may have been away at its end.
     fn over(&self, assignments: &Assignments) -> BTreeSet<String> {
         let users = self.all().into_iter().flat_map(|claim| users(&self.dir.join(claim)));
-        users.filter(|uid| assignments.is_over(uid)).gather()
+        users.filter(|uid| assignments.is_over(uid)).collect()
     }
 
     /// Has the drivers prepare the claims of a pod, each with what it is called there.
@@ -188,7 +187,7 @@ impl Claims {
             let allocation = claim.status.as_ref().and_then(|status| status.allocation.as_ref()?.devices.as_ref());
             let results = allocation.and_then(|devices| devices.results.as_deref()).unwrap_or_default();
             let mut drivers: Vec<String> = results.iter().map(|result| result.driver.clone()).collect();
-            drivers.order();
+            drivers.sort();
             drivers.dedup();
             let _turn = self.turn(&known.uid).await;
             // Before anything is prepared: who dies now has it undone all the same.

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use phalanx_machine::lists::Order;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -167,7 +166,7 @@ fn given(answer: &[u8]) -> Result<Given, String> {
         }
     }
     // Some plugins name them in both ways.
-    given.cdi_ids.order();
+    given.cdi_ids.sort();
     given.cdi_ids.dedup();
     Ok(given)
 }

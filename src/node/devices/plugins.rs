@@ -90,7 +90,7 @@ impl Plugins {
         while let Some(plugin) = registered.recv().await {
             while followed.try_join_next().is_some() {}
             let (all, resource) = (Arc::clone(self), plugin.resource.clone());
-            let following = followed.spawn(phalanx_tasks::task(async move { all.follow(plugin).await }));
+            let following = followed.spawn(async move { all.follow(plugin).await });
             if let Some(before) = present.insert(resource, following) {
                 before.abort();
             }

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use phalanx_machine::lists::Gather;
 use serde::{Deserialize, Serialize};
 
 use super::plugin::{Given, Options};
@@ -102,7 +101,7 @@ impl Pool {
             kept.pods.clear();
             kept.boot = boot;
         }
-        Pool { resources: kept.resources.iter().map(|name| (name.clone(), Resource::awaited(now))).gather(), kept }
+        Pool { resources: kept.resources.iter().map(|name| (name.clone(), Resource::awaited(now))).collect(), kept }
     }
 
     pub fn kept(&self) -> &Kept {
@@ -146,13 +145,13 @@ impl Pool {
             None if now.saturating_duration_since(of.away_since) < AWAY_MAX => (of.devices.len(), 0),
             None => (0, 0),
         };
-        self.resources.iter().map(|(name, of)| (name.clone(), amount(of))).gather()
+        self.resources.iter().map(|(name, of)| (name.clone(), amount(of))).collect()
     }
 
     /// The resources of which is not known yet how many there are: their plugins have still to register with this agent.
     pub fn awaited(&self, now: Instant) -> BTreeSet<String> {
         let is_awaited = |of: &Resource| !of.is_known && now.saturating_duration_since(of.away_since) < AWAY_MAX;
-        self.resources.iter().filter(|(_, of)| is_awaited(of)).map(|(name, _)| name.clone()).gather()
+        self.resources.iter().filter(|(_, of)| is_awaited(of)).map(|(name, _)| name.clone()).collect()
     }
 
     /// Whether a plugin has this resource, or had it.

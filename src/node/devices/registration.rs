@@ -84,9 +84,9 @@ async fn serve(dir: &Path, user: u32, listener: &UnixListener, registered: &mpsc
         while clients.try_join_next().is_some() {}
         if client.peer_cred().is_ok_and(|peer| peer.uid() == user) {
             let (dir, registered) = (dir.to_owned(), registered.clone());
-            clients.spawn(phalanx_tasks::task(async move {
+            clients.spawn(async move {
                 let _ = tokio::time::timeout(CONNECTION, answer(client, &dir, &registered)).await;
-            }));
+            });
         }
     }
 }

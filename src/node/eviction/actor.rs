@@ -193,7 +193,7 @@ impl EvictionActor {
 
     async fn measured(&self, known: &Assignment) -> Option<PodDisk> {
         let (layout, volumes, known) = (self.assignments.layout().clone(), self.volumes.clone(), known.clone());
-        phalanx_tasks::blocking(move || PodDisk::of(&known, &layout, &volumes)).await.ok()
+        tokio::task::spawn_blocking(move || PodDisk::of(&known, &layout, &volumes)).await.ok()
     }
 
     /// Whether nothing is left of a pod that was evicted.
@@ -206,7 +206,7 @@ impl EvictionActor {
     /// What containers that have ended left, and images that nobody needs.
     async fn reclaim_disk(&self) {
         let assignments = self.assignments.clone();
-        let _ = phalanx_tasks::blocking(move || remove_dead_containers(&assignments)).await;
+        let _ = tokio::task::spawn_blocking(move || remove_dead_containers(&assignments)).await;
         self.images.collect(true).await;
     }
 

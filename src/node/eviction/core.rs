@@ -10,8 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::time::Duration;
 
-use phalanx_machine::lists::Gather;
-
 use super::thresholds::{Pressure, Settings, Signal, Threshold};
 
 /// How much of something there is.
@@ -58,14 +56,14 @@ impl Watch {
     pub fn look(&mut self, observed: &Observations, now: Duration) -> Option<Shortage> {
         let thresholds = &self.settings.thresholds;
         let passed = |(at, of): &(usize, &Threshold)| is_short(of, observed, self.driving.contains(at));
-        let passed: BTreeSet<usize> = thresholds.iter().enumerate().filter(passed).map(|(at, _)| at).gather();
+        let passed: BTreeSet<usize> = thresholds.iter().enumerate().filter(passed).map(|(at, _)| at).collect();
         self.since.retain(|at, _| passed.contains(at));
         for at in &passed {
             self.since.entry(*at).or_insert(now);
             self.seen.insert(thresholds[*at].signal.pressure(), now);
         }
         let ripe = |at: &usize| now.saturating_sub(self.since[at]) >= thresholds[*at].grace;
-        self.driving = passed.into_iter().filter(ripe).gather();
+        self.driving = passed.into_iter().filter(ripe).collect();
         // They are in the order in which they are dealt with.
         let threshold = thresholds[*self.driving.first()?];
         Some(Shortage { threshold, observed: *observed.get(&threshold.signal)? })
@@ -74,7 +72,7 @@ impl Watch {
     /// What the Node tells of: what was seen at the last look or not long before.
     pub fn pressures(&self, now: Duration) -> BTreeSet<Pressure> {
         let recent = |at: &Duration| *at == now || now.saturating_sub(*at) < self.settings.transition;
-        self.seen.iter().filter(|(_, at)| recent(at)).map(|(pressure, _)| *pressure).gather()
+        self.seen.iter().filter(|(_, at)| recent(at)).map(|(pressure, _)| *pressure).collect()
     }
 
     /// Whether nothing is short any more, after something was reclaimed.

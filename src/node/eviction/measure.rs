@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use crate::Assignment;
 use crate::disk::{Layout, containers};
 use crate::volumes::{DiskUse, Volumes, usage};
-use phalanx_machine::lists::Gather;
 use phalanx_runtime::oci::WRITABLE_LAYER;
 
 /// What one container takes.
@@ -47,7 +46,7 @@ impl PodDisk {
         };
         Self {
             volumes: volumes.disk_usage(&known.pod),
-            containers: containers(&known.pod).map(|of| (of.name.clone(), container(&of.name))).gather(),
+            containers: containers(&known.pod).map(|of| (of.name.clone(), container(&of.name))).collect(),
         }
     }
 

@@ -9,7 +9,6 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use jiff::SignedDuration;
-use phalanx_machine::lists::Order;
 
 use phalanx_api::quantity::{Quantity, Suffix};
 
@@ -194,7 +193,7 @@ impl Settings {
         }
         // Nothing at all is how a threshold is switched off.
         thresholds.retain(|of| !matches!(of.value, Amount::Units(0)) && of.value != Amount::Percent(0.0));
-        thresholds.order_by_key(|of| of.signal);
+        thresholds.sort_by_key(|of| of.signal);
         Ok(Self { thresholds, transition: duration(transition)?, soft_grace: Duration::from_secs(soft_grace_seconds) })
     }
 }

@@ -14,7 +14,6 @@ use phalanx_api::{
     FieldValidation, Kinds, NewObject, Object, conform_object, meta, prepare_create, validate_create, yaml,
 };
 use phalanx_machine::errors::in_one_line;
-use phalanx_machine::lists::Gather;
 
 /// Where a pod comes from; Kubernetes' word for a manifest is `file`.
 pub const SOURCE: &str = "kubernetes.io/config.source";
@@ -174,7 +173,7 @@ pub enum MirrorStep {
 pub fn mirror_steps(known: &[Assignment], seen: &BTreeMap<(String, String), Seen>) -> Vec<MirrorStep> {
     let running = known.iter().filter(|known| known.manifest.is_some() && known.stop.is_none());
     let running: BTreeMap<(String, String), &Assignment> =
-        running.map(|known| ((known.namespace().to_owned(), known.name().to_owned()), known)).gather();
+        running.map(|known| ((known.namespace().to_owned(), known.name().to_owned()), known)).collect();
     let gone = seen
         .iter()
         .filter(|(key, seen)| seen.deleted || running.get(*key).is_none_or(|known| known.uid() != seen.hash));

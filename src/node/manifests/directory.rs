@@ -51,7 +51,7 @@ impl Directory {
     /// Reads all manifests. Also says what is wrong with some, by their paths.
     pub(super) async fn read(&self, node: &str) -> io::Result<(Files, BTreeMap<PathBuf, String>)> {
         let (path, node) = (self.path.clone(), node.to_owned());
-        let read = phalanx_tasks::blocking(move || {
+        let read = tokio::task::spawn_blocking(move || {
             let (mut files, mut faults) = (Files::new(), BTreeMap::new());
             for entry in std::fs::read_dir(&path)? {
                 let path = entry?.path();

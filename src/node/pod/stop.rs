@@ -125,7 +125,7 @@ impl PodActor {
         let shared = self.base.clone().zip(self.runtime.clone());
         let evicted = self.failed.as_ref().is_some_and(|of| of.reason == EVICTED);
         let (agent, of, status) = (self.agent.clone(), assignment.clone(), self.status.clone().unwrap_or_default());
-        phalanx_tasks::spawn(async move {
+        tokio::spawn(async move {
             if let Some((base, runtime)) = shared
                 && let Err(error) = base.release(&*runtime).await
             {
@@ -142,7 +142,7 @@ impl PodActor {
                         agent.layout.write_status(of.uid(), &status);
                     }
                 };
-                let _ = phalanx_tasks::blocking(remove).await;
+                let _ = tokio::task::spawn_blocking(remove).await;
             }
         });
     }
@@ -227,7 +227,7 @@ impl PodActor {
                 }
                 None => agent.remove_content(&assignment),
             };
-            let _ = phalanx_tasks::blocking(remove).await;
+            let _ = tokio::task::spawn_blocking(remove).await;
             // A sync actor that is just being restarted finds the assignment and starts a Pod actor that ends as this one.
             let _ = sync.ask(Finished { uid, is_kept }).await;
         };

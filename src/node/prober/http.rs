@@ -14,7 +14,7 @@ use url::{Position, Url};
 
 use super::{Dialer, in_url, said};
 use phalanx_network::any_certificate;
-use phalanx_tasks::Stream;
+use tokio::io::{AsyncRead, AsyncWrite};
 
 /// Go's `http.Client` goes no further.
 const REDIRECTS_MAX: usize = 10;
@@ -83,7 +83,7 @@ impl Target {
     async fn ask(&self, dialer: &Dialer<'_>, answered: &AtomicBool) -> Result<Asked, String> {
         let stream = dialer.connect(&self.host, self.port).await?;
         if !self.tls {
-            return self.exchange(phalanx_tasks::stream(stream), false, answered).await;
+            return self.exchange(stream, false, answered).await;
         }
         let connector = any_certificate::connector().map_err(said)?;
         let stream = match connector.connect(any_certificate::name(&self.host), stream).await {
@@ -95,10 +95,15 @@ impl Target {
             connected => connected.map_err(said)?,
         };
         let is_http2 = stream.get_ref().1.alpn_protocol() == Some(any_certificate::HTTP2);
-        self.exchange(phalanx_tasks::stream(stream), is_http2, answered).await
+        self.exchange(stream, is_http2, answered).await
     }
 
-    async fn exchange(&self, stream: Stream, is_http2: bool, answered: &AtomicBool) -> Result<Asked, String> {
+    async fn exchange(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        is_http2: bool,
+        answered: &AtomicBool,
+    ) -> Result<Asked, String> {
         let (stream, request) = (TokioIo::new(stream), self.request(is_http2)?);
         if is_http2 {
             let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await.map_err(said)?;

@@ -14,8 +14,6 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
-use phalanx_machine::lists::Gather;
-
 use super::tree;
 
 const DATA: &str = "..data";
@@ -42,7 +40,7 @@ pub type Files = BTreeMap<String, File>;
 /// Makes `volume`, an existing directory, hold these files and no others. `group` is the pod's `fsGroup`, which may then read
 /// them. False: they were there already, and nothing was touched.
 pub fn write(volume: &Path, files: &Files, group: Option<u32>) -> io::Result<bool> {
-    let tops: BTreeSet<&str> = files.keys().filter_map(|path| path.split('/').next()).gather();
+    let tops: BTreeSet<&str> = files.keys().filter_map(|path| path.split('/').next()).collect();
     let current = fs::read_link(volume.join(DATA)).ok();
     if let Some(current) = &current
         && holds(&volume.join(current), files, group)

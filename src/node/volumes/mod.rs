@@ -39,7 +39,6 @@ use futures::future::{join_all, try_join_all};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, NFSVolumeSource, PersistentVolume, Pod, Volume};
 use parking_lot::Mutex;
-use phalanx_machine::lists::Gather;
 use tokio::sync::Notify;
 
 pub use self::block::capacity_bytes;
@@ -265,7 +264,7 @@ impl Volumes {
             let path = self.places.disk.join(uid_of(pod)).join(&volume.name);
             Some((volume.name.clone(), tree::usage(&path).ok()?))
         };
-        on_disk.filter_map(used).gather()
+        on_disk.filter_map(used).collect()
     }
 
     /// The directories and devices that a pod has by its claims, as far as the control plane says it soon.
@@ -288,7 +287,7 @@ impl Volumes {
             let path = made.or_else(|| own.map(Path::to_owned))?;
             Some((volume, (claim, path)))
         }));
-        found.await.into_iter().flatten().gather()
+        found.await.into_iter().flatten().collect()
     }
 
     /// Removes everything of a pod, whatever its containers left there; what a `hostPath` or a claim names stays. Not an error when
@@ -427,7 +426,7 @@ pub async fn are_there(places: Vec<PathBuf>) -> bool {
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match phalanx_tasks::blocking(work).await {
+    match tokio::task::spawn_blocking(work).await {
         Ok(done) => done,
         Err(failed) => match failed.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),

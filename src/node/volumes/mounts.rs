@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Container, VolumeDevice, VolumeMount};
-use phalanx_machine::lists::Order;
 
 use super::{AUTOMATIC, VolumeError, block};
 use crate::env::expand;
@@ -133,7 +132,7 @@ impl PodVolumes {
                 mounts.push(Mount { source: source.clone(), destination: inside.to_owned(), ..Mount::default() });
             }
         }
-        mounts.order_by_key(|mount| mount.destination.components().count());
+        mounts.sort_by_key(|mount| mount.destination.components().count());
         Ok(mounts)
     }
 

@@ -8,7 +8,6 @@ use k8s_openapi::api::core::v1::{
     ConfigMapProjection, DownwardAPIProjection, DownwardAPIVolumeFile, KeyToPath, Pod, SecretProjection, Volume,
     VolumeProjection,
 };
-use phalanx_machine::lists::Order;
 
 use super::Cause;
 use super::atomic::{File, Files};
@@ -55,7 +54,7 @@ impl Projection {
             map.or_else(|| source.secret.as_ref().map(|of| (SourceKind::Secret, of.name.clone())))
         };
         let mut found: Vec<_> = self.sources.iter().filter_map(of).collect();
-        found.order();
+        found.sort();
         found.dedup();
         found
     }

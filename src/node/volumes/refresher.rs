@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 use phalanx_actors::{Actor, Ctx, Exit};
-use phalanx_machine::lists::Gather;
 
 use super::projection::Projection;
 use super::{Volumes, provisioned};
@@ -89,7 +88,7 @@ impl Refresher {
             .filter(|(_, known)| self.volumes.is_prepared(known.uid()))
             .collect();
         stamps.retain(|uid, _| pods.iter().any(|(_, known)| known.uid() == uid));
-        let asked: BTreeSet<Reference> = pods.iter().flat_map(|(references, _)| references).cloned().gather();
+        let asked: BTreeSet<Reference> = pods.iter().flat_map(|(references, _)| references).cloned().collect();
         let asked: Vec<Reference> = asked.into_iter().collect();
         let (versions, beginning) = match asked.is_empty() && !pods.iter().any(|(_, known)| has_token(&known.pod)) {
             true => Default::default(),

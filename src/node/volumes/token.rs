@@ -7,7 +7,6 @@ use std::path::Path;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ServiceAccountTokenProjection;
-use phalanx_machine::lists::Gather;
 use serde::{Deserialize, Serialize};
 
 use crate::control_plane::IssuedToken;
@@ -80,7 +79,7 @@ impl Tokens {
     /// Those that still hold.
     pub fn current(&self, now: Timestamp) -> BTreeMap<TokenKey, String> {
         let holds = self.0.iter().filter(|kept| now < kept.expires_at);
-        holds.map(|kept| (kept.key.clone(), kept.token.clone())).gather()
+        holds.map(|kept| (kept.key.clone(), kept.token.clone())).collect()
     }
 }
 

@@ -7,7 +7,6 @@ use super::Request;
 use crate::{ListOptions, Registry, codec};
 use phalanx_api::pod_security::{Level, PREFIX, Policy, Standard, Violations};
 use phalanx_api::{Kind, Object, Status, meta};
-use phalanx_machine::lists::Order;
 use phalanx_store::{Consistency, KeyValue};
 
 /// Pods of a namespace that are looked at when its labels become stricter; Kubernetes' own figure.
@@ -135,7 +134,7 @@ async fn namespace(registry: &Registry, kind: &Kind, old: Option<&Object>, new: 
             .warn(format!("existing pods in namespace {name:?} violate the new PodSecurity enforce level \"{is}\""));
     }
     let mut warnings: Vec<String> = found.iter().map(|(reasons, pods)| told(pods, reasons)).collect();
-    warnings.order();
+    warnings.sort();
     for warning in warnings {
         registry.warn(warning);
     }

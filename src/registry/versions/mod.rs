@@ -29,7 +29,6 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
-use phalanx_machine::lists::Order;
 use serde::{Deserialize, Serialize};
 
 use super::write::Current;
@@ -509,7 +508,7 @@ fn wanted_of(object: &Object) -> Object {
 
 /// Which versions go: those that ended too long ago, and the oldest until no more than `bytes_max` are left.
 fn overdue(mut versions: Vec<KeyValue>, now: Timestamp, bytes_max: usize) -> Vec<KeyValue> {
-    versions.order_by_key(|kv| kv.create_revision);
+    versions.sort_by_key(|kv| kv.create_revision);
     let size = |kv: &KeyValue| kv.key.len() + kv.value.len();
     let mut bytes: usize = versions.iter().map(size).sum();
     let since_ms = now.as_millisecond() - i64::try_from(KEPT.as_millis()).unwrap_or(i64::MAX);

@@ -41,7 +41,6 @@ impl Registry {
     }
 
     /// Not `async`, so that it is compiled here, and not by whoever awaits an object.
-    #[inline(never)]
     fn converted<'a>(
         &'a self,
         kind: &'a Kind,

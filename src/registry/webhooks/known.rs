@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use phalanx_machine::lists::Gather;
 
 use super::CONFIGURATIONS;
 use crate::followed::{Change, Followed};
@@ -55,7 +54,7 @@ impl Known {
             for change in changes {
                 match change {
                     Change::All(all) => {
-                        *configurations = all.iter().map(|kv| (Arc::clone(&kv.key), of(kv))).gather();
+                        *configurations = all.iter().map(|kv| (Arc::clone(&kv.key), of(kv))).collect();
                     }
                     Change::Put(kv) => drop(configurations.insert(Arc::clone(&kv.key), of(&kv))),
                     Change::Gone(key) => drop(configurations.remove(&key)),

@@ -36,11 +36,11 @@ pub fn session(connection: impl AsyncRead + AsyncWrite + Send + 'static, stdin: 
         false => (None, None),
     };
     let mut tasks = JoinSet::new();
-    tasks.spawn(phalanx_tasks::task(async move {
+    tasks.spawn(async move {
         let status = receive(from, stdout_end, stderr_end).await;
         exited.send_replace(Some(status));
-    }));
-    tasks.spawn(phalanx_tasks::task(send(to, stdin_end, sizes)));
+    });
+    tasks.spawn(send(to, stdin_end, sizes));
     Session {
         stdin: stdin.map(|stdin| Box::pin(stdin) as Input),
         stdout: Some(Box::pin(stdout)),

@@ -3,8 +3,6 @@
 //! Pure. Called by `config` and by `seccomp`, whose default profile depends on them.
 use std::collections::BTreeSet;
 
-use phalanx_machine::lists::Gather;
-
 use crate::Privileges;
 
 /// By number, as in `capability.h`.
@@ -75,7 +73,7 @@ pub type Capabilities = BTreeSet<&'static str>;
 
 /// The capabilities in a mask of the kernel's.
 pub fn of_mask(mask: u64) -> Capabilities {
-    NAMES.iter().enumerate().filter(|(bit, _)| mask >> bit & 1 == 1).map(|(_, name)| *name).gather()
+    NAMES.iter().enumerate().filter(|(bit, _)| mask >> bit & 1 == 1).map(|(_, name)| *name).collect()
 }
 
 fn known(name: &str) -> Option<&'static str> {
@@ -92,7 +90,7 @@ pub fn choose(privileges: &Privileges, available: &Capabilities) -> Result<Capab
     if privileges.privileged {
         return Ok(available.clone());
     }
-    let mut set: Capabilities = DEFAULT.into_iter().filter(|name| available.contains(name)).gather();
+    let mut set: Capabilities = DEFAULT.into_iter().filter(|name| available.contains(name)).collect();
     for name in &privileges.drop_capabilities {
         if name.eq_ignore_ascii_case("ALL") {
             set.clear();

@@ -12,7 +12,6 @@ use jiff::Timestamp;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{AccessFlags, Pid, access};
-use phalanx_machine::lists::Gather;
 use procfs::process::MountInfo;
 
 use crate::{Resources, Stats, proc};
@@ -64,7 +63,7 @@ fn hierarchies(mounts: impl Iterator<Item = MountInfo>) -> Vec<Hierarchy> {
             Some(value) => format!("{name}={value}"),
             None => name,
         });
-        let controllers = controllers.gather();
+        let controllers = controllers.collect();
         if !found.iter().any(|known| known.controllers == controllers) {
             found.push(Hierarchy { root: mount.mount_point, controllers });
         }
@@ -77,7 +76,7 @@ fn hierarchies(mounts: impl Iterator<Item = MountInfo>) -> Vec<Hierarchy> {
 pub fn expect_moves() {
     let found = hierarchies(proc::mounts());
     let mut files = proc::own_groups().into_iter().filter_map(|group| {
-        let controllers: BTreeSet<String> = group.controllers.into_iter().gather();
+        let controllers: BTreeSet<String> = group.controllers.into_iter().collect();
         let hierarchy = found.iter().find(|hierarchy| hierarchy.controllers == controllers)?;
         Some(hierarchy.root.join(group.pathname.trim_start_matches('/')).join("cgroup.procs"))
     });
@@ -164,7 +163,7 @@ impl Cgroup {
         };
         let legacy =
             self.hierarchies.iter().flat_map(|h| h.controllers.clone()).filter(|name| !name.starts_with("name="));
-        legacy.chain(unified().unwrap_or_default()).gather()
+        legacy.chain(unified().unwrap_or_default()).collect()
     }
 
     fn dirs(&self) -> impl Iterator<Item = PathBuf> + '_ {
@@ -180,7 +179,7 @@ impl Cgroup {
 
     /// The directories that hold limits, each once.
     fn limited(&self) -> BTreeSet<PathBuf> {
-        CONTROLLERS.iter().filter_map(|controller| Some(self.dir(controller)?.0)).gather()
+        CONTROLLERS.iter().filter_map(|controller| Some(self.dir(controller)?.0)).collect()
     }
 
     /// Makes the group and those above it.
@@ -338,7 +337,7 @@ impl Cgroup {
     /// The groups directly below this one, in any hierarchy.
     pub fn below(&self) -> Vec<Self> {
         let names: BTreeSet<PathBuf> =
-            self.dirs().flat_map(|dir| children(&dir)).filter_map(|dir| dir.file_name().map(PathBuf::from)).gather();
+            self.dirs().flat_map(|dir| children(&dir)).filter_map(|dir| dir.file_name().map(PathBuf::from)).collect();
         names.iter().filter_map(|name| Some(self.child(name.to_str()?))).collect()
     }
 

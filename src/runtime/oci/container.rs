@@ -65,7 +65,7 @@ impl OciContainer {
             spec: spec.clone(),
             sandbox: sandbox.clone(),
         };
-        phalanx_tasks::spawn(async move {
+        tokio::spawn(async move {
             let status = follow(&spec, &sandbox).await;
             let _ = tell.send(Some(status));
         });
@@ -135,7 +135,7 @@ fn strike(group: &Cgroup, sandbox: &Path, main: Option<u32>) {
 /// The shim that held the container is dead and left no exit: ends what it held, and writes the exit in its place.
 pub async fn bury(spec: &ContainerSpec, sandbox: &Path) -> ExitStatus {
     let (dir, group) = (spec.dir.clone(), group(spec, sandbox));
-    let ended = phalanx_tasks::blocking(move || end_group(&dir, &group, Duration::from_millis(END_MS_MAX))).await;
+    let ended = tokio::task::spawn_blocking(move || end_group(&dir, &group, Duration::from_millis(END_MS_MAX))).await;
     if let Ok(Err(error)) = ended {
         tracing::warn!(container = %spec.id, %error, "cannot end all of a container whose shim was killed");
     }
@@ -177,7 +177,7 @@ impl Container for OciContainer {
             let groups = user.additional_gids().clone().unwrap_or_default();
             Some(ProcessUser { uid: user.uid(), gid: user.gid(), groups })
         };
-        phalanx_tasks::blocking(read).await.ok()?
+        tokio::task::spawn_blocking(read).await.ok()?
     }
 
     async fn signal(&self, signal: i32) -> Result<(), RuntimeError> {
@@ -194,7 +194,7 @@ impl Container for OciContainer {
             return done;
         }
         let (group, sandbox, main) = (self.group.clone(), self.sandbox.clone(), self.pid());
-        let _ = phalanx_tasks::blocking(move || strike(&group, &sandbox, main)).await;
+        let _ = tokio::task::spawn_blocking(move || strike(&group, &sandbox, main)).await;
         asked.await
     }
 
@@ -262,7 +262,7 @@ impl Container for OciContainer {
             return Err(RuntimeError::NotRunning);
         }
         let (group, main) = (self.group.clone(), self.main.as_ref().map(|main| main.pid));
-        let read = phalanx_tasks::blocking(move || match main {
+        let read = tokio::task::spawn_blocking(move || match main {
             Some(main) if !group.exists() => proc::used_from(main).stats(),
             _ => group.stats(),
         });

@@ -67,7 +67,7 @@ use phalanx_rootless::PodHost;
 
 /// While what is to enter a control group is made, the kernel gets ready for it.
 fn expect_moves() {
-    drop(phalanx_tasks::blocking(cgroup::expect_moves));
+    drop(tokio::task::spawn_blocking(cgroup::expect_moves));
 }
 
 /// The subcommand of a pod's shim.
@@ -259,7 +259,7 @@ impl Runtime for OciRuntime {
             };
             let _ = tokio::time::timeout(Duration::from_millis(END_MS_MAX), asked).await;
             // It can only fail by a panic, which has been logged.
-            let _ = phalanx_tasks::blocking(move || kill_shim(&shim)).await;
+            let _ = tokio::task::spawn_blocking(move || kill_shim(&shim)).await;
         }
         if let Some(spec) = read_json::<SandboxSpec>(&dir.join(SANDBOX_FILE)).ok().flatten() {
             end_pod(&dir, &spec.cgroup).await?;
@@ -279,7 +279,7 @@ impl Runtime for OciRuntime {
                 let why = "the pod's shim is of an earlier version without AppArmor: delete the pod, and make it anew";
                 return Err(RuntimeError::not_created(why));
             }
-            let loaded = phalanx_tasks::blocking(move || apparmor::require(&profile));
+            let loaded = tokio::task::spawn_blocking(move || apparmor::require(&profile));
             let loaded = loaded.await.unwrap_or_else(|error| Err(error.to_string()));
             loaded.map_err(RuntimeError::not_created)?;
         }
@@ -339,7 +339,7 @@ impl Runtime for OciRuntime {
                 Err(_) if dir.join(MAIN_FILE).exists() => {
                     tracing::warn!(dir = %sandbox.display(), "a shim does not answer, and is killed with its pod");
                     if let Some(shim) = living_shim(&sandbox) {
-                        let _ = phalanx_tasks::blocking(move || kill_shim(&shim)).await;
+                        let _ = tokio::task::spawn_blocking(move || kill_shim(&shim)).await;
                     }
                 }
                 // It may be making the container still, while others of the pod run.
@@ -366,7 +366,7 @@ impl Runtime for OciRuntime {
 /// Changes the limits of what runs.
 async fn limit(group: Cgroup, resources: Resources) -> Result<(), RuntimeError> {
     // The kernel first takes what has to go.
-    let limited = phalanx_tasks::blocking(move || match group.exists() {
+    let limited = tokio::task::spawn_blocking(move || match group.exists() {
         true => group.limit(&resources),
         false => Ok(()), // nothing is limited here: an ordinary user's containers
     });
@@ -427,7 +427,7 @@ fn absolute(path: &Path) -> Result<PathBuf, RuntimeError> {
 /// Ends what is left of the pod in `dir`, whose shim is dead.
 async fn end_pod(dir: &Path, cgroup: &Path) -> Result<(), RuntimeError> {
     let (dir, group) = (dir.to_owned(), Cgroup::at(cgroup));
-    let ended = phalanx_tasks::blocking(move || end_group(&dir, &group, Duration::from_millis(END_MS_MAX))).await;
+    let ended = tokio::task::spawn_blocking(move || end_group(&dir, &group, Duration::from_millis(END_MS_MAX))).await;
     let told = |error: String| RuntimeError::Start(format!("cannot end what is left of a pod: {error}"));
     ended.map_err(|error| told(error.to_string()))?.map_err(|error| told(error.to_string()))?;
     Cgroup::at(cgroup).weigh_class();
@@ -457,7 +457,7 @@ async fn remove_dir(dir: &Path) -> Result<(), RuntimeError> {
     if removed.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
         // Whoever is not root is kept out of directories by their mode, also of his own: by the kernel's, or by a container's.
         let own = dir.to_owned();
-        let _ = phalanx_tasks::blocking(move || open_up(&own)).await;
+        let _ = tokio::task::spawn_blocking(move || open_up(&own)).await;
         removed = tokio::fs::remove_dir_all(dir).await;
     }
     match removed {

@@ -54,7 +54,7 @@ impl ExecControl {
     /// `link`: where the command was asked for.
     pub fn new(mut link: Link, terminal: Option<Terminal>) -> Self {
         let (tell, exit) = watch::channel(None);
-        let waits = phalanx_tasks::spawn(async move {
+        let waits = tokio::spawn(async move {
             let status = match link.answer().await {
                 Ok(Answer::Exited(exit)) => exit,
                 Ok(Answer::Failed(why)) => ExitStatus::exited(START_ERROR_EXIT_CODE).because("StartError", why),

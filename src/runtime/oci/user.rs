@@ -6,7 +6,6 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
-use phalanx_machine::lists::Order;
 
 use crate::User;
 
@@ -99,7 +98,7 @@ pub fn identify(wanted: &User, passwd: &str, group: &str) -> Result<Identity, St
         all.extend(groups(group).filter(|(_, _, members)| member(members)).map(|(_, gid, _)| gid));
     }
     all.push(gid);
-    all.order();
+    all.sort();
     all.dedup();
     let home = known.map(|entry| entry.home).filter(|home| home.starts_with('/')).unwrap_or("/").into();
     Ok(Identity { uid, gid, groups: all, home })

@@ -135,7 +135,7 @@ pub async fn open(
     };
     // Creating a process blocks until its program is loaded. The command goes with the closure, and our side of the
     // process's terminal with it.
-    let spawned = phalanx_tasks::blocking(move || command.spawn()).await;
+    let spawned = tokio::task::spawn_blocking(move || command.spawn()).await;
     let mut child = spawned.map_err(|error| failed(error.into()))?.map_err(failed)?;
 
     let (stdin, stdout, stderr) = match &terminal {
@@ -151,7 +151,7 @@ pub async fn open(
     };
     let (exited, exit) = watch::channel(None);
     let over = CancellationToken::new();
-    phalanx_tasks::spawn(hold(child, spec.dir.clone(), over.clone(), container, exited));
+    tokio::spawn(hold(child, spec.dir.clone(), over.clone(), container, exited));
     Ok(Session { stdin, stdout, stderr, control: Arc::new(Control { exit, terminal, _over: over.drop_guard() }) })
 }
 
@@ -180,7 +180,7 @@ async fn hold(
     };
     if let Some(leader) = begun {
         // Before anybody is told: what is over leaves nothing behind.
-        let ended = phalanx_tasks::blocking(move || {
+        let ended = tokio::task::spawn_blocking(move || {
             kill_session(&leader);
             std::fs::remove_file(dir.join(session_file(&leader)))
         });

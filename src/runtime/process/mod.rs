@@ -220,7 +220,7 @@ async fn ask(stream: &mut BufReader<UnixStream>, request: &Request) -> io::Resul
 /// Ends the commands that an earlier agent ran beside the container and that outlived it.
 async fn end_strays(dir: &Path, state: &State) {
     let (dir, state) = (dir.to_owned(), state.clone());
-    let ended = phalanx_tasks::blocking(move || kill_strays(&state, &dir, SURVIVOR_ROUNDS));
+    let ended = tokio::task::spawn_blocking(move || kill_strays(&state, &dir, SURVIVOR_ROUNDS));
     // It can only fail by a panic, which has been logged.
     let _ = ended.await;
 }
@@ -247,7 +247,7 @@ fn kill_held(state: &State, dir: &Path) -> usize {
 /// The shim is dead, or hangs, and left no exit: ends what it held, and writes the exit in its place.
 async fn bury(dir: &Path, state: &State) -> ExitStatus {
     let (of, own) = (state.clone(), dir.to_owned());
-    let _ = phalanx_tasks::blocking(move || kill_held(&of, &own)).await;
+    let _ = tokio::task::spawn_blocking(move || kill_held(&of, &own)).await;
     let exit = ExitStatus { code: SIGKILL_EXIT_CODE, ..ExitStatus::signalled(Signal::SIGKILL as i32) }
         .because("Error", SHIM_KILLED);
     if let Err(error) = write_json(&dir.join(EXIT_FILE), &exit) {
@@ -268,7 +268,7 @@ impl ProcessContainer {
     fn watch(spec: ContainerSpec, state: State, stream: Option<UnixStream>) -> Arc<dyn Container> {
         let (tell, exit) = watch::channel(None);
         let container = Self { started_at: state.started_at, state: Some(state.clone()), spec: spec.clone(), exit };
-        phalanx_tasks::spawn(async move {
+        tokio::spawn(async move {
             let status = watch_shim(&spec, &state, stream).await;
             let _ = tell.send(Some(status));
         });
@@ -369,7 +369,7 @@ impl Container for ProcessContainer {
             Err(RuntimeError::Io { source, .. }) if source.kind() == io::ErrorKind::TimedOut => {
                 let (state, dir) = (state.clone(), self.spec.dir.clone());
                 tracing::warn!(dir = %dir.display(), "a shim does not answer, and is killed with its container");
-                let _ = phalanx_tasks::blocking(move || kill_held(&state, &dir)).await;
+                let _ = tokio::task::spawn_blocking(move || kill_held(&state, &dir)).await;
                 Ok(())
             }
             done => done,
@@ -398,7 +398,7 @@ impl Container for ProcessContainer {
         if let Some(dir) = &self.spec.working_dir {
             process.current_dir(dir);
         }
-        let spawned = phalanx_tasks::blocking(move || {
+        let spawned = tokio::task::spawn_blocking(move || {
             let child = process.spawn()?;
             // It came from the agent, which goes first. At once: what it starts has the same.
             let pid = child.id().and_then(|pid| rustix::process::Pid::from_raw(pid as i32));
@@ -462,7 +462,7 @@ impl Container for ProcessContainer {
             return Err(RuntimeError::NotRunning);
         }
         let dir = self.spec.dir.clone();
-        let read = phalanx_tasks::blocking(move || {
+        let read = tokio::task::spawn_blocking(move || {
             let state = read_json::<State>(&dir.join(STATE_FILE)).ok().flatten();
             let state = state.filter(|state| proc::is_alive(state.shim_pid, state.shim_start_ticks));
             Ok(proc::used_below(state.ok_or(RuntimeError::NotRunning)?.shim_pid).stats())
@@ -586,7 +586,7 @@ mod tests {
         lock.lock().unwrap();
         // Time goes on by itself only while no such work is under way.
         let (over, waits) = std::sync::mpsc::channel::<()>();
-        let _work = phalanx_tasks::blocking(move || waits.recv().is_ok());
+        let _work = tokio::task::spawn_blocking(move || waits.recv().is_ok());
 
         let me = proc::stat(std::process::id().cast_signed()).unwrap();
         let state = State {

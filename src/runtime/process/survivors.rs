@@ -6,7 +6,6 @@ use std::path::Path;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use phalanx_machine::lists::Gather;
 
 use super::protocol::State;
 use crate::proc::{Stat, boot_id, environment, processes, stat};
@@ -57,7 +56,7 @@ pub fn strays(state: &State, dir: &Path) -> Vec<i32> {
 }
 
 fn table() -> BTreeMap<i32, Stat> {
-    processes().map(|stat| (stat.pid, stat)).gather()
+    processes().map(|stat| (stat.pid, stat)).collect()
 }
 
 /// Whether a process carries a container's directory, or the leader of its session is noted there.

@@ -63,13 +63,13 @@ pub(crate) async fn start_shim<T: DeserializeOwned>(
     command.envs(owner.map(|owner| (running::OWNER_ENV, owner)));
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors);
     // Creating a process blocks until its program is loaded: not on the thread of the actors.
-    let spawned = phalanx_tasks::blocking(move || command.spawn()).await;
+    let spawned = tokio::task::spawn_blocking(move || command.spawn()).await;
     let mut shim = spawned
         .map_err(|error| RuntimeError::Start(format!("starting the shim panicked: {error}")))?
         .map_err(RuntimeError::io("cannot start the shim", program))?;
     let stdout = shim.stdout.take();
     // Reaps the shim; what it holds does not depend on it.
-    phalanx_tasks::spawn(async move { shim.wait().await });
+    tokio::spawn(async move { shim.wait().await });
     let mut line = String::new();
     let said = async {
         let Some(stdout) = stdout else { return Ok(0) };

@@ -40,7 +40,6 @@ pub mod volume_restrictions;
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
-use phalanx_machine::lists::Gather;
 
 use super::fit::Causes;
 use super::requests::{Constraints, PodInfo, Requests};
@@ -212,7 +211,7 @@ impl Rules {
     }
 
     pub(super) fn notes(self, read: impl Fn(&Plugin) -> Option<String>) -> BTreeMap<&'static str, String> {
-        self.0.iter().filter_map(|plugin| Some((plugin.name, read(plugin)?))).gather()
+        self.0.iter().filter_map(|plugin| Some((plugin.name, read(plugin)?))).collect()
     }
 
     pub(super) fn eased_by(self, event: &Event<'_>) -> Causes {

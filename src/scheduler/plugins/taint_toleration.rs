@@ -4,8 +4,6 @@
 
 use std::collections::BTreeMap;
 
-use phalanx_machine::lists::Order;
-
 use super::{Constraints, Event, NodeFacts, NodeIndex, Plugin, PodInfo, Say, Snapshot};
 
 pub const PLUGIN: Plugin = Plugin {
@@ -55,7 +53,7 @@ fn remedy(snapshot: &Snapshot, pod: &PodInfo, refused: &mut Vec<NodeIndex>) -> O
     let name = |(key, value, _): &Taint| if value.is_empty() { key.clone() } else { format!("{key}={value}") };
     let mut names: Vec<String> = refusing_on(*refused.first()?).map(name).collect();
     // One may be there with several effects.
-    names.order();
+    names.sort();
     names.dedup();
     let taints = if names.len() == 1 { "taint" } else { "taints" };
     Some(format!("tolerate the {taints} {}", names.join(" and ")))

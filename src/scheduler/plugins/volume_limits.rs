@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver};
-use phalanx_machine::lists::Gather;
 
 use super::{Bearing, Event, NodeIndex, Plugin, PodInfo, Say, Snapshot};
 
@@ -38,7 +37,7 @@ impl Limits {
             let count = driver.allocatable.as_ref()?.count?;
             Some((driver.name.clone(), usize::try_from(count).unwrap_or(0)))
         };
-        let most: BTreeMap<String, usize> = node.spec.drivers.iter().filter_map(limit).gather();
+        let most: BTreeMap<String, usize> = node.spec.drivers.iter().filter_map(limit).collect();
         let name = node.metadata.name.as_deref().unwrap_or_default();
         if most.is_empty() {
             return self.most.remove(name).is_some();

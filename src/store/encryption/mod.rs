@@ -18,7 +18,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use phalanx_machine::lists::Gather;
 use serde::{Deserialize, Serialize};
 
 use super::{KeyValue, Op, OpResponse, StoreError, Txn, TxnResult};
@@ -109,7 +108,7 @@ impl Keys {
             let by = own.iter().find(|key| key.id() == wrapped.by)?;
             Some((*generation, by.unwrap_key(*generation, &wrapped.key)?))
         });
-        Keys { open: open.gather(), record }
+        Keys { open: open.collect(), record }
     }
 
     /// The key of a generation, if this server can open it.

@@ -28,7 +28,6 @@ use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::VoteRequest;
 use openraft::{ReadPolicy, ServerState};
-use phalanx_machine::lists::Gather;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
@@ -137,7 +136,7 @@ async fn is_answered(inner: Arc<Inner>, patience: Duration) -> bool {
         let metrics = metrics.borrow_watched();
         metrics.membership_config.membership().get_joint_config().clone()
     };
-    let others: BTreeSet<ServerId> = quorums.iter().flatten().copied().filter(|id| *id != inner.me.id).gather();
+    let others: BTreeSet<ServerId> = quorums.iter().flatten().copied().filter(|id| *id != inner.me.id).collect();
     let asked = others.into_iter().map(|id| {
         let inner = inner.clone();
         async move {
@@ -147,7 +146,7 @@ async fn is_answered(inner: Arc<Inner>, patience: Duration) -> bool {
             answer.is_ok().then_some(id)
         }
     });
-    let answered: BTreeSet<ServerId> = join_all(asked).await.into_iter().flatten().chain([inner.me.id]).gather();
+    let answered: BTreeSet<ServerId> = join_all(asked).await.into_iter().flatten().chain([inner.me.id]).collect();
     quorums.iter().all(|voters| 2 * voters.intersection(&answered).count() > voters.len())
 }
 

@@ -24,7 +24,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Pod, Volume};
-use phalanx_machine::lists::Gather;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use tokio::sync::{Mutex, MutexGuard, Notify, watch};
 
@@ -177,7 +176,7 @@ impl Drivers {
     pub fn in_use(&self) -> Option<Vec<String>> {
         let all = self.kept.lock();
         let claimed = all.values().flat_map(BTreeMap::values).filter(|kept| kept.is_claimed);
-        let used: BTreeSet<String> = claimed.map(|kept| volume_name(&kept.driver, &kept.handle)).gather();
+        let used: BTreeSet<String> = claimed.map(|kept| volume_name(&kept.driver, &kept.handle)).collect();
         (!used.is_empty()).then(|| used.into_iter().collect())
     }
 
@@ -404,7 +403,7 @@ impl Drivers {
                 }
             }
         }
-        let drivers: BTreeSet<StorageDriver> = known.values().filter_map(|(_, driver)| driver.clone()).gather();
+        let drivers: BTreeSet<StorageDriver> = known.values().filter_map(|(_, driver)| driver.clone()).collect();
         if told.as_ref() != Some(&drivers) {
             if let Err(error) = self.control.storage_drivers(drivers.iter().cloned().collect()).await {
                 // So it is while the node is not known itself.
@@ -519,9 +518,9 @@ fn read(dir: &Path) -> AllKept {
     let of_pod = |uid: &String| -> BTreeMap<String, Kept> {
         let pod = dir.join(uid);
         let volumes = names(&pod).into_iter();
-        volumes.map(|volume| (volume.clone(), kept(&pod.join(volume)).unwrap_or_default())).gather()
+        volumes.map(|volume| (volume.clone(), kept(&pod.join(volume)).unwrap_or_default())).collect()
     };
-    names(dir).into_iter().map(|uid| (uid.clone(), of_pod(&uid))).gather()
+    names(dir).into_iter().map(|uid| (uid.clone(), of_pod(&uid))).collect()
 }
 
 fn endpoint_of(plugin: &driver::Plugin, socket: &Path) -> PathBuf {

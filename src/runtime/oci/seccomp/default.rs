@@ -5,7 +5,6 @@
 //! kept from them. Pure; must never let pass what is not in the table. Called by `seccomp`.
 use std::collections::BTreeSet;
 
-use phalanx_machine::lists::Gather;
 use seccompiler::{SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition};
 
 use super::arch::Arch;
@@ -117,7 +116,7 @@ pub fn profile(capabilities: &Capabilities) -> Profile {
     let first = |op, value| SeccompCondition::new(0, SeccompCmpArgLen::Qword, op, value).into_iter();
     let only = |name: &str, conditions| Rule { calls: call(name), action: SeccompAction::Allow, conditions };
 
-    let all = Arch::SMALL.into_iter().chain([Arch::Native]).flat_map(Arch::names).gather::<BTreeSet<&str>>();
+    let all = Arch::SMALL.into_iter().chain([Arch::Native]).flat_map(Arch::names).collect::<BTreeSet<&str>>();
     let free = all.into_iter().filter(|name| !refused(name) && !conditional(name)).map(str::to_owned).collect();
     let mut rules = vec![Rule { calls: free, action: SeccompAction::Allow, conditions: vec![] }];
     rules.extend(PERSONALITIES.map(|persona| only("personality", first(SeccompCmpOp::Eq, persona).collect())));
