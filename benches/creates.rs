@@ -2,7 +2,7 @@
 //!
 //! The server's log lies in memory where the system keeps files there, so that no disk is measured. Must never measure HTTP, other servers or
 //! controllers: that does `phalanx bench api`.
-//! Run with `cargo bench -p phalanx-registry --bench creates` on a machine that does nothing else, or under `perf record -g`.
+//! Run with `cargo bench -p phalanx-objects --bench creates` on a machine that does nothing else, or under `perf record -g`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use phalanx_api::{Decoded, FieldValidation, Kind, Kinds, decode};
-use phalanx_registry::{Registry, WriteOptions};
+use phalanx_objects::{Registry, WriteOptions};
 use phalanx_store::store_of_one;
 use serde_json::{Value, json};
 

@@ -17,8 +17,6 @@ pub use phalanx_api as api;
 #[doc(hidden)]
 pub use phalanx_cluster as cluster;
 #[doc(hidden)]
-pub use phalanx_control as control;
-#[doc(hidden)]
 pub use phalanx_controllers as controllers;
 #[doc(hidden)]
 pub use phalanx_gateway as gateway;
@@ -30,7 +28,7 @@ pub use phalanx_network as network;
 #[doc(hidden)]
 pub use phalanx_node as node;
 #[doc(hidden)]
-pub use phalanx_registry as registry;
+pub use phalanx_objects as objects;
 #[cfg(target_os = "linux")]
 #[doc(hidden)]
 pub use phalanx_rootless as rootless;
@@ -38,6 +36,8 @@ pub use phalanx_rootless as rootless;
 pub use phalanx_scheduler as scheduler;
 #[doc(hidden)]
 pub use phalanx_security as security;
+#[doc(hidden)]
+pub use phalanx_sessions as sessions;
 #[doc(hidden)]
 pub use phalanx_store as store;
 

@@ -18,12 +18,12 @@ const HIDDEN: [(&str, &[&str]); 2] =
     [("actix", &["actors/", "benches/actors", "benches/peers/"]), ("openraft", &["src/store/"])];
 /// The files with unsafe code, each with the root of its crate, which denies it to all others. Every other crate forbids it.
 const UNSAFE: [(&str, &str); 6] = [
-    ("src/machine/inherited.rs", "src/machine/mod.rs"),
-    ("src/machine/memory.rs", "src/machine/mod.rs"),
-    ("src/node/volumes/quota/kernel.rs", "src/node/mod.rs"),
-    ("src/runtime/oci/seccomp/install.rs", "src/runtime/mod.rs"),
-    ("src/runtime/reap.rs", "src/runtime/mod.rs"),
-    ("src/runtime/signal.rs", "src/runtime/mod.rs"),
+    ("src/sys/inherited.rs", "src/sys/lib.rs"),
+    ("src/sys/memory.rs", "src/sys/lib.rs"),
+    ("src/node/volumes/quota/kernel.rs", "src/node/lib.rs"),
+    ("src/runtime/oci/seccomp/install.rs", "src/runtime/lib.rs"),
+    ("src/runtime/reap.rs", "src/runtime/lib.rs"),
+    ("src/runtime/signal.rs", "src/runtime/lib.rs"),
 ];
 /// What no code may contain.
 const FORBIDDEN: [&str; 4] = ["todo!(", "unimplemented!(", "dbg!(", "#[ignore"];
@@ -214,7 +214,7 @@ fn words(source: &Source, code: &str, found: &mut Vec<String>) {
 
 fn unsafe_code(source: &Source, code: &str, crates: &[&str], found: &mut Vec<String>) {
     // A crate of a layer has no folder `src`: it begins with the layer's own module.
-    let root = ["src/lib.rs", "src/main.rs", "mod.rs", "build.rs"]
+    let root = ["src/lib.rs", "src/main.rs", "lib.rs", "build.rs"]
         .iter()
         .filter_map(|root| source.path.strip_suffix(root))
         .any(|folder| crates.contains(&folder));
@@ -235,7 +235,7 @@ fn unsafe_code(source: &Source, code: &str, crates: &[&str], found: &mut Vec<Str
 fn layering(source: &Source, code: &str, layers: &[String], crates: &[&str], found: &mut Vec<String>) {
     // The roots assemble all layers.
     let Some((own, _)) = source.path.strip_prefix("src/").and_then(|path| path.split_once('/')) else { return };
-    let place = |module: &str| layers.iter().position(|layer| layer == module);
+    let place = |module: &str| layers.iter().position(|layer| *layer == module.replace('-', "_"));
     let Some(own_place) = place(own) else {
         return report(found, &source.path, 1, format_args!("`src/{own}/` is not in the map of ARCHITECTURE.md"));
     };
@@ -257,6 +257,7 @@ fn layers(sources: &[Source]) -> Vec<String> {
     map.lines()
         .filter_map(|line| Some(line.strip_prefix("| `src/")?.split_once("/`")?.0.to_owned()))
         .filter(|folder| !folder.contains('/'))
+        .map(|folder| folder.replace('-', "_"))
         .collect()
 }
 
@@ -531,7 +532,7 @@ fn a_hidden_dependency_that_shows_is_found() {
 #[test]
 fn a_crate_that_allows_unsafe_code_is_found() {
     finds("tools/x/src/main.rs", "//! X.\nfn main() {}\n", 1, "forbid(unsafe_code)");
-    finds("src/own/mod.rs", "//! X.\n// #![forbid(unsafe_code)]\n", 1, "forbid(unsafe_code)");
+    finds("src/own/lib.rs", "//! X.\n// #![forbid(unsafe_code)]\n", 1, "forbid(unsafe_code)");
     finds("src/own/build.rs", "//! X.\nfn main() {}\n", 1, "forbid(unsafe_code)");
     finds("src/api/x.rs", "//! X.\n#![allow(unsafe_code)]\n", 2, "unsafe code is allowed in");
     finds("src/api/x.rs", "//! X.\n#[expect(unsafe_code)]\nfn f() {}\n", 2, "unsafe code is allowed in");

@@ -2,7 +2,7 @@
 //! once had such an annotation for AppArmor. What its value says is in [`Landlock`], which the runtime reads, too: the runtime must not be compiled again
 //! whenever a kind changes.
 
-pub use phalanx_machine::landlock::Landlock;
+pub use phalanx_sys::landlock::Landlock;
 
 /// What the name of the annotation begins with; the container's follows.
 pub const PREFIX: &str = "landlock.phalanx.dev/";

@@ -81,7 +81,7 @@ pub fn advertised(
 /// address, and a start sets up each of them. The process id stays, so a service manager notices nothing.
 pub fn restart(program: &Path) -> CliError {
     // Otherwise the next start would take the raised limit for the one that pods get.
-    phalanx_machine::open_files::lower();
+    phalanx_sys::open_files::lower();
     let mut arguments = std::env::args_os();
     let mut command = std::process::Command::new(program);
     let error = command.arg0(arguments.next().unwrap_or_default()).args(arguments).env(RESTARTED_ENV, "1").exec();

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use jiff::Timestamp;
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 use serde_json::json;
 
 use super::error::{print, println, warn};

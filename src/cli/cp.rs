@@ -7,7 +7,7 @@ use std::io::{self, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
 use clap::Args;
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use tokio::io::{AsyncWrite, sink};
 use tokio::net::unix::pipe;
 use tokio_util::io::InspectWriter;

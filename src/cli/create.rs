@@ -6,7 +6,7 @@ pub mod made;
 pub mod rights;
 
 use clap::Args;
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use serde_json::{Value, json};
 
 use super::client::ApiClient;

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use serde_json::{Value, json};
 
 use super::client::{ApiClient, Payload, STRATEGIC_PATCH};

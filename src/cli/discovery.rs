@@ -3,7 +3,7 @@
 //! Discovery is read anew for each command: two requests, always true.
 
 use kube::core::discovery::v2::{ACCEPT_AGGREGATED_DISCOVERY_V2, APIGroupDiscoveryList};
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use serde_json::Value;
 
 use super::CliError;

@@ -61,7 +61,7 @@ pub async fn run(args: EditArgs, global: &Global) -> Result<(), CliError> {
     for (resource, mut object) in select(&client, &targets, "", "", false).await? {
         let mut path = resource.path(&client.namespace, text::name(&object));
         if let Some(part) = &args.subresource {
-            path = format!("{path}/{}", phalanx_machine::percent::encode(part));
+            path = format!("{path}/{}", phalanx_sys::percent::encode(part));
             object = client.get(&path).await?;
         }
         one(&client, &resource, &path, text::without_managed_fields(object), &args, global).await?;

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::process::ExitCode;
 
 use axum::http::Uri;
-use phalanx_machine::errors::{Cause, in_one_line};
+use phalanx_sys::errors::{Cause, in_one_line};
 use serde_json::Value;
 
 use super::text::harmless;
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn an_error_is_said_with_its_causes() {
-        let missing = phalanx_machine::files::read_to_string("/nowhere/at/all".as_ref()).expect_err("no such file");
+        let missing = phalanx_sys::files::read_to_string("/nowhere/at/all".as_ref()).expect_err("no such file");
         assert_eq!(
             CliError::new(missing).to_string(),
             "cannot read /nowhere/at/all: No such file or directory (os error 2)"

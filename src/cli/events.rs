@@ -2,7 +2,7 @@
 
 use clap::Args;
 use jiff::Timestamp;
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use phalanx_why::events::last_seen;
 pub use phalanx_why::events::sort;
 use serde_json::{Value, json};

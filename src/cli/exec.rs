@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use serde_json::Value;
 
 use super::client::ApiClient;

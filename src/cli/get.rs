@@ -8,7 +8,7 @@ use std::io::Write;
 
 use clap::Args;
 use futures::StreamExt;
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use serde_json::{Map, Value, json};
 
 use super::client::{ACCEPT_TABLE, ApiClient, BOOKMARKS, JSON, Payload};

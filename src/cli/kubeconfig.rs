@@ -1,7 +1,7 @@
 //! `phalanx kubeconfig`: how to reach the cluster, for kubectl and other clients.
 
 use clap::Args;
-use phalanx_machine::of_another_user;
+use phalanx_sys::of_another_user;
 
 use super::client::elsewhere;
 use super::error::print;

@@ -4,7 +4,7 @@ use std::pin::pin;
 
 use clap::Args;
 use futures::StreamExt;
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use serde_json::Value;
 
 use super::client::ApiClient;

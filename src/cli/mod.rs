@@ -389,7 +389,7 @@ pub fn main() -> ExitCode {
     };
     let setting = cli.command.setting();
     if cli.command.starts_others() {
-        phalanx_machine::keep_files();
+        phalanx_sys::keep_files();
     }
     let (recorder, sender) = match cli.command.traces(&cli.global).transpose() {
         Ok(traces) => traces.unzip(),
@@ -397,7 +397,7 @@ pub fn main() -> ExitCode {
     };
     trace(&setting, cli.global.verbose, recorder);
     if matches!(setting, Setting::Member) {
-        phalanx_machine::keep_little();
+        phalanx_sys::keep_little();
     }
     #[cfg(target_os = "linux")]
     if let Some(make) = cli.command.joins_pods() {

@@ -3,7 +3,7 @@
 
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use serde_json::{Map, Value, json};
 
 use super::{CliError, text};

@@ -89,7 +89,7 @@ pub async fn run(args: PatchArgs, global: &Global) -> Result<(), CliError> {
         let Some((resource, object)) = outcomes.had(found)? else { continue };
         let mut path = resource.path_of(&object);
         if let Some(part) = &args.subresource {
-            path = format!("{path}/{}", phalanx_machine::percent::encode(part));
+            path = format!("{path}/{}", phalanx_sys::percent::encode(part));
         }
         let change = (args.form.media_type(), &patch);
         let changed = match args.trial.patch_by(client.as_ref(), &path, &object, change, "patch").await {

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 pub use phalanx_why::text::selector_text;
 use serde_json::Value;
 use tokio::time::Instant;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use clap::Args;
 use futures::FutureExt;
-use phalanx_machine::errors::in_one_line;
-use phalanx_machine::precedence;
+use phalanx_sys::errors::in_one_line;
+use phalanx_sys::precedence;
 use serde_json::json;
 
 use super::addresses::{self, OrNone};

@@ -4,7 +4,7 @@
 use std::io::IsTerminal;
 
 use futures::{SinkExt, StreamExt};
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};

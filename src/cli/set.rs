@@ -3,7 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use serde_json::{Map, Value, json};
 
 use super::client::{ApiClient, STRATEGIC_PATCH};

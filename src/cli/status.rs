@@ -5,7 +5,7 @@ use std::io::IsTerminal;
 
 use clap::Args;
 use comfy_table::{Table, presets};
-use phalanx_machine::AS_ITS_USER;
+use phalanx_sys::AS_ITS_USER;
 use serde_json::Value;
 
 use super::error::{print, println};

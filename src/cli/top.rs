@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use clap::{Args, Subcommand, ValueEnum};
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use serde_json::Value;
 
 use super::client::ApiClient;

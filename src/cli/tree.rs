@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use phalanx_actors::{ActorInfo, Exit, State};
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

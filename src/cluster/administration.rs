@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use phalanx_actors::System;
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{Direction, Target};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -19,9 +19,9 @@ use super::roster::MEMBERSHIP_PATH;
 use super::status::links;
 use super::tenure::is_in_touch;
 use super::{backup, encryption, replacement, token_key};
-use phalanx_control::endpoint::LeaseStatus;
-use phalanx_control::lease::LeaseState;
 use phalanx_node::Agent;
+use phalanx_sessions::endpoint::LeaseStatus;
+use phalanx_sessions::lease::LeaseState;
 use phalanx_store::Store;
 
 /// How long the control plane may take to hear how pods have ended. Less than [`ANSWER_DEADLINE`].
@@ -244,9 +244,9 @@ mod tests {
     use super::*;
     use crate::admin;
     use crate::renewal::tests::{World, eventually, token};
-    use phalanx_control::lease::LeaseTimes;
     use phalanx_node::ShutdownGrace;
     use phalanx_security::TokenRole;
+    use phalanx_sessions::lease::LeaseTimes;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_node_that_was_shut_down_says_so_until_its_next_start() {

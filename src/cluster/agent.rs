@@ -14,11 +14,11 @@ use super::front::serve_usage;
 use super::layout::seccomp;
 use super::member::{MemberConfig, MemberError, Shared};
 use super::{logs, streams, token_key};
-use phalanx_control::agent::session::RemoteControlPlane;
-use phalanx_control::server::session::SERVER_LABEL;
 use phalanx_network::dns::ClusterDns;
 use phalanx_network::services::ServiceFilter;
 use phalanx_node::{Agent, AgentConfig, PodNetwork};
+use phalanx_sessions::agent::session::RemoteControlPlane;
+use phalanx_sessions::server::session::SERVER_LABEL;
 
 /// Starts it. Answers also with the packet filter of its services, where it isolates pods.
 pub(super) async fn start(

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 

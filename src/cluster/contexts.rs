@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 
 use super::member::Shared;
 use super::roles::api_address;

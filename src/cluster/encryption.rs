@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use phalanx_api::Kinds;
 use phalanx_api::validate::{dns_label, dns_subdomain};
-use phalanx_machine::errors::in_one_line;
-use phalanx_registry::VERSIONS_PREFIX;
+use phalanx_objects::VERSIONS_PREFIX;
 use phalanx_security::at_rest::{EncryptionFile, KeyError};
 use phalanx_store::{ReplicatedStore, SecretKey};
+use phalanx_sys::errors::in_one_line;
 use serde_json::{Map, Value, json};
 
 use super::layout::NodeDir;
@@ -212,7 +212,7 @@ mod tests {
     use super::*;
     use crate::backup;
     use crate::renewal::tests::{World, eventually, token};
-    use phalanx_registry::ACCOUNT_KEY;
+    use phalanx_objects::ACCOUNT_KEY;
     use phalanx_security::TokenRole;
     use phalanx_security::service_account::AccountKey;
     use phalanx_store::{Consistency, Store, Txn};

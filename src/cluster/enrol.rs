@@ -13,7 +13,6 @@ use super::member::{MemberConfig, MemberError};
 use super::membership::{API_NAMES, MembershipError};
 use super::ports::{self, reached};
 use super::{containers, encryption};
-use phalanx_machine::errors::root_cause;
 use phalanx_network::ClusterNetwork;
 use phalanx_security::join::{JoinRequest, JoinResponse, MemberRecord, Returning, answers, join_by};
 use phalanx_security::renewal::{Clock, now_s};
@@ -22,6 +21,7 @@ use phalanx_security::{
     certificates, fingerprint, read_to_string,
 };
 use phalanx_store::free_bytes;
+use phalanx_sys::errors::root_cause;
 
 /// How a member comes to its cluster with this start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,13 +13,13 @@ use phalanx_actors::{Actor, Backoff, ChildSpec, Ctx, Exit};
 
 use super::layout::NodeDir;
 use phalanx_api::failover::Settings;
-use phalanx_control::endpoint::LeaseEndpoint;
-use phalanx_control::lease::LeaseState;
-use phalanx_control::timeout::TimeoutRange;
 use phalanx_controllers::nodes::core::is_out_of_service;
 use phalanx_controllers::nodes::node_dead;
 use phalanx_controllers::watches::Watches;
-use phalanx_registry::{InformerEvent, Registry};
+use phalanx_objects::{InformerEvent, Registry};
+use phalanx_sessions::endpoint::LeaseEndpoint;
+use phalanx_sessions::lease::LeaseState;
+use phalanx_sessions::timeout::TimeoutRange;
 
 /// How often the directories of silent nodes are checked for proof.
 const PROOF_POLL: Duration = Duration::from_millis(50);

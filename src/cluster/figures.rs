@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use metrics::{counter, gauge, histogram};
 use phalanx_actors::System;
-use phalanx_control::endpoint::{LeaseStatus, LeaseView, NodeEvent};
-use phalanx_control::lease::LeaseState;
 use phalanx_gateway::process_figures;
-use phalanx_machine::figures::Figures;
 use phalanx_node::Agent;
+use phalanx_sessions::endpoint::{LeaseStatus, LeaseView, NodeEvent};
+use phalanx_sessions::lease::LeaseState;
 use phalanx_store::{Role, Store, StoreStatus};
+use phalanx_sys::figures::Figures;
 use phalanx_transport::{PeerInfo, PeerState, Remote};
 use serde::{Deserialize, Serialize};
 

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use phalanx_actors::{ActorInfo, System};
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{Remote, Transport};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -31,7 +31,6 @@ use super::sockets::Sockets;
 use super::status::{NodeAnswer, merge};
 use super::{logs, ports, streams, tenure};
 use phalanx_api::Status;
-use phalanx_control::endpoint::LeaseEndpoint;
 use phalanx_controllers::autoscaler::Meter;
 use phalanx_gateway::{
     Audit, ByteStream, ClusterView, Extras, Gateway, GatewayConfig, GatewayHandle, Issuers, JoinHandler, Listen,
@@ -42,6 +41,7 @@ use phalanx_node::usage::{NodeUsage, PastUsage};
 use phalanx_security::join::{JoinRequest, JoinResponse, MemberRecord, Returning};
 use phalanx_security::renewal::now_s;
 use phalanx_security::{GivenCertificate, certificates};
+use phalanx_sessions::endpoint::LeaseEndpoint;
 
 /// How often a machine is let in anew whose certificate comes from a root of before.
 const ROOTS_TRIES_MAX: usize = 8;

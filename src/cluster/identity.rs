@@ -12,8 +12,8 @@ use super::addresses::AddressFile;
 use super::credentials::Credentials;
 use super::layout::{LayoutError, NodeDir, NodeFile, RunFile};
 use super::processes;
-use phalanx_machine::boot_id;
 use phalanx_security::join::MemberRecord;
+use phalanx_sys::boot_id;
 
 /// See the module.
 pub struct NodeIdentity {

@@ -37,13 +37,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::containers::DefaultRuntime;
-use phalanx_machine::files::{FileError, Survives, read_to_string, replace, sync_directory};
-use phalanx_machine::{boot_id, of_another_user};
 use phalanx_network::ClusterNetwork;
 use phalanx_network::ingress::IngressPorts;
 use phalanx_security::TokenRole;
 use phalanx_security::join::MemberRecord;
 use phalanx_store::{RESERVE_BYTES, free_bytes};
+use phalanx_sys::files::{FileError, Survives, read_to_string, replace, sync_directory};
+use phalanx_sys::{boot_id, of_another_user};
 
 /// The version of this layout. A directory with a higher one was written by a newer Phalanx.
 pub const FORMAT: u32 = 1;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use jiff::{SignedDuration, Timestamp};
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{SendStream, Transport};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

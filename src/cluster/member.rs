@@ -21,9 +21,9 @@ use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Namespace;
 use parking_lot::Mutex;
 use phalanx_actors::{ChildSpec, Strategy, SupervisorSpec, System};
-use phalanx_machine::errors::in_one_line;
-use phalanx_machine::figures::Figures;
-use phalanx_machine::files::remove_unfinished;
+use phalanx_sys::errors::in_one_line;
+use phalanx_sys::figures::Figures;
+use phalanx_sys::files::remove_unfinished;
 use phalanx_transport::Transport;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -49,8 +49,6 @@ use super::signing::Signing;
 use super::{
     admin, agent, backup, contexts, encryption, kubelets, ports, predecessors, replacement, roots, settings, tenure,
 };
-use phalanx_control::endpoint::{Heard, LeaseEndpoint};
-use phalanx_control::lease::LeaseTimes;
 use phalanx_controllers::Profile;
 use phalanx_gateway::GatewayHandle;
 use phalanx_network::ClusterNetwork;
@@ -58,10 +56,12 @@ use phalanx_network::ingress::IngressPorts;
 use phalanx_network::load_balancer::AddressPool;
 use phalanx_network::services::ServiceFilter;
 use phalanx_node::{Agent, eviction};
-use phalanx_registry::Registry;
+use phalanx_objects::Registry;
 use phalanx_security::join::MemberRecord;
 use phalanx_security::renewal::{Clock, now_s, system_clock};
 use phalanx_security::{JoinToken, TokenRole};
+use phalanx_sessions::endpoint::{Heard, LeaseEndpoint};
+use phalanx_sessions::lease::LeaseTimes;
 
 /// How long containers may take to end when their node is stopped with them.
 const CONTAINER_GRACE: Duration = Duration::from_secs(10);
@@ -176,8 +176,8 @@ impl Member {
     }
 
     async fn begin(config: MemberConfig, advertised: Option<Advertised>, clock: Clock) -> Result<Member, MemberError> {
-        let limit = phalanx_machine::open_files::raise();
-        if limit < phalanx_machine::open_files::RECOMMENDED_MIN {
+        let limit = phalanx_sys::open_files::raise();
+        if limit < phalanx_sys::open_files::RECOMMENDED_MIN {
             tracing::warn!(
                 limit,
                 "few open files are allowed, which limits connections: raise LimitNOFILE or ulimit -Hn"

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use phalanx_machine::errors::in_one_line;
 use phalanx_node::has_isolated;
 use phalanx_runtime::proc;
 use phalanx_runtime::shim::running::{RunningShim, shims};
 use phalanx_security::join::MemberRecord;
+use phalanx_sys::errors::in_one_line;
 
 use super::layout::{NodeDir, NodeFile};
 use super::member::MemberError;

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Node, Pod};
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{PeerEvent, Remote, Transport};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{broadcast, watch};
@@ -29,10 +29,10 @@ use super::membership::{Membership, MembershipError};
 use super::retry::retry;
 use super::roster::MEMBERSHIP_PATH;
 use phalanx_api::{FieldSelector, Status};
-use phalanx_control::lease::RESTART_MS;
-use phalanx_registry::{DeleteOptions, ListOptions, Registry};
+use phalanx_objects::{DeleteOptions, ListOptions, Registry};
 use phalanx_security::join::MemberRecord;
 use phalanx_security::renewal::now_s;
+use phalanx_sessions::lease::RESTART_MS;
 use phalanx_store::{Consistency, ReplicatedStore, Store, StoreError, prefix_end};
 
 /// How long a member that is cast out may keep its lease. It ends soon: agents hear of it within [`LOOK_EVERY`], servers at once. But after a power cut

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use phalanx_actors::{Actor, Backoff, Ctx, Exit, Handler, Message, Reply};
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{Identity, IdentityEvent, Remote, Transport};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;

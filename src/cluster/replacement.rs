@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{AskError, Remote};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

@@ -12,7 +12,7 @@ use phalanx_actors::{
     Actor, ChildError, ChildSpec, Ctx, Exit, Handler, Message, Reply, Strategy, SupervisorRef, SupervisorSpec, TaskRef,
     TimerRef,
 };
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 use phalanx_transport::Transport;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -26,15 +26,15 @@ use super::membership::list::Known;
 use super::membership::{MEMBERS_PREFIX, Membership, MembershipError};
 use super::roster::{Hello, MEMBERSHIP_PATH, Roster, Whereabouts, is_among};
 use super::server::Server;
-use phalanx_control::endpoint::{LeaseEndpoint, NodeEvent};
-use phalanx_control::server::assignments::Assignments;
-use phalanx_control::server::node::{Look, NodeActor, NodeDeps, Standing, Standings, found_away, node_child};
-use phalanx_control::server::session::{Desk, Registered};
 use phalanx_controllers::autoscaler::Meter;
 use phalanx_controllers::watches::{self, Watches};
 use phalanx_controllers::{ControlDeps, Profile, control_children};
-use phalanx_registry::{ReadAhead, Recorder};
+use phalanx_objects::{ReadAhead, Recorder};
 use phalanx_security::join::MemberRecord;
+use phalanx_sessions::endpoint::{LeaseEndpoint, NodeEvent};
+use phalanx_sessions::server::assignments::Assignments;
+use phalanx_sessions::server::node::{Look, NodeActor, NodeDeps, Standing, Standings, found_away, node_child};
+use phalanx_sessions::server::session::{Desk, Registered};
 use phalanx_store::{Consistency, Leadership as Office, Store, prefix_end};
 
 /// How often a member asks a server for news of the others.

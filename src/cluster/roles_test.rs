@@ -1,6 +1,6 @@
 use k8s_openapi::api::core::v1::Node;
-use phalanx_control::server::lease::LeaseState;
 use phalanx_controllers::nodes::core::{is_away, is_silent};
+use phalanx_sessions::server::lease::LeaseState;
 
 use super::*;
 use crate::member::Member;

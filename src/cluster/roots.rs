@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use phalanx_actors::Backoff;
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{Remote, Transport};
 use serde::{Deserialize, Serialize};
 

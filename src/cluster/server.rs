@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use phalanx_machine::errors::in_one_line;
-use phalanx_machine::figures::Figures;
+use phalanx_sys::errors::in_one_line;
+use phalanx_sys::figures::Figures;
 use phalanx_transport::{Remote, Transport};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
@@ -28,16 +28,16 @@ use super::removal::Removal;
 use super::retry::retry;
 use super::roster::{self, MEMBERSHIP_PATH, Roster};
 use phalanx_api::{Kinds, Status};
-use phalanx_control::endpoint::LeaseEndpoint;
-use phalanx_control::lease::LeaseState;
-use phalanx_control::server::feed::FeedServer;
-use phalanx_control::server::session::SessionServer;
 use phalanx_controllers::autoscaler::Adapters;
 use phalanx_gateway::{Callout, MetricsReader, NodeAccess};
 use phalanx_network::ClusterNetwork;
-use phalanx_registry::{Registry, Webhooks};
+use phalanx_objects::{Registry, Webhooks};
 use phalanx_security::TokenRole;
 use phalanx_security::renewal::now_s;
+use phalanx_sessions::endpoint::LeaseEndpoint;
+use phalanx_sessions::lease::LeaseState;
+use phalanx_sessions::server::feed::FeedServer;
+use phalanx_sessions::server::session::SessionServer;
 use phalanx_store::{
     Consistency, ElectionTimings, QuicTransport, ReplicatedStore, Store, StoreConfig, StoreError, StoreFaults,
     sync_time,
@@ -166,7 +166,7 @@ impl Server {
         };
         let feed = FeedServer::start(transport, registry, roster.servers(), Arc::new(held));
         let sessions = SessionServer::start(transport);
-        phalanx_control::server::relay::serve(transport, sessions.clone(), status, roster.servers());
+        phalanx_sessions::server::relay::serve(transport, sessions.clone(), status, roster.servers());
         let (figures, backups) = (figures.clone(), Mutex::default());
         let server = Self {
             store,

@@ -8,7 +8,7 @@ use serde_json::json;
 use phalanx_api::Status;
 use phalanx_controllers::loadbalancers::{POOL, POOL_KEY, POOL_NAMESPACE};
 use phalanx_network::load_balancer::AddressPool;
-use phalanx_registry::{Registry, WriteOptions};
+use phalanx_objects::{Registry, WriteOptions};
 
 /// The pause before a write is tried again.
 const RETRY: Duration = Duration::from_millis(500);

@@ -15,9 +15,9 @@ use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateS
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use phalanx_actors::{Actor, Ctx, Exit};
 use phalanx_api::Status;
-use phalanx_machine::errors::in_one_line;
-use phalanx_registry::{Informer, InformerOptions, Registry, WriteOptions};
+use phalanx_objects::{Informer, InformerOptions, Registry, WriteOptions};
 use phalanx_security::{Authority, AuthorityError};
+use phalanx_sys::errors::in_one_line;
 use tokio::runtime::Handle;
 
 use super::credentials::Credentials;

@@ -12,10 +12,10 @@ use phalanx_actors::System;
 use tokio::sync::watch;
 
 use super::sockets::Sockets;
-use phalanx_control::endpoint::{LeaseEndpoint, LeaseStatus};
 use phalanx_node::{Fence, SyncActor, Unfence};
 use phalanx_runtime::shim::bound::LeaseFile;
 use phalanx_security::join::MemberRecord;
+use phalanx_sessions::endpoint::{LeaseEndpoint, LeaseStatus};
 
 /// The pause before a fence is tried again that met no actor, in milliseconds.
 const FENCE_RETRY_MS: u64 = 20;

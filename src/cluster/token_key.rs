@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use jiff::Timestamp;
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{AskError, Remote};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -26,7 +26,7 @@ use super::membership::MembershipError;
 use super::membership::departed::lives;
 use super::roster::{MEMBERSHIP_PATH, for_servers};
 use phalanx_node::Agent;
-use phalanx_registry::ACCOUNT_KEY;
+use phalanx_objects::ACCOUNT_KEY;
 use phalanx_store::{Consistency, Store};
 
 /// How long a member may take: a server may have to hear of the change from another one.

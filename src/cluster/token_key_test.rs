@@ -3,7 +3,7 @@
 use super::*;
 use crate::renewal::tests::{World, eventually, token};
 use crate::roster::tell_where;
-use phalanx_registry::{Registry, TokenOrder};
+use phalanx_objects::{Registry, TokenOrder};
 use phalanx_security::TokenRole;
 
 /// A token of the account that each namespace has. The controller that makes it may be late.

@@ -12,12 +12,12 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use phalanx_actors::System;
-use phalanx_control::endpoint::LeaseEndpoint;
-use phalanx_control::lease::LeaseTimes;
-use phalanx_machine::figures::Figures;
 use phalanx_security::join::MemberRecord;
 use phalanx_security::renewal::{Clock, system_clock};
+use phalanx_sessions::endpoint::LeaseEndpoint;
+use phalanx_sessions::lease::LeaseTimes;
 use phalanx_store as store;
+use phalanx_sys::figures::Figures;
 use phalanx_transport::Transport;
 use serde_json::{Value, json};
 use tokio::sync::watch;

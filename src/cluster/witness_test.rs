@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use phalanx_control::lease::LeaseState;
-use phalanx_control::session::{SESSION_PATH, SessionCall};
 use phalanx_security::TokenRole;
+use phalanx_sessions::lease::LeaseState;
+use phalanx_sessions::session::{SESSION_PATH, SessionCall};
 use phalanx_store::{Store, StoreError, Txn};
 
 use super::*;

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use k8s_cri::v1::StatusRequest;
-use phalanx_machine::files::{Survives, replace};
 use phalanx_runtime::RuntimeError;
+use phalanx_sys::files::{Survives, replace};
 use serde_json::{Value, json};
 
 use super::service::{ANSWER, Service, ask};

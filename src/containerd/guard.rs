@@ -17,10 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use phalanx_machine::errors::in_one_line;
 use phalanx_runtime::oci::cgroup::Cgroup;
 use phalanx_runtime::shim::bound::Bound;
 use phalanx_runtime::{Resources, RuntimeError};
+use phalanx_sys::errors::in_one_line;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
-use phalanx_machine::errors::in_one_line;
 use phalanx_runtime::{Mount, RuntimeError, proc};
+use phalanx_sys::errors::in_one_line;
 
 /// Where the sources of a container's mounts are, for as long as this lives.
 pub struct Staged {

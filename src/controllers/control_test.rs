@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 
 use super::*;
 use phalanx_api::{Kinds, Patch};
-use phalanx_registry::{
+use phalanx_objects::{
     ApiObject, BOOTSTRAP_TOKEN_NAMESPACE, BOOTSTRAP_TOKEN_TYPE, DeleteOptions, Informer, InformerEvent,
     InformerOptions, ListOptions, Propagation, StatusReport, WriteOptions,
 };

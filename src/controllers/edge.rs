@@ -12,7 +12,7 @@ use super::ownership::{controller_reference, is_controlled_by};
 use super::reconcile::ReconcileError;
 use super::replicaset::core::Failure;
 use phalanx_api::{Object, Patch, Status};
-use phalanx_registry::{ApiObject, DeleteOptions, Deleted, EventType, ObjectRef, Recorder, Registry, WriteOptions};
+use phalanx_objects::{ApiObject, DeleteOptions, Deleted, EventType, ObjectRef, Recorder, Registry, WriteOptions};
 
 /// Writes in the name of one controller.
 #[derive(Clone)]

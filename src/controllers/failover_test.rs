@@ -3,7 +3,7 @@
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::ConfigMap;
 use phalanx_api::failover::{SETTINGS_NAME, SETTINGS_NAMESPACE};
-use phalanx_registry::failover::UNFENCED_KEY;
+use phalanx_objects::failover::UNFENCED_KEY;
 use phalanx_store::{Op, Txn};
 
 use super::*;

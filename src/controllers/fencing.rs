@@ -18,7 +18,7 @@ use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Watches, feed};
 use phalanx_api::meta::EXCLUSIVE_DEFAULT;
 use phalanx_api::{Patch, Status};
-use phalanx_registry::{EventType, InformerEvent};
+use phalanx_objects::{EventType, InformerEvent};
 
 /// The controller. Its objects are the pods that are fenced by default.
 pub struct DefaultFencing {

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::ownership::{controller_of, key_of, revision_of};
 use super::reconcile::Key;
-use phalanx_registry::InformerEvent;
+use phalanx_objects::InformerEvent;
 
 /// How long a write of ours is believed although the informer does not show it. It shows it in milliseconds, unless it
 /// had to list anew in between and the object was gone by then.

@@ -19,7 +19,7 @@ use super::pods::is_active;
 use super::reconcile::Urgency;
 use super::replicaset::core::{Failure, batches};
 use phalanx_api::Status;
-use phalanx_registry::{ApiObject, DeleteOptions, Deleted, EventType, InformerEvent};
+use phalanx_objects::{ApiObject, DeleteOptions, Deleted, EventType, InformerEvent};
 
 /// When a workload is looked at again whose writes the informer has not shown: nothing is lost when it never does.
 pub const AHEAD_CHECK: Duration = Duration::from_secs(6);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use metrics::{Counter, Gauge, Histogram};
-use phalanx_machine::figures::Figures;
+use phalanx_sys::figures::Figures;
 
 /// Of one controller.
 pub struct Passes {

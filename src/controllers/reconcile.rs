@@ -23,7 +23,7 @@ use phalanx_actors::{
     Actor, Backoff, ChildError, ChildSpec, Ctx, Exit, Handler, Message, Ref, Reply, Restart, SendError, Shutdown,
     Strategy, SupervisorRef, SupervisorSpec, TimerRef,
 };
-use phalanx_machine::figures::Figures;
+use phalanx_sys::figures::Figures;
 
 use super::backlog::Backlog;
 pub use super::backlog::Urgency;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::ResourceQuota;
 use k8s_openapi::apimachinery::pkg::api::resource;
 use phalanx_api::quantity::Quantity;
-use phalanx_registry::{ApiObject, InformerEvent};
+use phalanx_objects::{ApiObject, InformerEvent};
 use tokio::sync::broadcast;
 
 use super::reconcile::Key;

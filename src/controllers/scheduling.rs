@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
-use phalanx_registry::{Registry, WriteOptions};
+use phalanx_objects::{Registry, WriteOptions};
 use phalanx_scheduler::actor::{Objects, SCHEDULER_NAME, Writing};
 
 /// The cluster's objects, for the scheduler.

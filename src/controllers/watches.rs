@@ -38,7 +38,7 @@ use super::room::Room;
 use super::serviceaccounts::{DEFAULT, ROOT_CERTIFICATE, SECRET_TYPE};
 use phalanx_api::failover::{SETTINGS_NAME, SETTINGS_NAMESPACE};
 use phalanx_api::{FieldSelector, LabelSelector};
-use phalanx_registry::{
+use phalanx_objects::{
     AnyEvent, AnyInformer, ApiObject, BOOTSTRAP_TOKEN_NAMESPACE, BOOTSTRAP_TOKEN_TYPE, Informer, InformerEvent,
     InformerEvents, InformerOptions, ReadAhead, Registry,
 };
@@ -421,7 +421,7 @@ mod tests {
     use k8s_openapi::api::rbac::v1::ClusterRole;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
     use phalanx_api::Kinds;
-    use phalanx_registry::WriteOptions;
+    use phalanx_objects::WriteOptions;
     use phalanx_store::store_of_one;
 
     use super::*;

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{LimitRange, PodTemplateSpec, ReplicationControl
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceClaimTemplate, ResourceSlice};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use phalanx_registry::HISTORY;
+use phalanx_objects::HISTORY;
 
 use super::*;
 use crate::reconcile::Key;

@@ -29,10 +29,10 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use parking_lot::Mutex;
-use phalanx_machine::errors::in_one_line;
-use phalanx_machine::percent;
 use phalanx_network::any_certificate;
 use phalanx_network::ingress::headers::{Host, Origin, end_with_connection, to_pod, upgrade_of};
+use phalanx_sys::errors::in_one_line;
+use phalanx_sys::percent;
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName};
@@ -52,7 +52,7 @@ use super::routes::Gate;
 use super::user::User;
 use super::{NodeAccess, endpoints};
 use phalanx_api::{Kind, Kinds, Object, Status, meta, openapi};
-use phalanx_registry::{Informer, InformerOptions, Registry, WriteOptions};
+use phalanx_objects::{Informer, InformerOptions, Registry, WriteOptions};
 use phalanx_security::ClientIdentity;
 
 /// How often a server that answers is asked again, and one that does not.

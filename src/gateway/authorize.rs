@@ -20,14 +20,14 @@ use super::node_authorizer::{Rule, name_of, rule};
 use super::rbac::{RoleGuard, Roles, Trusted};
 use super::request::{Query, ResourceRequest, Verb};
 use super::user::User;
+use phalanx_agent_api::references::{Referred, references};
 use phalanx_api::rbac::{Ask, GROUP, PolicyRule, full_authority, missing};
 use phalanx_api::{FieldSelector, Status};
-use phalanx_control::restriction::NodeRestriction;
-use phalanx_control::session::assignments::Assignments;
 use phalanx_controllers::volumes::core::refers_to;
 use phalanx_controllers::watches::Hub;
-use phalanx_plane::references::{Referred, references};
-use phalanx_registry::Registry;
+use phalanx_objects::Registry;
+use phalanx_sessions::restriction::NodeRestriction;
+use phalanx_sessions::session::assignments::Assignments;
 
 /// How long the first node that asks waits until the pods are known.
 const PODS_DEADLINE: Duration = Duration::from_secs(10);

@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, HeaderName, header};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use phalanx_api::Status;
-use phalanx_registry::{Bootstrapper, Registry, Tie};
+use phalanx_objects::{Bootstrapper, Registry, Tie};
 use phalanx_security::service_account::ISSUER;
 
 use super::oidc::Issuers;
@@ -34,7 +34,7 @@ pub struct Bonds {
 
 /// Whose a token is, as who believes it says that.
 enum Known {
-    Account(phalanx_registry::Bearer),
+    Account(phalanx_objects::Bearer),
     Machine(Bootstrapper),
     OfAnother(User),
 }

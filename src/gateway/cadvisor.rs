@@ -4,7 +4,7 @@
 use std::fmt::Write;
 
 use phalanx_api::{Object, meta};
-use phalanx_machine::figures::quoted;
+use phalanx_sys::figures::quoted;
 use serde_json::Value;
 
 use super::kubelet::{number, second};

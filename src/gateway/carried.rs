@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use super::request::{Query, ResourceRequest};
 use phalanx_api::webhook::{Asked, Operation};
 use phalanx_api::{Object, Status};
-use phalanx_registry::Registry;
+use phalanx_objects::Registry;
 
 /// Parameters of connections that are yes or no, and the one that is a text.
 const FLAGS: [&str; 4] = ["stdin", "stdout", "stderr", "tty"];

@@ -16,7 +16,7 @@ use tokio::net::{TcpStream, lookup_host};
 use super::{Destination, NodeAccess, Streams, Way};
 use phalanx_api::service::SERVICE_NAME;
 use phalanx_api::{Kind, LabelSelector, Object, Status, meta};
-use phalanx_registry::{ListOptions, Registry};
+use phalanx_objects::{ListOptions, Registry};
 
 /// Places that are tried for one request, one after another. None is tried after something was sent.
 const TRIES_MAX: usize = 3;

@@ -25,7 +25,7 @@ use super::lasting::Stay;
 use super::user::User;
 use phalanx_api::rbac::Ask;
 use phalanx_api::{Object, Status, flowcontrol, meta};
-use phalanx_registry::{ApiObject, Informer, InformerEvent, InformerOptions, Registry, WriteOptions};
+use phalanx_objects::{ApiObject, Informer, InformerEvent, InformerOptions, Registry, WriteOptions};
 
 /// Requests of others than administrators that are worked on at once (Kubernetes: 400 reading and 200 writing).
 const SEATS: usize = 600;

@@ -21,7 +21,7 @@ use super::routes::Gate;
 use super::user::User;
 use super::{carried, connect, logs, metrics, protobuf, resources, respond, reviews, watch};
 use phalanx_api::Status;
-use phalanx_registry::Registry;
+use phalanx_objects::Registry;
 
 /// A request for a resource, from who may make it.
 pub struct Granted {

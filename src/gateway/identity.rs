@@ -9,7 +9,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use super::user::{ACCOUNT_USER, User};
 use phalanx_api::Status;
 use phalanx_api::rbac::Ask;
-use phalanx_registry::AccountUser;
+use phalanx_objects::AccountUser;
 
 /// May do everything, in any cluster.
 pub(super) const MASTERS: &str = "system:masters";

@@ -3,12 +3,12 @@
 //! Must never be ignored: whoever sends it relies on having other rights. Each header asks for a right of its own (verb `impersonate`), as in
 //! Kubernetes; `authorize` looks whether the sender has them.
 use axum::http::HeaderMap;
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 
 use super::user::{ACCOUNT_USER, User};
 use phalanx_api::Status;
 use phalanx_api::rbac::Ask;
-use phalanx_registry::AccountUser;
+use phalanx_objects::AccountUser;
 
 use super::Identity;
 

@@ -11,8 +11,8 @@ use axum::http::uri::PathAndQuery;
 use axum::response::Response;
 use axum::{Extension, Router};
 use futures::future::BoxFuture;
-use phalanx_machine::errors::in_one_line;
-use phalanx_machine::percent;
+use phalanx_sys::errors::in_one_line;
+use phalanx_sys::percent;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
 

@@ -23,7 +23,7 @@ use axum::http::HeaderMap;
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use phalanx_api::Status;
-use phalanx_registry::{Registry, Tie};
+use phalanx_objects::{Registry, Tie};
 use tokio_util::sync::CancellationToken;
 
 use super::bearer::{self, Bonds};
@@ -264,7 +264,7 @@ pub fn follow(lasting: Lasting, registry: Registry, stopping: CancellationToken)
 mod tests {
     use axum::http::header;
     use phalanx_api::Kinds;
-    use phalanx_registry::{DeleteOptions, TokenOrder, WriteOptions};
+    use phalanx_objects::{DeleteOptions, TokenOrder, WriteOptions};
     use phalanx_security::renewal::system_clock;
     use phalanx_security::{Authority, NodeRequest};
     use phalanx_store::store_of_one;

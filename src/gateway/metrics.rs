@@ -17,9 +17,9 @@ use super::negotiate::form;
 use super::request::{self, Query, ResourceRequest, Verb};
 use super::respond;
 use super::routes::Gate;
+use phalanx_agent_api::usage::{NodeUsage, PastUsage, Usage};
 use phalanx_api::table::ListMeta;
 use phalanx_api::{Kind, Kinds, Object, Status, meta};
-use phalanx_plane::usage::{NodeUsage, PastUsage, Usage};
 
 pub const GROUP: &str = "metrics.k8s.io";
 const VERSION: &str = "v1beta1";

@@ -10,7 +10,7 @@ use super::protobuf;
 use super::request::Query;
 use phalanx_api::table::{ListMeta, scale_table};
 use phalanx_api::{IncludeObject, Kind, Object, Reason, Status, meta, table};
-use phalanx_registry::Registry;
+use phalanx_objects::Registry;
 
 /// How objects are shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

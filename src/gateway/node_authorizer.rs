@@ -3,8 +3,8 @@
 //! Must never answer for the content of a write, which `control::restriction` judges. What depends on the pods of the node is
 //! returned as a condition, which `authorize` looks up.
 use super::request::{ResourceRequest, Verb};
+use phalanx_agent_api::references::Referred;
 use phalanx_api::FieldSelector;
-use phalanx_plane::references::Referred;
 
 /// Where nodes have their Leases.
 const LEASES: &str = "kube-node-lease";

@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use hyper::Method;
 use jiff::Timestamp;
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use serde_json::{Value, json};
 
 use super::authorize::asked;
@@ -21,7 +21,7 @@ use super::routes::Gate;
 use super::user::User;
 use phalanx_api::Status;
 use phalanx_api::table::{ListMeta, without_status};
-use phalanx_registry::{Moment, Point, Registry, Version};
+use phalanx_objects::{Moment, Point, Registry, Version};
 
 const AT: &str = "/phalanx/v1/at/";
 const HISTORY: &str = "/phalanx/v1/history/";

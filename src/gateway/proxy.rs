@@ -19,9 +19,9 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::Method;
 use hyper::upgrade::OnUpgrade;
-use phalanx_machine::errors::in_one_line;
 use phalanx_network::any_certificate;
 use phalanx_network::ingress::headers::{Host, Origin, end_with_connection, to_pod, upgrade_of};
+use phalanx_sys::errors::in_one_line;
 
 use self::links::{Links, Place as Page};
 use super::endpoints::{self, Place, Target};
@@ -29,7 +29,7 @@ use super::request::{ResourceRequest, Verb};
 use super::routes::Gate;
 use super::{Streams, flow, kubelet, respond};
 use phalanx_api::{FieldSelector, Kind, Status};
-use phalanx_registry::ListOptions;
+use phalanx_objects::ListOptions;
 
 pub mod exchange;
 mod held;

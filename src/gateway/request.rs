@@ -8,12 +8,12 @@ use http_body_util::BodyExt;
 use hyper::header::{self, HeaderMap};
 use hyper::http::uri::PathAndQuery;
 use hyper::{Method, Uri};
-use phalanx_machine::errors::{Cause, in_one_line};
-use phalanx_machine::percent;
+use phalanx_sys::errors::{Cause, in_one_line};
+use phalanx_sys::percent;
 
 use phalanx_api::validate::not_supported;
 use phalanx_api::{FieldSelector, FieldValidation, Kind, Kinds, LabelSelector, Status};
-use phalanx_registry::{ListOptions, VersionMatch, WriteOptions, requested_uid};
+use phalanx_objects::{ListOptions, VersionMatch, WriteOptions, requested_uid};
 
 use super::proxy::SUBRESOURCE as PROXY;
 

@@ -15,7 +15,7 @@ use phalanx_api::validate::not_supported;
 use phalanx_api::{
     Cause, Decoded, FieldValidation, Object, Patch, Reason, Status, check_patch_type, decode, meta, parse_patch,
 };
-use phalanx_registry::{
+use phalanx_objects::{
     Binding, DeleteOptions, Deleted, ListOptions, ObjectList, Propagation, Registry, check_continue_age, continue_now,
     parse_resource_version,
 };

@@ -17,7 +17,7 @@ use super::routes::Gate;
 use super::user::User;
 use phalanx_api::rbac::{Ask, PolicyRule};
 use phalanx_api::{Cause, Kind, Object, Status, decode, meta};
-use phalanx_registry::Registry;
+use phalanx_objects::Registry;
 
 /// Whether requests for this kind are answered here.
 pub fn is_review(kind: &Kind) -> bool {

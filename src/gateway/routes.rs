@@ -37,7 +37,7 @@ use super::{
 };
 use phalanx_api::Status;
 use phalanx_api::rbac::Ask;
-use phalanx_registry::{Registry, request_step};
+use phalanx_objects::{Registry, request_step};
 use phalanx_store::Consistency;
 
 /// Requests of administrators that are worked on at once, and tokens and rights of others that are looked up. All others have places by `flow`.

@@ -7,8 +7,8 @@ use axum::response::Response;
 use phalanx_api::Status;
 use phalanx_api::figures::{KINDS, Lines};
 use phalanx_api::rbac::Ask;
-use phalanx_machine::figures::MEDIA_TYPE;
-use phalanx_registry::ListOptions;
+use phalanx_objects::ListOptions;
+use phalanx_sys::figures::MEDIA_TYPE;
 
 use super::routes::Gate;
 use super::user::User;

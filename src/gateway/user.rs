@@ -9,7 +9,7 @@ use super::identity::{ACCOUNTS, MASTERS, NODE_USER, NODES};
 use phalanx_api::rbac::Ask;
 use phalanx_api::status::Details;
 use phalanx_api::{Reason, Status};
-use phalanx_registry::{Bearer, Bootstrapper};
+use phalanx_objects::{Bearer, Bootstrapper};
 
 /// What the names of ServiceAccounts' users begin with; namespace and name follow.
 pub const ACCOUNT_USER: &str = "system:serviceaccount:";

@@ -20,7 +20,7 @@ use super::request::{self, Query, ResourceRequest};
 use super::routes::Gate;
 use super::{protobuf, respond};
 use phalanx_api::{Cause, Status};
-use phalanx_registry::{ObjectEvent, ObjectWatch, VersionMatch, WatchOptions};
+use phalanx_objects::{ObjectEvent, ObjectWatch, VersionMatch, WatchOptions};
 
 /// A watch without `timeoutSeconds` ends after a random time of once to twice this, so that clients spread over the
 /// servers again; Kubernetes' own figure.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use jiff::fmt::{rfc2822, strtime};
 use jiff::{Timestamp, tz::TimeZone};
-use phalanx_machine::errors;
+use phalanx_sys::errors;
 use reqwest::header::{DATE, HeaderMap, HeaderName, RETRY_AFTER};
 use reqwest::{Response, StatusCode};
 use serde::Deserialize;

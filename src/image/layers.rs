@@ -44,7 +44,7 @@ pub(crate) fn stack(config: &ImageConfiguration) -> Result<Vec<Digest>, ImageErr
 
 /// The boot that this is. Where nobody says so, a layer counts as being on disk at once.
 fn boot() -> Option<String> {
-    Some(phalanx_machine::boot_id()).filter(|id| !id.is_empty())
+    Some(phalanx_sys::boot_id()).filter(|id| !id.is_empty())
 }
 
 impl ImageStore {

@@ -10,7 +10,7 @@ use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::path::{Component, Path, PathBuf};
 
 use oci_spec::image::{Descriptor, Digest, ImageIndex, ImageManifest, ImageManifestBuilder, MediaType, OciLayout};
-use phalanx_machine::errors::Cause;
+use phalanx_sys::errors::Cause;
 use serde::Deserialize;
 
 use super::platform::{self, is_index};

@@ -3,7 +3,7 @@
 //! Pure. Called by `load`, `remote` and the store.
 
 use oci_spec::image::{Arch, Descriptor, Digest, ImageConfiguration, ImageIndex, MediaType, Os};
-use phalanx_machine::errors::Cause;
+use phalanx_sys::errors::Cause;
 use serde_json::{Map, Value, json};
 
 use super::ImageError;

@@ -108,7 +108,7 @@ struct Tree<'a> {
 impl<'a> Tree<'a> {
     fn new(at: &'a Path) -> io::Result<Self> {
         let root = fs::open(at, DIRECTORY, Mode::empty())?;
-        let owners = nix::unistd::geteuid().is_root() && phalanx_machine::ids() > 1;
+        let owners = nix::unistd::geteuid().is_root() && phalanx_sys::ids() > 1;
         Ok(Self { root, at, owners, bytes: 0, last: None, directories: BTreeMap::new() })
     }
 

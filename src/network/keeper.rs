@@ -17,7 +17,7 @@ use std::io;
 use std::time::Duration;
 
 use nix::sys::socket::SockProtocol;
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 

@@ -1,11 +1,11 @@
 //! Sockets that carry the traffic of clients and pods. Must never keep a descriptor that is reserved for the node or its API
-//! ([`phalanx_machine::open_files`]).
+//! ([`phalanx_sys::open_files`]).
 
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
 
-use phalanx_machine::open_files::{self, Purpose};
+use phalanx_sys::open_files::{self, Purpose};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 /// Closes a socket that has a reserved descriptor.

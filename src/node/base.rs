@@ -26,7 +26,6 @@ use super::volumes::{Cause, PodFiles, PodVolumes, VolumeError, are_there};
 use super::{Agent, Retry};
 use phalanx_actors::Step;
 use phalanx_image::{Credentials, ImageError, ImageService, Meter, Progress, PullPolicy, PullRequest, ReadyImage};
-use phalanx_machine::errors::in_one_line;
 use phalanx_network::Protocol;
 use phalanx_network::cni::{Attached, CniError, PluginNetworks, PluginPod};
 use phalanx_network::dns::{ResolvConf, hosts};
@@ -35,6 +34,7 @@ use phalanx_pods::devices::device_claims;
 use phalanx_pods::volumes::claim_of;
 use phalanx_rootless as rootless;
 use phalanx_runtime::{ContainerSpec, ImageFiles, Runtime, RuntimeError};
+use phalanx_sys::errors::in_one_line;
 
 /// When a container is to stop, once that is ordered. Nobody waits for a registry from then on.
 type Stop = watch::Receiver<Option<tokio::time::Instant>>;

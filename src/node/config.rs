@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Taint;
-use phalanx_machine::figures::Figures;
+use phalanx_sys::figures::Figures;
 
 use super::addresses::PodNetwork;
 use super::base::Isolated;

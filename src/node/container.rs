@@ -37,9 +37,9 @@ use super::pod::{BacksOff, PodActor, Wake};
 use super::prober::ProbeAction;
 use super::status::Termination;
 use phalanx_api::kinds::NODE_STOPPED;
-use phalanx_machine::errors::in_one_line;
 use phalanx_pods::failover::Fencing;
 use phalanx_runtime::{Container, ExitStatus, Runtime, RuntimeError, SIGKILL_EXIT_CODE, START_ERROR_EXIT_CODE};
+use phalanx_sys::errors::in_one_line;
 
 /// The pauses before a container that cannot be made as it is written is tried again: what it lacks (a ConfigMap, for one) may come.
 /// The same where one cannot be found again.

@@ -34,10 +34,10 @@ use tokio::sync::watch;
 use super::resize::Resize;
 use super::volumes::remove_tree;
 use phalanx_api::{typed, typed_text};
-use phalanx_machine::files::{self, Survives};
 use phalanx_pods::failover::{Fencing, fencing};
 use phalanx_pods::needs::handler;
 use phalanx_runtime::{Runtime, Runtimes, process};
+use phalanx_sys::files::{self, Survives};
 
 /// The runtime of plain processes.
 const PLAIN: &str = "process";

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::{Container, EnvVarSource, Pod, ResourceFieldSelector};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-pub use phalanx_plane::{Source, SourceKind};
+pub use phalanx_agent_api::{Source, SourceKind};
 use phalanx_runtime::env_text;
 
 /// By kind and name, in the pod's namespace.

@@ -8,8 +8,8 @@ use hyper::HeaderMap;
 use hyper::http::request::Builder;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 
-use phalanx_machine::errors::in_one_line;
-use phalanx_machine::percent;
+use phalanx_sys::errors::in_one_line;
+use phalanx_sys::percent;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// What stands before a message: whether it is compressed, in one byte, and its length in four.

@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use phalanx_image::{Collected, ImageError, ImageService};
-use phalanx_machine::errors::in_one_line;
 use phalanx_runtime::Runtimes;
+use phalanx_sys::errors::in_one_line;
 
 /// kubelet's `nodeStatusMaxImages`.
 const IMAGES_MAX: usize = 50;

@@ -10,12 +10,12 @@ use super::container::AFTER_SIGNAL_MIN;
 use super::disk::{Assignment, Assignments, Layout, containers};
 use super::sync::own_grace;
 use super::{Agent, is_exclusive};
-use phalanx_machine::errors::in_one_line;
-use phalanx_machine::seconds;
 use phalanx_network::cni::PluginNetworks;
 use phalanx_runtime::Runtimes;
 use phalanx_runtime::oci::kill_node_sandboxes;
 use phalanx_runtime::process::kill_node_processes;
+use phalanx_sys::errors::in_one_line;
+use phalanx_sys::seconds;
 
 /// What is killed is gone within this time, unless it hangs in the kernel.
 pub(crate) const KILLED_WITHIN: Duration = Duration::from_secs(5);

@@ -32,12 +32,12 @@ use super::report::Recorder;
 use super::rounds::Rounds;
 use super::status::kube_time;
 use super::volumes::csi::Drivers;
+pub use phalanx_agent_api::keep_transitions;
 use phalanx_api::discovery::go_arch;
 use phalanx_api::runtime_class;
 use phalanx_network::ingress::{INGRESS_LABEL, INGRESS_READY, IngressPorts};
 use phalanx_network::load_balancer::{Networks, ON_NETWORKS};
 use phalanx_network::paths::{self, POD_NETWORK_READY};
-pub use phalanx_plane::keep_transitions;
 use phalanx_pods::needs::Need;
 use phalanx_runtime::Runtimes;
 use phalanx_runtime::oci::Feature;
@@ -234,7 +234,7 @@ impl NodeInfo {
             conditions: Some(self.conditions()),
             node_info: Some(NodeSystemInfo {
                 architecture: go_arch().to_owned(),
-                boot_id: phalanx_machine::boot_id(),
+                boot_id: phalanx_sys::boot_id(),
                 container_runtime_version: format!("{}://{}", self.runtimes.default_name(), env!("CARGO_PKG_VERSION")),
                 kernel_version: first_line("/proc/sys/kernel/osrelease"),
                 kube_proxy_version: String::new(),

@@ -36,9 +36,9 @@ use super::status::{
 };
 use super::sync::own_grace;
 use super::{Agent, crash_loop, handler};
-use phalanx_machine::errors::in_one_line;
 use phalanx_pods::has_ended;
 use phalanx_runtime::Runtime;
+use phalanx_sys::errors::in_one_line;
 
 /// How often a pod that found no free address looks again.
 const ADDRESS_RETRY_MS: u64 = 1_000;

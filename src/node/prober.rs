@@ -15,10 +15,10 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use tokio::net::TcpStream;
 
 use super::{env, grpc_health};
-use phalanx_machine::errors::in_one_line;
-use phalanx_machine::open_files;
 use phalanx_network::pods::PodReach;
 use phalanx_runtime::{Container, ExecResult, RuntimeError};
+use phalanx_sys::errors::in_one_line;
+use phalanx_sys::open_files;
 
 /// The pause before a runtime is asked again that did not answer.
 const RUNTIME_RETRY: Duration = Duration::from_secs(1);

@@ -34,7 +34,6 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::addresses::PodAddresses;
 use super::disk::{Layout, UNWRITTEN_RETRY};
 use super::{Agent, AgentConfig, AgentError, ControlPlane, Feed, FeedEvent, Retry};
-use phalanx_machine::errors::in_one_line;
 use phalanx_network::catalog::{Catalog, ServiceKey, Touched};
 use phalanx_network::dns::{DnsServer, Upstreams, Zone};
 use phalanx_network::health::Health;
@@ -46,6 +45,7 @@ use phalanx_network::policies::{Objects, is_at};
 use phalanx_network::ports::{ServicePorts, TableChange, port_name};
 use phalanx_network::proxy::Proxy;
 use phalanx_network::{ServiceTable, service_links};
+use phalanx_sys::errors::in_one_line;
 
 /// How long a pod's end waits at most for all nodes to let go of it, in milliseconds. It is part of the pod's grace period.
 pub const WITHDRAWAL_MS_MAX: u64 = 1_000;

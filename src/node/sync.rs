@@ -523,7 +523,7 @@ fn stopped(mut known: Assignment, grace_seconds: u64, fenced: bool) -> Assignmen
 
 pub(crate) fn own_grace(pod: &Pod) -> u64 {
     let spec = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
-    spec.map_or(GRACE_SECONDS, |given| phalanx_machine::seconds(given).as_secs())
+    spec.map_or(GRACE_SECONDS, |given| phalanx_sys::seconds(given).as_secs())
 }
 
 /// What a pod has for its end whose object is gone. One that is exclusive may be running elsewhere already.

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::manifests::Mirrors;
 use super::node_info::meminfo_bytes;
 use super::streams::Doors;
-pub use phalanx_plane::usage::{ContainerUsage, NodeUsage, PastUsage, Usage};
+pub use phalanx_agent_api::usage::{ContainerUsage, NodeUsage, PastUsage, Usage};
 use phalanx_runtime::process::procfs::NS_PER_TICK;
 use phalanx_runtime::{Container, Stats};
 

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use phalanx_machine::landlock::Landlock;
+use phalanx_sys::landlock::Landlock;
 
 /// The part of a pod that its containers share: namespaces, cgroup, a place for mounts. See
 /// [`Runtime::create_sandbox`](super::Runtime::create_sandbox).

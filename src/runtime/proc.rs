@@ -7,7 +7,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
-pub use phalanx_machine::boot_id;
+pub use phalanx_sys::boot_id;
 use procfs::process::{MountInfo, Process, all_processes};
 use procfs::{CurrentSI, KernelStats, ProcResult, ProcessCGroup};
 

@@ -41,7 +41,7 @@ use super::reports::{Outcome, Reports, Word};
 use super::requests::PodInfo;
 use super::volumes::{SELECTED_NODE, VolumeView};
 use phalanx_api::{Patch, Status};
-use phalanx_registry::{Binding, EventType, InformerEvents, ObjectRef, Recorder, Registry, WriteOptions};
+use phalanx_objects::{Binding, EventType, InformerEvents, ObjectRef, Recorder, Registry, WriteOptions};
 
 /// Pods that are placed in one turn and bound in one call.
 const BATCH_PODS: usize = 1_024;

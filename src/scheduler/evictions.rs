@@ -9,8 +9,8 @@ use serde_json::json;
 
 use super::preemption::Victim;
 use phalanx_api::{Patch, Status, meta};
+use phalanx_objects::{Api, DeleteOptions, Registry, WriteOptions};
 use phalanx_pods::DISRUPTION_TARGET;
-use phalanx_registry::{Api, DeleteOptions, Registry, WriteOptions};
 
 /// Evicts pods with their own grace.
 ///

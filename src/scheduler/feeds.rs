@@ -18,7 +18,7 @@ use super::actor::Scheduler;
 use super::fit::Causes;
 use super::grants::uses_claims;
 use super::profiles::{CONFIG, CONFIG_KEY, CONFIG_NAMESPACE, Profiles, SCHEDULER_NAME, read};
-use phalanx_registry::{AnyEvent, ApiObject, EventType, InformerEvent, InformerEvents, ObjectRef};
+use phalanx_objects::{AnyEvent, ApiObject, EventType, InformerEvent, InformerEvents, ObjectRef};
 
 /// Events that are taken in one turn.
 const BATCH_EVENTS: usize = 1_024;

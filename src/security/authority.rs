@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use phalanx_machine::errors::{Cause, in_one_line};
+use phalanx_sys::errors::{Cause, in_one_line};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, SanType,

@@ -8,7 +8,7 @@ use std::fmt;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use ring::digest::{SHA256, digest};
 use ring::hmac;
 

@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-pub use phalanx_machine::files::{FileError, read_to_string};
-use phalanx_machine::files::{Survives, replace, sync_directory};
+pub use phalanx_sys::files::{FileError, read_to_string};
+use phalanx_sys::files::{Survives, replace, sync_directory};
 
 /// A certificate and a key that do not fit are read again so often: somebody may be writing them.
 const READS_MAX: u32 = 3;

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use phalanx_machine::errors::Cause;
+use phalanx_sys::errors::Cause;
 use rcgen::{CertificateSigningRequestParams, PublicKeyData};
 use rustls::RootCertStore;
 use rustls::server::WebPkiClientVerifier;

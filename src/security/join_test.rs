@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{Authority, ClientIdentity, NodeRequest};
-use phalanx_machine::errors::root_cause;
+use phalanx_sys::errors::root_cause;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 fn server_identity(ca: &Authority) -> ClientIdentity {

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use phalanx_machine::errors::Cause;
+use phalanx_sys::errors::Cause;
 use rcgen::{CertificateSigningRequestParams, KeyUsagePurpose};
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::prelude::FromDer;

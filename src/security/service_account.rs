@@ -5,7 +5,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use phalanx_machine::errors::Cause;
+use phalanx_sys::errors::Cause;
 use rcgen::{KeyPair, PublicKeyData};
 use ring::digest::{SHA256, digest};
 use ring::rand::SystemRandom;

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use phalanx_machine::errors::Cause;
+use phalanx_sys::errors::Cause;
 
 use super::network::{RaftService, RaftTransport, SnapshotBody, TransportError};
 use super::types::Peer;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use phalanx_machine::files::sync_directory;
+use phalanx_sys::files::sync_directory;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};

@@ -12,10 +12,10 @@ use std::time::Duration;
 use futures::TryStreamExt;
 use futures::future::{BoxFuture, ready};
 use openraft::RaftLogReader;
-use phalanx_machine::errors::Cause;
-use phalanx_machine::figures::Figures;
-use phalanx_machine::files::{Survives, keep_private, replace};
-use phalanx_machine::of_another_user;
+use phalanx_sys::errors::Cause;
+use phalanx_sys::figures::Figures;
+use phalanx_sys::files::{Survives, keep_private, replace};
+use phalanx_sys::of_another_user;
 use serde::{Deserialize, Serialize};
 
 use super::encryption::envelope::SecretKey;

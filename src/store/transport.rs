@@ -12,7 +12,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{AskError, RecvStream, Remote, SendStream, Transport};
 use serde::{Deserialize, Serialize};
 

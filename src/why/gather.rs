@@ -8,7 +8,7 @@ use std::fmt::Display;
 
 use async_trait::async_trait;
 use jiff::Timestamp;
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use serde_json::{Value, json};
 
 use crate::facts::Facts;

@@ -4,7 +4,7 @@
 
 use jiff::Timestamp;
 use phalanx_api::quantity::age;
-pub use phalanx_registry::HISTORY;
+pub use phalanx_objects::HISTORY;
 use serde_json::{Value, json};
 
 use crate::events;

@@ -4,7 +4,7 @@
 
 use jiff::Timestamp;
 pub use phalanx_api::meta::{name, namespace};
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use serde_json::Value;
 
 /// What kubectl prints for what is not set.

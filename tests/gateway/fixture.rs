@@ -18,7 +18,7 @@ use phalanx::gateway::{
     LogRequest, NodeAccess, Streams, Way,
 };
 use phalanx::node::usage::{ContainerUsage, NodeUsage, PastUsage, Usage};
-use phalanx::registry::{Recorder, Registry};
+use phalanx::objects::{Recorder, Registry};
 use phalanx::security::renewal::system_clock;
 use phalanx::security::{Authority, ClientIdentity, Kubeconfig, NodeRequest, render_kubeconfig};
 use phalanx::store::{ReplicatedStore, store_of_one};

@@ -8,7 +8,7 @@ use http_body_util::Full;
 use hyper::Request;
 use hyper_util::rt::TokioIo;
 use phalanx::gateway::{Gateway, Listen};
-use phalanx::registry::TokenOrder;
+use phalanx::objects::TokenOrder;
 use rustls::time_provider::TimeProvider;
 use rustls_pki_types::UnixTime;
 use serde_json::json;

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use phalanx::api::Kind;
-use phalanx::registry::TokenOrder;
+use phalanx::objects::TokenOrder;
 use serde_json::{Value, json};
 
 use crate::fixture::{Answer, Client, Server, WAIT};

@@ -9,7 +9,7 @@ use phalanx::api::webhook::Client as Hook;
 use phalanx::controllers::nodes::{Loss, node_back, node_lost};
 use phalanx::gateway::{Gateway, Listen};
 use phalanx::k8s_openapi::api::core::v1::Pod;
-use phalanx::registry::{Caller, Webhooks};
+use phalanx::objects::{Caller, Webhooks};
 use serde_json::{Value, json};
 
 use crate::fixture::{Client, Server};

@@ -18,7 +18,7 @@ mod etcd;
 mod identity;
 // Shared with the other figures beside peers, which use all of it.
 #[allow(dead_code)]
-#[path = "../../peers/src/machine.rs"]
+#[path = "../../peers/src/sys.rs"]
 mod machine;
 mod phalanx;
 mod server;

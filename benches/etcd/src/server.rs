@@ -43,7 +43,7 @@ fn id(server: usize) -> u64 {
 
 /// Serves until it is killed.
 pub fn run(args: &ServerArgs) -> Result<(), String> {
-    phalanx_machine::keep_little();
+    phalanx_sys::keep_little();
     tracing_subscriber::fmt().with_ansi(false).with_max_level(LevelFilter::WARN).init();
     let home = args.folder.join(name(args.server));
     let sync = std::fs::create_dir_all(&home).and_then(|()| sync_time(&home));

@@ -33,7 +33,7 @@ use crate::cli::progress::Progress;
 use crate::cli::up::Interrupts;
 use crate::cli::{CliError, Global, text};
 use crate::controllers::{ControlDeps, control_children};
-use crate::registry::{ApiObject, Recorder, Registry, WriteOptions};
+use crate::objects::{ApiObject, Recorder, Registry, WriteOptions};
 use crate::scheduler::core::Snapshot;
 use crate::store::{Consistency, KeyValue, RangeRequest, ReplicatedStore, Store, Watch, prefix_end, store_of_one};
 
@@ -173,7 +173,7 @@ impl Bed {
         let place = tokio::task::spawn_blocking(move || {
             let placed = place(args);
             // A million pods leave much behind, which is not to count for what comes.
-            phalanx_machine::give_back();
+            phalanx_sys::give_back();
             placed
         });
         let mut rows = vec![place.await.map_err(CliError::new)??];

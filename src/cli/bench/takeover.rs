@@ -25,7 +25,7 @@ use crate::cli::progress::Progress;
 use crate::cli::{CliError, Global, text};
 use crate::controllers::control_children;
 use crate::controllers::watches::{Watches, read_ahead};
-use crate::registry::{DeleteOptions, ListOptions, ReadAhead, TypedEvent, TypedWatch, WatchOptions, WriteOptions};
+use crate::objects::{DeleteOptions, ListOptions, ReadAhead, TypedEvent, TypedWatch, WatchOptions, WriteOptions};
 
 const NAMESPACE: &str = "default";
 /// Pods of each application.

@@ -15,7 +15,7 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use kube::client::Body;
 use kube::config::{AuthInfo, Config, ExecConfig, ExecInteractiveMode};
-use phalanx_machine::errors::Cause;
+use phalanx_sys::errors::Cause;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::Instant;

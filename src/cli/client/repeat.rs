@@ -102,7 +102,7 @@ fn made_again(path: &str, media_type: &[u8], body: &Value) -> Again {
     }
     match body["metadata"]["name"].as_str() {
         Some(name) if !name.is_empty() && media_type == JSON.as_bytes() && is_list(path) => {
-            Again::Made { path: format!("{path}/{}", phalanx_machine::percent::encode(name)) }
+            Again::Made { path: format!("{path}/{}", phalanx_sys::percent::encode(name)) }
         }
         _ => Again::Harmful,
     }

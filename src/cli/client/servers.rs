@@ -22,7 +22,7 @@ use hyper_util::client::legacy;
 use kube::client::Body;
 use kube::config::Kubeconfig;
 use parking_lot::RwLock;
-use phalanx_machine::errors::root_cause;
+use phalanx_sys::errors::root_cause;
 use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::Instant;

@@ -13,7 +13,7 @@ use axum::http::{HeaderName, Method, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
-use phalanx_machine::errors::root_cause;
+use phalanx_sys::errors::root_cause;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 

@@ -11,7 +11,7 @@ mod workload;
 
 use clap::Args;
 use jiff::Timestamp;
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use serde_json::Value;
 
 use super::client::ApiClient;

@@ -13,7 +13,7 @@ pub mod write;
 
 use std::time::Duration;
 
-use phalanx_machine::errors::root_cause;
+use phalanx_sys::errors::root_cause;
 use serde_json::{Value, json};
 
 use super::CliError;

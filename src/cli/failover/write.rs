@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;

@@ -2,7 +2,7 @@
 //!
 //! A Deployment has them in its ReplicaSets, a DaemonSet and a StatefulSet in ControllerRevisions.
 
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use serde_json::{Map, Value, json};
 
 use super::MANAGER;

@@ -25,7 +25,7 @@ use tracing_subscriber::registry::LookupSpan;
 
 use self::otlp::Span;
 use super::CliError;
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 
 /// Spans that wait to be sent; more are dropped.
 const QUEUE_SPANS: usize = 8_192;

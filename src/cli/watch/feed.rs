@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use phalanx_machine::percent;
-use phalanx_registry::HISTORY;
+use phalanx_objects::HISTORY;
+use phalanx_sys::percent;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::Command;

@@ -6,7 +6,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use phalanx_machine::files::is_everybodys;
+use phalanx_sys::files::is_everybodys;
 use tempfile::TempDir;
 
 use super::s3::{S3, is_s3};

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
-use phalanx_machine::errors::root_cause;
 use phalanx_security::aws::{AwsKeys, AwsRequest, checksum, encoded_path, encoded_query};
 use phalanx_security::fingerprint;
+use phalanx_sys::errors::root_cause;
 use reqwest::{Certificate, Client, Method, Response, Url, redirect};
 use tokio::fs::{File, OpenOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -18,10 +18,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
-use phalanx_machine::errors::in_one_line;
-use phalanx_registry::{EventType, ObjectRef, Recorder};
+use phalanx_objects::{EventType, ObjectRef, Recorder};
 use phalanx_security::renewal::now_s;
 use phalanx_store::{Consistency, ReplicatedStore, Store, Txn};
+use phalanx_sys::errors::in_one_line;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

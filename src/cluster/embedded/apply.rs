@@ -13,7 +13,7 @@ use super::calls::CALL_DEADLINE;
 use phalanx_api::custom::{self, Source};
 use phalanx_api::patch::three_way;
 use phalanx_api::{FieldValidation, Kind, Kinds, Object, Patch, Status, conform_object, meta, yaml};
-use phalanx_registry::{Registry, WriteOptions};
+use phalanx_objects::{Registry, WriteOptions};
 
 /// Who owns the fields that are applied.
 const FIELD_MANAGER: &str = "phalanx-embedded";

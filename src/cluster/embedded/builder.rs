@@ -6,7 +6,7 @@ use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 use tempfile::TempDir;
 
 use super::{Cluster, ClusterError};

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::node::{Access, Node};
 use super::{ClusterError, Inner};
 use phalanx_api::Status;
-use phalanx_registry::Registry;
+use phalanx_objects::Registry;
 
 /// A request is tried this long, at one server after the other, before it is given up.
 pub(super) const CALL_DEADLINE: Duration = Duration::from_secs(10);

@@ -28,7 +28,7 @@ use futures::TryStreamExt;
 use k8s_openapi::api::core::v1::{Namespace, Node as NodeObject, Pod};
 use parking_lot::Mutex;
 use phalanx_actors::ActorInfo;
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
@@ -42,7 +42,7 @@ use super::retry::retry;
 use super::together::{starts, stops};
 use phalanx_api::{Kinds, Object, Status};
 use phalanx_gateway::{LogRequest, NodeAccess};
-use phalanx_registry::Registry;
+use phalanx_objects::Registry;
 use phalanx_security::{JoinToken, TokenRole};
 use phalanx_store::Store;
 

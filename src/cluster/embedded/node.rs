@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use phalanx_actors::ActorInfo;
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{Direction, Target};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{OwnedMutexGuard, watch};

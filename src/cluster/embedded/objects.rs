@@ -8,7 +8,7 @@ use futures::TryStreamExt;
 use super::apply::{self, DEFAULT_NAMESPACE, Intent};
 use super::{Cluster, ClusterError, Watch, watch};
 use phalanx_api::{FieldSelector, Kind, LabelSelector, Object, Status};
-use phalanx_registry::{ApiObject, DeleteOptions, ListOptions, WatchOptions, from_object, to_object};
+use phalanx_objects::{ApiObject, DeleteOptions, ListOptions, WatchOptions, from_object, to_object};
 
 /// Most characters of an object's state in an error.
 const STATE_CHARS_MAX: usize = 400;

@@ -21,7 +21,7 @@ use super::calls::is_passing;
 use super::node::Access;
 use super::{ClusterError, Inner};
 use phalanx_api::{Kind, Object, meta};
-use phalanx_registry::{ApiObject, ListOptions, ObjectEvent, ObjectWatch, WatchOptions, from_object};
+use phalanx_objects::{ApiObject, ListOptions, ObjectEvent, ObjectWatch, WatchOptions, from_object};
 
 /// Events that wait for a slow reader. When there are more the watch is read no further: history in the store is the buffer.
 const EVENTS_MAX: usize = 256;

@@ -10,7 +10,7 @@ use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use parking_lot::Mutex;
-use phalanx_machine::{AS_ITS_USER, seconds};
+use phalanx_sys::{AS_ITS_USER, seconds};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -4,8 +4,8 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use phalanx_machine::errors::in_one_line;
-use phalanx_machine::files::FileError;
+use phalanx_sys::errors::in_one_line;
+use phalanx_sys::files::FileError;
 
 use super::super::layout::{ClusterDir, LayoutError, NodeDir, NodeFile};
 use super::super::{containers, identity, processes};

@@ -12,7 +12,7 @@ use phalanx_security::AuthorityError;
 use phalanx_security::join::JoinError;
 use phalanx_store as store;
 
-/// Why a member did not start, or cannot renew its certificates. With its causes, as `phalanx_machine::errors::in_one_line` says them, it is one
+/// Why a member did not start, or cannot renew its certificates. With its causes, as `phalanx_sys::errors::in_one_line` says them, it is one
 /// line for people.
 #[derive(Debug, thiserror::Error)]
 pub enum MemberError {
@@ -200,7 +200,7 @@ impl MemberError {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_machine::errors::in_one_line;
+    use phalanx_sys::errors::in_one_line;
 
     use super::*;
     use phalanx_store::StartError;

@@ -13,8 +13,8 @@ use k8s_openapi::api::autoscaling::v2::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use phalanx_api::quantity::Quantity;
-use phalanx_machine::percent;
-use phalanx_registry::selector_text;
+use phalanx_objects::selector_text;
+use phalanx_sys::percent;
 use serde_json::Value;
 
 use super::metrics::{Known, Proposal, Tolerance, Unknown, counts, quantity, times};

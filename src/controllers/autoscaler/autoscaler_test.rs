@@ -7,8 +7,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::core::v1::Pod;
-use phalanx_plane::usage::{ContainerUsage, NodeUsage, Usage};
-use phalanx_registry::{ListOptions, Registry};
+use phalanx_agent_api::usage::{ContainerUsage, NodeUsage, Usage};
+use phalanx_objects::{ListOptions, Registry};
 use serde_json::json;
 
 use super::{Cluster, Exit, deployment};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscalerSpec;
 use k8s_openapi::api::core::v1::Pod;
-use phalanx_plane::usage::{ContainerUsage, NodeUsage, Usage};
+use phalanx_agent_api::usage::{ContainerUsage, NodeUsage, Usage};
 use serde_json::{Value, json};
 
 use super::core::{self, History};

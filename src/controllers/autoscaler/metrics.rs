@@ -12,7 +12,7 @@ use k8s_openapi::api::autoscaling::v2::{
 };
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use phalanx_plane::usage::{ContainerUsage, NodeUsage};
+use phalanx_agent_api::usage::{ContainerUsage, NodeUsage};
 
 use crate::pods::{self, pod_level, requests::milli};
 

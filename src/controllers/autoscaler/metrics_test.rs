@@ -1,6 +1,6 @@
 //! What a metric asks for, over pods that are ready, new, silent or gone.
 
-use phalanx_plane::usage::Usage;
+use phalanx_agent_api::usage::Usage;
 use serde_json::{Value, json};
 
 use super::*;

@@ -11,7 +11,7 @@ use k8s_openapi::api::autoscaling::v2::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
-use phalanx_plane::usage::NodeUsage;
+use phalanx_agent_api::usage::NodeUsage;
 use serde_json::json;
 use tokio::sync::OnceCell;
 
@@ -26,7 +26,7 @@ use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
 use phalanx_api::patch::JSON_PATCH;
 use phalanx_api::{Kind, LabelSelector, Object, Patch, parse_patch};
-use phalanx_registry::{EventType, InformerEvent};
+use phalanx_objects::{EventType, InformerEvent};
 
 /// Between two looks at one autoscaler. Kubernetes takes 15 s, and its figures are up to a minute old.
 const LOOK: Duration = Duration::from_secs(5);

@@ -13,7 +13,7 @@ use super::index::Index;
 use super::ownership::key_of;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use super::watches::{Watches, feed};
-use phalanx_registry::{BOOTSTRAP_TOKEN_EXPIRATION, DeleteOptions, InformerEvent, bootstrap_token_end};
+use phalanx_objects::{BOOTSTRAP_TOKEN_EXPIRATION, DeleteOptions, InformerEvent, bootstrap_token_end};
 
 /// The controller of these Secrets.
 pub struct BootstrapTokens {

@@ -9,7 +9,7 @@ use k8s_openapi::api::rbac::v1::ClusterRole;
 use parking_lot::Mutex;
 use phalanx_api::rbac::aggregated;
 use phalanx_api::{Object, Status};
-use phalanx_registry::InformerEvent;
+use phalanx_objects::InformerEvent;
 
 use super::edge::Writer;
 use super::index::Index;

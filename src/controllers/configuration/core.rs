@@ -10,8 +10,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 
 use crate::deployment::template::{annotation, digest};
+use phalanx_agent_api::references::{Referred, references};
 use phalanx_api::{Object, meta};
-use phalanx_plane::references::{Referred, references};
 
 /// The workload asks for it with `"true"`.
 const FOLLOW_CONFIG: &str = "phalanx.dev/follow-config";

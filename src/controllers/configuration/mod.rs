@@ -20,7 +20,7 @@ use crate::ownership::key_of;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Hub, Watches, feed};
 use phalanx_api::{Object, Patch, Status, meta};
-use phalanx_registry::{ApiObject, EventType, InformerEvent, ObjectEvent, ObjectWatch, WatchOptions};
+use phalanx_objects::{ApiObject, EventType, InformerEvent, ObjectEvent, ObjectWatch, WatchOptions};
 
 /// Between two tries to follow what changes.
 const WATCH_AGAIN: Duration = Duration::from_millis(100);

@@ -14,7 +14,7 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use phalanx_api::kinds::{Schedule, time_zone};
-use phalanx_registry::EventType;
+use phalanx_objects::EventType;
 
 use crate::job::facts::over;
 use crate::ownership::{controller_reference, revision_of};

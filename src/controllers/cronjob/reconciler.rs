@@ -14,7 +14,7 @@ use crate::index::Index;
 use crate::ownership::{controller_of, key_of};
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
-use phalanx_registry::{DeleteOptions, Deleted, EventType, InformerEvent, Propagation};
+use phalanx_objects::{DeleteOptions, Deleted, EventType, InformerEvent, Propagation};
 
 /// Longest wait for the next time: timers do not notice that the clock was set, or that the machine slept.
 const CLOCK_CHECK: Duration = Duration::from_secs(60);

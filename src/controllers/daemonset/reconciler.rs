@@ -24,7 +24,7 @@ use crate::revisions::Revisions;
 use crate::revisions::core::{POD_REVISION, name};
 use crate::watches::{Synced, Watches, feed};
 use phalanx_api::Status;
-use phalanx_registry::{EventType, InformerEvent};
+use phalanx_objects::{EventType, InformerEvent};
 
 const KIND: &str = "DaemonSet";
 

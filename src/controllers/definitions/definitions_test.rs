@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use phalanx_api::{Kind, Object, Patch, Status, meta};
-use phalanx_registry::{DeleteOptions, ListOptions, WriteOptions};
+use phalanx_objects::{DeleteOptions, ListOptions, WriteOptions};
 use serde_json::{Value, json};
 
 use super::Cluster;

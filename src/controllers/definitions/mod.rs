@@ -16,7 +16,7 @@ use super::edge::Writer;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use phalanx_api::custom::stored_kind_of;
 use phalanx_api::{Kind, Object, Patch, Status, meta};
-use phalanx_registry::{DeleteOptions, ListOptions, ObjectEvent, ObjectWatch, WatchOptions};
+use phalanx_objects::{DeleteOptions, ListOptions, ObjectEvent, ObjectWatch, WatchOptions};
 
 /// Holds a definition until its objects are gone.
 const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";

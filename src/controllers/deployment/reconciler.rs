@@ -21,8 +21,8 @@ use crate::ownership::{controller_of, is_controlled_by, selects};
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler, Urgency};
 use crate::watches::{Synced, Watches, feed};
 use phalanx_api::{Patch, Status};
-use phalanx_registry::DeleteOptions;
-use phalanx_registry::{Deleted, EventType, InformerEvent, Propagation};
+use phalanx_objects::DeleteOptions;
+use phalanx_objects::{Deleted, EventType, InformerEvent, Propagation};
 
 /// The controller of Deployments.
 pub struct Deployments {

@@ -13,8 +13,8 @@ use crate::index::Index;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
 use phalanx_api::Status;
+use phalanx_objects::{DeleteOptions, InformerEvent};
 use phalanx_pods::devices::device_claims;
-use phalanx_registry::{DeleteOptions, InformerEvent};
 
 /// The controller of claims of devices.
 pub struct DeviceClaims {

@@ -14,8 +14,8 @@ use crate::ownership::key_of;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Watches, feed};
 use phalanx_api::{Patch, Status};
+use phalanx_objects::{EventType, InformerEvent};
 use phalanx_pods::devices::device_claims;
-use phalanx_registry::{EventType, InformerEvent};
 
 /// The controller of pods that lack claims.
 pub struct PodClaims {

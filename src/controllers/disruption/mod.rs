@@ -1,6 +1,6 @@
 //! PodDisruptionBudgets: their status, for people, dashboards and the scheduler. And pods that nobody disrupts after all.
 //!
-//! An eviction counts anew by the same rules ([`phalanx_registry`]), so a status that is behind lets no pod go too much.
+//! An eviction counts anew by the same rules ([`phalanx_objects`]), so a status that is behind lets no pod go too much.
 
 pub mod core;
 mod spared;
@@ -21,7 +21,7 @@ use super::pods::is_finished;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use super::watches::{Synced, Watches, feed};
 use phalanx_api::{Status, disruption};
-use phalanx_registry::{EventType, InformerEvent, Owners};
+use phalanx_objects::{EventType, InformerEvent, Owners};
 
 /// The controller of PodDisruptionBudgets.
 pub struct Budgets {

@@ -16,7 +16,7 @@ use crate::ownership::key_of;
 use crate::pods::DISRUPTION_TARGET;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Watches, feed};
-use phalanx_registry::InformerEvent;
+use phalanx_objects::InformerEvent;
 
 pub struct SparedPods {
     writer: Writer,

@@ -19,7 +19,7 @@ use crate::ownership::key_of;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Watches, feed};
 use phalanx_api::Status;
-use phalanx_registry::InformerEvent;
+use phalanx_objects::InformerEvent;
 
 const NAMESPACE: &str = "default";
 const NAME: &str = "kubernetes";

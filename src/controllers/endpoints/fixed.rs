@@ -4,7 +4,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use crate::edge::Writer;
 use phalanx_api::{LabelSelector, Status};
-use phalanx_registry::{DeleteOptions, ListOptions};
+use phalanx_objects::{DeleteOptions, ListOptions};
 
 /// Writes slices where they are not as wanted, and deletes others that `selector` finds in the namespace.
 pub async fn write(

@@ -15,7 +15,7 @@ use crate::edge::Writer;
 use crate::index::Index;
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
-use phalanx_registry::InformerEvent;
+use phalanx_objects::InformerEvent;
 
 /// What happens within this time goes into one write.
 const PAUSE: Duration = Duration::from_millis(100);

@@ -11,7 +11,7 @@ use crate::edge::Writer;
 use crate::index::Index;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
-use phalanx_registry::InformerEvent;
+use phalanx_objects::InformerEvent;
 
 /// The controller of copied Endpoints.
 pub struct MirroredEndpoints {

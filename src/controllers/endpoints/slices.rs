@@ -19,7 +19,7 @@ use crate::ownership::{Labels, key_of};
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
 use phalanx_api::Status;
-use phalanx_registry::{DeleteOptions, Deleted, InformerEvent};
+use phalanx_objects::{DeleteOptions, Deleted, InformerEvent};
 use phalanx_scheduler::state::ZONE_LABEL;
 
 /// Looks again at services whose slices the informer has not shown as written.

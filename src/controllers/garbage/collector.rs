@@ -21,7 +21,7 @@ use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler, Urgen
 use crate::watches::{Hub, Watches, feed};
 use phalanx_api::kinds::parse_group_version;
 use phalanx_api::{Kind, Object, Patch, Status, meta};
-use phalanx_registry::{
+use phalanx_objects::{
     ApiObject, DeleteOptions, EventType, InformerEvent, ListOptions, ObjectEvent, ObjectRef, ObjectWatch, WatchOptions,
 };
 
@@ -286,9 +286,9 @@ impl GarbageCollector {
             uid: Some(meta::uid(object).to_owned()),
             resource_version: object["metadata"]["resourceVersion"].as_str().map(str::to_owned),
             propagation: Some(match propagation {
-                Propagation::Background => phalanx_registry::Propagation::Background,
-                Propagation::Foreground => phalanx_registry::Propagation::Foreground,
-                Propagation::Orphan => phalanx_registry::Propagation::Orphan,
+                Propagation::Background => phalanx_objects::Propagation::Background,
+                Propagation::Foreground => phalanx_objects::Propagation::Foreground,
+                Propagation::Orphan => phalanx_objects::Propagation::Orphan,
             }),
             ..DeleteOptions::default()
         };

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use phalanx_api::kinds::parse_group_version;
 
-pub use phalanx_registry::{FOREGROUND, ORPHAN};
+pub use phalanx_objects::{FOREGROUND, ORPHAN};
 
 pub type Uid = Arc<str>;
 

@@ -90,7 +90,7 @@ mod tests {
     use futures::FutureExt;
     use futures::future::try_join_all;
     use phalanx_api::{Object, Patch, meta};
-    use phalanx_registry::{DeleteOptions, Recorder, Registry, WriteOptions};
+    use phalanx_objects::{DeleteOptions, Recorder, Registry, WriteOptions};
     use phalanx_store::store_of_one;
     use serde_json::{Value, json};
     use tokio::runtime::Handle;

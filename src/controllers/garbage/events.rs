@@ -1,5 +1,5 @@
 //! Objects that count for a while. Events go an hour after they were last counted, as in Kubernetes (kube-apiserver's `--event-ttl`), unless they
-//! are remembered of an object that still exists ([`phalanx_registry::HISTORY`]); requests for certificates as [`requests`](super::requests) says;
+//! are remembered of an object that still exists ([`phalanx_objects::HISTORY`]); requests for certificates as [`requests`](super::requests) says;
 //! earlier versions of objects as the registry bounds them.
 //!
 //! Its one "object" is the next look.
@@ -15,7 +15,7 @@ use super::requests;
 use crate::edge::Writer;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use phalanx_api::{Kind, Object, Status, meta};
-use phalanx_registry::{DeleteOptions, ListOptions, Registry};
+use phalanx_objects::{DeleteOptions, ListOptions, Registry};
 
 /// How long an event is kept.
 const KEPT: SignedDuration = SignedDuration::from_hours(1);

@@ -5,7 +5,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use k8s_openapi::api::admissionregistration::v1::ValidatingWebhookConfiguration;
 use phalanx_api::webhook::Client;
-use phalanx_registry::{Caller, Webhooks};
+use phalanx_objects::{Caller, Webhooks};
 use phalanx_store::{Consistency, Txn};
 
 use super::*;

@@ -15,7 +15,7 @@ use crate::edge::Writer;
 use crate::pods::is_finished;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::Watches;
-use phalanx_registry::DeleteOptions;
+use phalanx_objects::DeleteOptions;
 
 /// So many stay.
 const KEPT_MAX: usize = 12_500;

@@ -19,7 +19,7 @@ use super::ownership::key_of;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use super::watches::{Synced, Watches, feed};
 use phalanx_network::ingress::routes::{class_of, faults_of, is_ours, secrets_of};
-use phalanx_registry::{EventType, InformerEvent};
+use phalanx_objects::{EventType, InformerEvent};
 
 /// How long something may be wrong before users are told: nodes find out who of them has the ports, and a certificate often comes right after
 /// its Ingress.

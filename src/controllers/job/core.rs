@@ -16,7 +16,7 @@ use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use phalanx_actors::Backoff;
-use phalanx_registry::EventType;
+use phalanx_objects::EventType;
 
 use super::facts::{
     containers, ended_at, failures_before, holds, index_of, is_disrupted, is_ending, is_indexed, is_tracked, over,

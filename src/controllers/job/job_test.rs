@@ -3,7 +3,7 @@
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::Pod;
 use phalanx_api::Patch;
-use phalanx_registry::WriteOptions;
+use phalanx_objects::WriteOptions;
 use serde_json::json;
 
 use super::Cluster;

@@ -27,7 +27,7 @@ use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use crate::replicaset::core::Failure;
 use crate::watches::{Synced, Watches, feed};
 use phalanx_api::{LabelSelector, Patch, Status};
-use phalanx_registry::{DeleteOptions, InformerEvent, ListOptions, Propagation};
+use phalanx_objects::{DeleteOptions, InformerEvent, ListOptions, Propagation};
 
 /// Pods that are written at a time.
 const WRITES: usize = 64;

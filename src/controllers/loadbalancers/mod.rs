@@ -22,7 +22,7 @@ use phalanx_network::catalog::endpoints;
 use phalanx_network::load_balancer::AddressPool;
 use phalanx_network::objects::SERVICE_NAME_LABEL;
 use phalanx_network::ports::is_ready;
-use phalanx_registry::{EventType, InformerEvent};
+use phalanx_objects::{EventType, InformerEvent};
 
 /// The ConfigMap with the addresses, under [`POOL_KEY`].
 pub const POOL: &str = "load-balancer-addresses";

@@ -19,7 +19,7 @@ use crate::ownership::key_of;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Watches, feed};
 use phalanx_api::{Status, meta};
-use phalanx_registry::{DeleteOptions, InformerEvent, ListOptions, Propagation};
+use phalanx_objects::{DeleteOptions, InformerEvent, ListOptions, Propagation};
 
 /// Between two looks at a namespace that still has content of kinds whose end makes no event here.
 const SWEEP_AGAIN: Duration = Duration::from_millis(500);

@@ -18,7 +18,7 @@ use crate::ownership::{controller_of, revision_of};
 use crate::pods;
 use phalanx_api::Status;
 use phalanx_api::failover::Settings;
-use phalanx_registry::{Api, DeleteOptions, HISTORY_MAX, Recorder, Registry, WriteOptions};
+use phalanx_objects::{Api, DeleteOptions, HISTORY_MAX, Recorder, Registry, WriteOptions};
 
 /// How often a write is tried again because somebody else wrote to the node in between.
 const NODE_WRITE_TRIES: usize = 8;

@@ -27,7 +27,7 @@ use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
 use phalanx_api::failover::Settings;
 use phalanx_api::{Patch, Status};
-use phalanx_registry::{ApiObject, DeleteOptions, EventType, InformerEvent};
+use phalanx_objects::{ApiObject, DeleteOptions, EventType, InformerEvent};
 
 /// The node lifecycle controller.
 pub struct Nodes {

@@ -20,7 +20,7 @@ use super::pods::node_name;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use super::watches::{Synced, Watches, feed};
 use phalanx_api::Status;
-use phalanx_registry::{DeleteOptions, InformerEvent};
+use phalanx_objects::{DeleteOptions, InformerEvent};
 
 /// The collector.
 pub struct Orphans {

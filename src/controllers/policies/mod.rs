@@ -8,7 +8,7 @@ use k8s_openapi::api::admissionregistration::v1::ValidatingAdmissionPolicy;
 use parking_lot::Mutex;
 use phalanx_api::policy::type_check;
 use phalanx_api::{Patch, Status};
-use phalanx_registry::InformerEvent;
+use phalanx_objects::InformerEvent;
 use serde_json::json;
 
 use super::edge::Writer;

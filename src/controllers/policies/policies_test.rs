@@ -1,6 +1,6 @@
 //! What becomes of a policy's expressions in its status.
 
-use phalanx_registry::WriteOptions;
+use phalanx_objects::WriteOptions;
 use serde_json::{Value, json};
 
 use super::{Cluster, WITHIN};

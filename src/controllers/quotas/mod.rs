@@ -1,5 +1,5 @@
 //! What is used of the ResourceQuotas of each namespace, after something has gone, ended or become smaller. What takes more is counted
-//! where it is written ([`phalanx_registry`]), so this controller never lets too much in.
+//! where it is written ([`phalanx_objects`]), so this controller never lets too much in.
 //!
 //! One actor for each namespace that has quotas. Who was refused in a namespace is told here when there may be room.
 
@@ -15,7 +15,7 @@ use super::edge::Writer;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use super::room::leaves_more;
 use super::watches::{Watches, feed};
-use phalanx_registry::QuotaChanges;
+use phalanx_objects::QuotaChanges;
 
 /// Between two tries to follow what changes.
 const WATCH_AGAIN: Duration = Duration::from_millis(100);

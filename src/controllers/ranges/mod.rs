@@ -15,7 +15,7 @@ use super::edge::{Writer, until};
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use phalanx_api::lifecycle::SERVICE_CIDR_PROTECTION;
 use phalanx_api::{Kind, Object, Patch, Status, meta};
-use phalanx_registry::{ObjectEvent, ObjectWatch, WatchOptions};
+use phalanx_objects::{ObjectEvent, ObjectWatch, WatchOptions};
 
 /// So long after its deletion every server knows of it, and gives no address of it any more.
 const KNOWN_AFTER: Duration = Duration::from_secs(2);

@@ -1,7 +1,7 @@
 //! A range for Services from its first moment to its end, with all controllers.
 
 use phalanx_api::{Kind, Object, Status};
-use phalanx_registry::{DeleteOptions, Registry, WriteOptions};
+use phalanx_objects::{DeleteOptions, Registry, WriteOptions};
 use serde_json::json;
 
 use super::{Cluster, WITHIN};

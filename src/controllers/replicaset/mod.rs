@@ -10,7 +10,7 @@ use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetStatus};
 
 use crate::ownership::{Labels, selects};
 use crate::watches::{Hub, Watches};
-use phalanx_registry::ApiObject;
+use phalanx_objects::ApiObject;
 pub use reconciler::Replicas;
 
 /// The controller of ReplicaSets.

@@ -18,7 +18,7 @@ use crate::members::{AHEAD_CHECK, Members};
 use crate::ownership::{controller_of, controller_reference};
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler, Urgency};
 use crate::watches::{Synced, Watches, feed};
-use phalanx_registry::InformerEvent;
+use phalanx_objects::InformerEvent;
 
 /// The controller of one kind that keeps a number of pods.
 pub struct Replicas<K> {

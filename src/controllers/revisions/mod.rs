@@ -23,7 +23,7 @@ use crate::index::Index;
 use crate::ownership::{Claim, claim, controller_of, controller_reference, is_controlled_by, key_of};
 use crate::reconcile::Key;
 use phalanx_api::Status;
-use phalanx_registry::{ApiObject, DeleteOptions, Deleted, EventType, InformerEvent};
+use phalanx_objects::{ApiObject, DeleteOptions, Deleted, EventType, InformerEvent};
 
 /// Other names that are tried for a revision whose name is taken: hashes have 32 bits.
 const COLLISIONS_MAX: i32 = 8;

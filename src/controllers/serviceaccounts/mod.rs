@@ -19,7 +19,7 @@ use super::ownership::key_of;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use super::watches::{Watches, feed};
 use phalanx_api::Status;
-use phalanx_registry::{ApiObject, InformerEvent};
+use phalanx_objects::{ApiObject, InformerEvent};
 
 pub use tokens::{AccountTokens, SECRET_TYPE};
 

@@ -18,7 +18,7 @@ use crate::ownership::key_of;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Watches, feed};
 use phalanx_api::Status;
-use phalanx_registry::{DeleteOptions, InformerEvent, ListOptions, forget_secret_tokens, remember_secret_token};
+use phalanx_objects::{DeleteOptions, InformerEvent, ListOptions, forget_secret_tokens, remember_secret_token};
 
 /// The type of these Secrets.
 pub const SECRET_TYPE: &str = "kubernetes.io/service-account-token";

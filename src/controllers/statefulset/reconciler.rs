@@ -25,7 +25,7 @@ use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler, Urgen
 use crate::revisions::{self, Revisions};
 use crate::watches::{Synced, Watches, feed};
 use phalanx_api::Status;
-use phalanx_registry::{EventType, InformerEvent};
+use phalanx_objects::{EventType, InformerEvent};
 
 const KIND: &str = "StatefulSet";
 /// Where a revision says the hash in its name, as Kubernetes has it for this kind.

@@ -13,7 +13,7 @@ use super::identity::{new_pod, ordinal_of};
 use crate::edge::Writer;
 use crate::pods::is_finished;
 use phalanx_api::Status;
-use phalanx_registry::{EventType, WriteOptions};
+use phalanx_objects::{EventType, WriteOptions};
 
 /// Tries the replacement in a dry run, and removes the update's deletions from the plan if it is invalid. Scaling down goes on.
 ///

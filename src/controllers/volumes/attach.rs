@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::edge::until;
 use crate::nodes::core::is_out_of_service;
-use phalanx_plane::storage::volume_name;
+use phalanx_agent_api::storage::volume_name;
 
 /// A node that is not ready for so long is not asked any more whether it has a volume mounted.
 const SILENT_MAX: Duration = Duration::from_secs(6 * 60);

@@ -22,7 +22,7 @@ use crate::ownership::key_of;
 use crate::pods::node_name;
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
-use phalanx_registry::{DeleteOptions, EventType, InformerEvent};
+use phalanx_objects::{DeleteOptions, EventType, InformerEvent};
 use phalanx_scheduler::volumes::claims_of;
 
 /// How soon is looked again for a claim that is not shown as bound yet, and for a volume that another node has.

@@ -19,7 +19,7 @@ use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Watches, feed};
 use phalanx_api::Status;
 use phalanx_api::lifecycle::VAC_PROTECTION;
-use phalanx_registry::{ApiObject, InformerEvent, ListOptions};
+use phalanx_objects::{ApiObject, InformerEvent, ListOptions};
 
 /// Between two looks at a class that is to go, where somebody names it of whom this has not heard yet.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);

@@ -19,7 +19,7 @@ use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
 use phalanx_api::Status;
 use phalanx_api::lifecycle::PVC_PROTECTION;
-use phalanx_registry::{EventType, InformerEvent, ListOptions};
+use phalanx_objects::{EventType, InformerEvent, ListOptions};
 use phalanx_scheduler::volumes::claims_of;
 
 /// Writes that one pass may take: make a volume, bind it, and once more for what came between.

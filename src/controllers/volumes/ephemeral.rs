@@ -12,7 +12,7 @@ use crate::ownership::key_of;
 use crate::pods::is_active;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Watches, feed};
-use phalanx_registry::InformerEvent;
+use phalanx_objects::InformerEvent;
 
 /// The controller of ephemeral volumes.
 pub struct EphemeralVolumes {

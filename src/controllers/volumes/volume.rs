@@ -17,7 +17,7 @@ use crate::ownership::key_of;
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
 use phalanx_api::Status;
-use phalanx_registry::{DeleteOptions, InformerEvent};
+use phalanx_objects::{DeleteOptions, InformerEvent};
 
 /// The controller of volumes.
 pub struct Volumes {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use phalanx_api::{Kind, Object, Status};
-use phalanx_registry::{Registry, WriteOptions};
+use phalanx_objects::{Registry, WriteOptions};
 use phalanx_security::renewal::{Life, now_s, system_clock};
 use phalanx_security::{Authority, ClientIdentity, certificate_life, certificates};
 use phalanx_store::{Consistency, Revision, StoreError, Txn};

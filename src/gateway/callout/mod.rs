@@ -19,14 +19,14 @@ use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::{Request, Response, StatusCode, Uri, header};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use phalanx_machine::errors::{in_one_line, root_cause};
+use phalanx_sys::errors::{in_one_line, root_cause};
 use rustls_pki_types::ServerName;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{NodeAccess, Streams, endpoints};
 use phalanx_api::webhook::{Client, Target};
-use phalanx_registry::{Caller, Registry};
+use phalanx_objects::{Caller, Registry};
 
 /// Questions to one webhook at once; more wait, each within its own time. A slow one keeps nobody waiting for another.
 const CALLS_MAX: usize = 128;
@@ -117,7 +117,7 @@ fn request(uri: &Uri, within: Duration, review: Bytes) -> Result<Request<Full<By
 async fn read<B>(response: Response<B>) -> Result<Bytes, String>
 where
     B: hyper::body::Body<Data = Bytes>,
-    B::Error: Into<phalanx_machine::errors::Cause>,
+    B::Error: Into<phalanx_sys::errors::Cause>,
 {
     let code = response.status();
     let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;

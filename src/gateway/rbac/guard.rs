@@ -12,8 +12,8 @@ use crate::user::User;
 use phalanx_api::rbac::{self, Ask, PolicyRule, described, full_authority, missing, quoted};
 use phalanx_api::{Object, Status, meta};
 use phalanx_cel::{Decision, Question};
-use phalanx_control::restriction::NodeRestriction;
-use phalanx_registry::{Guard, Registry, TokenOrder, Write};
+use phalanx_objects::{Guard, Registry, TokenOrder, Write};
+use phalanx_sessions::restriction::NodeRestriction;
 
 /// The group of requests for certificates.
 const SIGNING: &str = "certificates.k8s.io";

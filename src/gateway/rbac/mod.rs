@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 
 use phalanx_api::{Status, rbac};
 use phalanx_controllers::watches::Synced;
-use phalanx_registry::{ApiObject, Informer, InformerEvent, InformerOptions, ListOptions, Registry};
+use phalanx_objects::{ApiObject, Informer, InformerEvent, InformerOptions, ListOptions, Registry};
 
 pub use guard::{RoleGuard, Trusted};
 pub use index::Index;

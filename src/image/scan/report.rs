@@ -4,7 +4,7 @@
 //! Pure. Must never read a report that says nothing of vulnerabilities as one that found none. Called by `gate` and `cli::image`.
 
 use jiff::Timestamp;
-use phalanx_machine::percent;
+use phalanx_sys::percent;
 use serde_json::{Value, json};
 
 use super::packages::distribution as distribution_of;

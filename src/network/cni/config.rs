@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use phalanx_machine::errors::Cause;
+use phalanx_sys::errors::Cause;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 

@@ -19,8 +19,8 @@ use futures::future::join_all;
 use ipnet::IpNet;
 use nix::errno::Errno;
 use nix::net::if_::if_nametoindex;
-use phalanx_machine::errors::Cause;
-use phalanx_machine::files::{Survives, remove_unfinished, replace};
+use phalanx_sys::errors::Cause;
+use phalanx_sys::files::{Survives, remove_unfinished, replace};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

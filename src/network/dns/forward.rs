@@ -78,8 +78,7 @@ impl Forwarder {
         let servers = read(&upstreams, &never);
         let present = Present { resolver: resolver(&servers), servers, looked: Instant::now() };
         // Each question holds sockets of its own, which must leave descriptors to the node.
-        let places =
-            usize::try_from(phalanx_machine::open_files::limit() / 16).unwrap_or(usize::MAX).min(FORWARDED_MAX);
+        let places = usize::try_from(phalanx_sys::open_files::limit() / 16).unwrap_or(usize::MAX).min(FORWARDED_MAX);
         Self { upstreams, never, present: Mutex::new(present), places: Semaphore::new(places) }
     }
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use ipnet::IpNet;
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 

@@ -7,7 +7,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use phalanx_machine::files::{Survives, replace};
+use phalanx_sys::files::{Survives, replace};
 
 /// Addresses that are tried for a service with its own port numbers, before its ports get others.
 const TRIES: u16 = 8;

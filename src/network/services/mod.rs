@@ -29,7 +29,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use parking_lot::Mutex;
-use phalanx_machine::errors::{Cause, in_one_line};
+use phalanx_sys::errors::{Cause, in_one_line};
 
 use self::core::{Content, MASQUERADE_MARK, Place, REJECT, Ranges, Way, content, number, sets};
 use self::memory::Copies;

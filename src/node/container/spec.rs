@@ -12,12 +12,12 @@ use crate::env_files;
 use crate::volumes;
 use phalanx_api::landlock::{self, Landlock};
 use phalanx_api::{typed, typed_text};
-use phalanx_machine::errors::in_one_line;
-use phalanx_machine::files::{self, Survives};
 use phalanx_pods::failover::Fencing;
 use phalanx_pods::pod_level;
 use phalanx_runtime::signal;
 use phalanx_runtime::{ContainerSpec, RuntimeError};
+use phalanx_sys::errors::in_one_line;
+use phalanx_sys::files::{self, Survives};
 
 impl Slot {
     /// Everything that the runtime must know for a run of the container with this manifest.

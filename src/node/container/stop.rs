@@ -16,10 +16,10 @@ use crate::pod::ordered_grace;
 use crate::prober::ProbeAction;
 use crate::services::withdrawn;
 use phalanx_api::kinds::{CUT_OFF, KILLED_WITH, NODE_STOPPED};
-use phalanx_machine::errors::in_one_line;
-use phalanx_machine::seconds;
 use phalanx_pods::failover::{Fencing, fencing};
 use phalanx_runtime::{Container, ExitStatus, SHIM_KILLED, SIGKILL_EXIT_CODE};
+use phalanx_sys::errors::in_one_line;
+use phalanx_sys::seconds;
 
 /// From its signal on a container has at least this, however short its grace is or whatever its hook left of it (kubelet's
 /// `minimumGracePeriodInSeconds`).

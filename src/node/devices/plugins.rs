@@ -71,7 +71,7 @@ impl Plugins {
             dir,
             user: nix::unistd::geteuid().as_raw(),
             file,
-            pool: Mutex::new(Pool::new(kept, phalanx_machine::boot_id(), Instant::now())),
+            pool: Mutex::new(Pool::new(kept, phalanx_sys::boot_id(), Instant::now())),
             changed: Notify::new(),
             sender,
             registered: tokio::sync::Mutex::new(registered),

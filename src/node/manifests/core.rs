@@ -13,7 +13,7 @@ pub use phalanx_api::meta::MIRROR;
 use phalanx_api::{
     FieldValidation, Kinds, NewObject, Object, conform_object, meta, prepare_create, validate_create, yaml,
 };
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 
 /// Where a pod comes from; Kubernetes' word for a manifest is `file`.
 pub const SOURCE: &str = "kubernetes.io/config.source";

@@ -16,10 +16,10 @@ use crate::disk::Assignment;
 use crate::limits::{container_resources, pod_resources};
 use crate::resize::needs_restart;
 use crate::status::{Holding, RESIZE_IN_PROGRESS, RESIZE_PENDING};
-use phalanx_machine::errors::in_one_line;
 use phalanx_pods::pod_level;
 use phalanx_pods::requests::whole;
 use phalanx_runtime::{Container, Resources, RuntimeError};
+use phalanx_sys::errors::in_one_line;
 
 /// The pauses before limits that were refused are tried again: what a container uses changes without a word.
 const REFUSED_RETRY: Backoff = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(5));

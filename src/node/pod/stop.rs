@@ -16,9 +16,9 @@ use crate::eviction::EVICTED;
 use crate::status::first_reason;
 use crate::sync::{Finished, GRACE_SECONDS, SyncActor, is_exclusive, own_grace};
 use crate::{Agent, Retry};
-use phalanx_machine::errors::in_one_line;
-use phalanx_machine::seconds;
 use phalanx_pods::has_ended;
+use phalanx_sys::errors::in_one_line;
+use phalanx_sys::seconds;
 
 /// The shortest grace of a pod, whatever was ordered (kubelet), in seconds. Only who must never run twice ends without any.
 const GRACE_SECONDS_MIN: u64 = 1;

@@ -13,8 +13,8 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 
 use super::{EMPTY_DIR_MODE, SET_GID, blocking, bytes, directory, quota};
 use crate::{ControlPlane, ControlPlaneError};
-use phalanx_machine::files::sync_directory;
 use phalanx_pods::volumes::{is_made, is_provisioned};
+use phalanx_sys::files::sync_directory;
 
 /// In the agent's directory: this node has, or had, such directories.
 const MARK: &str = "provisioned";

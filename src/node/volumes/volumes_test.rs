@@ -22,7 +22,7 @@ use crate::{
     Agent, AgentConfig, Assignment, AssignmentEvent, ControlPlane, ControlPlaneError, EventRecord, IssuedToken,
     PodReport, PodTokenRequest, ReportOutcome,
 };
-use phalanx_plane::storage::{DrivenVolume, StorageDriver, VolumeOf};
+use phalanx_agent_api::storage::{DrivenVolume, StorageDriver, VolumeOf};
 use phalanx_pods::volumes::MADE;
 use phalanx_runtime::sim::SimRuntime;
 use phalanx_runtime::{Mount, NfsMount, Runtimes};

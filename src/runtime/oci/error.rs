@@ -1,5 +1,5 @@
 //! What goes wrong in the processes that make pods and containers, with its causes. It stays whole until it leaves its process; there
-//! [`in_one_line`](phalanx_machine::errors::in_one_line) makes text of it.
+//! [`in_one_line`](phalanx_sys::errors::in_one_line) makes text of it.
 use std::error::Error;
 use std::io;
 
@@ -65,7 +65,7 @@ impl<T, E: Into<Cause>> Doing<T> for Result<T, E> {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_machine::errors::in_one_line;
+    use phalanx_sys::errors::in_one_line;
 
     use super::*;
 

@@ -15,7 +15,7 @@ use libcontainer::syscall::syscall::create_syscall;
 use nix::sched::{CloneFlags, setns};
 use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 use oci_spec::runtime::{Process, Spec};
-use phalanx_machine::errors::in_one_line;
+use phalanx_sys::errors::in_one_line;
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
@@ -73,7 +73,7 @@ pub fn refusal_of(result: &Path) -> PathBuf {
 /// Becomes the command `exec` (JSON). Returns the exit code of a command that could not begin, and says why in `refusal`.
 pub fn join(dir: &Path, exec: &str, refusal: &Path) -> i32 {
     // What says that a command is being started (see `making`) is not for the command.
-    phalanx_machine::keep_files();
+    phalanx_sys::keep_files();
     // Opened out here, where the container cannot reach it, and closed as this process becomes the command.
     let refusal = File::create(refusal);
     let Err(error) = become_command(dir, exec);

@@ -13,7 +13,7 @@ use ::landlock::{
 use rustix::fs::{FileType, fstat};
 
 use super::error::{Cause, Doing, OciError};
-use phalanx_machine::landlock::Landlock;
+use phalanx_sys::landlock::Landlock;
 
 /// Before it, whoever could not write a file could still empty it. (Later ones add ioctls of devices, which control groups are for.)
 const FILES: ABI = ABI::V3;

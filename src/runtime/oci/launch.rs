@@ -16,7 +16,7 @@ use libcontainer::syscall::syscall::SyscallType;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use oci_spec::runtime::Spec;
-use phalanx_machine::errors::{in_one_line, root_cause};
+use phalanx_sys::errors::{in_one_line, root_cause};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::capabilities::{self, Capabilities};
@@ -84,7 +84,7 @@ fn unmade(error: impl Into<OciError>) -> Failure {
 pub fn launch(dir: &Path) -> std::io::Result<()> {
     // Each process that this one makes has what says so, too (see `making`), until it becomes the container's program or ends: libcontainer's would
     // else enter, and make again, a control group that was just removed.
-    phalanx_machine::keep_files();
+    phalanx_sys::keep_files();
     let result = match run(dir) {
         Ok(pid) => Launched::Running { pid },
         Err(Failure::Refused(error)) => Launched::Refused(in_one_line(&error)),

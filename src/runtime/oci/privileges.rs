@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use super::cgroup::Cgroup;
 use super::sandbox::CGROUPS;
 use super::{delegation, landlock};
-use phalanx_machine::errors::in_one_line;
 use phalanx_rootless as rootless;
+use phalanx_sys::errors::in_one_line;
 
 /// Something that pods may ask for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

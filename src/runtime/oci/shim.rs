@@ -37,9 +37,9 @@ use crate::reap::{self, Child};
 use crate::shim::bound::Bound;
 use crate::shim::{say, signals};
 use crate::{ExitStatus, START_ERROR_EXIT_CODE, SandboxSpec, proc, signal};
-use phalanx_machine::errors::in_one_line;
-use phalanx_machine::precedence;
 use phalanx_rootless as rootless;
+use phalanx_sys::errors::in_one_line;
+use phalanx_sys::precedence;
 
 /// More connections than this at once are closed at once.
 const CLIENTS_MAX: usize = 256;

@@ -18,8 +18,8 @@ use super::error::{Doing, OciError};
 use super::landlock;
 use super::seccomp::{Filter, install::install};
 use crate::env_text;
-use phalanx_machine::errors::in_one_line;
-use phalanx_machine::landlock::Landlock;
+use phalanx_sys::errors::in_one_line;
+use phalanx_sys::landlock::Landlock;
 
 /// Starts the main process of a container.
 #[derive(Clone)]

@@ -38,7 +38,7 @@ use async_trait::async_trait;
 use jiff::Timestamp;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
-use phalanx_machine::{open_files, precedence};
+use phalanx_sys::{open_files, precedence};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::watch;

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use phalanx_machine::{open_files, precedence};
+use phalanx_sys::{open_files, precedence};
 use rustix::process::getpid;
 
 use super::files::SHIM_ERROR_FILE;

@@ -59,7 +59,7 @@ pub(crate) async fn start_shim<T: DeserializeOwned>(
 ) -> Result<Result<T, String>, RuntimeError> {
     let errors = File::create(dir.join(SHIM_ERROR_FILE)).map_err(RuntimeError::io("cannot write", dir))?;
     let mut command = Command::new(program);
-    command.arg(role).arg(dir).args(more).env_clear().envs(phalanx_machine::open_files::pod_env());
+    command.arg(role).arg(dir).args(more).env_clear().envs(phalanx_sys::open_files::pod_env());
     command.envs(owner.map(|owner| (running::OWNER_ENV, owner)));
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors);
     // Creating a process blocks until its program is loaded: not on the thread of the actors.

@@ -78,7 +78,7 @@ pub async fn supervise(inner: Arc<Inner>, leadership: watch::Sender<Leadership>,
         let freed = thrift.look(&inner.replica, Instant::now().into_std());
         if freed {
             inner.log.rest();
-            tokio::task::spawn_blocking(phalanx_machine::give_back);
+            tokio::task::spawn_blocking(phalanx_sys::give_back);
         }
         let grown = inner.log.grown_bytes();
         let newest = log_index(metrics.borrow_watched().snapshot);

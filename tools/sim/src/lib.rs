@@ -26,7 +26,7 @@
 //!
 //! What is *not* simulated: the gateway, the registry and the actors above the store, real containers, threads, clocks that differ, and
 //! processes that stand still by themselves: to the others they do, and their own time goes on. Both are played with the cores of leases alone, in
-//! `phalanx_leases`. Snapshots are real files, written when virtual time says so. So is the log of one run in eight; the others have its rows in memory,
+//! `phalanx_failover`. Snapshots are real files, written when virtual time says so. So is the log of one run in eight; the others have its rows in memory,
 //! where a crash leaves what was written. And what is not quite the same each time: who of several that wait for the same thing goes first, which tokio
 //! decides by chance.
 //! `RUSTFLAGS="--cfg tokio_unstable"` has that follow from the seed, too; the fingerprint of a report tells whether two runs were the same.

@@ -17,7 +17,7 @@ mod sqlite;
 
 use std::collections::HashMap;
 
-use phalanx_machine::errors::Cause;
+use phalanx_sys::errors::Cause;
 
 /// Tags of a header (`rpmtag.h`).
 const NAME: u64 = 1000;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use crate::devices::driver::{call, fields, number_in, text};
+use phalanx_agent_api::storage::StorageDriver;
 use phalanx_api::{write_number, write_part};
-use phalanx_plane::storage::StorageDriver;
 
 const SERVICE: &str = "csi.v1.Node";
 

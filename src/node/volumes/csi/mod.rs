@@ -33,7 +33,7 @@ use super::Cause;
 use crate::ControlPlane;
 use crate::devices::{driver, sockets_in};
 use crate::disk::{Assignments, is_name_safe, replace};
-use phalanx_plane::storage::{DrivenVolume, StorageDriver, VolumeOf, volume_name};
+use phalanx_agent_api::storage::{DrivenVolume, StorageDriver, VolumeOf, volume_name};
 use phalanx_pods::volumes::{capacity, claim_of};
 
 /// Where kubelets have their files. Drivers know these paths.

@@ -3,7 +3,7 @@ use k8s_openapi::api::core::v1::{Pod, Volume};
 
 use super::calls::{Able, Texts, Told, access_mode, capability, capability_of_device};
 use crate::volumes::projection::fs_group;
-use phalanx_plane::storage::DrivenVolume;
+use phalanx_agent_api::storage::DrivenVolume;
 use phalanx_pods::volumes::is_block;
 
 /// What drivers are told of pods, and by which names.

@@ -14,7 +14,7 @@ use phalanx_controllers::nodes::outage::Outages;
 use phalanx_controllers::nodes::verdict::{Action, verdict};
 use phalanx_controllers::pods::failover::{REPLACES, fencing, is_displaced};
 use phalanx_controllers::pods::{is_ready, is_terminating, must_run_once, node_name};
-use phalanx_leases::endpoint::NodeEvent;
+use phalanx_failover::endpoint::NodeEvent;
 use phalanx_store::{ReplicatedStore, ServerId};
 use phalanx_transport::Transport;
 use tokio::sync::watch;

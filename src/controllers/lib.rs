@@ -1,0 +1,234 @@
+//! The controllers and the scheduler: what runs on the leader to bring the cluster to what its objects ask for.
+//!
+//! ```text
+//!   control (leader only)
+//!   ├── scheduler
+//!   └── controllers (one_for_one)
+//!       ├── deployments       a kind actor; below it `objects`: one supervised actor for each Deployment
+//!       ├── replicasets       the same, and so on: one for each line of `CONTROLLERS`
+//!       └── ...               `phalanx tree` shows them all
+//! ```
+//!
+//! Each folder has a pure `core` that decides and a reconciler that carries out; [`reconcile`] is the frame they share. A new controller is a
+//! folder with a type that implements [`reconcile::Reconciler`], named in this file: its `mod`, and its line in `CONTROLLERS`.
+//!
+//! All share what is watched ([`watches`]), what each knows of a kind with its own writes ([`index`]), who owns what ([`ownership`]), and how they
+//! write (`edge`). Workloads also share what they do with their pods (`members`), the templates that they had ([`revisions`]), and the pauses
+//! between pods that end (`pauses`). What a controller looks at first when it begins is in `backlog`, who was refused and may have room now in
+//! `room`, what Prometheus is told of a controller's work in `passes`, and what the scheduler has read and written for it in `scheduling`.
+#![forbid(unsafe_code)]
+
+pub mod autoscaler;
+mod backlog;
+pub mod bootstraptokens;
+pub mod clusterroles;
+pub mod configuration;
+pub mod cronjob;
+pub mod daemonset;
+pub mod definitions;
+pub mod deployment;
+pub mod deviceclaims;
+pub mod disruption;
+mod edge;
+pub mod endpoints;
+pub mod fencing;
+pub mod garbage;
+pub mod index;
+pub mod ingress;
+pub mod job;
+pub mod loadbalancers;
+mod members;
+pub mod namespace;
+pub mod nodes;
+pub mod orphans;
+pub mod ownership;
+mod passes;
+mod pauses;
+pub mod policies;
+pub mod quotas;
+pub mod ranges;
+pub mod reconcile;
+pub mod replicaset;
+pub mod replicationcontroller;
+pub mod revisions;
+mod room;
+mod scheduling;
+pub mod serviceaccounts;
+pub mod statefulset;
+pub mod volumes;
+pub mod watches;
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
+use phalanx_actors::{ChildSpec, Strategy, SupervisorSpec};
+pub use phalanx_pods as pods;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+use self::configuration::ConfigFollowers;
+use self::edge::Writer;
+use self::reconcile::{Fault, Reconciler, listening_child};
+use self::watches::Watches;
+use phalanx_objects::{Recorder, Registry};
+use phalanx_scheduler::actor::{SchedulerDeps, scheduler_child};
+pub use phalanx_scheduler::profiles::{Offer, Profile};
+
+/// Restarts of kind actors that `controllers` allows: each makes its controller start from the informers.
+const INTENSITY: u32 = 10;
+const INTENSITY_PERIOD: Duration = Duration::from_secs(10);
+
+/// What the leader's actors need.
+#[derive(Clone)]
+pub struct ControlDeps {
+    pub registry: Registry,
+    pub recorder: Recorder,
+    /// Where watches run: the runtime of the store, not an actor's thread.
+    pub runtime: Handle,
+    /// Where the servers that hold their lease answer HTTPS.
+    pub servers: watch::Receiver<BTreeSet<SocketAddr>>,
+    /// The certificates by which pods know the API, PEM; empty where there are none.
+    pub root: watch::Receiver<Arc<str>>,
+    /// What nodes measure.
+    pub meter: autoscaler::Meter,
+    /// Metrics that API servers of others have.
+    pub adapters: autoscaler::Adapters,
+    /// Schedulers of the program around the cluster.
+    pub profiles: Vec<Profile>,
+    /// For tests: called with the key before each pass of an object.
+    pub fault: Option<Fault>,
+}
+
+/// Every controller: by what name its writes and events are known, and how it begins. A new one is a line here. They hear of what there is in this
+/// order, so who replaces lost pods comes first.
+const CONTROLLERS: &[fn(&Scope) -> ChildSpec] = &[
+    |scope| scope.controller("replicaset-controller", replicaset::ReplicaSets::new),
+    |scope| scope.controller("node-controller", nodes::Nodes::new),
+    |scope| scope.controller("statefulset-controller", statefulset::StatefulSets::new),
+    |scope| scope.controller("job-controller", job::Jobs::new),
+    |scope| scope.controller("deployment-controller", deployment::Deployments::new),
+    |scope| scope.controller("deployment-controller", ConfigFollowers::<Deployment>::new),
+    |scope| scope.controller("statefulset-controller", ConfigFollowers::<StatefulSet>::new),
+    |scope| scope.controller("daemonset-controller", ConfigFollowers::<DaemonSet>::new),
+    |scope| scope.controller("cronjob-controller", cronjob::CronJobs::new),
+    |scope| {
+        let (meter, adapters) = (scope.deps.meter.clone(), scope.deps.adapters.clone());
+        scope.controller(autoscaler::COMPONENT, move |writer, watches| {
+            autoscaler::Autoscalers::new(writer, watches, meter.clone(), adapters.clone())
+        })
+    },
+    |scope| scope.controller("replication-controller", replicationcontroller::ReplicationControllers::new),
+    |scope| scope.controller("daemonset-controller", daemonset::DaemonSets::new),
+    |scope| scope.controller("garbage-collector", garbage::GarbageCollector::new),
+    |scope| scope.controller("garbage-collector", |writer, _| garbage::OldEvents::new(writer)),
+    |scope| scope.controller("pod-garbage-collector", garbage::OldPods::new),
+    |scope| scope.controller("namespace-controller", namespace::Namespaces::new),
+    |scope| scope.controller("namespace-controller", |writer, _| namespace::Strays::new(writer)),
+    |scope| scope.controller("customresourcedefinition-controller", |writer, _| definitions::Definitions::new(writer)),
+    |scope| scope.controller("node-controller", fencing::DefaultFencing::new),
+    |scope| scope.controller("pod-garbage-collector", orphans::Orphans::new),
+    |scope| scope.controller("endpointslice-controller", endpoints::EndpointSlices::new),
+    |scope| scope.controller("endpointslicemirroring-controller", endpoints::MirroredEndpoints::new),
+    |scope| scope.controller("endpoint-controller", endpoints::LegacyEndpoints::new),
+    |scope| {
+        let servers = scope.deps.servers.clone();
+        scope.controller("kube-apiserver", move |writer, watches| {
+            endpoints::ApiService::new(writer, watches, servers.clone())
+        })
+    },
+    |scope| scope.controller("resourcequota-controller", quotas::Quotas::new),
+    |scope| scope.controller("ingress-controller", ingress::Ingresses::new),
+    |scope| scope.controller("service-controller", loadbalancers::LoadBalancers::new),
+    |scope| scope.controller("service-cidr-controller", |writer, _| ranges::Ranges::new(writer)),
+    |scope| {
+        let root = scope.deps.root.clone();
+        scope.controller("service-account-controller", move |writer, watches| {
+            serviceaccounts::ServiceAccounts::new(writer, watches, root.clone())
+        })
+    },
+    |scope| {
+        let root = scope.deps.root.clone();
+        scope.controller("token-controller", move |writer, watches| {
+            serviceaccounts::AccountTokens::new(writer, watches, root.clone())
+        })
+    },
+    |scope| scope.controller("token-cleaner", bootstraptokens::BootstrapTokens::new),
+    |scope| scope.controller("persistentvolume-controller", volumes::Claims::new),
+    |scope| scope.controller("persistentvolume-controller", volumes::Volumes::new),
+    |scope| scope.controller("ephemeral-volume-controller", volumes::EphemeralVolumes::new),
+    |scope| scope.controller("attachdetach-controller", volumes::Attachments::new),
+    |scope| scope.controller("volumeattributesclass-protection-controller", volumes::AttributesClasses::new),
+    |scope| scope.controller("resource-claim-controller", deviceclaims::PodClaims::new),
+    |scope| scope.controller("resource-claim-controller", deviceclaims::DeviceClaims::new),
+    |scope| scope.controller("clusterrole-aggregation-controller", clusterroles::ClusterRoles::new),
+    |scope| scope.controller("disruption-controller", disruption::Budgets::new),
+    |scope| scope.controller("disruption-controller", disruption::SparedPods::new),
+    |scope| scope.controller("validatingadmissionpolicy-status-controller", policies::PolicyTypes::new),
+];
+
+/// What controllers begin from.
+struct Scope {
+    deps: ControlDeps,
+    watches: Watches,
+}
+
+impl Scope {
+    /// A kind actor that is known as `component` and made by `make`, again for each of its incarnations.
+    fn controller<R: Reconciler>(
+        &self,
+        component: &'static str,
+        make: impl Fn(Writer, Watches) -> R + Send + Sync + 'static,
+    ) -> ChildSpec {
+        let (registry, recorder) = (self.deps.registry.clone(), self.deps.recorder.clone());
+        let watches = self.watches.clone();
+        let begin = move || make(Writer::new(registry.clone(), recorder.clone(), component), watches.clone());
+        listening_child(begin, self.deps.fault.clone(), self.deps.registry.figures(), &self.watches.room)
+    }
+}
+
+/// The scheduler and the controllers, for the `control` supervisor of one term of leadership, together with their watches.
+/// All of it ends when these children are stopped and dropped.
+pub fn control_children(deps: &ControlDeps) -> (Vec<ChildSpec>, Watches) {
+    let watches = Watches::start(&deps.registry, &deps.runtime);
+    let (pods, nodes, claims) = (watches.pods.clone(), watches.nodes.clone(), watches.claims.clone());
+    let (volumes, classes) = (watches.volumes.clone(), watches.classes.clone());
+    let (csi_drivers, csi_nodes) = (watches.csi_drivers.clone(), watches.csi_nodes.clone());
+    let csi_capacities = watches.csi_capacities.clone();
+    let (namespaces, budgets) = (watches.namespaces.clone(), watches.budgets.clone());
+    let configs = watches.scheduler_profiles.clone();
+    let (device_claims, device_classes) = (watches.device_claims.clone(), watches.device_classes.clone());
+    let device_slices = watches.device_slices.clone();
+    let scheduler = scheduler_child(SchedulerDeps {
+        registry: deps.registry.clone(),
+        objects: Arc::new(scheduling::Typed(deps.registry.clone())),
+        recorder: deps.recorder.clone(),
+        runtime: deps.runtime.clone(),
+        pods: Arc::new(move || pods.subscribe()),
+        nodes: Arc::new(move || nodes.subscribe()),
+        claims: Arc::new(move || claims.subscribe()),
+        volumes: Arc::new(move || volumes.subscribe()),
+        classes: Arc::new(move || classes.subscribe()),
+        csi_drivers: Arc::new(move || csi_drivers.subscribe()),
+        csi_nodes: Arc::new(move || csi_nodes.subscribe()),
+        csi_capacities: Arc::new(move || csi_capacities.subscribe()),
+        device_claims: Arc::new(move || device_claims.subscribe()),
+        device_classes: Arc::new(move || device_classes.subscribe()),
+        device_slices: Arc::new(move || device_slices.subscribe()),
+        namespaces: Arc::new(move || namespaces.subscribe()),
+        budgets: Arc::new(move || budgets.subscribe()),
+        configs: Arc::new(move || configs.subscribe()),
+        profiles: deps.profiles.clone(),
+    });
+    let scope = Scope { deps: deps.clone(), watches: watches.clone() };
+    let controllers = ChildSpec::supervisor("controllers", move || {
+        let spec = SupervisorSpec::new("controllers", Strategy::OneForOne).intensity(INTENSITY, INTENSITY_PERIOD);
+        CONTROLLERS.iter().fold(spec, |spec, controller| spec.child(controller(&scope)))
+    });
+    (vec![scheduler, controllers], watches)
+}
+
+#[cfg(test)]
+mod control_test;

@@ -1,0 +1,613 @@
+//! The agent: what runs on every machine that runs pods.
+//!
+//! ```text
+//! agent (rest_for_one)
+//! ├── reporter                     statuses and events to the control plane
+//! ├── pods (dynamic)
+//! │   └── <namespace>_<pod>        the pod: order of its containers, status, termination
+//! │       └── containers (one_for_one; restartPolicy is the restart type, CrashLoopBackOff its backoff)
+//! │           └── <container>      one run of a container: start, probes, hooks, end
+//! ├── node                         what this machine is and has
+//! ├── eviction                     which pods have to go when it runs short
+//! ├── volumes                      mounted ConfigMaps, Secrets and tokens, kept fresh
+//! ├── sync                         assignments from the control plane, and from disk before there is one
+//! ├── manifests                    static pods: what files on this machine say runs here
+//! ├── services                     what the node's network must know: service ports, names
+//! └── ingress                      the node's ports for Ingresses, and their certificates
+//! ```
+//! Data flows one way: assignments come in at `sync` and are kept on disk, Pod actors make them true, statuses and events
+//! leave through `reporter`. The agent must never stop a container because the control plane is silent, because an
+//! actor of its own failed, or because it ends itself: containers outlive it, and the next agent adopts them.
+//! Called by `cluster`, which implements [`ControlPlane`].
+// Allowed in one module, whose header says why: `volumes::quota::kernel`.
+#![deny(unsafe_code)]
+
+mod addresses;
+mod admission;
+mod base;
+mod config;
+mod container;
+pub mod crash_loop;
+mod devices;
+mod disk;
+pub mod env;
+mod env_files;
+pub mod eviction;
+mod figures;
+mod grpc;
+mod grpc_health;
+mod halt;
+mod housekeeping;
+mod images;
+mod ingress;
+mod isolation;
+mod leftovers;
+mod limits;
+pub mod logs;
+pub mod manifests;
+pub mod node_info;
+mod pod;
+mod pod_leases;
+pub mod probe;
+mod prober;
+mod report;
+mod resize;
+mod rounds;
+mod services;
+mod shutdown;
+pub mod status;
+pub mod streams;
+mod summary;
+mod sync;
+mod termination;
+pub mod usage;
+pub mod volumes;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{FutureExt, Stream};
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use phalanx_actors::{Actor, Backoff, ChildSpec, Strategy, SupervisorSpec, System};
+use serde_json::Value;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+
+pub use addresses::PodNetwork;
+pub use base::Isolated;
+pub use config::{AgentConfig, PODS_MAX};
+pub use container::ContainerActor;
+pub use crash_loop::CrashLoopTimes;
+pub use disk::{Assignment, Layout};
+pub use halt::Ending;
+pub use leftovers::{cgroup_of, forget_pods, has_isolated, keep_cgroups_in};
+pub use node_info::{KUBELET_VERSION, NodeActor};
+pub use phalanx_agent_api::{
+    AssignmentEvent, ControlPlane, ControlPlaneError, EventRecord, EventType, Feed, FeedEvent, IssuedToken, PodId,
+    PodReport, PodTokenRequest, ReportOutcome, references,
+};
+pub use pod::PodActor;
+pub use report::{EVENTS_WAITING_MAX, Reporter};
+pub use services::{Services, ServicesActor};
+pub use shutdown::ShutdownGrace;
+pub use sync::{Fence, SyncActor, Unfence, is_exclusive};
+
+use self::addresses::PodAddresses;
+use self::disk::Assignments;
+use self::env::NodeFacts;
+use self::eviction::EvictionActor;
+use self::figures::Counts;
+use self::halt::Halt;
+use self::images::Images;
+use self::ingress::IngressActor;
+use self::logs::{LogError, LogRequest};
+use self::manifests::{ManifestsActor, Mirrors};
+use self::node_info::NodeInfo;
+use self::pod::Wake;
+use self::pod_leases::PodLeases;
+use self::report::{Recorder, StatusBoard};
+use self::rounds::Rounds;
+use self::streams::{Doors, PodDialer, PodRef, StreamError};
+use self::summary::{Disks, Summaries};
+use self::sync::own_grace;
+use self::usage::{Meter, NodeUsage, PastUsage};
+use self::volumes::{Refresher, Volumes};
+use phalanx_agent_api as control_plane;
+use phalanx_network::ServicePort;
+use phalanx_network::cni::PluginNetworks;
+use phalanx_network::dns::DomainError;
+use phalanx_network::pods::PodReach;
+use phalanx_network::policies::PolicyFilter;
+use phalanx_pods::needs::handler;
+use phalanx_runtime::shim::bound::LeaseFile;
+use phalanx_runtime::{Container, ExecRequest, Runtime, Runtimes, Session};
+use phalanx_sys::files::keep_private;
+
+/// Why an agent cannot be.
+#[derive(Debug, thiserror::Error)]
+pub enum AgentError {
+    #[error("cannot use the agent's directory {dir}")]
+    Dir { dir: PathBuf, source: std::io::Error },
+    #[error(transparent)]
+    Domain(#[from] DomainError),
+}
+
+/// One agent: its parts, each with its job in a file of its own, and the tree of their actors. An actor gets the parts that it works with; those of
+/// pods, and `sync`, which makes them, get all. Holds no actor; outlives their restarts.
+pub struct Agent {
+    pub(crate) config: Arc<AgentConfig>,
+    pub(crate) runtimes: Runtimes,
+    pub(crate) control: Arc<dyn ControlPlane>,
+    pub(crate) layout: Layout,
+    pub(crate) assignments: Arc<Assignments>,
+    pub(crate) device_claims: Arc<devices::Claims>,
+    pub(crate) device_plugins: Arc<devices::Plugins>,
+    pub(crate) addresses: Arc<PodAddresses>,
+    pub(crate) board: Arc<StatusBoard>,
+    pub(crate) recorder: Arc<Recorder>,
+    pub(crate) mirrors: Arc<Mirrors>,
+    pub(crate) node: Arc<NodeInfo>,
+    pub(crate) services: Arc<Services>,
+    pub(crate) volumes: Arc<Volumes>,
+    pub(crate) doors: Arc<Doors>,
+    pub(crate) halt: Halt,
+    pub(crate) counts: Counts,
+    pub(crate) leases: PodLeases,
+    images: Arc<Images>,
+    summaries: Arc<Summaries>,
+    /// Holds the lock of [`Layout::lock`] until the last actor of this agent's pods is gone.
+    _lock: std::fs::File,
+}
+
+impl Agent {
+    /// Reads what an earlier agent of this directory left. Starts nothing. Called on the tokio runtime that is to carry the
+    /// connections to services.
+    pub fn new(
+        config: AgentConfig,
+        runtimes: Runtimes,
+        control: Arc<dyn ControlPlane>,
+    ) -> Result<Arc<Self>, AgentError> {
+        let failed = |source| AgentError::Dir { dir: config.dir.clone(), source };
+        let layout = Layout::new(std::path::absolute(&config.dir).map_err(failed)?);
+        let assignments = Arc::new(Assignments::load(layout.clone()).map_err(failed)?);
+        // What containers say lies there, and this lock: who may open it could hold it, and exclusive containers would not end with their agent.
+        if let Err(error) = keep_private(layout.root()) {
+            tracing::warn!(dir = %layout.root().display(), %error, "others on this machine may be able to read what containers say");
+        }
+        let lock = std::fs::File::create(layout.lock()).map_err(failed)?;
+        // Waits at most for a shim that is just looking whether it is held.
+        lock.lock_shared().map_err(failed)?;
+        let config = Arc::new(config);
+        let mirrors = Arc::new(Mirrors::new(assignments.clone()));
+        let doors = Arc::new(Doors::new(assignments.clone(), mirrors.clone(), runtimes.clone()));
+        let own_images = config.isolated.as_ref().map(|isolated| isolated.images.clone());
+        let images = Arc::new(Images::new(own_images, runtimes.clone()));
+        let volumes = Arc::new(Volumes::new(layout.root().to_owned(), layout.volumes(), control.clone()));
+        let summaries = Summaries {
+            node: config.node.clone(),
+            meter: Meter::new(doors.clone(), mirrors.clone()),
+            assignments: assignments.clone(),
+            mirrors: mirrors.clone(),
+            runtimes: runtimes.clone(),
+            images: images.clone(),
+            volumes: volumes.clone(),
+            disks: Disks::default(),
+        };
+        let device_plugins = Arc::new(devices::Plugins::new(layout.root(), devices::DEVICE_PLUGINS.into()));
+        let node = NodeInfo::new(
+            config.clone(),
+            runtimes.clone(),
+            images.clone(),
+            device_plugins.clone(),
+            volumes.drivers.clone(),
+            layout.root().to_owned(),
+        );
+        let addresses = Arc::new(PodAddresses::new(&config, assignments.clone()));
+        Ok(Arc::new(Self {
+            services: Arc::new(Services::new(config.clone(), addresses.clone(), &layout)?),
+            addresses,
+            board: Arc::default(),
+            recorder: Arc::new(Recorder::new(config.node.clone())),
+            node: Arc::new(node),
+            leases: PodLeases::new(layout.root().to_owned(), volumes.clone()),
+            counts: Counts::of(&config.figures),
+            device_claims: Arc::new(devices::Claims::new(layout.root())),
+            device_plugins,
+            summaries: Arc::new(summaries),
+            config,
+            runtimes,
+            control,
+            layout,
+            assignments,
+            mirrors,
+            volumes,
+            doors,
+            halt: Halt::default(),
+            images,
+            _lock: lock,
+        }))
+    }
+
+    /// The tree, to be started as a top-level supervisor `agent` or as somebody's child.
+    ///
+    /// `sync` comes after the pods: they exist before anybody assigns any. A failing reporter takes the pods' actors along, who
+    /// find their containers again and report anew.
+    pub fn tree(self: &Arc<Self>) -> SupervisorSpec {
+        let agent = self.clone();
+        let rounds = Rounds {
+            assignments: self.assignments.clone(),
+            device_claims: self.config.isolated.is_some().then(|| self.device_claims.clone()),
+            device_plugins: self.device_plugins.clone(),
+            images: self.images.clone(),
+            doors: self.doors.clone(),
+            recorder: self.recorder.clone(),
+            past: self.summaries.meter.past.clone(),
+            storage: self.config.isolated.is_some().then(|| self.volumes.drivers.clone()),
+        };
+        SupervisorSpec::new("agent", Strategy::RestForOne)
+            .unlimited()
+            .child(child(
+                "reporter",
+                Reporter {
+                    board: self.board.clone(),
+                    recorder: self.recorder.clone(),
+                    mirrors: self.mirrors.clone(),
+                    control: self.control.clone(),
+                },
+            ))
+            .child(ChildSpec::supervisor("pods", || SupervisorSpec::new("pods", Strategy::Dynamic).unlimited()))
+            .child(child(
+                "node",
+                NodeActor {
+                    node: self.node.clone(),
+                    rounds,
+                    recorder: self.recorder.clone(),
+                    control: self.control.clone(),
+                },
+            ))
+            .child(child(
+                "eviction",
+                EvictionActor {
+                    settings: self.config.eviction.clone(),
+                    assignments: self.assignments.clone(),
+                    volumes: self.volumes.clone(),
+                    runtimes: self.runtimes.clone(),
+                    images: self.images.clone(),
+                    doors: self.doors.clone(),
+                    recorder: self.recorder.clone(),
+                    pressures: self.node.pressures.clone(),
+                },
+            ))
+            .child(child("volumes", self.refresher()))
+            .child(ChildSpec::actor("sync", move || SyncActor::new(agent.clone())).backoff(Backoff::default()))
+            .child(child(
+                "manifests",
+                ManifestsActor {
+                    node: self.config.node.clone(),
+                    dir: self.config.manifests.clone(),
+                    mirrors: self.mirrors.clone(),
+                    recorder: self.recorder.clone(),
+                    control: self.control.clone(),
+                },
+            ))
+            .child(child("services", ServicesActor { services: self.services.clone(), control: self.control.clone() }))
+            .child(child(
+                "ingress",
+                IngressActor {
+                    host_ip: self.config.host_ip,
+                    ports: self.config.ingress,
+                    services: self.services.clone(),
+                    openings: self.node.openings.clone(),
+                    control: self.control.clone(),
+                },
+            ))
+    }
+
+    pub(crate) fn refresher(&self) -> Refresher {
+        Refresher {
+            volumes: self.volumes.clone(),
+            assignments: self.assignments.clone(),
+            addresses: self.addresses.clone(),
+            node: self.node.clone(),
+            recorder: self.recorder.clone(),
+            control: self.control.clone(),
+        }
+    }
+}
+
+/// What `cluster` asks for.
+impl Agent {
+    /// What is known of the cluster's services.
+    pub fn services(&self) -> &Services {
+        &self.services
+    }
+
+    /// The node's address.
+    pub fn host_ip(&self) -> IpAddr {
+        self.config.host_ip
+    }
+
+    /// The address by which the cluster knows the node: the same, or one that only the machine and its pods reach.
+    pub fn node_ip(&self) -> IpAddr {
+        self.config.node_ip()
+    }
+
+    /// An event about this node, for people.
+    pub fn warn(&self, reason: &'static str, message: String) {
+        self.recorder.node(EventType::Warning, reason, message);
+    }
+
+    /// The tokens of pods may count no more, since another key signs them: has new ones fetched now, and not with the next look.
+    pub fn renew_tokens(&self) {
+        self.volumes.want_look();
+    }
+
+    pub fn layout(&self) -> &Layout {
+        &self.layout
+    }
+
+    /// What its exclusive pods go by while the agent stands still. For whoever renews the lease.
+    pub fn lease(&self) -> Arc<LeaseFile> {
+        self.leases.node.clone()
+    }
+
+    /// Whether pods that are fenced by the node's lease run here, or are to. For whoever renews the lease.
+    pub fn exclusive(&self) -> watch::Receiver<bool> {
+        self.assignments.exclusive()
+    }
+
+    /// Where the node answers for names; `None` while that has not started.
+    pub fn resolver(&self) -> Option<SocketAddr> {
+        self.services.dns()
+    }
+
+    /// Who enforces policies on its pods.
+    pub fn policies(&self) -> Option<&PolicyFilter> {
+        self.config.policies.as_ref()
+    }
+
+    /// The ports of the machine that are to lead to its isolated pods, each as if it were a service.
+    pub fn host_ports(&self) -> Vec<ServicePort> {
+        let isolated = |known: &Assignment| known.ip.filter(|ip| !ip.is_loopback());
+        let pods = self.assignments.all().into_iter().filter_map(|known| Some((isolated(&known)?, known)));
+        pods.flat_map(|(ip, known)| base::host_ports(&known.pod).into_iter().map(move |port| port.service(ip)))
+            .collect()
+    }
+
+    /// How it connects to its pods.
+    pub fn pod_reach(&self) -> &PodReach {
+        &self.config.pod_reach
+    }
+
+    /// What its isolated pods have, if it has any.
+    pub fn isolated(&self) -> Option<Arc<Isolated>> {
+        self.config.isolated.clone()
+    }
+
+    /// Where the network namespace of an isolated pod can be opened, while it lives.
+    pub async fn network_namespace(&self, uid: &str) -> Option<PathBuf> {
+        let known = self.assignments.find(uid)?;
+        self.runtime_of(&known.pod)?.find_sandbox(&self.layout.sandbox(uid)).await?.network_namespace
+    }
+
+    /// Takes back the networks that plugins made for pods of former agents of this directory. Before the tree starts.
+    pub async fn collect_networks(&self) {
+        if let Some(plugins) = self.plugins() {
+            plugins.collect(|uid| self.assignments.find(uid).is_some()).await;
+        }
+    }
+
+    /// Ends what former agents of this directory have left behind of isolated pods, beside those that live, and of pods that this one runs in another
+    /// way. Blocks; before the tree starts, or after it has ended.
+    pub fn remove_leftovers(&self) {
+        self.end_former_ways();
+        if self.config.isolated.is_some() {
+            let found = phalanx_runtime::oci::remove_leftovers(&self.cgroup(), &self.layout.containers());
+            if !found.is_empty() {
+                tracing::info!(groups = found.len(), "removed what was left of pods");
+            }
+        }
+    }
+
+    /// Ends every container of this node: SIGTERM, SIGKILL after its own grace, at most `grace`. For a machine that is switched off; the agent's
+    /// tree must have been stopped before, else it restarts them. The pods remain assigned, and run again at the next
+    /// start.
+    pub async fn stop_containers(&self, grace: Duration) {
+        leftovers::stop_containers(&self.assignments, &self.runtimes, self.plugins(), grace).await;
+        self.remove_leftovers();
+        self.volumes.drivers.release_all().await;
+        if let Some(added) = phalanx_runtime::added::runtime() {
+            added.kill_pods(&self.cgroup(), self.layout.root());
+        }
+        // As after a power cut: they are asked for again.
+        volumes::memory::forget(self.layout.root());
+    }
+
+    /// Has all pods end side by side, each within its own grace, or at once: the node is about to stop with what it runs. They stay assigned,
+    /// and run again at the next start. Answers who has not ended yet; to be asked again until nobody is left.
+    pub fn halt(&self, system: &System, at_once: bool) -> Vec<Ending> {
+        self.node.begin_halt();
+        self.halt.order(at_once);
+        let mut left = BTreeSet::new();
+        let runs = |container: &Arc<dyn Container>| container.wait().now_or_never().is_none();
+        let running = self.doors.running().into_iter().filter(|(_, container)| runs(container));
+        let running: BTreeSet<String> = running.map(|((uid, _), _)| uid).collect();
+        for known in self.assignments.all() {
+            // A full mailbox holds a Wake already, and an actor that begins looks by itself.
+            let _ = system.named::<PodActor>(&format!("agent/pods/{}", known.key())).tell(Wake);
+            if running.contains(known.uid()) {
+                let grace_seconds = if at_once { 0 } else { own_grace(&known.pod) };
+                let (namespace, name) = (known.namespace().to_owned(), known.name().to_owned());
+                left.insert(Ending { namespace, name, grace_seconds });
+            }
+        }
+        left.into_iter().collect()
+    }
+
+    /// Waits until it is on disk how the pods have ended that were to [`halt`](Self::halt), if they were, but not for long. To be called before the
+    /// agent's tree is stopped.
+    pub async fn halted(&self, system: &System) {
+        if self.halt.is_ordered() {
+            halt::kept(system, &self.assignments).await;
+        }
+    }
+
+    /// Waits until the control plane knows it, too, which would else take them for lost with their node. That may be never: whoever asks gives up.
+    pub async fn halt_told(&self, system: &System) {
+        self.halted(system).await;
+        self.board.delivered().await;
+    }
+
+    /// Kills the containers of a pod, or one of them, as a crash would: what follows is its restart policy's business. Returns their names.
+    pub async fn crash(&self, namespace: &str, pod: &str, container: Option<&str>) -> Vec<String> {
+        let all = self.assignments.all();
+        let Some(known) = all.iter().find(|known| known.namespace() == namespace && known.name() == pod) else {
+            return Vec::new();
+        };
+        let mut killed = Vec::new();
+        for ((uid, name), running) in self.doors.running() {
+            let is_meant = uid == known.uid() && container.is_none_or(|wanted| wanted == name);
+            if is_meant && running.kill().await.is_ok() {
+                killed.push(name);
+            }
+        }
+        killed
+    }
+
+    /// Ends all pods in order. Returns how many there were, and how many of them still ran when their time was over.
+    pub async fn shut_down(&self, system: &System, grace: ShutdownGrace) -> (usize, usize) {
+        shutdown::shut_down(system, grace, &self.node, &self.assignments, &self.board, &*self.control).await
+    }
+
+    /// Removes images that nobody needs: where the disk is too full, or, with `all`, each of them.
+    pub async fn collect_images(&self, all: bool) {
+        self.images.collect(all).await;
+    }
+
+    /// What the node uses now. Takes half a second where nobody has asked within the last minute.
+    pub async fn usage(&self) -> NodeUsage {
+        self.summaries.meter.usage().await
+    }
+
+    /// What the machine used within the last hour.
+    pub fn past_usage(&self) -> Vec<PastUsage> {
+        self.summaries.meter.past.all()
+    }
+
+    /// The same in the form of a kubelet's `Summary`. Takes a second or two at most.
+    pub async fn summary(&self) -> Value {
+        self.summaries.summary().await
+    }
+
+    /// Opens the log of a pod's container.
+    pub fn open_logs(
+        &self,
+        namespace: &str,
+        pod: &str,
+        request: LogRequest,
+    ) -> Result<impl Stream<Item = io::Result<Bytes>> + Send + use<>, LogError> {
+        logs::open_logs(&self.assignments, namespace, pod, request)
+    }
+
+    /// Runs a command in a container. It lives as long as the session.
+    pub async fn open_exec(&self, pod: &PodRef, name: &str, request: ExecRequest) -> Result<Session, StreamError> {
+        self.doors.open_exec(pod, name, request).await
+    }
+
+    /// Connects to the main process of a container.
+    pub async fn attach(&self, pod: &PodRef, name: &str) -> Result<Session, StreamError> {
+        self.doors.attach(pod, name).await
+    }
+
+    /// Connects to a port of a pod.
+    pub async fn dial(&self, pod: &PodRef, port: u16) -> Result<TcpStream, StreamError> {
+        self.doors.dial(pod, port).await
+    }
+
+    /// How ports of isolated pods are reached from inside of their network; else they are at the pod's address. The first that is set stays.
+    pub fn dial_pods_with(&self, dialer: PodDialer) {
+        self.doors.dial_pods_with(dialer);
+    }
+}
+
+/// What the actors of pods ask for, beside the parts themselves.
+impl Agent {
+    /// What runs a pod, if this node has it.
+    pub(crate) fn runtime_of(&self, pod: &Pod) -> Option<Arc<dyn Runtime>> {
+        self.assignments.runtime_of(&self.runtimes, pod)
+    }
+
+    /// See [`PodAddresses::assign`].
+    pub(crate) fn assign_address(&self, pod: &Pod) -> Option<IpAddr> {
+        self.addresses.assign(pod, self.runtime_of(pod).is_some_and(|of| of.isolates()))
+    }
+
+    pub(crate) fn own_ips(&self, known: &Assignment) -> Vec<IpAddr> {
+        self.addresses.own(known)
+    }
+
+    pub(crate) fn pod_ips(&self, uid: &str) -> Vec<IpAddr> {
+        self.addresses.of(uid)
+    }
+
+    pub(crate) fn keep_plugin_ips(&self, uid: &str, ips: Vec<IpAddr>) {
+        self.addresses.keep_from_plugins(uid, ips);
+    }
+
+    pub(crate) fn replace_address(&self, uid: &str) {
+        self.addresses.replace(uid);
+    }
+
+    pub(crate) fn plugins(&self) -> Option<&PluginNetworks> {
+        self.config.plugins()
+    }
+
+    pub(crate) fn allocatable(&self) -> BTreeMap<String, Quantity> {
+        self.node.allocatable()
+    }
+
+    pub(crate) fn facts(&self, pod_ips: Vec<IpAddr>) -> NodeFacts {
+        self.node.facts(pod_ips)
+    }
+
+    pub(crate) fn remove_content(&self, of: &Assignment) {
+        housekeeping::remove_content(of, &self.layout, &self.volumes);
+    }
+
+    /// The node's own part of the cgroup tree, relative to the root of each hierarchy. Other nodes of the machine, of this cluster
+    /// or another, may have the same name, and none of them the same directory.
+    pub(crate) fn cgroup(&self) -> PathBuf {
+        cgroup_of(self.layout.root())
+    }
+}
+
+/// An actor that keeps nothing of its own: each incarnation begins with the same parts.
+fn child<A: Actor + Clone + Send + Sync>(id: &str, actor: A) -> ChildSpec {
+    ChildSpec::actor(id, move || actor.clone()).backoff(Backoff::default())
+}
+
+/// The pauses between tries of something that concerns another machine.
+#[derive(Debug, Default)]
+pub(crate) struct Retry {
+    tries: u32,
+}
+
+impl Retry {
+    const PAUSES: Backoff = Backoff::doubling(Duration::from_millis(50), Duration::from_secs(5));
+
+    pub(crate) fn next(&mut self) -> Duration {
+        let pause = Self::PAUSES.delay(self.tries, 0.0);
+        self.tries = self.tries.saturating_add(1);
+        pause
+    }
+
+    pub(crate) fn reset(&mut self) {
+        self.tries = 0;
+    }
+}

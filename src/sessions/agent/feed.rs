@@ -1,0 +1,201 @@
+//! An agent's end of the feed: finds a server, reads its stream, and says what has been applied.
+//!
+//! Any server will do, first of all the one in the agent's own process. The stream ends when its server is gone, and when the server has no
+//! leader though there is one: then another has newer news. Must never call back into the agent. Used by `session::client`.
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures::StreamExt;
+use phalanx_transport::{RecvStream, SendStream, Transport};
+use serde_json::Value;
+use tokio::io::AsyncWriteExt;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, timeout};
+use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
+
+use crate::endpoint::LeaseStatus;
+use crate::feed::{FEED_PATH, FRAME_BYTES_MAX, Frame, Hello, Withdrawn};
+use phalanx_agent_api::{ControlPlaneError, Feed, FeedEvent};
+use phalanx_network::objects::{Change, Object, ObjectKey};
+
+/// How long a server may take to open a stream, in milliseconds.
+const OPEN_MS: u64 = 1_000;
+/// How long a server may be without a leader that others have, in milliseconds: longer than any election.
+const UNLED_MS: u64 = 1_000;
+/// Events that wait for the agent; a full queue makes the server wait, and in the end close the stream.
+const QUEUE_EVENTS: usize = 256;
+/// What an answer may take on its way, in milliseconds, beside the time that the question gives.
+const WAY_MS: u64 = 200;
+
+/// Opens feeds.
+pub struct FeedClient {
+    transport: Transport,
+    lease: watch::Receiver<LeaseStatus>,
+    servers: watch::Receiver<Vec<String>>,
+    tries: AtomicUsize,
+}
+
+impl FeedClient {
+    /// `lease` tells who leads, `servers` who may be asked.
+    pub fn new(
+        transport: Transport,
+        lease: watch::Receiver<LeaseStatus>,
+        servers: watch::Receiver<Vec<String>>,
+    ) -> Self {
+        Self { transport, lease, servers, tries: AtomicUsize::new(0) }
+    }
+
+    /// A stream from the next server. See [`phalanx_agent_api::ControlPlane::feed`].
+    pub async fn open(&self, known: u64) -> Result<Feed, ControlPlaneError> {
+        let failed = |error: &dyn std::fmt::Display| ControlPlaneError(error.to_string());
+        let servers = preference(self.transport.node(), &self.servers.borrow());
+        let connected: Vec<&String> = servers.iter().filter(|server| self.transport.is_connected(server)).collect();
+        let candidates = if connected.is_empty() { servers.iter().collect() } else { connected };
+        let turn = self.tries.fetch_add(1, Ordering::Relaxed);
+        let server = candidates.get(turn % candidates.len().max(1)).ok_or_else(|| failed(&"no server is known"))?;
+        let hello = serde_json::to_vec(&Hello { revision: known }).map_err(|e| failed(&e))?;
+        let opened = self.transport.open_stream(server, FEED_PATH, hello.into());
+        let (send, recv) = match timeout(Duration::from_millis(OPEN_MS), opened).await {
+            Ok(opened) => opened.map_err(|e| failed(&e))?,
+            Err(_) => return Err(failed(&format_args!("{server} did not open a feed in time"))),
+        };
+        let (events, receiver) = mpsc::channel(QUEUE_EVENTS);
+        let applied = watch::Sender::new(0);
+        let (acks, lease, server) = (applied.subscribe(), self.lease.clone(), (*server).clone());
+        tokio::spawn(async move {
+            let ended = follow(&server, send, recv, events, acks, lease).await;
+            tracing::debug!(server, error = ?ended.err(), "the feed ended");
+        });
+        Ok(Feed { events: receiver, applied })
+    }
+
+    /// Asks the leader. See [`phalanx_agent_api::ControlPlane::withdrawn`].
+    pub async fn withdrawn(&self, uid: &str, within: Duration) -> Result<(), ControlPlaneError> {
+        let Some((leader, _)) = self.lease.borrow().leader.clone() else {
+            return Err(ControlPlaneError("no server leads".to_owned()));
+        };
+        let question = Withdrawn { uid: uid.to_owned(), within_ms: within.as_millis() as u64 };
+        let within = within + Duration::from_millis(WAY_MS);
+        match self.transport.ask(&leader, FEED_PATH, &question, within).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(ControlPlaneError("some nodes still have the pod in their tables".to_owned())),
+            Err(error) => Err(ControlPlaneError(error.to_string())),
+        }
+    }
+}
+
+/// The servers as a node tries them: itself, then the others from a place that differs from node to node.
+fn preference(me: &str, servers: &[String]) -> Vec<String> {
+    let mut others: Vec<String> = servers.iter().filter(|server| *server != me).cloned().collect();
+    others.sort();
+    if !others.is_empty() {
+        let mut hasher = DefaultHasher::new();
+        me.hash(&mut hasher);
+        let start = hasher.finish() as usize % others.len();
+        others.rotate_left(start);
+    }
+    servers.iter().filter(|server| *server == me).cloned().chain(others).collect()
+}
+
+/// What has come and is not complete yet.
+enum Gathering {
+    Snapshot(Vec<(ObjectKey, Object)>),
+    Changes(Vec<Change>),
+}
+
+async fn follow(
+    server: &str,
+    mut send: SendStream,
+    recv: RecvStream,
+    events: mpsc::Sender<FeedEvent>,
+    mut acks: watch::Receiver<u64>,
+    lease: watch::Receiver<LeaseStatus>,
+) -> std::io::Result<()> {
+    let codec = LengthDelimitedCodec::builder().max_frame_length(FRAME_BYTES_MAX).new_codec();
+    let mut frames = FramedRead::new(recv, codec);
+    let mut gathering = Gathering::Changes(Vec::new());
+    let mut unled: Option<Instant> = None;
+    loop {
+        let patience = async {
+            match unled {
+                Some(since) => tokio::time::sleep_until(since + Duration::from_millis(UNLED_MS)).await,
+                None => std::future::pending().await,
+            }
+        };
+        let frame = tokio::select! {
+            frame = frames.next() => match frame {
+                Some(frame) => serde_json::from_slice::<Frame<Value>>(&frame?)?,
+                None => return Ok(()),
+            },
+            changed = acks.changed() => {
+                // The agent has let go of the feed.
+                if changed.is_err() {
+                    return Ok(());
+                }
+                let revision = *acks.borrow_and_update();
+                send.write_u64(revision).await?;
+                send.flush().await?;
+                continue;
+            }
+            () = events.closed() => return Ok(()),
+            () = patience => {
+                let status = lease.borrow().clone();
+                if !status.fenced && status.leader.is_some_and(|(leader, _)| leader != server) {
+                    return Err(std::io::Error::other("the server is out of touch with the leader"));
+                }
+                unled = Some(Instant::now());
+                continue;
+            }
+        };
+        match frame {
+            Frame::Snapshot => gathering = Gathering::Snapshot(Vec::new()),
+            Frame::Applied { kind, object } => {
+                let Some(key) = ObjectKey::of(&kind, &object) else { continue };
+                let object = match Object::parse(&kind, object) {
+                    Ok(Some(object)) => object,
+                    // Of a newer version.
+                    Ok(None) => continue,
+                    Err(error) => {
+                        tracing::warn!(kind, name = key.name, %error, "an object of the feed does not fit its type");
+                        continue;
+                    }
+                };
+                match &mut gathering {
+                    Gathering::Snapshot(objects) => objects.push((key, object)),
+                    Gathering::Changes(changes) => changes.push(Change::Applied(key, object)),
+                }
+            }
+            Frame::Removed(key) => {
+                if let Gathering::Changes(changes) = &mut gathering {
+                    changes.push(Change::Removed(key));
+                }
+            }
+            Frame::Upto { revision, led } => {
+                unled = if led { None } else { unled.or_else(|| Some(Instant::now())) };
+                let event = match std::mem::replace(&mut gathering, Gathering::Changes(Vec::new())) {
+                    Gathering::Snapshot(objects) => FeedEvent::Snapshot { objects, revision },
+                    Gathering::Changes(changes) => FeedEvent::Changed { changes, revision },
+                };
+                if events.send(event).await.is_err() {
+                    return Ok(());
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_follows_itself_and_agents_are_spread() {
+        let servers: Vec<String> = ["s1", "s2", "s3"].map(String::from).to_vec();
+        assert_eq!(preference("s2", &servers)[0], "s2");
+        let first: std::collections::BTreeSet<String> =
+            (0..50).map(|n| preference(&format!("n{n}"), &servers)[0].clone()).collect();
+        assert_eq!(first.len(), 3);
+        assert_eq!(preference("n1", &[]), Vec::<String>::new());
+    }
+}

@@ -1,0 +1,362 @@
+//! The agent's end of a session: [`ControlPlane`] over the transport, at whichever server leads.
+//!
+//! Each call goes to the present leader, through another server where there is no connection to it, and, when that does not answer or leads no more, to the next, for
+//! [`CALL_PATIENCE_MS`]. All of them can be repeated. The stream of assignments ends when another server leads: its state may
+//! be newer. Must never call back into the agent. Made by `cluster`, one a member.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::{FutureExt, StreamExt};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeStatus, PersistentVolume, Pod, Secret};
+use k8s_openapi::api::resource::v1::ResourceClaim;
+use phalanx_transport::Transport;
+use serde::de::DeserializeOwned;
+use serde_bytes::ByteBuf;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::time::Instant;
+use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
+
+use super::feed::FeedClient;
+use crate::endpoint::LeaseStatus;
+use crate::session::{
+    ASSIGNMENT_FRAME_BYTES_MAX, ASSIGNMENTS_PATH, AgentEvent, Frame, RELAY_PATH, Relayed, RelayedStream, Request,
+    SESSION_PATH, SessionCall,
+};
+use phalanx_agent_api::storage::{DrivenVolume, StorageDriver, VolumeOf};
+use phalanx_agent_api::{
+    AssignmentEvent, ControlPlane, ControlPlaneError, EventRecord, Feed, IssuedToken, PodId, PodReport,
+    PodTokenRequest, ReportOutcome, SourceKind,
+};
+use phalanx_api::{typed, typed_text};
+
+/// How long a call looks for a leader that answers, in milliseconds.
+const CALL_PATIENCE_MS: u64 = 10_000;
+/// How long one server may take to answer, in milliseconds: a write on a slow disk, or a leader that is being lost.
+const ATTEMPT_MS: u64 = 5_000;
+/// The pause before the same server is asked again, in milliseconds.
+const PAUSE_MS: u64 = 50;
+/// How many ConfigMaps and Secrets are asked for at a time. More of them wait here: a leader that is asked for all of them at once answers none
+/// in time when it is slow, and then is asked for all of them again.
+pub(crate) const SOURCES_ASKED_MAX: usize = 16;
+/// Assignments that wait for the agent; a full queue makes the leader wait, and in the end close the session.
+const QUEUE_EVENTS: usize = 256;
+
+/// The control plane, from afar.
+pub struct RemoteControlPlane {
+    transport: Transport,
+    lease: watch::Receiver<LeaseStatus>,
+    servers: watch::Receiver<Vec<String>>,
+    /// How many calls have gone through other servers, which take turns.
+    relayed: AtomicUsize,
+    feed: FeedClient,
+    /// Who may ask for a ConfigMap or a Secret.
+    turns: Semaphore,
+    /// A call has found no leader in all its time, and nobody has answered one since.
+    is_alone: AtomicBool,
+}
+
+impl RemoteControlPlane {
+    /// `lease` tells who leads, `servers` who all the servers are.
+    pub fn new(
+        transport: Transport,
+        lease: watch::Receiver<LeaseStatus>,
+        servers: watch::Receiver<Vec<String>>,
+    ) -> Arc<Self> {
+        let feed = FeedClient::new(transport.clone(), lease.clone(), servers.clone());
+        let (turns, is_alone) = (Semaphore::new(SOURCES_ASKED_MAX), AtomicBool::new(false));
+        Arc::new(Self { transport, lease, servers, relayed: AtomicUsize::new(0), feed, turns, is_alone })
+    }
+
+    fn leader(&self) -> Option<(String, u64)> {
+        self.lease.borrow().leader.clone()
+    }
+
+    /// A server to go through, while the leader cannot be reached.
+    fn relay(&self, leader: &str) -> Option<String> {
+        if self.transport.is_connected(leader) {
+            return None;
+        }
+        let servers = self.servers.borrow();
+        let reached: Vec<&String> = servers.iter().filter(|server| self.transport.is_connected(server)).collect();
+        let turn = self.relayed.fetch_add(1, Ordering::Relaxed).checked_rem(reached.len())?;
+        Some(reached[turn].clone())
+    }
+
+    /// Resolves when another leads than `known`.
+    async fn leader_changed(&self, known: &Option<(String, u64)>) {
+        let mut lease = self.lease.clone();
+        if lease.wait_for(|status| status.leader != *known).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    async fn call<T: DeserializeOwned>(&self, request: &Request) -> Result<T, ControlPlaneError> {
+        let deadline = Instant::now() + Duration::from_millis(CALL_PATIENCE_MS);
+        typed(&self.answer(request, deadline).await?).map_err(|e| ControlPlaneError(e.to_string()))
+    }
+
+    /// Nobody leads, by the lease of this node.
+    fn is_unled(&self) -> bool {
+        self.lease.borrow().fenced
+    }
+
+    /// Asks for a ConfigMap or a Secret, when it is its turn. Containers do so at each start, and go by what was seen last where nobody answers: once
+    /// nobody has led for a whole call, they do not wait for that.
+    async fn call_for_source<T: DeserializeOwned>(&self, request: &Request) -> Result<T, ControlPlaneError> {
+        if self.is_alone.load(Ordering::Relaxed) && self.is_unled() {
+            return Err(ControlPlaneError("no server leads".to_owned()));
+        }
+        let deadline = Instant::now() + Duration::from_millis(CALL_PATIENCE_MS);
+        let turn = tokio::time::timeout_at(deadline, self.turns.acquire()).await;
+        let _turn = turn.map_err(|_| ControlPlaneError("others still wait for their answers".to_owned()))?;
+        typed(&self.answer(request, deadline).await?).map_err(|e| ControlPlaneError(e.to_string()))
+    }
+
+    /// The answer as JSON.
+    async fn answer(&self, request: &Request, deadline: Instant) -> Result<ByteBuf, ControlPlaneError> {
+        let body = typed_text(request).map_err(|e| ControlPlaneError(e.to_string()))?;
+        let call = SessionCall { body: ByteBuf::from(body) };
+        let mut last = "no server leads".to_owned();
+        loop {
+            let leader = self.leader();
+            if let Some((name, _)) = &leader {
+                let within = Duration::from_millis(ATTEMPT_MS);
+                let asked = match self.relay(name) {
+                    None => self.transport.ask(name, SESSION_PATH, &call, within).boxed(),
+                    Some(server) => {
+                        let call = Relayed { node: None, body: call.body.clone() };
+                        self.transport.ask(&server, RELAY_PATH, &call, within).boxed()
+                    }
+                };
+                tokio::select! {
+                    answer = asked => match answer {
+                        Ok(bytes) => {
+                            self.is_alone.store(false, Ordering::Relaxed);
+                            return Ok(bytes);
+                        }
+                        Err(error) => last = error.to_string(),
+                    },
+                    // What it may have done already does no harm done twice.
+                    () = self.leader_changed(&leader) => continue,
+                }
+            }
+            if Instant::now() >= deadline {
+                self.is_alone.store(self.is_unled(), Ordering::Relaxed);
+                return Err(ControlPlaneError(last));
+            }
+            let pause = tokio::time::sleep(Duration::from_millis(PAUSE_MS));
+            tokio::select! {
+                () = pause => {}
+                () = self.leader_changed(&leader) => {}
+            }
+        }
+    }
+}
+
+#[async_trait]
+impl ControlPlane for RemoteControlPlane {
+    async fn register(&self, node: Node) -> Result<(), ControlPlaneError> {
+        self.call(&Request::Register { node: Box::new(node) }).await
+    }
+
+    async fn assignments(&self) -> Result<mpsc::Receiver<AssignmentEvent>, ControlPlaneError> {
+        let leader = self.leader();
+        let Some((name, term)) = &leader else { return Err(ControlPlaneError("no server leads".into())) };
+        // The sending half stays open for as long as the agent listens.
+        let opened = match self.relay(name) {
+            None => self.transport.open_stream(name, ASSIGNMENTS_PATH, Bytes::new()),
+            Some(server) => {
+                self.transport.open_stream(&server, RELAY_PATH, RelayedStream { node: None, term: *term }.encode())
+            }
+        };
+        let (send, recv) = tokio::select! {
+            opened = opened => opened.map_err(|e| ControlPlaneError(e.to_string()))?,
+            () = self.leader_changed(&leader) => return Err(ControlPlaneError("another server leads now".into())),
+        };
+        let codec = LengthDelimitedCodec::builder().max_frame_length(ASSIGNMENT_FRAME_BYTES_MAX).new_codec();
+        let mut frames = FramedRead::new(recv, codec);
+        let (events, receiver) = mpsc::channel(QUEUE_EVENTS);
+        let mut lease = self.lease.clone();
+        tokio::spawn(async move {
+            let _send = send;
+            // Of a snapshot that has not come whole yet.
+            let mut gathering: Option<(usize, Vec<Arc<Pod>>)> = None;
+            loop {
+                if let Some((_, pods)) = gathering.take_if(|(wanted, pods)| pods.len() >= *wanted)
+                    && events.send(AssignmentEvent::Snapshot(pods)).await.is_err()
+                {
+                    return;
+                }
+                let frame = tokio::select! {
+                    frame = frames.next() => frame,
+                    _ = lease.wait_for(|status| status.leader != leader) => return,
+                    () = events.closed() => return,
+                };
+                let frame = match frame {
+                    Some(Ok(bytes)) => typed::<Frame<Pod>>(&bytes).map_err(std::io::Error::from),
+                    Some(Err(error)) => Err(error),
+                    None => return,
+                };
+                let event = match frame {
+                    Ok(Frame::Snapshot { pods }) => {
+                        gathering = Some((pods, Vec::new()));
+                        continue;
+                    }
+                    Ok(Frame::Applied(pod)) => match &mut gathering {
+                        Some((_, pods)) => {
+                            pods.push(Arc::new(pod));
+                            continue;
+                        }
+                        None => AssignmentEvent::Applied(Arc::new(pod)),
+                    },
+                    Ok(Frame::Removed { namespace, name, uid, grace_seconds }) => {
+                        AssignmentEvent::Removed { namespace, name, uid, grace_seconds }
+                    }
+                    Err(error) => {
+                        tracing::debug!(%error, "the session with the control plane broke");
+                        return;
+                    }
+                };
+                if events.send(event).await.is_err() {
+                    return;
+                }
+            }
+        });
+        Ok(receiver)
+    }
+
+    async fn report(&self, reports: Vec<PodReport>) -> Result<Vec<ReportOutcome>, ControlPlaneError> {
+        self.call(&Request::Report { reports }).await
+    }
+
+    async fn renew_leases(&self, pods: Vec<PodId>) -> Result<Vec<String>, ControlPlaneError> {
+        self.call(&Request::RenewLeases { pods }).await
+    }
+
+    async fn node_labels(&self) -> Result<BTreeMap<String, String>, ControlPlaneError> {
+        self.call(&Request::NodeLabels).await
+    }
+
+    async fn node_status(&self, _: &str, status: NodeStatus) -> Result<(), ControlPlaneError> {
+        self.call(&Request::NodeStatus { status: Box::new(status) }).await
+    }
+
+    async fn pod_terminated(&self, namespace: &str, name: &str, uid: &str) -> Result<(), ControlPlaneError> {
+        let (namespace, name, uid) = (namespace.to_owned(), name.to_owned(), uid.to_owned());
+        self.call(&Request::PodTerminated { namespace, name, uid }).await
+    }
+
+    async fn mirror(&self, pod: Arc<Pod>) -> Result<(), ControlPlaneError> {
+        self.call(&Request::Mirror { pod: Box::new(Pod::clone(&pod)) }).await
+    }
+
+    async fn config_map(&self, namespace: &str, name: &str) -> Result<Option<ConfigMap>, ControlPlaneError> {
+        self.call_for_source(&Request::ConfigMap { namespace: namespace.to_owned(), name: name.to_owned() }).await
+    }
+
+    async fn secret(&self, namespace: &str, name: &str) -> Result<Option<Secret>, ControlPlaneError> {
+        self.call_for_source(&Request::Secret { namespace: namespace.to_owned(), name: name.to_owned() }).await
+    }
+
+    async fn source_versions(
+        &self,
+        of: &[(SourceKind, String, String)],
+    ) -> Result<Vec<Option<String>>, ControlPlaneError> {
+        self.call(&Request::SourceVersions { of: of.to_vec(), tokens: false }).await
+    }
+
+    async fn versions_and_tokens(
+        &self,
+        of: &[(SourceKind, String, String)],
+    ) -> Result<(Vec<Option<String>>, Option<String>), ControlPlaneError> {
+        let request = Request::SourceVersions { of: of.to_vec(), tokens: true };
+        let mut versions: Vec<Option<String>> = self.call(&request).await?;
+        let tokens = if versions.len() > of.len() { versions.pop().flatten() } else { None };
+        Ok((versions, tokens))
+    }
+
+    async fn service_account_token(&self, request: PodTokenRequest) -> Result<IssuedToken, ControlPlaneError> {
+        let given: Option<IssuedToken> = self
+            .call(&Request::ServiceAccountToken {
+                namespace: request.namespace,
+                pod: request.pod,
+                uid: request.pod_uid,
+                audience: request.audience,
+                seconds: Some(request.expiration_seconds),
+            })
+            .await?;
+        given.ok_or_else(|| ControlPlaneError("the pod is none of this node's".to_owned()))
+    }
+
+    async fn device_claims(&self, pod: &Pod) -> Result<Vec<(String, ResourceClaim)>, ControlPlaneError> {
+        let text = |text: &Option<String>| text.clone().unwrap_or_default();
+        let (namespace, name, uid) = (text(&pod.metadata.namespace), text(&pod.metadata.name), text(&pod.metadata.uid));
+        self.call(&Request::DeviceClaims { namespace, pod: name, uid }).await
+    }
+
+    async fn claimed_volume(
+        &self,
+        namespace: &str,
+        claim: &str,
+    ) -> Result<Option<PersistentVolume>, ControlPlaneError> {
+        self.call(&Request::ClaimedVolume { namespace: namespace.to_owned(), claim: claim.to_owned(), made: false })
+            .await
+    }
+
+    async fn volume_made(&self, namespace: &str, claim: &str) -> Result<(), ControlPlaneError> {
+        let told = Request::ClaimedVolume { namespace: namespace.to_owned(), claim: claim.to_owned(), made: true };
+        self.call::<Option<PersistentVolume>>(&told).await.map(drop)
+    }
+
+    async fn doomed_volumes(&self) -> Result<Vec<PersistentVolume>, ControlPlaneError> {
+        self.call(&Request::DoomedVolumes).await
+    }
+
+    async fn made_volumes(&self) -> Result<Vec<PersistentVolume>, ControlPlaneError> {
+        self.call(&Request::MadeVolumes).await
+    }
+
+    async fn volume_removed(&self, name: &str) -> Result<(), ControlPlaneError> {
+        self.call(&Request::VolumeRemoved { name: name.to_owned() }).await
+    }
+
+    async fn storage_drivers(&self, drivers: Vec<StorageDriver>) -> Result<(), ControlPlaneError> {
+        self.call(&Request::StorageDrivers { drivers }).await
+    }
+
+    async fn driven_volume(&self, of: &VolumeOf) -> Result<DrivenVolume, ControlPlaneError> {
+        self.call(&Request::DrivenVolume { of: of.clone() }).await
+    }
+
+    async fn volume_expanded(&self, of: &VolumeOf) -> Result<(), ControlPlaneError> {
+        self.call(&Request::VolumeExpanded { of: of.clone() }).await
+    }
+
+    async fn record(&self, events: Vec<EventRecord>) -> Result<(), ControlPlaneError> {
+        let events = events.into_iter().map(|event| AgentEvent {
+            kind: event.kind.to_owned(),
+            namespace: event.namespace,
+            name: event.name,
+            uid: event.uid,
+            field_path: event.field_path,
+            event_type: event.event_type,
+            reason: event.reason.into_owned(),
+            message: event.message,
+            count: event.count,
+        });
+        self.call(&Request::Record { events: events.collect() }).await
+    }
+
+    async fn feed(&self, known: u64) -> Result<Feed, ControlPlaneError> {
+        self.feed.open(known).await
+    }
+
+    async fn withdrawn(&self, uid: &str, within: Duration) -> Result<(), ControlPlaneError> {
+        self.feed.withdrawn(uid, within).await
+    }
+}

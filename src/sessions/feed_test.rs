@@ -1,0 +1,331 @@
+//! The feed between real transports on loopback, over real stores; and how many questions a leader gets at a time, or nobody.
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use k8s_openapi::api::discovery::v1::Endpoint;
+use phalanx_transport::{Direction, Identity, Target, Transport, TransportConfig, server_name};
+use serde_bytes::ByteBuf;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use crate::agent::feed::FeedClient;
+use crate::agent::session::{RemoteControlPlane, SOURCES_ASKED_MAX};
+use crate::endpoint::LeaseStatus;
+use crate::server::feed::FeedServer;
+use crate::session::{SESSION_PATH, SessionCall};
+use phalanx_agent_api::{ControlPlane, Feed, FeedEvent};
+use phalanx_api::Kinds;
+use phalanx_network::catalog::{Catalog, ServiceKey, endpoints};
+use phalanx_objects::{Registry, WriteOptions};
+use phalanx_security::{Authority, NodeRequest};
+use phalanx_store::{ReplicatedStore, store_of_one};
+
+const WITHIN: Duration = Duration::from_secs(60);
+
+/// `s1`, a server with a store, and agents that follow it.
+struct Cluster {
+    registry: Registry,
+    store: ReplicatedStore,
+    transports: Vec<Transport>,
+    held: watch::Sender<Vec<String>>,
+    _feed: FeedServer,
+    _dir: tempfile::TempDir,
+}
+
+impl Cluster {
+    async fn start(agents: usize) -> Self {
+        let ca = Authority::create("t").expect("authority");
+        let names: Vec<String> =
+            std::iter::once("s1".to_owned()).chain((1..=agents).map(|n| format!("a{n}"))).collect();
+        let transports: Vec<Transport> = names.iter().map(|node| transport(&ca, node)).collect();
+        for agent in &transports[1..] {
+            agent.set_peer("s1", transports[0].local_addr());
+            transports[0].set_peer(agent.node(), agent.local_addr());
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let store = store_of_one(dir.path()).await.unwrap();
+        let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
+        registry.ensure_bootstrap().await.unwrap();
+        let held = watch::Sender::new(Vec::new());
+        let (holders, servers) = (held.subscribe(), watch::Sender::new(vec!["s1".to_owned()]).subscribe());
+        let holders = Arc::new(move || holders.borrow().clone());
+        let feed = FeedServer::start(&transports[0], registry.clone(), servers, holders);
+        Self { registry, store, transports, held, _feed: feed, _dir: dir }
+    }
+
+    fn client(&self, agent: usize) -> FeedClient {
+        let (lease, servers) = led();
+        FeedClient::new(self.transports[agent].clone(), lease, servers)
+    }
+
+    async fn apply(&self, object: Value) {
+        let kind = self.registry.kinds().of(&object).expect("served").clone();
+        let namespace = kind.namespaced.then_some("default");
+        let name = object["metadata"]["name"].as_str().unwrap().to_owned();
+        let options = WriteOptions::default();
+        if self.registry.get(&kind, namespace, &name).await.is_ok() {
+            self.registry.update(&kind, namespace, &name, None, object, &options).await.unwrap();
+        } else {
+            self.registry.create(&kind, namespace, object, &options).await.unwrap();
+        }
+    }
+
+    async fn end(self) {
+        for transport in &self.transports {
+            transport.close().await;
+        }
+        self.store.shutdown().await;
+    }
+}
+
+fn transport(ca: &Authority, node: &str) -> Transport {
+    let request = NodeRequest::generate().expect("key");
+    let issued = ca.sign_node(&request.csr_pem().expect("csr"), node, &[server_name("t", node)], &[]);
+    let id = request.accept(issued.expect("signed"));
+    let chain = id.chain().expect("chain");
+    let trust = vec![chain[1].clone()];
+    let identity = Identity { cert_chain: chain, key: id.key().expect("key") };
+    let bind = "127.0.0.1:0".parse().expect("address");
+    Transport::start(TransportConfig::new("t", node, 1, bind, identity, trust)).expect("transport")
+}
+
+/// What an agent knows when `s1` leads. The receivers keep the last value.
+fn led() -> (watch::Receiver<LeaseStatus>, watch::Receiver<Vec<String>>) {
+    let lease = LeaseStatus { leader: Some(("s1".into(), 1)), fenced: false, lapses: 0 };
+    (watch::Sender::new(lease).subscribe(), watch::Sender::new(vec!["s1".to_owned()]).subscribe())
+}
+
+async fn next(feed: &mut Feed) -> FeedEvent {
+    timeout(WITHIN, feed.events.recv()).await.expect("in time").expect("open")
+}
+
+/// Takes events in until the copy is as wanted; the revision of the last.
+async fn until(feed: &mut Feed, catalog: &mut Catalog, done: impl Fn(&Catalog) -> bool) -> u64 {
+    loop {
+        let revision = match next(feed).await {
+            FeedEvent::Snapshot { objects, revision } => {
+                catalog.replace(objects);
+                revision
+            }
+            FeedEvent::Changed { changes, revision } => {
+                catalog.apply(changes);
+                revision
+            }
+        };
+        if done(catalog) {
+            return revision;
+        }
+    }
+}
+
+fn namespace(name: &str, tier: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": {"tier": tier}}})
+}
+
+fn tier(catalog: &Catalog, name: &str) -> Option<String> {
+    catalog.namespaces.get(name)?.metadata.labels.as_ref()?.get("tier").cloned()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_gets_everything_and_then_each_change() {
+    let cluster = Cluster::start(1).await;
+    cluster.apply(namespace("shop", "one")).await;
+    let client = cluster.client(1);
+    let (mut feed, mut catalog) = (client.open(0).await.unwrap(), Catalog::default());
+    let first = until(&mut feed, &mut catalog, |catalog| tier(catalog, "shop").is_some()).await;
+    assert!(catalog.namespaces.contains_key("default") && first > 0);
+    cluster.apply(namespace("shop", "two")).await;
+    let second = until(&mut feed, &mut catalog, |catalog| tier(catalog, "shop").as_deref() == Some("two")).await;
+    assert!(second > first);
+    // What was seen elsewhere and is not here yet is waited for, and never taken back.
+    let ahead = client.open(second + 1).await.unwrap();
+    let mut ahead = ahead;
+    cluster.apply(namespace("later", "x")).await;
+    let FeedEvent::Snapshot { objects, revision } = next(&mut ahead).await else { panic!("a snapshot comes first") };
+    assert!(revision > second && objects.iter().any(|(key, _)| key.name == "later"));
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_leader_knows_when_all_nodes_with_a_lease_have_applied_everything() {
+    let cluster = Cluster::start(2).await;
+    cluster.held.send_replace(vec!["a1".into(), "a2".into()]);
+    let (one, two) = (cluster.client(1), cluster.client(2));
+    let (mut first, mut second) = (one.open(0).await.unwrap(), two.open(0).await.unwrap());
+    let mut catalog = Catalog::default();
+    let there = |catalog: &Catalog| !catalog.namespaces.is_empty();
+    let applied = until(&mut first, &mut catalog, there).await;
+    first.applied.send_replace(applied);
+    let short = Duration::from_millis(100);
+    assert!(one.withdrawn("pod", short).await.is_err(), "a2 has applied nothing");
+    let applied = until(&mut second, &mut catalog, there).await;
+    second.applied.send_replace(applied);
+    timeout(WITHIN, async { while one.withdrawn("pod", short).await.is_err() {} }).await.expect("both have");
+    // What nodes do not follow moves the store on, and nobody waits for it.
+    let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m", "namespace": "default"}});
+    cluster.apply(map).await;
+    one.withdrawn("pod", WITHIN).await.expect("nothing to apply");
+    // A change counts until it is applied, or until the node has lost its lease.
+    cluster.apply(namespace("new", "x")).await;
+    let seen = |catalog: &Catalog| catalog.namespaces.contains_key("new");
+    let applied = until(&mut first, &mut catalog, seen).await;
+    first.applied.send_replace(applied);
+    assert!(one.withdrawn("pod", short).await.is_err());
+    cluster.held.send_replace(vec!["a1".into()]);
+    one.withdrawn("pod", WITHIN).await.expect("a2 does not count");
+    cluster.end().await;
+}
+
+fn slice(ready: bool) -> Value {
+    json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
+        "metadata": {"name": "web-1", "namespace": "default", "labels": {"kubernetes.io/service-name": "web"}},
+        "addressType": "IPv4", "ports": [{"name": "http", "port": 80, "protocol": "TCP"}],
+        "endpoints": [{"addresses": ["10.244.0.5"], "conditions": {"ready": ready, "serving": true, "terminating": !ready},
+            "targetRef": {"kind": "Pod", "name": "web", "namespace": "default", "uid": "pod"}}]})
+}
+
+/// Whether the service has an endpoint that is ready.
+fn has_ready(catalog: &Catalog) -> bool {
+    let web = ServiceKey::new("default", "web");
+    let is_ready = |endpoint: &Endpoint| endpoint.conditions.as_ref().is_some_and(|now| now.ready == Some(true));
+    catalog.slices(&web).any(|slice| endpoints(slice).any(is_ready))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pod_is_withdrawn_when_no_slice_has_it_ready_and_all_nodes_know() {
+    let cluster = Cluster::start(1).await;
+    cluster.held.send_replace(vec!["a1".into()]);
+    cluster.apply(slice(true)).await;
+    let client = cluster.client(1);
+    let (mut feed, mut catalog) = (client.open(0).await.unwrap(), Catalog::default());
+    let applied = until(&mut feed, &mut catalog, |catalog| catalog.is_backend("pod")).await;
+    feed.applied.send_replace(applied);
+    assert!(client.withdrawn("pod", Duration::from_millis(100)).await.is_err(), "it is ready");
+    // Asked before it happens, as when a pod's deletion and its slice are on their way.
+    let asked = client.withdrawn("pod", WITHIN);
+    let told = async {
+        cluster.apply(slice(false)).await;
+        // Other changes may still be on their way.
+        let applied = until(&mut feed, &mut catalog, |catalog| !has_ready(catalog)).await;
+        feed.applied.send_replace(applied);
+    };
+    let (withdrawn, ()) = tokio::join!(asked, told);
+    withdrawn.expect("in time");
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_end_of_a_pod_does_not_wait_for_a_service_that_publishes_it_until_then() {
+    let cluster = Cluster::start(1).await;
+    cluster.held.send_replace(vec!["a1".into()]);
+    let mut published = slice(true);
+    published["endpoints"][0]["conditions"]["terminating"] = true.into();
+    cluster.apply(published).await;
+    let client = cluster.client(1);
+    let (mut feed, mut catalog) = (client.open(0).await.unwrap(), Catalog::default());
+    let applied = until(&mut feed, &mut catalog, |catalog| catalog.is_backend("pod")).await;
+    feed.applied.send_replace(applied);
+    let follows = async {
+        while let Some(event) = feed.events.recv().await {
+            let (FeedEvent::Snapshot { revision, .. } | FeedEvent::Changed { revision, .. }) = event;
+            feed.applied.send_replace(revision);
+        }
+    };
+    tokio::select! {
+        withdrawn = client.withdrawn("pod", WITHIN) => withdrawn.expect("it is going"),
+        () = follows => panic!("the feed has ended"),
+    }
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pods_come_with_the_first_policy() {
+    let cluster = Cluster::start(1).await;
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web", "namespace": "default"},
+        "spec": {"containers": [{"name": "c", "image": "i"}]}});
+    cluster.apply(pod).await;
+    let client = cluster.client(1);
+    let (mut feed, mut catalog) = (client.open(0).await.unwrap(), Catalog::default());
+    until(&mut feed, &mut catalog, |catalog| !catalog.namespaces.is_empty()).await;
+    assert!(catalog.pods.is_empty(), "nobody needs them");
+    let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+        "metadata": {"name": "none", "namespace": "default"}, "spec": {"podSelector": {}, "policyTypes": ["Ingress"]}});
+    cluster.apply(policy).await;
+    until(&mut feed, &mut catalog, |catalog| !catalog.policies.is_empty()).await;
+    assert_eq!(catalog.pods.len(), 1, "in the same change");
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_feed_that_breaks_is_noticed_and_begun_anew() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client(1);
+    let (mut feed, mut catalog) = (client.open(0).await.unwrap(), Catalog::default());
+    let known = until(&mut feed, &mut catalog, |catalog| !catalog.namespaces.is_empty()).await;
+    cluster.transports[1].faults().cut(Target::All, Direction::Both);
+    assert!(timeout(WITHIN, async { while feed.events.recv().await.is_some() {} }).await.is_ok(), "it ends");
+    cluster.apply(namespace("meanwhile", "x")).await;
+    cluster.transports[1].faults().heal(Target::All);
+    let again = async {
+        loop {
+            match client.open(known).await {
+                Ok(feed) => return feed,
+                Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
+            }
+        }
+    };
+    let mut feed = timeout(WITHIN, again).await.expect("healed");
+    until(&mut feed, &mut catalog, |catalog| catalog.namespaces.contains_key("meanwhile")).await;
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_leader_is_asked_for_a_few_config_maps_at_a_time() {
+    let cluster = Cluster::start(1).await;
+    let (asked, answers) = (watch::Sender::new(BTreeSet::new()), watch::Sender::new(false));
+    let (mut seen, now, told) = (asked.subscribe(), asked.clone(), answers.clone());
+    cluster.transports[0].serve(SESSION_PATH, move |_, call: SessionCall| {
+        now.send_modify(|asked| {
+            asked.insert(call.body.into_vec());
+        });
+        let mut told = told.subscribe();
+        async move {
+            let _ = told.wait_for(|answers| *answers).await;
+            Ok(ByteBuf::from(b"null".to_vec()))
+        }
+    });
+    let (lease, servers) = led();
+    let control = RemoteControlPlane::new(cluster.transports[1].clone(), lease, servers);
+    let names: Vec<String> = (0..2 * SOURCES_ASKED_MAX).map(|number| number.to_string()).collect();
+    let look = async {
+        let at_once = seen.wait_for(|asked| asked.len() >= SOURCES_ASKED_MAX).await.unwrap().len();
+        answers.send_replace(true);
+        at_once
+    };
+    let (found, at_once) = tokio::join!(join_all(names.iter().map(|name| control.config_map("default", name))), look);
+    assert_eq!(at_once, SOURCES_ASKED_MAX);
+    assert!(found.iter().all(|found| matches!(found, Ok(None))), "{found:?}");
+    assert_eq!(asked.borrow().len(), names.len());
+    cluster.end().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn who_has_found_no_leader_for_long_does_not_wait_for_one_at_each_start_of_a_container() {
+    let agent = transport(&Authority::create("t").expect("authority"), "a1");
+    let (lease, servers) = (watch::Sender::new(LeaseStatus::default()), watch::Sender::new(Vec::new()));
+    let control = RemoteControlPlane::new(agent.clone(), lease.subscribe(), servers.subscribe());
+    let waits = async || {
+        let asked = Instant::now();
+        control.config_map("default", "settings").await.expect_err("nobody is there");
+        asked.elapsed()
+    };
+    assert!(waits().await > Duration::from_secs(1), "it may be a change of the leader");
+    assert_eq!(waits().await, Duration::ZERO);
+    // Somebody leads, and may be slow.
+    lease.send_modify(|status| status.fenced = false);
+    assert!(waits().await > Duration::from_secs(1));
+    agent.abort();
+}

@@ -1,0 +1,215 @@
+//! Which pods each node shall run: an index over the leader's copy of all pods, and a queue for each open session.
+//!
+//! Must never wait for an agent: one that does not keep up loses its session and begins a new one, with everything. Lives
+//! for one term of leadership; fed by the controllers' pod hub, read by `session`.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, OnceLock};
+
+use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, watch};
+use tokio_util::task::AbortOnDropHandle;
+
+use phalanx_agent_api::AssignmentEvent;
+use phalanx_agent_api::references::{Referred, references};
+use phalanx_controllers::watches::Hub;
+use phalanx_objects::InformerEvent;
+
+/// Events that wait for one agent. An agent that is further behind loses its session.
+const SESSION_EVENTS_MAX: usize = 1_024;
+
+/// The index. Cheap to clone; ends with its last clone.
+#[derive(Clone)]
+pub struct Assignments {
+    shared: Arc<Shared>,
+    _task: Arc<AbortOnDropHandle<()>>,
+}
+
+struct Shared {
+    nodes: Mutex<HashMap<String, Assigned>>,
+    synced: watch::Sender<bool>,
+}
+
+/// What one node has.
+#[derive(Default)]
+struct Assigned {
+    /// By uid.
+    pods: HashMap<String, Kept>,
+    session: Option<mpsc::Sender<AssignmentEvent>>,
+}
+
+#[derive(Clone)]
+struct Kept {
+    pod: Arc<Pod>,
+    /// What the pod names. Found out once: a node asks for each ConfigMap of each pod, and again and again whether they have changed.
+    names: Arc<OnceLock<Vec<(Referred, String)>>>,
+}
+
+impl Assignments {
+    /// Starts to follow the pods, on `runtime`.
+    pub fn start(pods: &Hub<Pod>, runtime: &Handle) -> Self {
+        let shared = Arc::new(Shared { nodes: Mutex::default(), synced: watch::Sender::new(false) });
+        let (mut events, index) = (pods.subscribe(), shared.clone());
+        let task = runtime.spawn(async move {
+            while let Some(event) = events.recv().await {
+                index.take(event);
+            }
+        });
+        Self { shared, _task: Arc::new(AbortOnDropHandle::new(task)) }
+    }
+
+    /// A session of a node: everything, then each change. It ends when another of the same node begins, when its
+    /// reader does not keep up, and with the index. Waits until the index is complete.
+    pub async fn open(&self, node: &str) -> mpsc::Receiver<AssignmentEvent> {
+        self.synced().await;
+        let (session, events) = mpsc::channel(SESSION_EVENTS_MAX);
+        let mut nodes = self.shared.nodes.lock();
+        let assigned = nodes.entry(node.to_owned()).or_default();
+        // A new channel has room for one.
+        let _ = session.try_send(AssignmentEvent::Snapshot(assigned.pods()));
+        assigned.session = Some(session);
+        events
+    }
+
+    /// Waits until the index is complete.
+    pub async fn synced(&self) {
+        // The sender lives in `shared`.
+        let _ = self.shared.synced.subscribe().wait_for(|synced| *synced).await;
+    }
+
+    /// The pod is known to be gone before the watch has said so.
+    pub fn forget(&self, pod: &Pod) {
+        remove(&mut self.shared.nodes.lock(), pod);
+    }
+
+    /// The pods of a node, as far as they are known.
+    pub fn pods(&self, node: &str) -> Vec<Arc<Pod>> {
+        self.shared.nodes.lock().get(node).map(Assigned::pods).unwrap_or_default()
+    }
+
+    /// All that the pods of a node name in one namespace; `None`: it has none there.
+    pub fn named(&self, node: &str, namespace: &str) -> Option<BTreeSet<(Referred, String)>> {
+        self.shared.named(node, namespace)
+    }
+}
+
+impl Shared {
+    fn take(&self, event: InformerEvent<Pod>) {
+        match event {
+            InformerEvent::Applied { new, old } => {
+                let (Some(node), Some(uid)) = (node_of(&new), new.metadata.uid.clone()) else { return };
+                let mut nodes = self.nodes.lock();
+                // Deleted and made anew under the same name between two looks.
+                if let Some(old) = old.filter(|old| old.metadata.uid != new.metadata.uid) {
+                    remove(&mut nodes, &old);
+                }
+                let assigned = nodes.entry(node.to_owned()).or_default();
+                let before = assigned.pods.remove(&uid).filter(|before| !concerns_agent(&before.pod, &new));
+                let is_news = before.is_none();
+                // It names what it named, with the same spec and annotations.
+                let names = before.map(|before| before.names).unwrap_or_default();
+                assigned.pods.insert(uid, Kept { pod: new.clone(), names });
+                if is_news {
+                    assigned.send(AssignmentEvent::Applied(new));
+                }
+            }
+            InformerEvent::Deleted(pod) => remove(&mut self.nodes.lock(), &pod),
+            InformerEvent::Resynced => drop(self.synced.send_replace(true)),
+        }
+    }
+
+    fn named(&self, node: &str, namespace: &str) -> Option<BTreeSet<(Referred, String)>> {
+        let is_there = |kept: &&Kept| kept.pod.metadata.namespace.as_deref() == Some(namespace);
+        let kept: Vec<Kept> = self.nodes.lock().get(node)?.pods.values().filter(is_there).cloned().collect();
+        let mut named = BTreeSet::new();
+        for Kept { pod, names } in &kept {
+            named.extend(names.get_or_init(|| references(pod).into_iter().collect()).iter().cloned());
+        }
+        (!kept.is_empty()).then_some(named)
+    }
+}
+
+fn remove(nodes: &mut HashMap<String, Assigned>, pod: &Pod) {
+    let (Some(node), Some(uid)) = (node_of(pod), pod.metadata.uid.as_deref()) else { return };
+    let Some(assigned) = nodes.get_mut(node) else { return };
+    if assigned.pods.remove(uid).is_none() {
+        return;
+    }
+    assigned.send(AssignmentEvent::Removed {
+        namespace: pod.metadata.namespace.clone().unwrap_or_default(),
+        name: pod.metadata.name.clone().unwrap_or_default(),
+        uid: uid.to_owned(),
+        // A pod's object goes when its node has stopped it, or when somebody wants it gone at once, whatever grace it had before.
+        grace_seconds: Some(0),
+    });
+}
+
+impl Assigned {
+    fn pods(&self) -> Vec<Arc<Pod>> {
+        self.pods.values().map(|kept| kept.pod.clone()).collect()
+    }
+
+    fn send(&mut self, event: AssignmentEvent) {
+        if self.session.as_ref().is_some_and(|session| session.try_send(event).is_err()) {
+            self.session = None;
+        }
+    }
+}
+
+fn node_of(pod: &Pod) -> Option<&str> {
+    pod.spec.as_ref()?.node_name.as_deref().filter(|node| !node.is_empty())
+}
+
+/// Whether more than the agent's own reports changed. Conditions of others count where the pod waits for them.
+fn concerns_agent(before: &Pod, after: &Pod) -> bool {
+    let (old, new) = (&before.metadata, &after.metadata);
+    old.deletion_timestamp != new.deletion_timestamp
+        || old.deletion_grace_period_seconds != new.deletion_grace_period_seconds
+        || old.labels != new.labels
+        || old.annotations != new.annotations
+        || before.spec != after.spec
+        || after.spec.as_ref().is_some_and(|spec| spec.readiness_gates.as_ref().is_some_and(|gates| !gates.is_empty()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_pod_whose_object_is_gone_has_no_grace_left_whatever_it_had_before() {
+        let shared = Shared { nodes: Mutex::default(), synced: watch::Sender::new(false) };
+        let (session, mut events) = mpsc::channel(4);
+        shared.nodes.lock().entry("n1".to_owned()).or_default().session = Some(session);
+        for (uid, grace) in [("deleted", json!(45)), ("forced", json!(null))] {
+            let pod = json!({"metadata": {"name": uid, "uid": uid, "deletionGracePeriodSeconds": grace},
+                "spec": {"nodeName": "n1", "terminationGracePeriodSeconds": 45, "containers": []}});
+            let pod: Arc<Pod> = Arc::new(serde_json::from_value(pod).unwrap());
+            shared.take(InformerEvent::Applied { new: pod.clone(), old: None });
+            shared.take(InformerEvent::Deleted(pod));
+            assert!(matches!(events.try_recv(), Ok(AssignmentEvent::Applied(_))));
+            let removed = events.try_recv();
+            assert!(
+                matches!(&removed, Ok(AssignmentEvent::Removed { uid: of, grace_seconds: Some(0), .. }) if of == uid),
+                "{removed:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn what_pods_name_follows_their_specs() {
+        let shared = Shared { nodes: Mutex::default(), synced: watch::Sender::new(false) };
+        assert_eq!(shared.named("n1", "default"), None);
+        for (map, phase) in [("a", "Pending"), ("a", "Running"), ("b", "Running")] {
+            let pod = json!({"metadata": {"name": "p", "namespace": "default", "uid": "u"}, "status": {"phase": phase},
+                "spec": {"nodeName": "n1", "containers": [], "volumes": [{"name": "v", "configMap": {"name": map}}]}});
+            let new: Arc<Pod> = Arc::new(serde_json::from_value(pod).unwrap());
+            shared.take(InformerEvent::Applied { new, old: None });
+            assert_eq!(shared.named("n1", "default"), Some([(Referred::ConfigMap, map.to_owned())].into()));
+        }
+        assert_eq!(shared.named("n1", "other"), None);
+    }
+}

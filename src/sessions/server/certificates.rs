@@ -1,0 +1,92 @@
+//! Which certificates a node may have: those of the Ingresses that it serves. It gets a Secret if an Ingress of this cluster's class names it, and
+//! keeps it in its memory alone.
+//!
+//! Part of what `session` lets a node see.
+use std::collections::BTreeSet;
+
+use k8s_openapi::api::core::v1::{Node, Secret};
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+
+use phalanx_api::Status;
+use phalanx_network::ingress::INGRESS_LABEL;
+use phalanx_network::ingress::routes::{class_of, is_ours, secrets_of};
+use phalanx_objects::{ListOptions, Registry};
+
+const TLS: &str = "kubernetes.io/tls";
+
+/// The Secrets of type `kubernetes.io/tls` that Ingresses of this cluster's class name in a namespace; none for a node that serves no
+/// Ingress.
+pub(super) async fn certificates(registry: &Registry, node: &str, namespace: &str) -> Result<BTreeSet<String>, Status> {
+    let serves =
+        |node: Node| node.metadata.labels.is_some_and(|of| of.get(INGRESS_LABEL).is_some_and(|on| on == "true"));
+    let mut found = BTreeSet::new();
+    if !registry.api::<Node>().get_local(None, node).await.is_ok_and(serves) {
+        return Ok(found);
+    }
+    let local = ListOptions { resource_version: "0".to_owned(), ..ListOptions::default() };
+    for ingress in registry.api::<Ingress>().list(Some(namespace), &local).await? {
+        let Some(class) = class_of(&ingress) else { continue };
+        if !registry.api::<IngressClass>().get_local(None, class).await.is_ok_and(|class| is_ours(&class)) {
+            continue;
+        }
+        for name in secrets_of(&ingress) {
+            let secret = registry.api::<Secret>().get_local(Some(namespace), name).await;
+            if secret.is_ok_and(|secret| secret.type_.as_deref() == Some(TLS)) {
+                found.insert(name.to_owned());
+            }
+        }
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use serde_json::{Value, json};
+
+    use super::*;
+    use phalanx_api::Kinds;
+    use phalanx_objects::WriteOptions;
+    use phalanx_store::store_of_one;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn only_a_node_that_serves_ingresses_has_their_certificates() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store_of_one(dir.path()).await.unwrap();
+        let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
+        registry.ensure_bootstrap().await.unwrap();
+        let node = |name: &str, serves: &str| json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": {INGRESS_LABEL: serves}}});
+        let secret = |name: &str, kind: &str| {
+            let data = if kind == TLS { json!({"tls.crt": "", "tls.key": ""}) } else { json!({"a": ""}) };
+            json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "type": kind, "data": data})
+        };
+        let ingress = |name: &str, class: Value, secret: &str| {
+            let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+            let spec = json!({"ingressClassName": class, "defaultBackend": backend, "tls": [{"secretName": secret}]});
+            json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": name}, "spec": spec})
+        };
+        for object in [
+            node("n1", "true"),
+            node("n2", "false"),
+            secret("shown", TLS),
+            secret("other", TLS),
+            secret("password", "Opaque"),
+            secret("unnamed", TLS),
+            // Without a class it gets the default one, which is ours.
+            ingress("a", Value::Null, "shown"),
+            ingress("b", "other".into(), "other"),
+            ingress("c", "phalanx".into(), "password"),
+        ] {
+            let kind = registry.kinds().of(&object).expect("served").clone();
+            let namespace = kind.namespaced.then_some("default");
+            registry.create(&kind, namespace, object, &WriteOptions::default()).await.unwrap();
+        }
+        let seen = certificates(&registry, "n1", "default").await.unwrap();
+        assert_eq!(seen, BTreeSet::from(["shown".to_owned()]));
+        for (node, namespace) in [("n2", "default"), ("n3", "default"), ("n1", "kube-system")] {
+            assert!(certificates(&registry, node, namespace).await.unwrap().is_empty(), "{node} in {namespace}");
+        }
+        store.shutdown().await;
+    }
+}

@@ -1,0 +1,148 @@
+//! A server's end of the feed: streams to agents, and the answer to "does anybody still send to this pod?".
+//!
+//! ```text
+//!   agent that stops a pod ── Withdrawn ──▶ leader: wait until no slice has the pod as ready, at revision R
+//!                                             ├── AppliedBy R ──▶ every server: which of my followers go by R?
+//!                                             └── all nodes that hold their lease among them: answer
+//! ```
+//! Must never hold up a pod's end for longer than it was asked to: at most a second of the pod's grace. Made once on each server by `cluster`.
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, SinkExt, StreamExt};
+use phalanx_transport::{RecvStream, SendStream, Transport};
+use tokio::io::AsyncReadExt;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::codec::{FramedWrite, LengthDelimitedCodec};
+
+use super::hub::{Hub, Subscription};
+use crate::feed::{AppliedBy, FEED_PATH, FRAME_BYTES_MAX, Hello, Withdrawn};
+use phalanx_objects::Registry;
+
+/// How long an agent waits for a server that is behind it, in milliseconds, before it is sent away.
+const CATCH_UP_MS: u64 = 2_000;
+/// No question is answered later than this, whatever was asked, in milliseconds.
+const QUESTION_MS_MAX: u64 = 5_000;
+/// The pause before the servers are asked again about followers that are just moving between them, in milliseconds.
+const ASK_AGAIN_MS: u64 = 10;
+
+/// The nodes whose tables count: those that hold their lease. Of use on the leader.
+pub type Holders = Arc<dyn Fn() -> Vec<String> + Send + Sync>;
+
+/// Serves the feed for as long as it lives.
+#[derive(Clone)]
+pub struct FeedServer {
+    hub: Hub,
+    transport: Transport,
+    servers: watch::Receiver<Vec<String>>,
+    holders: Holders,
+}
+
+impl FeedServer {
+    /// Serves on the transport, from this server's own replica.
+    pub fn start(
+        transport: &Transport,
+        registry: Registry,
+        servers: watch::Receiver<Vec<String>>,
+        holders: Holders,
+    ) -> Self {
+        let server = Self { hub: Hub::start(registry), transport: transport.clone(), servers, holders };
+        let hub = server.hub.clone();
+        transport.serve_stream(FEED_PATH, move |peer, header, send, recv| {
+            let hub = hub.clone();
+            async move {
+                let Ok(Hello { revision }) = serde_json::from_slice(&header) else { return };
+                if !hub.reached(revision, Instant::now() + Duration::from_millis(CATCH_UP_MS)).await {
+                    return tracing::debug!(node = %peer.node, revision, "an agent knows more than this server");
+                }
+                let ended = stream(hub.subscribe(&peer.node), send, recv).await;
+                tracing::debug!(node = %peer.node, error = ?ended.err(), "a feed ended");
+            }
+        });
+        let hub = server.hub.clone();
+        transport.serve(FEED_PATH, move |_, AppliedBy { revision, within_ms }| {
+            let hub = hub.clone();
+            async move { Ok(hub.applied(revision, deadline(within_ms)).await) }
+        });
+        let leader = server.clone();
+        transport.serve(FEED_PATH, move |_, Withdrawn { uid, within_ms }| {
+            let leader = leader.clone();
+            async move { Ok(leader.withdrawn(&uid, deadline(within_ms)).await) }
+        });
+        server
+    }
+
+    async fn withdrawn(&self, uid: &str, deadline: Instant) -> bool {
+        let Some(revision) = self.hub.unready(uid, deadline).await else { return false };
+        loop {
+            let applied = self.applied(revision, deadline).await;
+            if (self.holders)().iter().all(|node| applied.contains(node)) {
+                return true;
+            }
+            if Instant::now() >= deadline {
+                return false;
+            }
+            tokio::time::sleep(Duration::from_millis(ASK_AGAIN_MS)).await;
+        }
+    }
+
+    /// The nodes that go by everything up to a revision, whichever server they follow. Returns as soon as they are enough.
+    async fn applied(&self, revision: u64, deadline: Instant) -> BTreeSet<String> {
+        let within = deadline.saturating_duration_since(Instant::now());
+        let question = AppliedBy { revision, within_ms: within.as_millis() as u64 };
+        let own = self.hub.applied(revision, deadline).boxed();
+        let mut answers = FuturesUnordered::from_iter([own]);
+        for server in self.servers.borrow().iter().filter(|server| ***server != **self.transport.node()) {
+            // What a server that is gone had followers of is with another by now, or will be.
+            if self.transport.is_connected(server) {
+                let answer = self.transport.ask(server, FEED_PATH, &question, within);
+                answers.push(answer.map(Result::unwrap_or_default).boxed());
+            }
+        }
+        let mut applied = BTreeSet::new();
+        while let Some(nodes) = answers.next().await {
+            applied.extend(nodes);
+            if (self.holders)().iter().all(|node| applied.contains(node)) {
+                break;
+            }
+        }
+        applied
+    }
+}
+
+fn deadline(within_ms: u64) -> Instant {
+    Instant::now() + Duration::from_millis(within_ms.min(QUESTION_MS_MAX))
+}
+
+async fn stream(mut to: Subscription, send: SendStream, mut recv: RecvStream) -> std::io::Result<()> {
+    let codec = LengthDelimitedCodec::builder().max_frame_length(FRAME_BYTES_MAX).new_codec();
+    let mut frames: FramedWrite<_, LengthDelimitedCodec> = FramedWrite::new(send, codec);
+    // A revision that has come in part must not be lost when something else happens first.
+    let (acks, mut applied) = watch::channel(0_u64);
+    let reading = async move {
+        loop {
+            acks.send_replace(recv.read_u64().await?);
+        }
+    };
+    tokio::pin!(reading);
+    loop {
+        tokio::select! {
+            ended = &mut reading => return ended,
+            _ = applied.changed() => to.applied(*applied.borrow_and_update()),
+            batch = to.batches.recv() => {
+                // Not finished: the agent is to see an end that was not meant, and to come back.
+                let Some(batch) = batch else { return Ok(()) };
+                for frame in batch.iter() {
+                    frames.feed(frame.clone()).await?;
+                }
+                if to.batches.is_empty() {
+                    SinkExt::<Bytes>::flush(&mut frames).await?;
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,471 @@
+//! One actor for each node of the cluster, on the leader: writes down what its lease says.
+//!
+//! ```text
+//!   held ──▶ no taint, Ready as the agent reports; its Lease object is renewed
+//!   away ──▶ tainted against new pods, unknown, its pods stay (the node controller decides on them)
+//!   lost ──▶ tainted NoExecute as well; the pods that were fenced by its lease are removed
+//! ```
+//! Must never decide whether a node is lost: that is the lease table's. An actor that is restarted looks its standing up
+//! again, so nothing is forgotten with it. Started by `cluster` as a child of `control/nodes`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference};
+use parking_lot::Mutex;
+use phalanx_actors::{Actor, Backoff, ChildSpec, Ctx, Exit, Handler, Message, Reply};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::assignments::Assignments;
+use super::memories;
+use super::session::WRITE_TRIES;
+use phalanx_api::Status;
+use phalanx_controllers::nodes::core::is_away;
+use phalanx_controllers::nodes::{node_away, node_back, node_lost, remember_loss};
+use phalanx_objects::{Api, EventType, ObjectRef, Recorder, Registry, WriteOptions};
+use phalanx_pods::{is_finished, is_given_up};
+
+/// kubelet's `nodeLeaseDurationSeconds`.
+const LEASE_DURATION_S: i32 = 40;
+/// kubelet renews after a quarter of that.
+const LEASE_RENEWAL: Duration = Duration::from_secs(10);
+/// The pause before a write that failed is tried again.
+const RETRY: Duration = Duration::from_millis(50);
+/// Kubernetes' namespace of the nodes' Lease objects.
+const LEASE_NAMESPACE: &str = "kube-node-lease";
+
+/// Who says so in events: Kubernetes' node lifecycle controller.
+const COMPONENT: &str = "node-controller";
+
+/// What the lease table says of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    Held,
+    /// It is silent, and may be alive.
+    Away,
+    Lost,
+}
+
+/// The standing of every node in one term, kept by whoever hears the lease table, and what of it is written down.
+#[derive(Clone)]
+pub struct Standings(Arc<StandingsInner>);
+
+#[derive(Default)]
+struct StandingsInner {
+    nodes: Mutex<BTreeMap<String, Stand>>,
+    written: watch::Sender<()>,
+    /// How often the lease table has said that a node is lost, as far as that was heard.
+    losses: watch::Sender<u64>,
+}
+
+#[derive(Default)]
+struct Stand {
+    is: Option<Standing>,
+    written: Option<Standing>,
+    /// The lease table has spoken of it in this term.
+    is_heard: bool,
+}
+
+impl Standings {
+    /// As the term finds the nodes.
+    pub fn new(nodes: impl IntoIterator<Item = (String, Standing)>) -> Self {
+        let nodes = nodes.into_iter().map(|(name, is)| (name, Stand { is: Some(is), ..Stand::default() })).collect();
+        Self(Arc::new(StandingsInner { nodes: Mutex::new(nodes), ..StandingsInner::default() }))
+    }
+
+    /// What the lease table has said since. Each loss is to be set once.
+    pub fn set(&self, node: &str, standing: Standing) {
+        {
+            let mut nodes = self.0.nodes.lock();
+            let stand = nodes.entry(node.to_owned()).or_default();
+            (stand.is, stand.is_heard) = (Some(standing), true);
+            if standing == Standing::Lost {
+                // Nobody is let in by what was written before, however short the loss was.
+                stand.written = None;
+            }
+        }
+        if standing == Standing::Lost {
+            // Last: whoever waits for this loss must find it.
+            self.0.losses.send_modify(|losses| *losses += 1);
+        }
+    }
+
+    /// Whether all that is known of the node is how the term found it.
+    fn is_unheard(&self, node: &str) -> bool {
+        self.0.nodes.lock().get(node).is_some_and(|stand| !stand.is_heard)
+    }
+
+    /// An earlier leader has written that the node is away. So it is, unless the lease table knows better by now.
+    fn found_away(&self, node: &str) {
+        if let Some(stand) = self.0.nodes.lock().get_mut(node).filter(|stand| !stand.is_heard) {
+            stand.is = Some(Standing::Away);
+        }
+    }
+
+    /// The node has left the cluster for good.
+    pub fn forget(&self, node: &str) {
+        self.0.nodes.lock().remove(node);
+    }
+
+    /// Waits until the node holds its lease and the store says so: until then its pods may still be on their way to others. `losses` is how many the
+    /// lease table has told of by now. The last may be of this very node, which is back before anybody has heard here that it was lost.
+    pub async fn held(&self, node: &str, losses: u64) {
+        // The sender lives as long as we do.
+        let _ = self.0.losses.subscribe().wait_for(|heard| *heard >= losses).await;
+        let mut written = self.0.written.subscribe();
+        loop {
+            let held = self
+                .0
+                .nodes
+                .lock()
+                .get(node)
+                .is_some_and(|stand| stand.is == Some(Standing::Held) && stand.written == Some(Standing::Held));
+            // The sender lives as long as we do.
+            if held || written.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn wrote(&self, node: &str, standing: Standing) {
+        {
+            let mut nodes = self.0.nodes.lock();
+            let stand = nodes.entry(node.to_owned()).or_default();
+            // What has changed meanwhile is not written yet, also if it changes back.
+            stand.written = (stand.is == Some(standing)).then_some(standing);
+        }
+        self.0.written.send_replace(());
+    }
+
+    fn is_written(&self, node: &str) -> bool {
+        self.0.nodes.lock().get(node).is_some_and(|stand| stand.written.is_some())
+    }
+
+    /// A node that nobody has spoken of counts as there.
+    pub fn is(&self, node: &str) -> Standing {
+        self.0.nodes.lock().get(node).and_then(|stand| stand.is).unwrap_or(Standing::Held)
+    }
+}
+
+/// Those of these nodes that an earlier leader has found away, as far as this server has it.
+pub fn found_away<'a>(registry: &Registry, names: impl Iterator<Item = &'a str>) -> Vec<String> {
+    let nodes = registry.api::<Node>();
+    let found = |name: &&str| nodes.get_at_once(None, name).is_some_and(|node| is_away(&node));
+    names.filter(found).map(str::to_owned).collect()
+}
+
+/// What a node's actor needs.
+#[derive(Clone)]
+pub struct NodeDeps {
+    pub registry: Registry,
+    pub recorder: Recorder,
+    pub assignments: Assignments,
+    pub standings: Standings,
+    /// Where writes run.
+    pub runtime: Handle,
+}
+
+impl NodeDeps {
+    /// Remembers the loss of a node, and which of its pods went with it.
+    async fn remember(&self, node: &str, pods: &[Arc<Pod>]) {
+        if let Ok(node) = self.registry.api::<Node>().get_local(None, node).await {
+            let message = memories::of_node(pods.iter().filter(|pod| !is_finished(pod)).count());
+            self.recorder.remember(&node, memories::LOST, &message, COMPONENT);
+        }
+        remember_loss(&self.registry, &self.recorder, pods).await;
+    }
+
+    /// An event on the node itself, with kubelet's and the node controller's words.
+    fn tell(&self, node: &str, reason: &str) {
+        let about = ObjectRef {
+            api_version: "v1".to_owned(),
+            kind: "Node".to_owned(),
+            name: node.to_owned(),
+            // Kubernetes' convention for nodes, by which `kubectl describe` finds them.
+            uid: node.to_owned(),
+            ..ObjectRef::default()
+        };
+        let message = format!("Node {node} status is now: {reason}");
+        self.recorder.record(&about, EventType::Normal, reason, &message, COMPONENT);
+    }
+}
+
+/// The child of `control/nodes` for one node.
+pub fn node_child(node: &str, deps: &NodeDeps) -> ChildSpec {
+    let (name, deps) = (node.to_owned(), deps.clone());
+    ChildSpec::actor(node, move || NodeActor { name: name.clone(), deps: deps.clone(), written: None, writing: false })
+        .backoff(Backoff::default())
+}
+
+/// Writes down the standing of one node.
+pub struct NodeActor {
+    name: String,
+    deps: NodeDeps,
+    /// What the store says, as far as this incarnation has written it.
+    written: Option<Standing>,
+    writing: bool,
+}
+
+/// The standing has changed.
+pub struct Look;
+
+impl Message for Look {
+    type Reply = ();
+}
+
+impl NodeActor {
+    fn look(&mut self, ctx: &mut Ctx<Self>) {
+        let wanted = self.deps.standings.is(&self.name);
+        if self.writing {
+            return;
+        }
+        if self.written == Some(wanted) && self.deps.standings.is_written(&self.name) {
+            return;
+        }
+        self.writing = true;
+        let (deps, node) = (self.deps.clone(), self.name.clone());
+        // Ends with the actor: what a past term decided must not be written later.
+        let write = AbortOnDropHandle::new(self.deps.runtime.spawn(async move {
+            match wanted {
+                Standing::Lost => {
+                    deps.assignments.synced().await;
+                    let mut pods = deps.assignments.pods(&node);
+                    // What only a finalizer keeps was lost before, and would be again at each look.
+                    pods.retain(|pod| !is_given_up(pod));
+                    let loss = node_lost(&deps.registry, &node, pods.clone()).await?;
+                    tracing::info!(node, pods = loss.evicted, "removed the fenced pods of a lost node");
+                    if loss.marked || loss.evicted > 0 {
+                        deps.remember(&node, &pods).await;
+                    }
+                    if loss.marked {
+                        let active = pods.iter().filter(|pod| !is_finished(pod)).count();
+                        deps.registry.figures().record(|| {
+                            metrics::counter!(description: "Pods that lost nodes had", "phalanx_failover_pods_total")
+                                .increment(active as u64);
+                        });
+                        deps.tell(&node, "NodeNotReady");
+                        for pod in &pods {
+                            let about = ObjectRef::of_typed(&**pod);
+                            let text = format!("Node {node} is lost");
+                            deps.recorder.record(&about, EventType::Warning, "NodeNotReady", &text, COMPONENT);
+                        }
+                    }
+                }
+                Standing::Away => {
+                    if node_away(&deps.registry, &node).await? {
+                        tracing::info!(node, "a node is suspect: it gets no new pods");
+                        deps.tell(&node, "NodeNotReady");
+                    }
+                }
+                Standing::Held => {
+                    let nodes = deps.registry.api::<Node>();
+                    // That it is away stays written until somebody hears of it, whoever leads.
+                    if deps.standings.is_unheard(&node) && is_away(&nodes.get_local(None, &node).await?) {
+                        deps.standings.found_away(&node);
+                        return Ok(Standing::Away);
+                    }
+                    if node_back(&deps.registry, &node).await? {
+                        deps.tell(&node, "NodeReady");
+                    }
+                }
+            }
+            Ok(wanted)
+        }));
+        ctx.pipe(write, move |this, result, ctx| {
+            this.writing = false;
+            let result = result.unwrap_or_else(|error| Err(Status::internal(error)));
+            match result {
+                Ok(written) => {
+                    this.wrote(written);
+                    this.look(ctx);
+                }
+                // It has not registered yet: there is nothing to write on.
+                Err(status) if status.http_code() == 404 => this.wrote(wanted),
+                Err(status) => {
+                    tracing::warn!(node = this.name, ?wanted, %status, "cannot write down a node's standing; trying again");
+                    ctx.send_after(RETRY, Look);
+                }
+            }
+        });
+    }
+
+    fn wrote(&mut self, standing: Standing) {
+        self.written = Some(standing);
+        self.deps.standings.wrote(&self.name, standing);
+    }
+
+    fn renew(&mut self, ctx: &mut Ctx<Self>) {
+        if self.deps.standings.is(&self.name) == Standing::Held {
+            let (registry, node) = (self.deps.registry.clone(), self.name.clone());
+            let renewal = self.deps.runtime.spawn(async move { renew(&registry, &node).await });
+            ctx.pipe(renewal, |this, result, _| {
+                if let Ok(Err(status)) = result {
+                    tracing::debug!(node = this.name, %status, "the Lease object of a node was not renewed");
+                }
+            });
+        }
+    }
+}
+
+impl Actor for NodeActor {
+    fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
+        self.look(ctx);
+        self.renew(ctx);
+        ctx.interval(LEASE_RENEWAL, |this: &mut Self, ctx| {
+            this.renew(ctx);
+            // What somebody else has written over it, such as a leader of before, is put right.
+            this.written = None;
+            this.look(ctx);
+        });
+        Ok(())
+    }
+}
+
+impl Handler<Look> for NodeActor {
+    fn handle(&mut self, _: Look, ctx: &mut Ctx<Self>) -> Reply<()> {
+        self.look(ctx);
+        ().into()
+    }
+}
+
+/// Renews the Lease object, or makes it, for clients that look there. Phalanx itself goes by the leases on the wire.
+pub(super) async fn renew(registry: &Registry, name: &str) -> Result<(), Status> {
+    let mut tries = 1;
+    loop {
+        match write_lease(registry, name).await {
+            // That of a deleted node of this name goes after it, maybe just now.
+            Err(status) if matches!(status.http_code(), 404 | 409) && tries < WRITE_TRIES => tries += 1,
+            written => return written,
+        }
+    }
+}
+
+async fn write_lease(registry: &Registry, name: &str) -> Result<(), Status> {
+    let node = match registry.api::<Node>().get_local(None, name).await {
+        Ok(node) => node,
+        Err(status) if status.http_code() == 404 => return Ok(()),
+        Err(status) => return Err(status),
+    };
+    let options = WriteOptions { field_manager: Some("kubelet".to_owned()), ..WriteOptions::default() };
+    let leases: Api<Lease> = registry.api();
+    let spec = LeaseSpec {
+        holder_identity: Some(name.to_owned()),
+        lease_duration_seconds: Some(LEASE_DURATION_S),
+        renew_time: Some(MicroTime(Timestamp::now())),
+        ..LeaseSpec::default()
+    };
+    let owner = OwnerReference {
+        api_version: "v1".to_owned(),
+        kind: "Node".to_owned(),
+        name: name.to_owned(),
+        uid: node.metadata.uid.unwrap_or_default(),
+        ..OwnerReference::default()
+    };
+    let owners = Some(vec![owner]);
+    match leases.get_local(Some(LEASE_NAMESPACE), name).await {
+        Ok(mut lease) => {
+            lease.metadata.owner_references = owners;
+            lease.spec = Some(spec);
+            leases.update(&lease, &options).await.map(drop)
+        }
+        Err(status) if status.http_code() == 404 => {
+            let metadata = ObjectMeta {
+                name: Some(name.to_owned()),
+                namespace: Some(LEASE_NAMESPACE.to_owned()),
+                owner_references: owners,
+                ..ObjectMeta::default()
+            };
+            leases.create(None, &Lease { metadata, spec: Some(spec) }, &options).await.map(drop)
+        }
+        Err(status) => Err(status),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::FutureExt;
+    use phalanx_actors::{Strategy, SupervisorSpec, System};
+
+    use super::*;
+    use phalanx_api::Kinds;
+    use phalanx_controllers::watches::Hub;
+    use phalanx_store::store_of_one;
+
+    #[test]
+    fn a_node_that_is_back_before_anybody_has_heard_that_it_was_lost_waits_for_what_becomes_of_its_pods() {
+        let standings = Standings::new([("n1".to_owned(), Standing::Held), ("n2".to_owned(), Standing::Lost)]);
+        standings.wrote("n1", Standing::Held);
+        assert!(standings.held("n1", 0).now_or_never().is_some());
+
+        // The lease table has said that it is lost, and then that it is back. Neither was heard yet.
+        let mut opened = pin!(standings.held("n1", 1));
+        assert!(opened.as_mut().now_or_never().is_none(), "its pods are about to be replaced");
+        standings.set("n1", Standing::Lost);
+        assert!(opened.as_mut().now_or_never().is_none());
+        standings.wrote("n1", Standing::Lost);
+        standings.set("n1", Standing::Held);
+        assert!(opened.as_mut().now_or_never().is_none(), "nobody has taken back what was written of it");
+        standings.wrote("n1", Standing::Held);
+        assert!(opened.as_mut().now_or_never().is_some());
+    }
+
+    /// What the next leader begins with, and the actor of `n1` in its term.
+    async fn term(system: &System, nth: &str, registry: &Registry, heard: Option<Standing>) -> Standings {
+        let (runtime, standings) = (Handle::current(), Standings::new([("n1".to_owned(), Standing::Held)]));
+        if let Some(heard) = heard {
+            standings.set("n1", heard);
+        }
+        let deps = NodeDeps {
+            registry: registry.clone(),
+            recorder: Recorder::start(registry.clone()),
+            assignments: Assignments::start(&Hub::start(registry, &runtime), &runtime),
+            standings: standings.clone(),
+            runtime,
+        };
+        let nodes = SupervisorSpec::new(nth, Strategy::OneForOne).child(node_child("n1", &deps));
+        system.start(nodes).await.unwrap();
+        standings
+    }
+
+    async fn written(standings: &Standings, standing: Standing) {
+        let mut changes = standings.0.written.subscribe();
+        let written = changes.wait_for(|_| standings.0.nodes.lock()["n1"].written == Some(standing));
+        tokio::time::timeout(Duration::from_secs(60), written).await.expect("in time").expect("it is written");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn that_a_node_is_away_stays_written_when_the_leader_changes_until_it_is_heard_of() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store_of_one(dir.path()).await.unwrap();
+        let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
+        registry.ensure_bootstrap().await.unwrap();
+        let nodes = registry.api::<Node>();
+        let metadata = ObjectMeta { name: Some("n1".to_owned()), ..ObjectMeta::default() };
+        nodes.create(None, &Node { metadata, ..Node::default() }, &WriteOptions::default()).await.unwrap();
+        let is_away = async || is_away(&nodes.get(None, "n1").await.unwrap());
+        let system = System::builder("n2").build().unwrap();
+
+        let first = term(&system, "first", &registry, Some(Standing::Away)).await;
+        written(&first, Standing::Away).await;
+        assert!(is_away().await);
+        system.supervisor("first").unwrap().stop().await;
+
+        let second = term(&system, "second", &registry, None).await;
+        written(&second, Standing::Away).await;
+        assert!(is_away().await);
+        second.set("n1", Standing::Held);
+        system.named::<NodeActor>("second/n1").tell(Look).unwrap();
+        written(&second, Standing::Held).await;
+        assert!(!is_away().await);
+        system.shutdown().await;
+        store.shutdown().await;
+    }
+}

@@ -1,0 +1,771 @@
+//! The leader's end of the sessions.
+//!
+//! Must never let a node speak for another (Kubernetes' NodeRestriction and node authoriser): the peer's certificate says
+//! who asks. A node sees a ConfigMap or a Secret only if a pod on it names the object (`plane::references`), and cannot give itself labels that
+//! pods are placed by (`restriction`). Made once on each server by `cluster`, and opened while that server leads.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::SinkExt;
+use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeStatus, PersistentVolume, Pod, Secret};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use parking_lot::{Mutex, RwLock};
+use phalanx_transport::{SendStream, Transport};
+use serde::Serialize;
+use serde_bytes::ByteBuf;
+use tokio::sync::{mpsc, watch};
+use tokio_util::codec::{FramedWrite, LengthDelimitedCodec};
+
+use super::assignments::Assignments;
+use super::certificates::certificates;
+use super::memories;
+use super::node::{Standing, Standings, renew};
+use super::restriction::{NodeRestriction, keeps_nodes_apart};
+use crate::session::{
+    ASSIGNMENT_FRAME_BYTES_MAX, ASSIGNMENTS_PATH, AgentEvent, Frame, Request, SESSION_PATH, SessionCall,
+};
+use phalanx_agent_api::references::{Referred, is_mirror};
+use phalanx_agent_api::{
+    AssignmentEvent, EventType, IssuedToken, PodId, PodReport, ReportOutcome, SourceKind, keep_extended,
+    keep_transitions,
+};
+use phalanx_api::meta::STARTED_BY;
+use phalanx_api::{Status, runtime_class, typed, typed_of, typed_text};
+use phalanx_controllers::nodes::core::is_lost;
+use phalanx_controllers::pods::is_active;
+use phalanx_controllers::serviceaccounts::{DEFAULT, ROOT_CERTIFICATE};
+use phalanx_objects::{
+    self as registry, Api, ApiObject, DeleteOptions, Informer, InformerEvent, InformerEvents, ObjectRef, Recorder,
+    Registry, StatusReport, TokenOrder, WriteOptions,
+};
+use phalanx_pods::{is_given_up, must_run_once};
+
+/// How often a write is tried again because somebody else wrote in between.
+pub(super) const WRITE_TRIES: usize = 8;
+/// An event that happened more often than this between two reports counts as this often.
+const EVENT_REPEATS_MAX: u32 = 16;
+/// How long an agent waits for its stream, or a new node for what every cluster has, before it asks again.
+const OPEN_DEADLINE: Duration = Duration::from_secs(10);
+/// What kubectl shows as the role of a server's node.
+pub const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
+const NOT_LEADER: &str = "this server does not lead";
+
+/// What serves sessions during one term.
+#[derive(Clone)]
+pub struct Desk {
+    pub registry: Registry,
+    pub recorder: Recorder,
+    pub assignments: Assignments,
+    /// The leader's copy: each node asks for its own again and again.
+    pub volumes: Informer<PersistentVolume>,
+    pub standings: Standings,
+    /// How many losses the lease table has told of by now. The standings follow it, as soon as they can.
+    pub losses: Arc<dyn Fn() -> u64 + Send + Sync>,
+    /// Raft's term.
+    pub term: u64,
+    /// Whether a node is a server.
+    pub is_server: Arc<dyn Fn(&str) -> bool + Send + Sync>,
+    /// Whether a machine only votes. It has a node's certificate, and must not come by pods and their Secrets with it.
+    pub is_witness: Arc<dyn Fn(&str) -> bool + Send + Sync>,
+    /// What nodes have said of themselves in this term.
+    pub registered: Registered,
+    /// Whether there is what every cluster has: whoever begins the term makes it.
+    pub is_made: watch::Receiver<bool>,
+}
+
+/// The nodes as their agents have registered them, by name.
+pub type Registered = Arc<Mutex<BTreeMap<String, Node>>>;
+
+/// Serves the sessions of all agents while it is open.
+#[derive(Clone, Default)]
+pub struct SessionServer(Arc<RwLock<Option<Arc<Desk>>>>);
+
+impl SessionServer {
+    /// Serves on the transport; refuses until [`SessionServer::open`].
+    pub fn start(transport: &Transport) -> Self {
+        let server = Self::default();
+        let calls = server.clone();
+        transport.serve(SESSION_PATH, move |peer, call: SessionCall| {
+            let server = calls.clone();
+            async move { server.answer(&peer.node, &call.body).await }
+        });
+        let streams = server.clone();
+        transport.serve_stream(ASSIGNMENTS_PATH, move |peer, _, send, _recv| {
+            let server = streams.clone();
+            async move { server.assign(&peer.node, 0, send).await }
+        });
+        server
+    }
+
+    /// Answers a request of this node.
+    pub(super) async fn answer(&self, node: &str, body: &[u8]) -> Result<ByteBuf, String> {
+        self.desk().ok_or(NOT_LEADER)?.answer(node, body).await
+    }
+
+    /// Sends this node its assignments, until the session ends, if this server leads in `term` or a later one.
+    pub(super) async fn assign(&self, node: &str, term: u64, send: SendStream) {
+        let Some(desk) = self.desk().filter(|desk| desk.term >= term && !(desk.is_witness)(node)) else { return };
+        // The desk is not kept: its end is the stream's end.
+        let Ok(events) = tokio::time::timeout(OPEN_DEADLINE, desk.open(node)).await else { return };
+        drop(desk);
+        if let Err(error) = stream(events, send).await {
+            tracing::debug!(node, %error, "a session ended");
+        }
+    }
+
+    /// This server leads: sessions are served from now on.
+    pub fn open(&self, desk: Desk) {
+        *self.0.write() = Some(Arc::new(desk));
+    }
+
+    /// It leads no more. Open streams end as soon as the term's parts are dropped.
+    pub fn close(&self) {
+        *self.0.write() = None;
+    }
+
+    /// How many pods of a node have not ended; `None` on a server that does not lead.
+    pub fn pods(&self, node: &str) -> Option<usize> {
+        let pods = self.desk()?.assignments.pods(node);
+        Some(pods.iter().filter(|pod| is_active(pod)).count())
+    }
+
+    /// The node has left the cluster for good.
+    pub fn forget(&self, node: &str) {
+        if let Some(desk) = self.desk() {
+            desk.registered.lock().remove(node);
+        }
+    }
+
+    /// Registers each node again whose object somebody deletes while it lives, until the events or the term end.
+    pub async fn keep_registered(self, mut nodes: InformerEvents<Node>) {
+        while let Some(event) = nodes.recv().await {
+            let InformerEvent::Deleted(node) = event else { continue };
+            let (Some(desk), Some(name)) = (self.desk(), node.metadata.name.clone()) else { continue };
+            let known = desk.registered.lock().get(&name).cloned();
+            let Some(known) = known.filter(|_| desk.standings.is(&name) == Standing::Held) else { continue };
+            match desk.register(&name, known).await {
+                Ok(()) => tracing::info!(node = name, "registered again: somebody had deleted it while it lives"),
+                // Its next session does it.
+                Err(status) => tracing::warn!(node = name, %status, "cannot register a node again"),
+            }
+        }
+    }
+
+    fn desk(&self) -> Option<Arc<Desk>> {
+        self.0.read().clone()
+    }
+}
+
+async fn stream(mut events: mpsc::Receiver<AssignmentEvent>, send: SendStream) -> std::io::Result<()> {
+    let codec = LengthDelimitedCodec::builder().max_frame_length(ASSIGNMENT_FRAME_BYTES_MAX).new_codec();
+    let mut frames: FramedWrite<_, LengthDelimitedCodec> = FramedWrite::new(send, codec);
+    while let Some(event) = events.recv().await {
+        match event {
+            AssignmentEvent::Snapshot(pods) => {
+                frames.feed(encode(&Frame::<&Pod>::Snapshot { pods: pods.len() })?).await?;
+                for pod in pods {
+                    frames.feed(encode(&Frame::Applied(&*pod))?).await?;
+                }
+            }
+            AssignmentEvent::Applied(pod) => frames.feed(encode(&Frame::Applied(&*pod))?).await?,
+            AssignmentEvent::Removed { namespace, name, uid, grace_seconds } => {
+                let removed = Frame::<&Pod>::Removed { namespace, name, uid, grace_seconds };
+                frames.feed(encode(&removed)?).await?;
+            }
+        }
+        // Everything that waits goes in few packets.
+        if events.is_empty() {
+            SinkExt::<Bytes>::flush(&mut frames).await?;
+        }
+    }
+    // Not finished: the agent is to see an end that was not meant, and to come back.
+    Ok(())
+}
+
+fn encode(frame: &impl Serialize) -> std::io::Result<Bytes> {
+    Ok(typed_text(frame)?.into())
+}
+
+impl Desk {
+    /// Opens the stream of a node that holds its lease. A pod that must not run twice is in it only if the store still has it: the index
+    /// may be a moment behind, and what was replaced must not begin again for that moment.
+    async fn open(&self, node: &str) -> mpsc::Receiver<AssignmentEvent> {
+        // Those before it asked. Should it be lost from now on, it is fenced, and takes nothing of this session any more.
+        self.standings.held(node, (self.losses)()).await;
+        self.assignments.synced().await;
+        let pods: Api<Pod> = self.registry.api();
+        for pod in self.assignments.pods(node).iter().filter(|pod| must_run_once(pod)) {
+            let (namespace, name) =
+                (pod.metadata.namespace.as_deref(), pod.metadata.name.as_deref().unwrap_or_default());
+            let stored = pods.get_local(namespace, name).await;
+            if stored.is_ok_and(|stored| stored.metadata.uid == pod.metadata.uid) {
+                continue;
+            }
+            self.assignments.forget(pod);
+        }
+        self.assignments.open(node).await
+    }
+
+    async fn answer(self: Arc<Self>, node: &str, body: &[u8]) -> Result<ByteBuf, String> {
+        let request: Request = typed(body).map_err(|e| format!("not a request: {e}"))?;
+        let node = node.to_owned();
+        if (self.is_witness)(&node) {
+            return Err(format!("{node} is a witness, which runs nothing"));
+        }
+        // Not to stop half way when the asker gives up.
+        let work = tokio::spawn(async move {
+            let value = match request {
+                Request::Register { node: object } => json(&self.register(&node, *object).await?),
+                Request::Report { reports } => json(&self.report(&node, reports).await?),
+                Request::RenewLeases { pods } => json(&self.renew_leases(&node, pods).await?),
+                Request::NodeLabels => {
+                    let node = self.registry.api::<Node>().get(None, &node).await?;
+                    json(&node.metadata.labels.unwrap_or_default())
+                }
+                Request::NodeStatus { status } => json(&self.node_status(&node, *status).await?),
+                Request::PodTerminated { namespace, name, uid } => {
+                    json(&self.pod_terminated(&node, &namespace, &name, &uid).await?)
+                }
+                Request::Mirror { pod } => json(&self.mirror(&node, *pod).await?),
+                Request::ConfigMap { namespace, name } => {
+                    json(&self.fetch::<ConfigMap>(&node, &namespace, &name).await?)
+                }
+                Request::Secret { namespace, name } => json(&self.fetch::<Secret>(&node, &namespace, &name).await?),
+                Request::SourceVersions { of, tokens } => {
+                    let mut versions = self.source_versions(&node, &of).await?;
+                    if tokens {
+                        versions.push(Some(self.registry.token_beginning().await?));
+                    }
+                    json(&versions)
+                }
+                Request::ServiceAccountToken { namespace, pod, uid, audience, seconds } => {
+                    json(&self.token(&node, &namespace, &pod, &uid, audience, seconds).await?)
+                }
+                Request::ClaimedVolume { namespace, claim, made } => {
+                    json(&self.claimed_volume(&node, &namespace, &claim, made).await?)
+                }
+                Request::DoomedVolumes => json(&self.doomed_volumes(&node).await?),
+                Request::VolumeRemoved { name } => json(&self.volume_removed(&node, &name).await?),
+                Request::MadeVolumes => json(&self.made_volumes(&node)?),
+                Request::DeviceClaims { namespace, pod, uid } => {
+                    json(&self.device_claims(&node, &namespace, &pod, &uid).await?)
+                }
+                // In boxes of their own: few nodes ask for them.
+                Request::StorageDrivers { drivers } => json(&Box::pin(self.storage_drivers(&node, &drivers)).await?),
+                Request::DrivenVolume { of } => json(&Box::pin(self.driven_volume(&node, &of)).await?),
+                Request::VolumeExpanded { of } => json(&Box::pin(self.volume_expanded(&node, &of)).await?),
+                Request::Record { events } => {
+                    self.record(&node, &events);
+                    json(&())
+                }
+            };
+            value.map_err(Status::internal)
+        });
+        match work.await {
+            Ok(Ok(bytes)) => Ok(ByteBuf::from(bytes)),
+            Ok(Err(status)) => Err(status.message),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    async fn register(&self, name: &str, mut wanted: Node) -> Result<(), Status> {
+        wanted.metadata.name = Some(name.to_owned());
+        let is_server = (self.is_server)(name);
+        if let Some(labels) = &mut wanted.metadata.labels {
+            // Kubernetes' NodeRestriction: pods go by these labels, so no node may give them to itself.
+            labels.retain(|label, _| match label.split_once('/').map(|(prefix, _)| prefix) {
+                Some("node-role.kubernetes.io") => is_server && label == SERVER_LABEL,
+                _ => !keeps_nodes_apart(label),
+            });
+        }
+        self.registered.lock().insert(name.to_owned(), wanted.clone());
+        let nodes: Api<Node> = self.registry.api();
+        for _ in 0..WRITE_TRIES {
+            let known = match nodes.get(None, name).await {
+                Ok(known) => known,
+                Err(status) if status.http_code() == 404 => {
+                    self.made().await?;
+                    match nodes.create(None, &wanted, &options()).await {
+                        Ok(created) => {
+                            // Tools take a node without its Lease for dead. No webhook is asked: it may wait for this very node.
+                            if let Err(status) = Box::pin(renew(&self.registry.unasked(), name)).await {
+                                // The node's actor makes it with its next renewal.
+                                tracing::debug!(node = name, %status, "a new node has no Lease object yet");
+                            }
+                            created
+                        }
+                        Err(status) if status.http_code() == 409 => continue,
+                        Err(status) => return Err(status),
+                    }
+                }
+                Err(status) => return Err(status),
+            };
+            // What others put on the node stays; what the agent knows better is its own.
+            let mut next = known.clone();
+            let labels = next.metadata.labels.get_or_insert_default();
+            // It may have fewer runtimes than when it last came, and somebody else may have started it.
+            labels.retain(|label, _| label != STARTED_BY && !label.starts_with(runtime_class::NODE_LABEL_PREFIX));
+            labels.extend(wanted.metadata.labels.clone().unwrap_or_default());
+            if next.metadata.labels != known.metadata.labels {
+                // A node that was here before comes back while webhooks are away.
+                match self.registry.unasked().api::<Node>().update(&next, &options()).await {
+                    Ok(_) => {}
+                    Err(status) if status.http_code() == 409 => continue,
+                    Err(status) => return Err(status),
+                }
+            }
+            let status = wanted.status.clone().unwrap_or_default();
+            return self.node_status(name, status).await;
+        }
+        Err(Status::conflict(nodes.kind()?, name, Status::MODIFIED))
+    }
+
+    /// Waits until there is what every cluster has. Whoever sees a node may count on it: on the namespace `default`, for one.
+    async fn made(&self) -> Result<(), Status> {
+        let mut is_made = self.is_made.clone();
+        let made = tokio::time::timeout(OPEN_DEADLINE, is_made.wait_for(|made| *made)).await;
+        match made {
+            Ok(Ok(_)) => Ok(()),
+            _ => Err(Status::service_unavailable("the cluster's first objects are still to be made", 1)),
+        }
+    }
+
+    async fn node_status(&self, name: &str, reported: NodeStatus) -> Result<(), Status> {
+        let kind = self.registry.api::<Node>().kind()?.clone();
+        let written = self.registry.update_status_from(&kind, "", name, |node| {
+            let mut status = reported.clone();
+            if let Ok(known) = typed_of::<NodeStatus>(&node["status"]) {
+                // An agent that was started anew, or has a new leader, does not know since when.
+                keep_transitions(&mut status, &known);
+                keep_extended(&mut status, &known);
+                // Said by who attaches them.
+                status.volumes_attached = known.volumes_attached;
+            }
+            serde_json::to_value(status).map_err(Status::internal)
+        });
+        written.await.map(drop)
+    }
+
+    async fn report(&self, node: &str, reports: Vec<PodReport>) -> Result<Vec<ReportOutcome>, Status> {
+        let kind = self.registry.api::<Pod>().kind()?.clone();
+        let own: BTreeMap<String, Arc<Pod>> =
+            self.assignments.pods(node).into_iter().filter_map(|pod| Some((pod.metadata.uid.clone()?, pod))).collect();
+        let mut outcomes = vec![ReportOutcome::Ok; reports.len()];
+        let (mut written, mut places) = (Vec::new(), Vec::new());
+        for (place, report) in reports.into_iter().enumerate() {
+            // The index may be behind; the newest state has the last word.
+            if !own.contains_key(&report.uid) && !self.runs(node, &report.namespace, &report.name, &report.uid).await? {
+                outcomes[place] = ReportOutcome::Gone;
+                continue;
+            }
+            let before = own.get(&report.uid);
+            let news = before.map(|pod| (pod, memories::of_report(pod, &report)));
+            let status = serde_json::to_value(&report.status).map_err(Status::internal)?;
+            written.push(StatusReport { namespace: report.namespace, name: report.name, uid: report.uid, status });
+            places.push((place, news));
+        }
+        let results = self.registry.update_status_many_while(&kind, written.clone(), || self.leads()).await;
+        for (((place, news), result), report) in places.into_iter().zip(results).zip(written) {
+            match result {
+                Ok(_) => {
+                    let Some((pod, news)) = news else { continue };
+                    for (reason, message) in news {
+                        self.recorder.remember(&**pod, reason, &message, "kubelet");
+                    }
+                }
+                // No such pod, another of the same name, or too many who write to it.
+                Err(status) if matches!(status.http_code(), 404 | 409) => {
+                    if self.runs(node, &report.namespace, &report.name, &report.uid).await? {
+                        return Err(status);
+                    }
+                    outcomes[place] = ReportOutcome::Gone;
+                }
+                Err(status) => return Err(status),
+            }
+        }
+        Ok(outcomes)
+    }
+
+    /// A report that was taken in this term must not be written in a later one, over newer ones of the same agent.
+    fn leads(&self) -> Result<(), Status> {
+        let office = self.registry.store().leadership().borrow().clone();
+        match office.in_office && office.term == self.term {
+            true => Ok(()),
+            false => Err(Status::service_unavailable(NOT_LEADER, 0)),
+        }
+    }
+
+    /// See [`PodLease`](phalanx_api::failover::PodLease). The pods are read after the node, which is read linearizably.
+    async fn renew_leases(&self, node: &str, pods: Vec<PodId>) -> Result<Vec<String>, Status> {
+        let mut renewed = Vec::new();
+        if is_lost(&self.registry.api::<Node>().get(None, node).await?) {
+            return Ok(renewed);
+        }
+        for PodId { namespace, name, uid } in pods {
+            let pod = Status::found(self.registry.api::<Pod>().get_local(Some(&namespace), &name).await)?;
+            if pod.is_some_and(|pod| pod.metadata.uid.as_ref() == Some(&uid) && is_on(&pod, node) && !is_given_up(&pod))
+            {
+                renewed.push(uid);
+            }
+        }
+        Ok(renewed)
+    }
+
+    async fn runs(&self, node: &str, namespace: &str, name: &str, uid: &str) -> Result<bool, Status> {
+        match self.registry.api::<Pod>().get(Some(namespace), name).await {
+            Ok(pod) => Ok(pod.metadata.uid.as_deref() == Some(uid) && is_on(&pod, node)),
+            Err(status) if status.http_code() == 404 => Ok(false),
+            Err(status) => Err(status),
+        }
+    }
+
+    async fn pod_terminated(&self, node: &str, namespace: &str, name: &str, uid: &str) -> Result<(), Status> {
+        // Webhooks were asked when it was deleted; now it has ended.
+        let pods: Api<Pod> = self.registry.unasked().api();
+        let pod = match pods.get(Some(namespace), name).await {
+            Ok(pod) => pod,
+            Err(status) if status.http_code() == 404 => return Ok(()),
+            Err(status) => return Err(status),
+        };
+        if pod.metadata.uid.as_deref() != Some(uid) || !is_on(&pod, node) {
+            return Ok(());
+        }
+        let options =
+            DeleteOptions { grace_period_seconds: Some(0), uid: Some(uid.to_owned()), ..DeleteOptions::default() };
+        match pods.delete(Some(namespace), name, &options).await {
+            Ok(_) => {
+                let on = self.registry.api::<Node>().get_local(None, node).await;
+                let is_cordoned = on.is_ok_and(|on| on.spec.is_some_and(|spec| spec.unschedulable == Some(true)));
+                if let Some(message) = memories::of_end(&pod, is_cordoned) {
+                    self.recorder.remember(&pod, memories::LEFT, &message, "kubelet");
+                }
+                Ok(())
+            }
+            Err(status) if matches!(status.http_code(), 404 | 409) => Ok(()),
+            Err(status) => Err(status),
+        }
+    }
+
+    /// What the node may write itself.
+    pub(super) fn guarded(&self, node: &str, uid: &str) -> Registry {
+        self.registry.guarded(Arc::new(NodeRestriction { node: node.to_owned(), uid: uid.to_owned() }))
+    }
+
+    /// Shows a static pod of the node.
+    async fn mirror(&self, node: &str, mut pod: Pod) -> Result<(), Status> {
+        let owner = self.registry.api::<Node>().get_local(None, node).await?;
+        let uid = owner.metadata.uid.unwrap_or_default();
+        pod.metadata.owner_references = Some(vec![OwnerReference {
+            api_version: "v1".to_owned(),
+            kind: "Node".to_owned(),
+            name: node.to_owned(),
+            uid: uid.clone(),
+            controller: Some(true),
+            ..OwnerReference::default()
+        }]);
+        let namespace = pod.metadata.namespace.clone();
+        match self.guarded(node, &uid).api::<Pod>().create(namespace.as_deref(), &pod, &options()).await {
+            Err(status) if status.http_code() != 409 => Err(status),
+            _ => Ok(()),
+        }
+    }
+
+    /// The ConfigMaps and Secrets that a node may see in one namespace: those that its pods name (Kubernetes' node authoriser), and the
+    /// certificates of Ingresses that it serves. What is not there and what may not be seen look the same.
+    async fn named(&self, node: &str, namespace: &str) -> Result<BTreeSet<(Referred, String)>, Status> {
+        let of_pods = self.assignments.named(node, namespace);
+        // Every pod is given the certificate of the API.
+        let given = of_pods.is_some().then(|| (Referred::ConfigMap, ROOT_CERTIFICATE.to_owned()));
+        let mut named = of_pods.unwrap_or_default();
+        named.extend(given);
+        let certificates = certificates(&self.registry, node, namespace).await?;
+        named.extend(certificates.into_iter().map(|name| (Referred::Secret, name)));
+        Ok(named)
+    }
+
+    /// Asked every few seconds by each node: the pods are gone through once, and the leader's own state answers.
+    async fn source_versions(
+        &self,
+        node: &str,
+        of: &[(SourceKind, String, String)],
+    ) -> Result<Vec<Option<String>>, Status> {
+        let mut named = BTreeMap::new();
+        let mut versions = Vec::with_capacity(of.len());
+        for (kind, namespace, name) in of {
+            let named = match named.entry(namespace) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(free) => free.insert(self.named(node, namespace).await?),
+            };
+            if !named.contains(&((*kind).into(), name.clone())) {
+                versions.push(None);
+                continue;
+            }
+            let found = match kind {
+                SourceKind::ConfigMap => {
+                    self.registry.api::<ConfigMap>().get_local(Some(namespace), name).await.map(|map| map.metadata)
+                }
+                SourceKind::Secret => {
+                    self.registry.api::<Secret>().get_local(Some(namespace), name).await.map(|secret| secret.metadata)
+                }
+            };
+            versions.push(match found {
+                Ok(meta) => meta.resource_version,
+                Err(status) if status.http_code() == 404 => None,
+                Err(status) => return Err(status),
+            });
+        }
+        Ok(versions)
+    }
+
+    async fn fetch<K: ApiObject>(&self, node: &str, namespace: &str, name: &str) -> Result<Option<K>, Status> {
+        let kind = if K::KIND == "ConfigMap" { Referred::ConfigMap } else { Referred::Secret };
+        if !self.named(node, namespace).await?.contains(&(kind, name.to_owned())) {
+            tracing::debug!(node, namespace, name, kind = K::KIND, "nothing that the node runs or serves names it");
+            return Ok(None);
+        }
+        Status::found(self.registry.api::<K>().get(Some(namespace), name).await)
+    }
+
+    /// For a pod of the node alone (Kubernetes' NodeRestriction).
+    async fn token(
+        &self,
+        node: &str,
+        namespace: &str,
+        pod: &str,
+        uid: &str,
+        audience: Option<String>,
+        seconds: Option<i64>,
+    ) -> Result<Option<IssuedToken>, Status> {
+        if !self.runs(node, namespace, pod, uid).await? {
+            return Ok(None);
+        }
+        let found = self.registry.api::<Pod>().get_local(Some(namespace), pod).await?;
+        if is_mirror(&found) {
+            // The node itself made it, and may not choose whom it speaks for.
+            return Ok(None);
+        }
+        let account = found.spec.and_then(|spec| spec.service_account_name).unwrap_or_else(|| DEFAULT.to_owned());
+        let order = TokenOrder {
+            audiences: audience.into_iter().collect(),
+            seconds,
+            pod: Some((pod.to_owned(), uid.to_owned())),
+        };
+        let given = self.guarded(node, "").issue_token(namespace, &account, &order).await?;
+        Ok(Some(IssuedToken { token: given.token, expires_at: given.expires }))
+    }
+
+    fn record(&self, node: &str, events: &[AgentEvent]) {
+        for event in events {
+            let api_version = "v1".to_owned();
+            let (kind, name) = match event.kind.as_str() {
+                "Node" => ("Node", node),
+                _ => ("Pod", event.name.as_str()),
+            };
+            let about = ObjectRef {
+                api_version,
+                kind: kind.to_owned(),
+                namespace: event.namespace.clone(),
+                name: name.to_owned(),
+                uid: event.uid.clone(),
+                field_path: event.field_path.clone().unwrap_or_default(),
+                ..ObjectRef::default()
+            };
+            let event_type = match event.event_type {
+                EventType::Normal => registry::EventType::Normal,
+                EventType::Warning => registry::EventType::Warning,
+            };
+            if event.reason == "Killing" && event.message.contains("probe") {
+                let pods = self.assignments.pods(node);
+                if let Some(pod) = pods.iter().find(|pod| pod.metadata.uid.as_ref() == Some(&event.uid)) {
+                    let message = memories::of_probe(pod, &event.message);
+                    self.recorder.remember(&**pod, memories::UNHEALTHY, &message, "kubelet");
+                }
+            }
+            for _ in 0..event.count.clamp(1, EVENT_REPEATS_MAX) {
+                self.recorder.record_on(&about, event_type, &event.reason, &event.message, "kubelet", node);
+            }
+        }
+    }
+}
+
+pub(super) fn options() -> WriteOptions {
+    WriteOptions { field_manager: Some("kubelet".to_owned()), ..WriteOptions::default() }
+}
+
+fn json(value: &impl Serialize) -> serde_json::Result<Vec<u8>> {
+    typed_text(value)
+}
+
+pub(super) fn is_on(pod: &Pod, node: &str) -> bool {
+    pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) == Some(node)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::BoxFuture;
+    use k8s_openapi::api::admissionregistration::v1::ValidatingWebhookConfiguration;
+    use k8s_openapi::api::coordination::v1::Lease;
+    use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+    use serde_json::json;
+    use tokio::runtime::Handle;
+
+    use super::*;
+    use phalanx_api::Kinds;
+    use phalanx_api::webhook::Client;
+    use phalanx_controllers::watches::Hub;
+    use phalanx_objects::{Caller, InformerOptions, Webhooks};
+    use phalanx_store::store_of_one;
+
+    /// The way to webhooks that do not answer.
+    struct Down;
+
+    impl Caller for Down {
+        fn call<'a>(&'a self, _: &'a Client, _: Bytes, _: Duration) -> BoxFuture<'a, Result<Bytes, String>> {
+            Box::pin(async { Err("connection refused".to_owned()) })
+        }
+    }
+
+    fn desk(registry: &Registry, is_made: &watch::Sender<bool>) -> Desk {
+        let runtime = Handle::current();
+        Desk {
+            registry: registry.clone(),
+            recorder: Recorder::start(registry.clone()),
+            assignments: Assignments::start(&Hub::start(registry, &runtime), &runtime),
+            volumes: Informer::start(registry, InformerOptions::default()).0,
+            standings: Standings::new([]),
+            losses: Arc::new(|| 0),
+            term: 1,
+            is_server: Arc::new(|_| false),
+            is_witness: Arc::new(|_| false),
+            registered: Registered::default(),
+            is_made: is_made.subscribe(),
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_first_node_comes_after_what_every_cluster_has() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store_of_one(dir.path()).await.unwrap();
+        let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
+        let is_made = watch::Sender::new(false);
+        let desk = desk(&registry, &is_made);
+        let nodes: Api<Node> = registry.api();
+        let making = async {
+            registry.ensure_bootstrap().await.unwrap();
+            assert!(nodes.get(None, "n1").await.is_err(), "it is there before all else is");
+            is_made.send_replace(true);
+        };
+        let (registered, ()) = tokio::join!(desk.register("n1", Node::default()), making);
+        registered.unwrap();
+        assert!(nodes.get(None, "n1").await.is_ok());
+        store.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_new_node_has_a_lease_object_of_its_own_at_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store_of_one(dir.path()).await.unwrap();
+        let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
+        registry.ensure_bootstrap().await.unwrap();
+        let is_made = watch::Sender::new(true);
+        let desk = desk(&registry, &is_made);
+        let (nodes, leases): (Api<Node>, Api<Lease>) = (registry.api(), registry.api());
+        // The second time the Lease of the node that was deleted is still there, which nobody here clears away.
+        for _ in 0..2 {
+            desk.register("n1", Node::default()).await.unwrap();
+            let node = nodes.get(None, "n1").await.unwrap();
+            let lease = leases.get(Some("kube-node-lease"), "n1").await.unwrap();
+            let owners = lease.metadata.owner_references.unwrap_or_default();
+            let owners: Vec<_> = owners.into_iter().map(|owner| Some(owner.uid)).collect();
+            assert_eq!(owners, [node.metadata.uid]);
+            nodes.delete(None, "n1", &DeleteOptions::default()).await.unwrap();
+        }
+        store.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn who_has_started_a_node_is_forgotten_with_its_next_start_and_what_people_put_there_is_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store_of_one(dir.path()).await.unwrap();
+        let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
+        registry.ensure_bootstrap().await.unwrap();
+        let is_made = watch::Sender::new(true);
+        let desk = desk(&registry, &is_made);
+        let nodes: Api<Node> = registry.api();
+        let of_up = json!({"metadata": {"labels": {STARTED_BY: "up", "team": "shop"}}});
+        for (node, has) in [(of_up, [true, true]), (json!({"metadata": {}}), [false, true])] {
+            desk.register("n1", serde_json::from_value(node).unwrap()).await.unwrap();
+            let labels = nodes.get(None, "n1").await.unwrap().metadata.labels.unwrap_or_default();
+            assert_eq!([STARTED_BY, "team"].map(|label| labels.contains_key(label)), has);
+        }
+        store.shutdown().await;
+    }
+
+    /// One that was made for the claim `data`, on the disk of `n1`.
+    fn volume() -> PersistentVolume {
+        let host = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["n1"]});
+        let volume = json!({
+            "metadata": {"name": "pv", "annotations": {"pv.kubernetes.io/provisioned-by": "phalanx.dev/local-path"}},
+            "spec": {
+                "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "hostPath": {"path": "/pv_default_data"},
+                "claimRef": {"namespace": "default", "name": "data"},
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [host]}]}},
+            },
+        });
+        serde_json::from_value(volume).unwrap()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn what_each_node_asks_about_volumes_all_the_time_is_answered_from_memory() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store_of_one(dir.path()).await.unwrap();
+        let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
+        registry.ensure_bootstrap().await.unwrap();
+        registry.api().create(None, &volume(), &options()).await.unwrap();
+        let is_made = watch::Sender::new(true);
+        let desk = desk(&registry, &is_made);
+        desk.volumes.synced().await;
+        store.shutdown().await;
+        for (node, count) in [("n1", 1), ("n2", 0)] {
+            assert_eq!(desk.made_volumes(node).unwrap().len(), count, "{node}");
+            assert!(desk.doomed_volumes(node).await.unwrap().is_empty(), "{node}");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_volume_tells_that_its_directory_was_made_once_its_own_node_says_so() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store_of_one(dir.path()).await.unwrap();
+        let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
+        let registry = registry.with_webhooks(Webhooks::new(Arc::new(Down)));
+        registry.ensure_bootstrap().await.unwrap();
+        let is_made = watch::Sender::new(true);
+        let desk = desk(&registry, &is_made);
+        let spec = json!({
+            "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}, "volumeName": "pv",
+        });
+        let claim = json!({"metadata": {"name": "data"}, "spec": spec});
+        let claim: PersistentVolumeClaim = serde_json::from_value(claim).unwrap();
+        registry.api().create(None, &volume(), &options()).await.unwrap();
+        registry.api().create(Some("default"), &claim, &options()).await.unwrap();
+        // It is asked about everything, and may run in the pod that waits for the volume.
+        let hook = json!({
+            "name": "down.example.org", "sideEffects": "None", "admissionReviewVersions": ["v1"],
+            "clientConfig": {"url": "https://hook.example/down"},
+            "rules": [{"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["*/*"]}],
+        });
+        let hooks = json!({"metadata": {"name": "down"}, "webhooks": [hook]});
+        let hooks: ValidatingWebhookConfiguration = serde_json::from_value(hooks).unwrap();
+        registry.api().create(None, &hooks, &options()).await.unwrap();
+        for (node, tells) in [("n2", false), ("n1", true)] {
+            desk.claimed_volume(node, "default", "data", true).await.unwrap();
+            let volume: PersistentVolume = registry.api().get(None, "pv").await.unwrap();
+            assert_eq!(phalanx_scheduler::volumes::is_made(&volume), tells, "{node} has it");
+        }
+        store.shutdown().await;
+    }
+}
