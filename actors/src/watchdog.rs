@@ -340,5 +340,4 @@ impl Drop for Condemned {
 }
 
 #[cfg(test)]
-#[path = "watchdog_test.rs"]
 mod tests;

@@ -362,5 +362,4 @@ fn unrecognized(wanted: &str, why: &str, body: &[u8]) -> Status {
 }
 
 #[cfg(test)]
-#[path = "decode_test.rs"]
-mod decode_test;
+mod tests;

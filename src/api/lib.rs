@@ -107,4 +107,4 @@ pub fn typed_text(value: &impl serde::Serialize) -> serde_json::Result<Vec<u8>> 
 }
 
 #[cfg(test)]
-mod oracle_test;
+mod tests;

@@ -500,5 +500,4 @@ fn root_user(pod: &Pod<'_>) -> Found {
 }
 
 #[cfg(test)]
-#[path = "pod_security_test.rs"]
-mod pod_security_test;
+mod tests;

@@ -377,5 +377,4 @@ fn raw_json(bytes: &[u8]) -> Result<Value, Status> {
 }
 
 #[cfg(test)]
-#[path = "protobuf_test.rs"]
-mod protobuf_test;
+mod tests;

@@ -255,5 +255,4 @@ pub(super) async fn moved(me: &NodeIdentity, roster: &Roster) -> IpAddr {
 }
 
 #[cfg(test)]
-#[path = "addresses_test.rs"]
 mod tests;

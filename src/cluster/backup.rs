@@ -501,5 +501,4 @@ fn take_place(dir: &NodeDir) -> Result<(), MemberError> {
 }
 
 #[cfg(test)]
-#[path = "backup_test.rs"]
 mod tests;

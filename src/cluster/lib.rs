@@ -40,8 +40,6 @@ pub mod addresses;
 pub mod admin;
 mod administration;
 mod agent;
-#[cfg(test)]
-mod ages_test;
 pub mod backup;
 pub mod containers;
 mod contexts;
@@ -85,3 +83,6 @@ mod tenure;
 mod together;
 mod token_key;
 pub mod witness;
+
+#[cfg(test)]
+mod tests;

@@ -319,5 +319,4 @@ impl Fate {
 }
 
 #[cfg(test)]
-#[path = "removal_test.rs"]
-pub(super) mod tests;
+pub(crate) mod tests;

@@ -341,5 +341,4 @@ impl Handler<Heard> for Renewal {
 }
 
 #[cfg(test)]
-#[path = "renewal_test.rs"]
-pub(super) mod tests;
+pub(crate) mod tests;

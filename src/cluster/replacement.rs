@@ -251,5 +251,4 @@ fn refusal(lost: &[String]) -> String {
 }
 
 #[cfg(test)]
-#[path = "replacement_test.rs"]
 mod tests;

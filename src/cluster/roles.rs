@@ -750,5 +750,4 @@ impl Handler<MarksDue> for Leadership {
 }
 
 #[cfg(test)]
-#[path = "roles_test.rs"]
 mod tests;

@@ -132,5 +132,4 @@ fn refusal(lost: &[String]) -> String {
 }
 
 #[cfg(test)]
-#[path = "token_key_test.rs"]
 mod tests;

@@ -250,5 +250,4 @@ async fn follow(shared: Shared, mut offices: watch::Receiver<store::Leadership>)
 }
 
 #[cfg(test)]
-#[path = "witness_test.rs"]
 mod tests;

@@ -231,4 +231,4 @@ pub fn control_children(deps: &ControlDeps) -> (Vec<ChildSpec>, Watches) {
 }
 
 #[cfg(test)]
-mod control_test;
+mod tests;

@@ -447,5 +447,4 @@ fn id_of(key: &str) -> String {
 }
 
 #[cfg(test)]
-#[path = "reconcile_test.rs"]
-mod reconcile_test;
+mod tests;

@@ -756,5 +756,4 @@ impl Shared {
 }
 
 #[cfg(test)]
-#[path = "endpoint_test.rs"]
 mod tests;

@@ -571,9 +571,4 @@ impl Lease {
 }
 
 #[cfg(test)]
-#[path = "lease_test.rs"]
 mod tests;
-
-#[cfg(test)]
-#[path = "fencing_test.rs"]
-mod fencing_tests;

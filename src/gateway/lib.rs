@@ -107,9 +107,6 @@ mod user;
 mod watch;
 mod why;
 
-#[cfg(test)]
-mod request_test;
-
 pub use aggregation::FRONT_PROXY_KEY;
 pub use aggregation::reader::MetricsReader;
 pub use audit::{Audit, AuditError};
@@ -348,3 +345,6 @@ impl Gateway {
         server::start(config, clock, extras).await
     }
 }
+
+#[cfg(test)]
+mod tests;

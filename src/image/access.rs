@@ -281,5 +281,4 @@ impl Challenge {
 }
 
 #[cfg(test)]
-#[path = "access_test.rs"]
 mod tests;

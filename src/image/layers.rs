@@ -196,5 +196,4 @@ fn clear(dir: &Path) -> Result<(), ImageError> {
 }
 
 #[cfg(test)]
-#[path = "layers_test.rs"]
 mod tests;

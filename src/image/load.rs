@@ -409,5 +409,4 @@ fn is_archive(mut file: &File) -> bool {
 }
 
 #[cfg(test)]
-#[path = "load_test.rs"]
 mod tests;

@@ -209,5 +209,4 @@ pub(super) async fn check(remote: &Remote, image: &Image, name: &str, needs: &Ne
 }
 
 #[cfg(test)]
-#[path = "pull_test.rs"]
 mod tests;

@@ -198,5 +198,4 @@ fn next_of(links: &str) -> Option<&str> {
 }
 
 #[cfg(test)]
-#[path = "referrers_test.rs"]
 mod tests;

@@ -354,5 +354,4 @@ fn collect(store: &ImageStore, settings: &Settings, disk: Disk) -> Result<Collec
 }
 
 #[cfg(test)]
-#[path = "service_test.rs"]
 mod tests;

@@ -463,5 +463,4 @@ fn open_up(path: &Path) -> io::Result<()> {
 }
 
 #[cfg(test)]
-#[path = "unpack_test.rs"]
 mod tests;

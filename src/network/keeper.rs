@@ -191,5 +191,4 @@ impl Watched {
 }
 
 #[cfg(test)]
-#[path = "keeper_test.rs"]
 mod tests;

@@ -27,8 +27,6 @@ pub mod health;
 pub mod ingress;
 pub mod keeper;
 pub mod load_balancer;
-#[cfg(test)]
-mod namespace_test;
 pub mod nft;
 mod notices;
 pub mod objects;
@@ -48,3 +46,6 @@ pub use both_sides::BothSides;
 pub use plan::{ClusterNetwork, PlanError};
 pub use service::{Protocol, ServicePort};
 pub use table::{ServiceTable, ServiceTableError};
+
+#[cfg(test)]
+mod tests;

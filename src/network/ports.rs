@@ -417,5 +417,4 @@ fn tidy<T: Ord>(list: &mut Vec<T>) {
 }
 
 #[cfg(test)]
-#[path = "ports_test.rs"]
 mod tests;

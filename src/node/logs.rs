@@ -353,5 +353,4 @@ async fn last_lines(file: &mut File, lines: u64) -> io::Result<(u64, u64)> {
 }
 
 #[cfg(test)]
-#[path = "logs_test.rs"]
 mod tests;

@@ -357,5 +357,4 @@ fn told(output: &[u8]) -> String {
 }
 
 #[cfg(test)]
-#[path = "prober_test.rs"]
 mod tests;

@@ -569,7 +569,7 @@ mod tests {
 
     use super::*;
     use crate::disk::Assignment;
-    use crate::volumes::volumes_test::Objects;
+    use crate::volumes::tests::Objects;
 
     fn applied(kind: &str, object: Value) -> Change {
         let key = ObjectKey::of(kind, &object).unwrap();

@@ -694,5 +694,4 @@ pub fn plan(init: &[ContainerView], containers: &[ContainerView], hooks: &[bool]
 }
 
 #[cfg(test)]
-#[path = "status_test.rs"]
 mod tests;

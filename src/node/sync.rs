@@ -672,5 +672,4 @@ impl Handler<Finished> for SyncActor {
 }
 
 #[cfg(test)]
-#[path = "sync_test.rs"]
 mod tests;

@@ -542,5 +542,4 @@ impl Driver {
 }
 
 #[cfg(test)]
-#[path = "informer_test.rs"]
-mod informer_test;
+mod tests;

@@ -79,23 +79,7 @@ mod webhooks;
 mod write;
 
 #[cfg(test)]
-mod behind_test;
-#[cfg(test)]
-mod kinds_test;
-#[cfg(test)]
-mod policies_test;
-#[cfg(test)]
-mod registry_test;
-#[cfg(test)]
-mod services_test;
-#[cfg(test)]
-mod stored_test;
-#[cfg(test)]
-mod typed_test;
-#[cfg(test)]
-mod versions_test;
-#[cfg(test)]
-mod webhooks_test;
+mod tests;
 
 pub use ahead::ReadAhead;
 pub use binding::Binding;

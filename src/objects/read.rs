@@ -427,7 +427,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::registry_test::{Cluster, config_map};
+    use crate::tests::{Cluster, config_map};
 
     #[test]
     fn a_list_goes_on_for_five_minutes_and_then_as_it_is_now() {

@@ -99,7 +99,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::registry_test::{Cluster, config_map};
+    use crate::tests::{Cluster, config_map};
     use phalanx_api::{FieldSelector, LabelSelector, meta};
     use phalanx_store::{Store, Txn};
 

@@ -298,7 +298,7 @@ mod tests {
     use phalanx_store::{Consistency, RangeRequest, Store};
 
     use super::*;
-    use crate::registry_test::{Cluster, config_map};
+    use crate::tests::{Cluster, config_map};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn what_was_there_takes_no_memory_of_its_own_until_it_is_told() {

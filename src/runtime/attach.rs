@@ -120,5 +120,4 @@ fn head(channel: Channel, length: usize, to: &mut BytesMut) {
 }
 
 #[cfg(test)]
-#[path = "attach/attach_test.rs"]
 mod tests;

@@ -264,5 +264,4 @@ fn dictionary() -> Vec<u8> {
 }
 
 #[cfg(test)]
-#[path = "spdy_test.rs"]
 mod tests;

@@ -261,5 +261,4 @@ impl Class {
 }
 
 #[cfg(test)]
-#[path = "core_test.rs"]
-pub(crate) mod core_test;
+pub(crate) mod tests;

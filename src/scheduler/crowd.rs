@@ -514,5 +514,4 @@ impl Tally {
 }
 
 #[cfg(test)]
-#[path = "crowd_test.rs"]
-mod crowd_test;
+mod tests;

@@ -189,7 +189,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::core::core_test::{asking, cluster, info, node, with};
+    use crate::core::tests::{asking, cluster, info, node, with};
 
     fn member(name: &str, gang: &str, size: usize) -> Value {
         with(asking(name, "1"), "/metadata/labels", json!({(GANG): gang, (GANG_SIZE): size.to_string()}))

@@ -452,5 +452,4 @@ struct Loss {
 }
 
 #[cfg(test)]
-#[path = "preemption_test.rs"]
-mod preemption_test;
+mod tests;

@@ -297,7 +297,7 @@ mod tests {
 
     use super::*;
     use crate::core::Snapshot;
-    use crate::core::core_test::{asking, cluster, node, with};
+    use crate::core::tests::{asking, cluster, node, with};
 
     const PACKING: &str = r#"
 apiVersion: kubescheduler.config.k8s.io/v1

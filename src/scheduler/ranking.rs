@@ -206,5 +206,4 @@ pub fn mixed(one: u64, other: u64) -> u64 {
 }
 
 #[cfg(test)]
-#[path = "ranking_test.rs"]
-mod ranking_test;
+mod tests;

@@ -227,5 +227,4 @@ fn names_in(term: &Term) -> Option<&[String]> {
 }
 
 #[cfg(test)]
-#[path = "remedies_test.rs"]
-mod remedies_test;
+mod tests;

@@ -146,7 +146,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::core::core_test::{cluster, info, node, pod};
+    use crate::core::tests::{cluster, info, node, pod};
 
     #[test]
     fn a_curve_has_straight_lines_between_its_points() {

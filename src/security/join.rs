@@ -394,5 +394,4 @@ impl ServerCertVerifier for PinnedRoot {
 }
 
 #[cfg(test)]
-#[path = "join_test.rs"]
 mod tests;

@@ -140,5 +140,4 @@ pub fn root_step(roots: &[Stage], now_s: i64) -> Option<RootStep> {
 }
 
 #[cfg(test)]
-#[path = "renewal_test.rs"]
 mod tests;

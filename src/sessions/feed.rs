@@ -74,5 +74,4 @@ impl Remote for Withdrawn {
 }
 
 #[cfg(test)]
-#[path = "feed_test.rs"]
 mod tests;

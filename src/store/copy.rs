@@ -269,5 +269,4 @@ fn written(command: &Command, state: &State, before: Revision) -> Vec<Arc<str>> 
 }
 
 #[cfg(test)]
-#[path = "copy_test.rs"]
 mod tests;

@@ -454,8 +454,6 @@ mod raft;
 mod requests;
 mod rows;
 mod service;
-#[cfg(test)]
-mod simulation_test;
 mod snapshot;
 mod start;
 mod state;
@@ -480,3 +478,6 @@ pub use state::HistoryLimits;
 pub use transport::QuicTransport;
 pub use types::Peer;
 pub use watch::Watch;
+
+#[cfg(test)]
+mod tests;

@@ -658,5 +658,4 @@ fn broken(error: impl Into<redb::Error>) -> io::Error {
 }
 
 #[cfg(test)]
-#[path = "log_test.rs"]
 mod tests;

@@ -786,5 +786,4 @@ impl Store for ReplicatedStore {
 }
 
 #[cfg(test)]
-#[path = "raft_test.rs"]
 mod tests;

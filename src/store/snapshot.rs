@@ -481,5 +481,4 @@ impl<W: Write> Write for Hashing<W> {
 }
 
 #[cfg(test)]
-#[path = "snapshot_test.rs"]
 mod tests;

@@ -591,5 +591,4 @@ fn response_bytes(response: &Response) -> usize {
 }
 
 #[cfg(test)]
-#[path = "state_test.rs"]
 mod tests;

@@ -163,5 +163,4 @@ async fn receive(service: &dyn RaftService, header: Bytes, mut send: SendStream,
 }
 
 #[cfg(test)]
-#[path = "transport_test.rs"]
 mod tests;

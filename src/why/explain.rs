@@ -107,5 +107,4 @@ pub fn well(facts: &Facts) -> String {
 }
 
 #[cfg(test)]
-#[path = "explain_test.rs"]
 mod tests;

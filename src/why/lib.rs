@@ -28,8 +28,6 @@ mod schedule;
 mod service;
 mod storage;
 pub mod text;
-#[cfg(test)]
-mod troubles_test;
 mod webhook;
 mod workload;
 
@@ -67,3 +65,6 @@ pub fn json(facts: &Facts) -> Value {
         "notSeen": facts.unseen,
     })
 }
+
+#[cfg(test)]
+mod tests;

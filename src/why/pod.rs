@@ -298,5 +298,4 @@ pub fn held_on_node(pod: &Value, facts: &Facts) -> Option<Finding> {
 }
 
 #[cfg(test)]
-#[path = "pod_test.rs"]
 mod tests;

@@ -516,5 +516,4 @@ impl Large {
 }
 
 #[cfg(test)]
-#[path = "frame_test.rs"]
 mod tests;

@@ -214,5 +214,4 @@ pub fn datagram(data: &[u8]) {
 }
 
 #[cfg(test)]
-#[path = "fuzzing_test.rs"]
 mod tests;

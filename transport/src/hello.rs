@@ -177,5 +177,4 @@ fn check_incarnation(theirs: u64, newest: Option<u64>) -> Result<(), Refusal> {
 }
 
 #[cfg(test)]
-#[path = "hello_test.rs"]
 mod tests;

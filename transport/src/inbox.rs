@@ -407,5 +407,4 @@ impl Drop for Draining {
 }
 
 #[cfg(test)]
-#[path = "inbox_test.rs"]
 mod tests;

@@ -12,11 +12,8 @@ pub(crate) mod child;
 mod children;
 mod event;
 pub(crate) mod intensity;
-#[cfg(test)]
-mod model_test;
 pub(crate) mod singleton;
-#[cfg(test)]
-mod singleton_test;
 pub(crate) mod supervisor;
+
 #[cfg(test)]
-mod supervisor_test;
+mod tests;

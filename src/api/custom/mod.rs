@@ -24,9 +24,7 @@ mod schema;
 pub(crate) mod structural;
 
 #[cfg(test)]
-mod custom_test;
-#[cfg(test)]
-mod rules_test;
+mod tests;
 
 use std::sync::{Arc, OnceLock};
 

@@ -487,4 +487,4 @@ pub(crate) fn words(list: &[&str]) -> Vec<String> {
 }
 
 #[cfg(test)]
-mod kinds_test;
+mod tests;

@@ -190,7 +190,7 @@ fn cells(row: &Row<'_>) -> Vec<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::validate::validate_test::{create, problems};
+    use crate::validate::tests::{create, problems};
 
     fn set(change: impl FnOnce(&mut Value)) -> Object {
         let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});

@@ -292,4 +292,4 @@ fn conflicts_with(entry: &Entry, lost: &FieldSet) -> Vec<Cause> {
 }
 
 #[cfg(test)]
-mod managed_test;
+mod tests;

@@ -180,9 +180,9 @@ pub fn apply_patch(kind: &Kind, current: &Object, patch: &Patch) -> Result<Objec
 }
 
 #[cfg(test)]
-mod apply_test;
-#[cfg(test)]
 mod tests {
+    mod apply;
+
     use serde_json::json;
 
     use super::*;

@@ -277,5 +277,4 @@ fn default_of(ty: Option<TypeId>, name: &str) -> Option<Value> {
 }
 
 #[cfg(test)]
-#[path = "three_way_test.rs"]
 mod tests;

@@ -15,7 +15,7 @@ mod rules;
 mod type_check;
 
 #[cfg(test)]
-mod policy_test;
+mod tests;
 
 use serde_json::Value;
 

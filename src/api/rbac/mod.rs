@@ -293,5 +293,4 @@ pub enum Subject {
 }
 
 #[cfg(test)]
-#[path = "rbac_test.rs"]
-mod rbac_test;
+mod tests;

@@ -113,5 +113,4 @@ pub fn partial_object_metadata(object: &Object) -> Object {
 }
 
 #[cfg(test)]
-#[path = "table_test.rs"]
-pub(crate) mod table_test;
+pub(crate) mod tests;

@@ -259,14 +259,4 @@ pub fn not_supported(field: &str, value: &str, supported: &[&str]) -> Cause {
 }
 
 #[cfg(test)]
-#[path = "objects_test.rs"]
-mod objects_test;
-#[cfg(test)]
-#[path = "pods_test.rs"]
-mod pods_test;
-#[cfg(test)]
-#[path = "validate_test.rs"]
-pub(crate) mod validate_test;
-#[cfg(test)]
-#[path = "volumes_test.rs"]
-mod volumes_test;
+pub(crate) mod tests;

@@ -6,7 +6,7 @@
 
 mod pod;
 #[cfg(test)]
-mod warnings_test;
+mod tests;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;

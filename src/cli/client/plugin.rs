@@ -233,5 +233,4 @@ fn read(text: &str) -> Result<Given, &'static str> {
 }
 
 #[cfg(test)]
-#[path = "plugin_test.rs"]
 mod tests;

@@ -533,5 +533,4 @@ where
 }
 
 #[cfg(test)]
-#[path = "servers_test.rs"]
 mod tests;

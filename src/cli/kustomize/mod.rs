@@ -59,4 +59,4 @@ pub fn documents(directory: &str) -> Result<Vec<Document>, CliError> {
 }
 
 #[cfg(test)]
-mod build_test;
+mod tests;

@@ -411,5 +411,4 @@ fn complaint(xml: &str) -> String {
 }
 
 #[cfg(test)]
-#[path = "s3_test.rs"]
 pub mod tests;

@@ -407,5 +407,4 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + 
 }
 
 #[cfg(test)]
-#[path = "schedule_test.rs"]
 mod tests;

@@ -413,5 +413,4 @@ impl Running {
 }
 
 #[cfg(test)]
-#[path = "node_test.rs"]
 mod tests;

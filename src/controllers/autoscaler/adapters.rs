@@ -243,5 +243,4 @@ fn asked_for(
 }
 
 #[cfg(test)]
-#[path = "adapters_test.rs"]
-mod adapters_test;
+mod tests;

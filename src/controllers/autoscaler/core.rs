@@ -309,5 +309,4 @@ pub fn conditions(
 }
 
 #[cfg(test)]
-#[path = "core_test.rs"]
-mod core_test;
+mod tests;

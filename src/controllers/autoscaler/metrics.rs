@@ -290,5 +290,4 @@ fn status(meant: &Meant<'_>, used: &[Share]) -> MetricStatus {
 }
 
 #[cfg(test)]
-#[path = "metrics_test.rs"]
-mod metrics_test;
+mod tests;

@@ -11,8 +11,6 @@
 
 pub mod adapters;
 pub mod core;
-#[cfg(test)]
-mod load_test;
 pub mod metrics;
 mod reconciler;
 
@@ -21,3 +19,6 @@ pub use reconciler::{Autoscalers, Meter};
 
 /// By what name its writes are known: the managed fields of a workload tell who has set the number of its pods.
 pub const COMPONENT: &str = "horizontal-pod-autoscaler";
+
+#[cfg(test)]
+mod tests;

@@ -273,5 +273,4 @@ impl<'a> Pass<'a> {
 }
 
 #[cfg(test)]
-#[path = "core_test.rs"]
-mod core_test;
+mod tests;

@@ -369,5 +369,4 @@ impl Pass<'_> {
 }
 
 #[cfg(test)]
-#[path = "core_test.rs"]
-mod core_test;
+mod tests;

@@ -100,5 +100,4 @@ pub fn spared_at(pod: &Pod) -> Option<Timestamp> {
 }
 
 #[cfg(test)]
-#[path = "core_test.rs"]
-mod core_test;
+mod tests;

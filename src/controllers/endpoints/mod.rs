@@ -14,10 +14,10 @@ mod legacy;
 mod mirror;
 mod slices;
 
-#[cfg(test)]
-mod core_test;
-
 pub use api::ApiService;
 pub use legacy::LegacyEndpoints;
 pub use mirror::MirroredEndpoints;
 pub use slices::EndpointSlices;
+
+#[cfg(test)]
+mod tests;

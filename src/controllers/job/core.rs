@@ -356,5 +356,4 @@ pub fn expires_at(job: &Job) -> Option<Timestamp> {
 }
 
 #[cfg(test)]
-#[path = "core_test.rs"]
-mod core_test;
+mod tests;

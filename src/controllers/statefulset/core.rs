@@ -328,5 +328,4 @@ fn status(view: &View<'_>) -> StatefulSetStatus {
 }
 
 #[cfg(test)]
-#[path = "core_test.rs"]
-mod core_test;
+mod tests;

@@ -17,11 +17,11 @@ pub mod core;
 mod ephemeral;
 mod volume;
 
-#[cfg(test)]
-mod core_test;
-
 pub use attachments::Attachments;
 pub use attributes::AttributesClasses;
 pub use claims::Claims;
 pub use ephemeral::EphemeralVolumes;
 pub use volume::Volumes;
+
+#[cfg(test)]
+mod tests;

@@ -138,4 +138,4 @@ where
 }
 
 #[cfg(test)]
-mod callout_test;
+mod tests;

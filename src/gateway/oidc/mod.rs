@@ -14,7 +14,7 @@ mod keys;
 mod token;
 
 #[cfg(test)]
-mod oidc_test;
+mod tests;
 
 use std::io;
 use std::path::Path;

@@ -8,8 +8,6 @@
 //! plugins for one pod at once: callers see to that. Called by the agent (`node`), and by `cluster` when no agent will run again.
 mod config;
 mod plugin;
-#[cfg(test)]
-mod plugin_test;
 
 use std::fs::File;
 use std::net::IpAddr;
@@ -316,3 +314,6 @@ impl PluginNetworks {
             .map_err(|source| CniError::Record { path: path.clone(), source })
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -220,5 +220,4 @@ fn refused(mut metadata: Metadata) -> ResponseInfo {
 }
 
 #[cfg(test)]
-#[path = "server_test.rs"]
 mod tests;

@@ -321,5 +321,4 @@ fn labels(name: &Name) -> Vec<String> {
 }
 
 #[cfg(test)]
-#[path = "zone_test.rs"]
 mod tests;

@@ -280,4 +280,4 @@ impl Update {
 }
 
 #[cfg(test)]
-mod proxy_test;
+mod tests;

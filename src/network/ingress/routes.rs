@@ -364,5 +364,4 @@ fn backend(namespace: &str, of: &IngressBackend) -> Backend {
 }
 
 #[cfg(test)]
-#[path = "routes_test.rs"]
 mod tests;

@@ -95,7 +95,7 @@ mod tests {
     use nix::net::if_::if_nametoindex;
 
     use super::*;
-    use crate::namespace_test::Namespace;
+    use crate::tests::namespace::Namespace;
 
     #[test]
     fn a_machine_answers_on_the_network_of_an_address() {

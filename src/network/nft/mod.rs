@@ -41,8 +41,6 @@
 //! ```
 mod batch;
 mod connections;
-#[cfg(test)]
-mod kernel_test;
 mod memory;
 mod rule;
 mod set;
@@ -61,3 +59,6 @@ pub use socket::{NftError, Socket};
 #[cfg(test)]
 pub(crate) use wire::messages;
 pub(crate) use wire::{Attributes, Message, Writer, u32_at};
+
+#[cfg(test)]
+mod tests;

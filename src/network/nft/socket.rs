@@ -391,5 +391,4 @@ fn error(message: &Message<'_>) -> Option<(u32, Errno)> {
 }
 
 #[cfg(test)]
-#[path = "socket_test.rs"]
 mod tests;

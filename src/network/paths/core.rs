@@ -433,5 +433,4 @@ impl Mtu {
 }
 
 #[cfg(test)]
-#[path = "core_test.rs"]
 mod tests;

@@ -578,5 +578,4 @@ fn unless(result: io::Result<()>, fine: &[Errno]) -> io::Result<()> {
 }
 
 #[cfg(test)]
-#[path = "netlink_test.rs"]
 mod tests;

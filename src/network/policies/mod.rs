@@ -14,11 +14,7 @@
 //! Must never leave a selected pod open because of an error: a change that fails changes nothing. Called by the agent's actor that follows
 //! policies, and before anything begins in a pod.
 mod core;
-#[cfg(test)]
-mod core_test;
 mod shield;
-#[cfg(test)]
-mod traffic_test;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -321,3 +317,6 @@ fn verdicts(plan: &Plan, of: Direction) -> Elements {
 fn selves(plan: &Plan) -> Elements {
     plan.pods.keys().map(|(_, ip)| Element::new(&[Value::Ip(*ip), Value::Ip(*ip)])).collect()
 }
+
+#[cfg(test)]
+mod tests;

@@ -268,5 +268,4 @@ impl ServiceTable for Proxy {
 }
 
 #[cfg(test)]
-#[path = "../proxy_test.rs"]
 mod tests;

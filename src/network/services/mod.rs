@@ -18,8 +18,6 @@
 mod core;
 mod memory;
 mod names;
-#[cfg(test)]
-mod traffic_test;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -700,3 +698,6 @@ fn difference(
     }
     (difference, ways)
 }
+
+#[cfg(test)]
+mod tests;

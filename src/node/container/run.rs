@@ -445,5 +445,4 @@ impl<C: Clone> Run<C> {
 }
 
 #[cfg(test)]
-#[path = "run_test.rs"]
 mod tests;

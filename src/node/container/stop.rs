@@ -241,7 +241,7 @@ mod tests {
     use crate::container::{Restarts, Run};
     use crate::disk::{Assignment, StopOrder};
     use crate::status::{ContainerView, RestartPolicy};
-    use crate::volumes::volumes_test::Objects;
+    use crate::volumes::tests::Objects;
     use crate::{Agent, AgentConfig};
 
     #[tokio::test]

@@ -270,5 +270,4 @@ fn before(pod: &Pod, container: &str) -> Vec<String> {
 }
 
 #[cfg(test)]
-#[path = "plugins_test.rs"]
 mod tests;

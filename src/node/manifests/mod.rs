@@ -202,7 +202,7 @@ mod tests {
     use super::core::pods;
     use super::*;
     use crate::disk::{Assignment, Layout};
-    use crate::volumes::volumes_test::Objects;
+    use crate::volumes::tests::Objects;
 
     #[tokio::test]
     async fn a_static_pod_that_the_api_refuses_to_show_hides_no_other() {

@@ -23,10 +23,10 @@ mod projection;
 mod provisioned;
 mod quota;
 mod refresher;
+#[cfg(test)]
+pub(crate) mod tests;
 mod token;
 mod tree;
-#[cfg(test)]
-pub(super) mod volumes_test;
 
 use std::collections::BTreeMap;
 use std::io;

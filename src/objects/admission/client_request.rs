@@ -31,7 +31,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::registry_test::Cluster;
+    use crate::tests::Cluster;
 
     /// For `/O=devs/O=system:masters`, and for `/O=devs/CN=eve`.
     const MASTER: &str = "-----BEGIN CERTIFICATE REQUEST-----

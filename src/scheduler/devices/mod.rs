@@ -448,5 +448,4 @@ fn reach(claim: &ResourceClaim) -> Option<Vec<Term>> {
 }
 
 #[cfg(test)]
-#[path = "devices_test.rs"]
-mod devices_test;
+mod tests;

@@ -33,7 +33,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::core::core_test::{cluster, info, node, pod};
+    use crate::core::tests::{cluster, info, node, pod};
 
     #[test]
     fn a_pod_that_needs_memory_goes_where_processors_are_taken() {

@@ -121,7 +121,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::core::core_test::{cluster, node, place, pod, with};
+    use crate::core::tests::{cluster, node, place, pod, with};
 
     #[test]
     fn names_are_completed_as_nodes_write_them() {

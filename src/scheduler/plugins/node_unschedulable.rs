@@ -24,7 +24,7 @@ fn admits(pod: &Constraints, node: &NodeFacts) -> bool {
 mod tests {
     use serde_json::json;
 
-    use crate::core::core_test::{asking, cluster, info, node, place, with};
+    use crate::core::tests::{asking, cluster, info, node, place, with};
 
     #[test]
     fn a_pod_says_that_its_node_is_cordoned_and_is_tried_again_when_it_is_not() {

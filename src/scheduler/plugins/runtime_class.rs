@@ -89,7 +89,7 @@ fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, say: Say<'_>) {
 mod tests {
     use serde_json::json;
 
-    use crate::core::core_test::{cluster, node, place, pod, with};
+    use crate::core::tests::{cluster, node, place, pod, with};
 
     #[test]
     fn a_pod_goes_where_its_runtime_is_and_anywhere_if_that_is_nowhere() {

@@ -48,7 +48,7 @@ fn remedy(snapshot: &Snapshot, pod: &PodInfo, refused: &mut Vec<NodeIndex>) -> O
 mod tests {
     use serde_json::{Value, json};
 
-    use crate::core::core_test::{cluster, node, pod, with};
+    use crate::core::tests::{cluster, node, pod, with};
     use crate::requests::PodInfo;
     use crate::volumes::VolumeView;
 

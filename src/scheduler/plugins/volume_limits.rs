@@ -116,7 +116,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::core::core_test::{cluster, node, pod, with};
+    use crate::core::tests::{cluster, node, pod, with};
 
     fn using(name: &str, claim: &str) -> Value {
         pod(name, json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": claim}}]}))

@@ -78,7 +78,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::core::core_test::{cluster, node, pod, with};
+    use crate::core::tests::{cluster, node, pod, with};
     use crate::volumes::VolumeView;
 
     fn using(name: &str, priority: i32) -> Value {

@@ -86,7 +86,7 @@ impl Inner {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::simulation_test::{several, three};
+    use crate::tests::simulation::{several, three};
     use crate::{MemoryNetwork, ReplicatedStore, Store, StoreFaults, Txn};
 
     #[test]

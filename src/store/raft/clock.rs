@@ -245,7 +245,7 @@ mod tests {
     use tokio::time::{sleep, timeout_at};
 
     use super::*;
-    use crate::simulation_test::three;
+    use crate::tests::simulation::three;
     use crate::{MemoryNetwork, StoreFaults};
 
     #[test]

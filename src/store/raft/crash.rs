@@ -52,7 +52,7 @@ mod tests {
     use futures::FutureExt;
     use tokio::time::timeout;
 
-    use crate::simulation_test::three;
+    use crate::tests::simulation::three;
     use crate::{Consistency, MemoryNetwork, RangeRequest, Role, Store, StoreError, StoreFaults, Txn};
 
     #[tokio::test(start_paused = true)]

@@ -178,7 +178,7 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::simulation_test::on_disks;
+    use crate::tests::simulation::on_disks;
     use crate::{MemoryNetwork, ReplicatedStore, Store, StoreError, StoreFaults, Txn};
 
     const SOON: Duration = Duration::from_secs(5);

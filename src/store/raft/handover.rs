@@ -173,7 +173,7 @@ mod tests {
     use tokio::time::{Instant, sleep};
 
     use super::*;
-    use crate::simulation_test::{several, three};
+    use crate::tests::simulation::{several, three};
     use crate::{ElectionTimings, MemoryNetwork, StoreConfig, StoreFaults, Txn, WITNESS_IDS};
 
     #[tokio::test(start_paused = true)]

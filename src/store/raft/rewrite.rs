@@ -373,5 +373,4 @@ fn encoded(value: &impl Serialize) -> Bytes {
 }
 
 #[cfg(test)]
-#[path = "rewrite_test.rs"]
 mod tests;

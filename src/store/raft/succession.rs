@@ -180,7 +180,7 @@ mod tests {
 
     use super::*;
     use crate::raft::changes::Changes;
-    use crate::simulation_test::{several, three};
+    use crate::tests::simulation::{several, three};
     use crate::{MemoryNetwork, ReplicatedStore, Store, StoreFaults};
 
     #[test]

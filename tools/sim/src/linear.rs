@@ -192,5 +192,4 @@ impl Line {
 }
 
 #[cfg(test)]
-#[path = "linear_test.rs"]
 mod tests;

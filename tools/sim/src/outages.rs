@@ -239,5 +239,4 @@ fn truths(world: &World) -> Vec<(ServerId, Truth)> {
 }
 
 #[cfg(test)]
-#[path = "outages_test.rs"]
 mod tests;

@@ -11,9 +11,9 @@
 //! driver's container shares its mounts with the machine (`Bidirectional`), and a pod's sandbox hears of the machine's. Must never remove a
 //! directory that has something in it: it may be a volume.
 mod calls;
-#[cfg(test)]
-mod csi_test;
 mod order;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;

@@ -1,0 +1,317 @@
+//! What other programs remove is there again: in namespaces that stand for a node, its pods and a machine outside.
+use std::io::ErrorKind;
+use std::net::IpAddr;
+
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use serde_json::json;
+
+use super::*;
+use crate::pods::{Adopted, Attachment, HostPort, NodeRoute, Overlay, PodNetworkConfig};
+use crate::policies::Objects;
+use crate::services::ServiceFilterConfig;
+use crate::tests::namespace::{Namespace, Server};
+use crate::{ClusterNetwork, Protocol, ServicePort, ServiceTable};
+
+const PODS: [(&str, &str); 2] = [("a", "10.244.1.2"), ("b", "10.244.1.3")];
+const VIP: &str = "10.96.0.20:80";
+const NODE: &str = "192.168.9.1";
+const OUTSIDE: &str = "192.168.9.2";
+
+fn network() -> PodNetworkConfig {
+    PodNetworkConfig {
+        cluster: ClusterNetwork::default(),
+        number: 1,
+        node_ip: NODE.parse().unwrap(),
+        mtu: None,
+        overlay: Overlay::Auto,
+        plugins: false,
+    }
+}
+
+fn host_ports(pod: &str) -> Vec<HostPort> {
+    let port = HostPort { protocol: Protocol::Tcp, host_ip: None, host_port: 8081, container_port: 8080 };
+    if pod == "b" { vec![port] } else { Vec::new() }
+}
+
+struct Machine {
+    host: Namespace,
+    outside: Namespace,
+    pods: Vec<Namespace>,
+    interfaces: PodInterfaces,
+    services: ServiceFilter,
+    policies: PolicyFilter,
+    _servers: Vec<Server>,
+}
+
+impl Machine {
+    /// Whose pod `a` may not ask anybody but by the service, which leads to `b`.
+    async fn new() -> Option<Self> {
+        let (host, outside) = (Namespace::new()?, Namespace::new()?);
+        host.join(&outside, "uplink", NODE, OUTSIDE);
+        let handle = tokio::runtime::Handle::current();
+        let open = || host.run(|| handle.block_on(PodInterfaces::open(network())));
+        let interfaces = tokio::task::block_in_place(open).unwrap();
+        let (mut pods, mut servers) = (Vec::new(), vec![Server::start(&outside, "outside", 8080)]);
+        for (name, address) in PODS {
+            let pod = Namespace::new()?;
+            let attachment = Attachment {
+                uid: name.into(),
+                namespace: pod.path().into(),
+                address: address.parse().unwrap(),
+                host_ports: host_ports(name),
+                ingress_bps: None,
+                egress_bps: None,
+            };
+            interfaces.attach(&attachment).await.unwrap();
+            servers.push(Server::start(&pod, name, 8080));
+            pods.push(pod);
+        }
+        let cluster = ClusterNetwork::default();
+        let range = cluster.node(1).unwrap();
+        let services = host.run(|| ServiceFilter::open(ServiceFilterConfig { cluster, range })).unwrap();
+        services.replace(vec![service()]).await.unwrap();
+        let policies = host.run(|| PolicyFilter::open(range)).unwrap();
+        let policy: NetworkPolicy = serde_json::from_value(json!({
+            "metadata": {"namespace": "x", "name": "p"},
+            "spec": {"podSelector": {}, "policyTypes": ["Egress"], "egress": [{"to": [{"ipBlock": {"cidr": "10.244.1.3/32"}}]}]},
+        }))
+        .unwrap();
+        let pod = serde_json::from_value(json!({
+            "metadata": {"namespace": "x", "name": "a"}, "spec": {"nodeName": "n1", "containers": []},
+            "status": {"phase": "Running", "podIP": PODS[0].1, "podIPs": [{"ip": PODS[0].1}]},
+        }));
+        let pod = pod.unwrap();
+        policies.enforce("n1", &Objects { policies: vec![&policy], pods: vec![&pod], namespaces: vec![] }).unwrap();
+        Some(Self { host, outside, pods, interfaces, services, policies, _servers: servers })
+    }
+
+    fn keep(&self) -> Keeper {
+        Keeper::start(self.interfaces.clone(), self.services.clone(), self.policies.clone()).unwrap()
+    }
+
+    fn is_whole(&self) -> bool {
+        let answers = |from: &Namespace, to: &str| from.ask_soon(to).ok();
+        let outside = format!("{OUTSIDE}:8080");
+        answers(&self.pods[0], VIP).is_some_and(|(name, _)| name == "b")
+            && answers(&self.outside, &format!("{NODE}:8081")).is_some_and(|(name, _)| name == "b")
+            && answers(&self.pods[1], &outside).is_some_and(|(_, seen)| seen == NODE.parse::<IpAddr>().unwrap())
+            && self.pods[0].ask_soon(&outside).is_err()
+    }
+}
+
+fn service() -> ServicePort {
+    let endpoints = vec!["10.244.1.3:8080".parse().unwrap()];
+    ServicePort {
+        name: "default/web".into(),
+        protocol: Protocol::Tcp,
+        port: 80,
+        cluster_ips: vec!["10.96.0.20".parse().unwrap()],
+        external_ips: vec![],
+        node_port: None,
+        local_endpoints: endpoints.clone(),
+        endpoints,
+        internal_local: false,
+        external_local: false,
+        affinity_s: None,
+        source_ranges: vec![],
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn whatever_others_remove_is_there_again() {
+    let Some(machine) = Machine::new().await else { return };
+    while !machine.is_whole() {
+        tokio::task::yield_now().await;
+    }
+    // The second one shares the machine.
+    let nodes = [(7, OUTSIDE), (8, NODE)].map(|(number, ip)| NodeRoute { number, address: ip.parse().unwrap() });
+    machine.interfaces.set_nodes(nodes.to_vec()).await.unwrap();
+    let routes = || machine.host.command("ip", "route show proto 80");
+    let before = routes();
+    for way in ["10.244.7.0/24 via 192.168.9.2", "unreachable 10.244.8.0/24"] {
+        assert!(before.contains(way), "{before}");
+    }
+    let _keeper = machine.keep();
+    let link = before.lines().find(|line| line.starts_with(PODS[1].1)).unwrap();
+    let link = link.split_whitespace().nth(2).unwrap();
+    for (program, done) in [
+        ("nft", "flush ruleset".to_owned()),
+        ("nft", "flush table ip phalanx-services-10.244.1.0".to_owned()),
+        ("nft", "delete table ip phalanx-policies-10.244.1.0".to_owned()),
+        ("ip", "route flush proto 80".to_owned()),
+        ("ip", format!("link set {link} down")),
+        ("ip", format!("address flush dev {link}")),
+        ("sysctl", format!("-q net.ipv4.ip_forward=0 net.ipv4.conf.{link}.route_localnet=0")),
+        ("sysctl", format!("-q net.ipv4.conf.{link}.forwarding=0")),
+        // As Docker does when it starts.
+        ("nft", "add table ip filter".to_owned()),
+        ("nft", "add chain ip filter FORWARD { type filter hook forward priority 0 ; policy drop ; }".to_owned()),
+        ("nft", "flush chain ip filter FORWARD".to_owned()),
+    ] {
+        machine.host.command(program, &done);
+        // By then nobody has to ask for anything.
+        while !machine.is_whole() || routes() != before {
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_machine_that_loses_its_link_finds_the_other_nodes_again() {
+    let Some(machine) = Machine::new().await else { return };
+    machine.interfaces.set_nodes(vec![NodeRoute { number: 7, address: OUTSIDE.parse().unwrap() }]).await.unwrap();
+    let way = || machine.host.command("ip", "route show 10.244.7.0/24");
+    let before = way();
+    let _keeper = machine.keep();
+    machine.host.ip("link set uplink down");
+    assert_eq!(way(), "");
+    machine.host.ip("link set uplink up");
+    while way() != before {
+        tokio::task::yield_now().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn policies_hold_also_while_their_table_is_gone() {
+    let Some(machine) = Machine::new().await else { return };
+    let outside = format!("{OUTSIDE}:8080");
+    let mut allowed = machine.pods[0].connect(&format!("{}:8080", PODS[1].1)).unwrap();
+    assert!(machine.pods[1].ask(&outside).is_ok());
+    machine.host.command("nft", "flush ruleset");
+    assert_eq!(machine.pods[0].ask_soon(&outside).unwrap_err(), ErrorKind::TimedOut);
+    assert!(machine.policies.mend(&Found::default()).unwrap());
+    assert!(allowed.lives());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_of_policies_is_looked_at_when_notices_were_lost() {
+    let Some(machine) = Machine::new().await else { return };
+    let mend = || machine.policies.mend(&Found { missed: true, ..Found::default() }).unwrap();
+    assert!(!mend());
+    let table = "ip phalanx-policies-10.244.1.0";
+    let pod = PODS[0].1;
+    for done in [
+        format!("delete element {table} selves {{ {pod} . {pod} }}"),
+        format!("delete element {table} egress {{ {pod} }}"),
+        format!("flush chain {table} forward"),
+    ] {
+        machine.host.command("nft", &done);
+        assert!(mend(), "{done}");
+        assert!(!mend());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_came_through_while_policies_were_gone_is_cut_off() {
+    let Some(machine) = Machine::new().await else { return };
+    // As on kernels on which anybody may delete any table.
+    drop(machine.policies.clone().without_shield());
+    let outside = format!("{OUTSIDE}:8080");
+    assert!(machine.pods[1].ask(&outside).is_ok());
+    assert_eq!(machine.pods[0].ask_soon(&outside).unwrap_err(), ErrorKind::TimedOut);
+    machine.host.command("nft", "delete table ip phalanx-policies-10.244.1.0");
+    let mut forbidden = machine.pods[0].connect(&outside).unwrap();
+    let mut allowed = machine.pods[0].connect(VIP).unwrap();
+    assert!(forbidden.lives());
+    assert!(machine.policies.mend(&Found::default()).unwrap());
+    assert!(forbidden.is_silent());
+    assert!(allowed.lives());
+    assert_eq!(machine.pods[0].ask_soon(&outside).unwrap_err(), ErrorKind::TimedOut);
+    assert!(!machine.policies.mend(&Found::default()).unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_only_made_after_a_notice_was_not_removed() {
+    let Some(machine) = Machine::new().await else { return };
+    let found = Found::default();
+    // The first address of IPv6 has a table made for it.
+    let endpoints = vec!["[fd00::2]:8080".parse().unwrap()];
+    let six = ServicePort {
+        name: "default/six".into(),
+        cluster_ips: vec!["fd00:96::20".parse().unwrap()],
+        local_endpoints: endpoints.clone(),
+        endpoints,
+        ..service()
+    };
+    machine.services.apply(vec![six], vec![]).await.unwrap();
+    assert!(machine.host.command("nft", "list tables").contains("ip6 phalanx-services-10.244.1.0"));
+    assert!(!machine.services.mend(found.clone()).await.unwrap());
+    assert!(!machine.interfaces.mend(found.clone()).await.unwrap());
+    machine.host.command("nft", "delete table ip6 phalanx-services-10.244.1.0");
+    assert!(machine.services.mend(found).await.unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changes_work_also_where_somebody_has_just_removed_everything() {
+    let Some(machine) = Machine::new().await else { return };
+    machine.host.command("nft", "flush ruleset");
+    let more = ServicePort { name: "default/more".into(), port: 81, ..service() };
+    machine.services.apply(vec![more], vec![]).await.unwrap();
+    for port in [80, 81] {
+        assert_eq!(machine.host.ask(&format!("10.96.0.20:{port}")).unwrap().0, "b");
+    }
+    let pod = Namespace::new().unwrap();
+    let port = HostPort { protocol: Protocol::Tcp, host_ip: None, host_port: 8082, container_port: 8080 };
+    let attachment = Attachment {
+        uid: "c".into(),
+        namespace: pod.path().into(),
+        address: "10.244.1.4".parse().unwrap(),
+        host_ports: vec![port],
+        ingress_bps: None,
+        egress_bps: None,
+    };
+    machine.interfaces.attach(&attachment).await.unwrap();
+    let _server = Server::start(&pod, "c", 8080);
+    for (port, name) in [(8081, "b"), (8082, "c")] {
+        assert_eq!(machine.outside.ask(&format!("{NODE}:{port}")).unwrap().0, name);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_removed_while_no_agent_runs_is_there_again_with_the_next() {
+    let Some(machine) = Machine::new().await else { return };
+    let routes = || machine.host.command("ip", "route show proto 80");
+    let before = routes();
+    machine.host.command("nft", "flush ruleset");
+    machine.host.command("ip", "route flush proto 80");
+    let handle = tokio::runtime::Handle::current();
+    let open = || machine.host.run(|| handle.block_on(PodInterfaces::open(network())));
+    let next = tokio::task::block_in_place(open).unwrap();
+    let adopted = PODS.map(|(name, address)| Adopted {
+        uid: name.into(),
+        address: address.parse().unwrap(),
+        host_ports: host_ports(name),
+    });
+    // One that has ended has no interface.
+    let gone = Adopted { uid: "c".into(), address: "10.244.1.4".parse().unwrap(), host_ports: host_ports("b") };
+    next.adopt(adopted.into_iter().chain([gone]).collect()).await.unwrap();
+    assert_eq!(routes(), before);
+    assert_eq!(machine.outside.ask(&format!("{NODE}:8081")).unwrap().0, "b");
+}
+
+#[test]
+fn only_deletions_by_others_damage_a_table() {
+    let Some(host) = Namespace::new() else { return };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let _entered = runtime.enter();
+    let mut notices = host.run(|| {
+        let _entered = runtime.enter();
+        Notices::of(SockProtocol::NetlinkNetFilter, &TABLES).unwrap()
+    });
+    let range = "10.244.1.0/24".parse().unwrap();
+    let ours =
+        host.run(|| ServiceFilter::open(ServiceFilterConfig { cluster: ClusterNetwork::default(), range })).unwrap();
+    runtime.block_on(async {
+        ours.replace(vec![service()]).await.unwrap();
+        ours.apply(vec![], vec!["default/web".into()]).await.unwrap();
+        host.command("nft", "add table ip x");
+        host.command("nft", "delete table ip x");
+        host.command("nft", "flush chain ip phalanx-services-10.244.1.0 output");
+        let (mut damaged, mut deletions) = (Vec::new(), Deletions::default());
+        while damaged.len() < 2 {
+            assert!(notices.heard(|notice| damaged.extend(deletions.by_others(notice))).await.unwrap());
+        }
+        let names: Vec<&str> = damaged.iter().map(|table| table.name.as_str()).collect();
+        assert_eq!(names, ["x", "phalanx-services-10.244.1.0"]);
+    });
+}

@@ -1,0 +1,487 @@
+//! Real connections through services, between namespaces that stand for a node, its pods and a machine outside.
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr, TcpStream};
+
+use crate::services::*;
+use crate::tests::namespace::{Asker, Namespace, Server};
+
+const PODS: [(&str, &str); 3] = [("a", "10.244.1.2"), ("b", "10.244.1.3"), ("c", "10.244.1.4")];
+const VIP: &str = "10.96.0.20:80";
+const NODE_PORT: &str = "192.168.9.1:30080";
+const EXTERNAL: &str = "203.0.113.7:80";
+const OUTSIDE: &str = "192.168.9.2";
+
+struct Node {
+    host: Namespace,
+    pods: Vec<Namespace>,
+    outside: Namespace,
+    filter: ServiceFilter,
+    runtime: tokio::runtime::Runtime,
+    _servers: Vec<Server>,
+}
+
+fn config() -> ServiceFilterConfig {
+    let cluster = ClusterNetwork::default();
+    ServiceFilterConfig { cluster, range: cluster.node(1).unwrap() }
+}
+
+impl Node {
+    fn new() -> Option<Self> {
+        let (host, outside) = (Namespace::new()?, Namespace::new()?);
+        host.forward();
+        host.join(&outside, "uplink", "192.168.9.1", OUTSIDE);
+        host.ip(&format!("route add default via {OUTSIDE}"));
+        outside.ip("route add 203.0.113.0/24 via 192.168.9.1");
+        let (mut pods, mut servers) = (Vec::new(), Vec::new());
+        for (name, address) in PODS {
+            let pod = Namespace::new()?;
+            host.attach(&pod, &format!("pod-{name}"), address);
+            servers.push(Server::start(&pod, name, 8080));
+            pods.push(pod);
+        }
+        let filter = host.run(|| ServiceFilter::open(config())).unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        Some(Self { host, pods, outside, filter, runtime, _servers: servers })
+    }
+
+    fn replace(&self, ports: Vec<ServicePort>) {
+        self.runtime.block_on(self.filter.replace(ports)).unwrap();
+    }
+
+    fn apply(&self, changed: Vec<ServicePort>, removed: &[&str]) {
+        let removed = removed.iter().map(|name| (*name).to_owned()).collect();
+        self.runtime.block_on(self.filter.apply(changed, removed)).unwrap();
+    }
+}
+
+/// A service whose endpoints are the pods with these names.
+fn service(pods: &str) -> ServicePort {
+    let chosen = PODS.iter().filter(|(name, _)| pods.contains(name));
+    let endpoints: Vec<SocketAddr> = chosen.map(|(_, address)| format!("{address}:8080").parse().unwrap()).collect();
+    ServicePort {
+        name: "default/web:http".into(),
+        protocol: Protocol::Tcp,
+        port: 80,
+        cluster_ips: vec!["10.96.0.20".parse().unwrap()],
+        external_ips: vec!["203.0.113.7".parse().unwrap()],
+        node_port: Some(30_080),
+        local_endpoints: endpoints.clone(),
+        endpoints,
+        internal_local: false,
+        external_local: false,
+        affinity_s: None,
+        source_ranges: vec![],
+    }
+}
+
+fn udp(pods: &str) -> ServicePort {
+    let name = "default/web:dns".into();
+    ServicePort { name, protocol: Protocol::Udp, ..service(pods) }
+}
+
+/// Who answers to so many connections.
+fn answers(from: &Namespace, address: &str, times: u32) -> BTreeSet<(String, IpAddr)> {
+    (0..times).map(|_| from.ask(address).unwrap_or_else(|error| panic!("{address}: {error}"))).collect()
+}
+
+fn names(answers: &BTreeSet<(String, IpAddr)>) -> String {
+    answers.iter().map(|(name, _)| name.as_str()).collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+#[test]
+fn connections_are_spread_from_everywhere_and_pods_reach_themselves() {
+    let Some(node) = Node::new() else { return };
+    node.replace(vec![service("abc")]);
+    let pod_a: IpAddr = PODS[0].1.parse().unwrap();
+    let from_pod = answers(&node.pods[0], VIP, 60);
+    assert_eq!(names(&from_pod), "abc");
+    for (name, seen) in &from_pod {
+        // A pod's own address is seen by others, and cannot be by itself.
+        assert_eq!(*seen == pod_a, name != "a", "{name} sees {seen}");
+    }
+    assert_eq!(names(&answers(&node.host, VIP, 60)), "abc");
+    for address in [NODE_PORT, EXTERNAL] {
+        let from_outside = answers(&node.outside, address, 60);
+        assert_eq!(names(&from_outside), "abc");
+        assert!(from_outside.iter().all(|(_, seen)| *seen != OUTSIDE.parse::<IpAddr>().unwrap()));
+        assert_eq!(names(&answers(&node.host, address, 60)), "abc");
+        assert_eq!(names(&answers(&node.pods[1], address, 60)), "abc");
+    }
+}
+
+#[test]
+fn an_endpoint_may_be_the_node_itself() {
+    let Some(node) = Node::new() else { return };
+    let _server = Server::start(&node.host, "host", 6443);
+    let endpoints: Vec<SocketAddr> = vec!["192.168.9.1:6443".parse().unwrap()];
+    node.replace(vec![ServicePort { local_endpoints: endpoints.clone(), endpoints, ..service("") }]);
+    for (from, address) in
+        [(&node.host, VIP), (&node.pods[0], VIP), (&node.outside, NODE_PORT), (&node.host, NODE_PORT)]
+    {
+        assert_eq!(names(&answers(from, address, 5)), "host");
+    }
+}
+
+#[test]
+fn a_service_without_endpoints_refuses_and_one_that_is_gone_is_unknown() {
+    let Some(node) = Node::new() else { return };
+    node.replace(vec![service("")]);
+    let refused = |address| [&node.pods[0], &node.host, &node.outside].map(|from| from.ask(address).unwrap_err());
+    for from in [&node.pods[0], &node.host] {
+        assert_eq!(from.ask(VIP).unwrap_err(), ErrorKind::ConnectionRefused);
+    }
+    assert_eq!(refused(NODE_PORT), [ErrorKind::ConnectionRefused; 3]);
+    assert_eq!(refused(EXTERNAL), [ErrorKind::ConnectionRefused; 3]);
+    node.apply(vec![service("b")], &[]);
+    assert_eq!(names(&answers(&node.pods[0], VIP, 5)), "b");
+    node.apply(vec![], &["default/web:http"]);
+    assert_eq!(node.outside.ask(NODE_PORT).unwrap_err(), ErrorKind::ConnectionRefused);
+    assert_eq!(node.pods[0].ask(VIP).unwrap_err(), ErrorKind::ConnectionRefused);
+}
+
+#[test]
+fn connections_live_on_when_their_endpoint_leaves_the_service() {
+    let Some(node) = Node::new() else { return };
+    node.replace(vec![service("b"), udp("b")]);
+    let mut open = node.pods[0].connect(VIP).unwrap();
+    let asker = Asker::new(&node.pods[0], VIP);
+    assert_eq!(asker.ask().unwrap().0, "b");
+    node.apply(vec![service("c"), udp("c")], &[]);
+    assert!(open.lives());
+    assert_eq!(names(&answers(&node.pods[0], VIP, 20)), "c");
+    // The kernel has forgotten where the client's packets went.
+    assert_eq!(asker.ask().unwrap().0, "c");
+}
+
+#[test]
+fn a_client_stays_with_its_endpoint_while_the_service_changes() {
+    let Some(node) = Node::new() else { return };
+    let sticky = |pods: &str| ServicePort { affinity_s: Some(10_800), ..service(pods) };
+    // Each of them: whoever is new takes its part of the slots.
+    for first in ["a", "b", "c"] {
+        node.replace(vec![sticky(first)]);
+        for address in [VIP, NODE_PORT] {
+            assert_eq!(names(&answers(&node.host, address, 2)), first);
+        }
+        node.apply(vec![sticky("abc")], &[]);
+        let next = node.host.run(|| ServiceFilter::open(config())).unwrap();
+        node.runtime.block_on(next.replace(vec![sticky("abc")])).unwrap();
+        for address in [VIP, NODE_PORT] {
+            assert_eq!(names(&answers(&node.host, address, 5)), first, "{address}");
+        }
+        // It is gone for a while, and the client has another one when it is back.
+        let others: String = ["a", "b", "c"].into_iter().filter(|name| *name != first).collect();
+        node.replace(vec![sticky(&others)]);
+        let moved = names(&answers(&node.host, VIP, 5));
+        assert!(moved.len() == 1 && moved != first, "{moved}");
+        node.apply(vec![sticky("abc")], &[]);
+        assert_eq!(names(&answers(&node.host, VIP, 5)), moved);
+    }
+    // At one rule or set that `nft` cannot read it aborts, and nobody sees any of the machine's rules.
+    let listed = node.host.command("nft", "list ruleset");
+    assert!(listed.contains("table ip phalanx-services-10.244.1.0"), "{listed}");
+}
+
+#[test]
+fn a_client_stays_with_its_endpoint_when_somebody_deletes_the_table() {
+    let Some(node) = Node::new() else { return };
+    let sticky = |pods: &str| ServicePort { affinity_s: Some(10_800), ..service(pods) };
+    for first in ["a", "b", "c"] {
+        let filter = node.host.run(|| ServiceFilter::open(config())).unwrap();
+        let mend = |found| node.runtime.block_on(filter.mend(found)).unwrap();
+        node.runtime.block_on(filter.replace(vec![sticky(first)])).unwrap();
+        for address in [VIP, NODE_PORT] {
+            assert_eq!(names(&answers(&node.host, address, 2)), first);
+        }
+        node.runtime.block_on(filter.apply(vec![sticky("abc")], vec![])).unwrap();
+        assert!(!mend(Found::default()));
+        node.host.command("nft", "flush ruleset");
+        assert!(mend(Found::default()));
+        for address in [VIP, NODE_PORT] {
+            assert_eq!(names(&answers(&node.host, address, 5)), first, "{address}");
+        }
+    }
+}
+
+#[test]
+fn a_client_that_was_away_for_long_is_sent_as_if_it_were_new() {
+    let Some(node) = Node::new() else { return };
+    let sticky = |pods| ServicePort { affinity_s: Some(1), ..service(pods) };
+    node.replace(vec![sticky("abc")]);
+    let at_first = names(&answers(&node.host, VIP, 5));
+    let other = if at_first == "a" { "b" } else { "a" };
+    node.apply(vec![sticky(other)], &[]);
+    assert_eq!(names(&answers(&node.host, VIP, 1)), other);
+    node.apply(vec![sticky("abc")], &[]);
+    while node.host.command("nft", "list map ip phalanx-services-10.244.1.0 clients").contains("elements") {
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    assert_eq!(names(&answers(&node.host, VIP, 1)), at_first);
+}
+
+#[test]
+fn who_asks_a_dead_machine_reaches_another_without_asking_anew() {
+    let Some(node) = Node::new() else { return };
+    node.replace(vec![service("a")]);
+    assert_eq!(names(&answers(&node.host, VIP, 1)), "a");
+    // Neither an answer nor an error, as when the power is cut: its neighbours still know its hardware address.
+    node.pods[0].ip("address flush dev eth0");
+    let vip: SocketAddr = VIP.parse().unwrap();
+    let mut socket = node.host.run(Socket::open).unwrap();
+    std::thread::scope(|scope| {
+        let connecting = scope.spawn(|| node.host.run(|| TcpStream::connect_timeout(&vip, Duration::from_secs(30))));
+        while !socket.connections(6).unwrap().iter().any(|connection| connection.to == vip && !connection.answered) {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        node.apply(vec![service("b")], &[]);
+        let reached = node.runtime.block_on(async {
+            while !connecting.is_finished() {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            connecting.join().unwrap()
+        });
+        assert!(reached.is_ok(), "{reached:?}");
+    });
+}
+
+#[test]
+fn who_is_connected_to_a_lost_machine_hears_of_it_when_he_speaks() {
+    let Some(node) = Node::new() else { return };
+    node.replace(vec![service("c")]);
+    let clients =
+        [(&node.pods[0], VIP), (&node.host, VIP), (&node.outside, NODE_PORT), (&node.pods[1], "10.244.1.4:8080")];
+    let mut open = clients.map(|(from, address)| from.connect(address).unwrap());
+    let mut other = node.pods[0].connect("10.244.1.3:8080").unwrap();
+    let sever = |lost: &[&str]| {
+        let lost = lost.iter().map(|range| range.parse().unwrap()).collect();
+        node.runtime.block_on(node.filter.sever(lost)).unwrap();
+    };
+    sever(&["10.244.1.4/32"]);
+    for (client, (_, address)) in open.iter_mut().zip(clients) {
+        let heard = client.speak().map_err(|error| error.kind());
+        assert_eq!(heard, Err(ErrorKind::ConnectionReset), "{address}");
+    }
+    assert!(other.lives());
+    // The machine is back.
+    sever(&[]);
+    assert!(node.pods[0].connect(VIP).unwrap().lives());
+}
+
+#[test]
+fn pods_that_run_on_where_an_agent_stands_still_are_answered() {
+    let Some(node) = Node::new() else { return };
+    node.replace(vec![service("b")]);
+    let mut open = node.pods[2].connect(VIP).unwrap();
+    let lost = BTreeSet::from(["10.244.1.4/32".parse().unwrap()]);
+    node.runtime.block_on(node.filter.sever(lost)).unwrap();
+    assert!(open.lives());
+    assert_eq!(names(&answers(&node.pods[2], VIP, 2)), "b");
+    // `nft` can read the rules by which others are not.
+    node.host.command("nft", "list ruleset");
+}
+
+#[test]
+fn policies_and_source_ranges_hold() {
+    let Some(node) = Node::new() else { return };
+    let local = |pods: &str| ServicePort {
+        external_local: true,
+        internal_local: true,
+        local_endpoints: service(pods).endpoints,
+        ..service("abc")
+    };
+    node.replace(vec![local("b")]);
+    let client: IpAddr = OUTSIDE.parse().unwrap();
+    assert_eq!(answers(&node.outside, NODE_PORT, 20), BTreeSet::from([("b".to_owned(), client)]));
+    assert_eq!(answers(&node.outside, EXTERNAL, 20), BTreeSet::from([("b".to_owned(), client)]));
+    assert_eq!(names(&answers(&node.pods[0], VIP, 20)), "b");
+    assert_eq!(names(&answers(&node.pods[1], NODE_PORT, 60)), "abc");
+    assert_eq!(names(&answers(&node.host, NODE_PORT, 60)), "abc");
+    node.apply(vec![local("")], &[]);
+    assert_eq!(node.outside.ask_soon(NODE_PORT).unwrap_err(), ErrorKind::TimedOut);
+    assert_eq!(node.pods[0].ask_soon(VIP).unwrap_err(), ErrorKind::TimedOut);
+
+    let ranges = |range: &str| ServicePort { source_ranges: vec![range.parse().unwrap()], ..service("abc") };
+    node.apply(vec![ranges("192.168.9.0/30")], &[]);
+    assert!(node.outside.ask(EXTERNAL).is_ok());
+    node.apply(vec![ranges("192.168.9.4/30")], &[]);
+    assert_eq!(node.outside.ask_soon(EXTERNAL).unwrap_err(), ErrorKind::TimedOut);
+    assert!(node.outside.ask(NODE_PORT).is_ok());
+}
+
+#[test]
+fn questions_to_the_clusters_dns_reach_the_nodes_own_server() {
+    let Some(node) = Node::new() else { return };
+    let _dns = Server::start_at(&node.host, "dns", "169.254.1.1", 5353);
+    node.replace(vec![]);
+    node.runtime.block_on(node.filter.answer_dns(Some("169.254.1.1:5353".parse().unwrap()))).unwrap();
+    for from in [&node.pods[0], &node.host] {
+        assert_eq!(Asker::new(from, "10.96.0.10:53").ask().unwrap().0, "dns");
+        assert_eq!(from.ask("10.96.0.10:53").unwrap().0, "dns");
+    }
+    // The machine's own questions go to nobody who has died.
+    let Node { host, filter, .. } = node;
+    let is_led = || host.command("nft", "list tables").contains("phalanx-names-10.244.1.0");
+    assert!(is_led());
+    drop(filter);
+    while is_led() {
+        std::thread::yield_now();
+    }
+}
+
+#[test]
+fn who_asks_for_names_from_one_port_again_and_again_reaches_the_next_agents_resolver() {
+    let Some(node) = Node::new() else { return };
+    let _resolvers =
+        [("former", 5353), ("next", 5354)].map(|(name, port)| Server::start_at(&node.host, name, "169.254.1.1", port));
+    let at = |port: u16| Some(SocketAddr::from(([169, 254, 1, 1], port)));
+    node.replace(vec![]);
+    node.runtime.block_on(node.filter.answer_dns(at(5353))).unwrap();
+    let Node { host, pods, filter, runtime, .. } = node;
+    let askers = [&pods[0], &host].map(|from| Asker::new(from, "10.96.0.10:53"));
+    assert!(askers.iter().all(|asker| asker.ask().unwrap().0 == "former"));
+    drop(filter);
+    // The kernel takes back what led the machine's own questions a moment later.
+    while host.command("nft", "list tables").contains("phalanx-names-10.244.1.0") {
+        std::thread::yield_now();
+    }
+    let next = host.run(|| ServiceFilter::open(config())).unwrap();
+    // It may have its resolver before it knows any service.
+    runtime.block_on(next.answer_dns(at(5354))).unwrap();
+    runtime.block_on(next.replace(vec![])).unwrap();
+    assert!(askers.iter().all(|asker| asker.ask().unwrap().0 == "next"));
+}
+
+#[test]
+fn ports_of_a_node_answer_at_its_address_also_where_that_is_loopback() {
+    let Some(node) = Node::new() else { return };
+    for name in ["pod-a", "pod-b", "pod-c"] {
+        let setting = format!("/proc/sys/net/ipv4/conf/{name}/route_localnet");
+        node.host.run(|| std::fs::write(setting, "1")).unwrap();
+    }
+    node.replace(vec![service("ab")]);
+    assert_eq!(node.host.ask("127.0.0.1:30080").unwrap_err(), ErrorKind::ConnectionRefused);
+    let filter = node.host.run(|| ServiceFilter::open(config())).unwrap().at("127.0.0.1".parse().unwrap());
+    node.runtime.block_on(filter.replace(vec![service("ab")])).unwrap();
+    assert_eq!(names(&answers(&node.host, "127.0.0.1:30080", 40)), "ab");
+    node.runtime.block_on(filter.apply(vec![service("")], vec![])).unwrap();
+    assert_eq!(node.host.ask("127.0.0.1:30080").unwrap_err(), ErrorKind::ConnectionRefused);
+}
+
+#[test]
+fn pods_are_served_and_refused_by_the_table_of_their_own_node() {
+    let Some(node) = Node::new() else { return };
+    let range = config().cluster.node(2).unwrap();
+    let other = node.host.run(|| ServiceFilter::open(ServiceFilterConfig { range, ..config() })).unwrap();
+    // What a node that is cut off still knows: nobody listens there any more.
+    let dead = ServicePort { endpoints: vec!["10.244.1.3:9".parse().unwrap()], ..service("") };
+    let nothing_near = ServicePort { internal_local: true, local_endpoints: vec![], ..service("b") };
+    let replace = |filter: &ServiceFilter, port| node.runtime.block_on(filter.replace(vec![port])).unwrap();
+    for own_first in [true, false] {
+        let mut tables = [(&node.filter, service("b")), (&other, dead.clone())];
+        if !own_first {
+            tables.reverse();
+        }
+        for (filter, port) in tables {
+            replace(filter, port);
+        }
+        assert_eq!(names(&answers(&node.pods[0], VIP, 5)), "b", "own first: {own_first}");
+        // Its own table drops what the other one would refuse.
+        replace(&node.filter, nothing_near.clone());
+        replace(&other, service(""));
+        assert_eq!(node.pods[0].ask_soon(VIP).unwrap_err(), ErrorKind::TimedOut, "own first: {own_first}");
+        for filter in [&node.filter, &other] {
+            node.runtime.block_on(filter.remove()).unwrap();
+        }
+    }
+
+    // The machine itself is served by any table, whichever node's first address it has.
+    replace(&other, service("b"));
+    node.host.ip("address add 10.244.1.0/32 dev lo");
+    node.host.ip("route add 10.96.0.0/12 dev lo src 10.244.1.0");
+    assert_eq!(names(&answers(&node.host, VIP, 5)), "b");
+    // Plugins may give a node's pods addresses of another one's range.
+    replace(&other.with_plugins(), service("b"));
+    assert_eq!(names(&answers(&node.pods[0], VIP, 5)), "b");
+}
+
+#[test]
+fn a_table_outlives_its_agent_and_the_next_one_changes_only_what_differs() {
+    let Some(node) = Node::new() else { return };
+    let other = ServicePort { name: "default/other:http".into(), port: 81, node_port: None, ..service("a") };
+    node.replace(vec![service("ab"), other]);
+    // A set of another version, and rules that name it: in a chain that stays and in one that goes.
+    node.host.command("nft", "add set ip phalanx-services-10.244.1.0 members { type mark ; }");
+    for chain in ["cluster-2", "cluster-1"] {
+        node.host.command("nft", &format!("add rule ip phalanx-services-10.244.1.0 {chain} meta mark @members"));
+    }
+    let before = node.host.command("nft", "-a list tables");
+    let next = node.host.run(|| ServiceFilter::open(config())).unwrap();
+    assert_eq!(names(&answers(&node.pods[0], VIP, 40)), "ab");
+    let error = node.runtime.block_on(next.apply(vec![], vec![])).unwrap_err();
+    assert!(error.to_string().contains("have to be replaced first"), "{error}");
+    node.runtime.block_on(next.replace(vec![service("bc")])).unwrap();
+    assert_eq!(names(&answers(&node.pods[0], VIP, 40)), "bc");
+    assert_eq!(node.pods[0].ask("10.96.0.20:81").unwrap_err(), ErrorKind::ConnectionRefused);
+    // The same table, not a new one of that name.
+    assert_eq!(node.host.command("nft", "-a list tables"), before);
+    let chains = node.host.command("nft", "list chains");
+    assert!(chains.contains("cluster-2") && !chains.contains("cluster-1"), "{chains}");
+    let sets = node.host.command("nft", "list sets");
+    assert!(sets.contains("set members-near {") && !sets.contains("set members {"), "{sets}");
+
+    // What cannot be compared is made anew.
+    node.host.command("nft", "delete table ip phalanx-services-10.244.1.0");
+    node.host.command("nft", "add table ip phalanx-services-10.244.1.0");
+    node.host.command("nft", "add set ip phalanx-services-10.244.1.0 services { type mark ; }");
+    node.runtime.block_on(next.replace(vec![service("ab")])).unwrap();
+    assert_eq!(names(&answers(&node.pods[0], VIP, 40)), "ab");
+
+    let mut socket = node.host.run(Socket::open).unwrap();
+    remove_all(&mut socket, "10.0.0.0/16".parse().unwrap()).unwrap();
+    assert_eq!(socket.tables().unwrap().len(), 1);
+    remove_all(&mut socket, ClusterNetwork::default().pods).unwrap();
+    assert_eq!(socket.tables().unwrap(), []);
+}
+
+#[test]
+fn services_of_ipv6_have_a_table_of_their_own() {
+    let Some(node) = Node::new() else { return };
+    let pod = &node.pods[1];
+    node.host.run(|| std::fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1")).unwrap();
+    node.host.ip("address add fd00:9::1/64 dev uplink nodad");
+    node.host.ip("address add fd00::1/64 dev pod-b nodad");
+    pod.ip("address add fd00::102/64 dev eth0 nodad");
+    pod.ip("route add default via fd00::1");
+    let six = ServicePort {
+        cluster_ips: vec!["fd00:96::1".parse().unwrap()],
+        external_ips: vec![],
+        endpoints: vec!["[fd00::102]:8080".parse().unwrap()],
+        local_endpoints: vec!["[fd00::102]:8080".parse().unwrap()],
+        affinity_s: Some(600),
+        ..service("")
+    };
+    let _server = pod.run(|| std::net::TcpListener::bind("[fd00::102]:8080"));
+    node.replace(vec![
+        service("b"),
+        ServicePort { name: "default/six:http".into(), node_port: Some(30_081), ..six.clone() },
+    ]);
+    // Only that the connection is made: nobody accepts it here.
+    let address: SocketAddr = "[fd00:96::1]:80".parse().unwrap();
+    let connect = || pod.run(|| TcpStream::connect_timeout(&address, Duration::from_secs(30)));
+    let connected = connect();
+    let listed = node.host.command("nft", "list ruleset");
+    assert!(connected.is_ok() && listed.contains("table ip6 phalanx-services-10.244.1.0"), "{connected:?}\n{listed}");
+
+    // The second node of this machine knows only an endpoint that is gone.
+    let cluster = ClusterNetwork::parse(Some("10.244.0.0/14,fd00::/64"), Some("10.96.0.0/12,fd00:96::/108")).unwrap();
+    let dead = vec!["[fd00::102]:9".parse().unwrap()];
+    let dead = ServicePort { endpoints: dead, local_endpoints: vec![], ..six.clone() };
+    for (number, port) in [(1, six), (2, dead)] {
+        let range = cluster.node(number).unwrap();
+        let filter = node.host.run(|| ServiceFilter::open(ServiceFilterConfig { cluster, range })).unwrap();
+        node.runtime.block_on(filter.replace(vec![port])).unwrap();
+    }
+    let connected = connect();
+    assert!(connected.is_ok(), "{connected:?}");
+}

@@ -1,0 +1,50 @@
+use phalanx_actors::{Strategy, SupervisorSpec};
+use phalanx_runtime::Runtimes;
+use phalanx_runtime::sim::SimRuntime;
+use serde_json::json;
+
+use super::*;
+use crate::AgentConfig;
+use crate::volumes::tests::Objects;
+
+#[tokio::test]
+async fn who_was_to_launch_a_pod_leaves_it_alone_once_it_is_assigned_anew() {
+    let dir = tempfile::tempdir().unwrap();
+    let runtimes = Runtimes::new(Arc::new(SimRuntime::default()));
+    let agent = Agent::new(AgentConfig::new("n1", dir.path()), runtimes, Arc::new(Objects::default())).unwrap();
+    let system = System::builder("n1").build().unwrap();
+    system.start(SupervisorSpec::new("pods", Strategy::Dynamic).unlimited()).await.unwrap();
+    let pod = json!({"metadata": {"name": "db", "namespace": "default", "uid": "u1"}, "spec": {"containers": []}});
+    let fenced = json!({"pod": pod, "ip": null, "accepted_at": "2026-01-01T00:00:00Z", "stop": null});
+    let fenced: Assignment = serde_json::from_value(fenced).unwrap();
+    // Under the same uid. It waits until a session has said that it is this node's still.
+    let anew = Assignment { accepted_at: Timestamp::now(), ..fenced.clone() };
+    agent.assignments.put(anew.clone());
+    for (assignment, runs) in [(fenced, false), (anew, true)] {
+        launch(agent.clone(), system.clone(), "pods".to_owned(), assignment).await;
+        assert_eq!(system.whereis("pods/default_db").is_some(), runs);
+    }
+    system.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_asks_what_it_is_to_run_as_soon_as_its_lease_is_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let (runtimes, control) = (Runtimes::new(Arc::new(SimRuntime::default())), Arc::new(Objects::default()));
+    let mut registered = control.registered.subscribe();
+    let agent = Agent::new(AgentConfig::new("n1", dir.path()), runtimes, control).unwrap();
+    let waits = async {
+        let system = System::builder("n1").local().build().unwrap();
+        let sync = ChildSpec::actor("sync", move || SyncActor::new(agent.clone()));
+        system.start(SupervisorSpec::new("agent", Strategy::OneForOne).child(sync)).await.unwrap();
+        // By then it rests for as long as it ever does.
+        registered.wait_for(|count| *count > 10).await.unwrap();
+        let back = tokio::time::Instant::now();
+        system.named::<SyncActor>("agent/sync").ask(Unfence).await.unwrap();
+        registered.changed().await.unwrap();
+        system.shutdown().await;
+        back.elapsed()
+    };
+    let waited = tokio::task::LocalSet::new().run_until(waits).await;
+    assert!(waited < Duration::from_secs(1), "{waited:?}");
+}

@@ -1,0 +1,133 @@
+//! What is stored already, whoever has stored it, and what that does to everybody else.
+
+use k8s_openapi::api::apps::v1::Deployment;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::{Cluster, WAIT, code, pod};
+use crate::*;
+use phalanx_api::{Patch, meta};
+use phalanx_store::{Store, Txn};
+
+async fn next<K: ApiObject>(events: &mut InformerEvents<K>) -> InformerEvent<K> {
+    timeout(WAIT, events.recv()).await.expect("an event").expect("the informer goes on")
+}
+
+fn deployment(name: &str) -> Value {
+    let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "x"}]}});
+    let spec = json!({"selector": {"matchLabels": {"a": "b"}}, "template": template});
+    json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec})
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_object_that_cannot_be_read_hides_no_other_and_does_not_count_as_gone() {
+    let cluster = Cluster::start().await;
+    for name in ["whole", "broken"] {
+        cluster.create(deployment(name)).await.unwrap();
+    }
+    let (informer, mut events) = Informer::<Deployment>::start(&cluster.registry, InformerOptions::default());
+    timeout(WAIT, informer.synced()).await.unwrap();
+    while !matches!(next(&mut events).await, InformerEvent::Resynced) {}
+
+    // As another version may have left it.
+    let kind = cluster.kind("deploy");
+    let mut broken = cluster.get("deploy", "broken").await.unwrap();
+    broken["spec"]["replicas"] = (1_i64 << 31).into();
+    let key = kind.storage_key("default", "broken");
+    cluster.store.txn(Txn::put(key, serde_json::to_vec(&broken).unwrap())).await.unwrap();
+    let api = cluster.registry.api::<Deployment>();
+    let listed = api.list(Some("default"), &ListOptions::default()).await.unwrap();
+    assert_eq!(listed.len(), 1);
+    assert_eq!(listed[0].metadata.name.as_deref(), Some("whole"));
+
+    // The next event is of the next object that can be read.
+    let labels = Patch::Merge(json!({"metadata": {"labels": {"a": "b"}}}));
+    api.patch(Some("default"), "whole", None, &labels, &WriteOptions::default()).await.unwrap();
+    let InformerEvent::Applied { new, .. } = next(&mut events).await else { panic!("nothing is gone") };
+    assert_eq!(new.metadata.name.as_deref(), Some("whole"));
+    assert_eq!(informer.get("default/broken").unwrap().spec.as_ref().unwrap().replicas, Some(1), "as last read");
+    let (late, _events) = Informer::<Deployment>::start(&cluster.registry, InformerOptions::default());
+    timeout(WAIT, late.synced()).await.unwrap();
+    assert_eq!(late.len(), 1);
+
+    // It can be mended, and deleted.
+    let mended = Patch::Merge(json!({"spec": {"replicas": 2}}));
+    let options = WriteOptions::default();
+    cluster.registry.patch(&kind, Some("default"), "broken", Some("scale"), &mended, &options).await.unwrap();
+    let InformerEvent::Applied { new, .. } = next(&mut events).await else { panic!("it is there again") };
+    assert_eq!(new.spec.as_ref().unwrap().replicas, Some(2));
+    cluster.delete("deploy", "broken", DeleteOptions::default()).await.unwrap();
+    let InformerEvent::Deleted(last) = next(&mut events).await else { panic!("it is gone") };
+    assert_eq!(last.metadata.name.as_deref(), Some("broken"));
+    assert_ne!(last.metadata.resource_version, new.metadata.resource_version, "that of its deletion");
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pods_that_nobody_can_do_without_have_the_priority_of_their_class() {
+    let cluster = Cluster::start().await;
+    for (class, priority) in [("system-node-critical", 2_000_001_000), ("system-cluster-critical", 2_000_000_000)] {
+        let mut wanted = pod(class);
+        wanted["spec"]["priorityClassName"] = class.into();
+        let made = cluster.create(wanted.clone()).await.unwrap();
+        assert_eq!(made["spec"]["priority"], priority, "{class}, in any namespace");
+        wanted["spec"]["priority"] = 7.into();
+        assert_eq!(code(cluster.create(wanted).await), 403, "a pod does not choose its priority");
+    }
+    assert_eq!(cluster.create(pod("plain")).await.unwrap()["spec"]["priority"], 0);
+    // A controller makes it from a template that was stored before there were classes.
+    let mut old = pod("old");
+    old["spec"]["priorityClassName"] = "high".into();
+    assert_eq!(cluster.create(old.clone()).await.unwrap()["spec"]["priority"], 0);
+    // Who may write a template does not say by it that others have to go for its pods.
+    for class in [json!("high"), Value::Null] {
+        let mut made = old.clone();
+        made["metadata"] = json!({"generateName": "made-", "ownerReferences": [
+            {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "uid": "u", "controller": true},
+        ]});
+        made["spec"]["priorityClassName"] = class;
+        made["spec"]["priority"] = 2_000_000_000.into();
+        assert_eq!(cluster.create(made).await.unwrap()["spec"]["priority"], 0);
+    }
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_token_of_a_secret_counts_as_long_as_it_lies_there() {
+    let cluster = Cluster::start().await;
+    let registry = &cluster.registry;
+    let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "robot"}});
+    let uid = meta::uid(&cluster.create(account.clone()).await.unwrap()).to_owned();
+    let token = registry.secret_token("default", "key", ("robot", &uid)).await.unwrap();
+    assert_eq!(code(registry.authenticate(&token).await), 401, "there is no such Secret");
+    let secret =
+        json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "key"}, "stringData": {"token": token}});
+    cluster.create(secret.clone()).await.unwrap();
+    let user = AccountUser { namespace: "default".to_owned(), name: "robot".to_owned() };
+    assert_eq!(registry.authenticate(&token).await.unwrap(), user);
+    let secret_of_now = registry.bearer(&token, &[]).await.unwrap().ties().pop().unwrap();
+    assert!(registry.is_there(&secret_of_now).await.unwrap());
+    let other = registry.secret_token("default", "key", ("robot", "another")).await.unwrap();
+    assert_eq!(code(registry.authenticate(&other).await), 401, "it is not the one that lies there");
+    let invalid = json!({"metadata": {"labels": {"kubernetes.io/legacy-token-invalid-since": "2026-01-01"}}});
+    cluster.patch("secrets", "key", invalid).await.unwrap();
+    assert_eq!(code(registry.authenticate(&token).await), 401, "it was taken back");
+    cluster.delete("secrets", "key", DeleteOptions::default()).await.unwrap();
+    assert_eq!(code(registry.authenticate(&token).await), 401, "the Secret is gone");
+    cluster.create(secret).await.unwrap();
+    assert!(registry.authenticate(&token).await.is_ok());
+    assert!(!registry.is_there(&secret_of_now).await.unwrap(), "another of its name");
+    cluster.delete("sa", "robot", DeleteOptions::default()).await.unwrap();
+    cluster.create(account).await.unwrap();
+    assert_eq!(code(registry.authenticate(&token).await), 401, "its account is another by now");
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_namespace_given_to_what_has_none_is_left_out() {
+    let cluster = Cluster::start().await;
+    let change = json!({"metadata": {"namespace": "default", "labels": {"a": "b"}}});
+    let patched = cluster.patch("storageclasses", "local-path", change).await.unwrap();
+    assert_eq!((meta::label(&patched, "a"), meta::namespace(&patched)), (Some("b"), ""));
+    cluster.end().await;
+}
