@@ -153,9 +153,10 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         let _ = self.run(&["down"]);
-        let table = phalanx::cluster::processes::table();
-        let named =
-            |p: &phalanx::cluster::processes::Process| p.args.iter().any(|a| Path::new(a).starts_with(self.dir()));
+        let table = phalanx::cluster::launcher::processes::table();
+        let named = |p: &phalanx::cluster::launcher::processes::Process| {
+            p.args.iter().any(|a| Path::new(a).starts_with(self.dir()))
+        };
         let left: Vec<String> = table.into_values().filter(named).map(|p| p.args.join(" ")).collect();
         if !std::thread::panicking() {
             assert_eq!(left, Vec::<String>::new(), "processes left behind");

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use phalanx::cluster::admin::{self, AdminRequest};
+use phalanx::cluster::launcher::processes;
 use phalanx::cluster::layout::NodeDir;
-use phalanx::cluster::processes;
 
 use phalanx::security::{ClientIdentity, Kubeconfig, render_kubeconfig};
 use serde_json::{Value, json};

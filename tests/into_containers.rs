@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use phalanx::cluster::processes;
+use phalanx::cluster::launcher::processes;
 use phalanx::k8s_openapi::api::core::v1::Pod;
 use phalanx::kube;
 use phalanx::kube::config::{KubeConfigOptions, Kubeconfig};

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use phalanx::cluster::processes;
+use phalanx::cluster::launcher::processes;
 use serde_json::{Value, json};
 
 use crate::support::ask::Asker;

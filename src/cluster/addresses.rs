@@ -5,6 +5,9 @@
 //!
 //! Must never leave an address that the machine still has, or one that a flag names. Called by `enrol`, `member` and the CLI.
 
+pub(crate) mod ports;
+pub(crate) mod reachability;
+
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -15,13 +18,13 @@ use phalanx_security::join::MemberRecord;
 use rustls::pki_types::DnsName;
 use serde::{Deserialize, Serialize};
 
-use super::identity::NodeIdentity;
+use super::addresses::ports;
 use super::layout::{self, LayoutError, NodeDir};
 use super::member::MemberConfig;
-use super::ports;
-use super::roster::Roster;
+use super::member::identity::NodeIdentity;
+use super::membership::roster::Roster;
 
-pub use super::ports::{API_PORT, TRANSPORT_PORT};
+pub use super::addresses::ports::{API_PORT, TRANSPORT_PORT};
 
 /// How often a running member checks that the machine still has its address.
 const CHECK_EVERY: Duration = Duration::from_millis(500);

@@ -7,6 +7,9 @@
 //! use it: the socket is readable and writable by its owner only. Must never block the member. Served by `cluster`,
 //! called by the commands that run a local cluster.
 
+pub(crate) mod handler;
+pub mod status;
+
 use std::future::Future;
 use std::io;
 use std::os::fd::AsRawFd;

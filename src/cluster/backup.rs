@@ -11,11 +11,11 @@
 //! in the copy, too, and so are the keys that sign certificates and tokens: without the cluster's own key nobody can begin it anew, nor be anybody in it.
 //!
 //! Must never touch the directory of a member that runs, and never throw a store away. Called by the CLI and by `administration`.
-mod living;
-mod place;
-mod room;
+mod disk_space;
+mod location;
 mod s3;
 pub(crate) mod schedule;
+mod survivors;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -32,14 +32,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::credentials::{believe_anew, write_trusted};
 use super::encryption;
-use super::identity;
+use super::launcher::LocalCluster;
 use super::layout::{ClusterDir, FORMAT, LayoutError, NodeDir, NodeFile, make_directory};
-use super::local::LocalCluster;
+use super::member::identity;
 use super::member::{MemberError, Shared};
-use super::membership::alone::{Alone, cast_out, leave_alone, members};
+use super::membership::sole_server::{Alone, cast_out, leave_alone, members};
 use super::membership::{API_NAMES, CLUSTER_KEY, ClusterRecord, MembershipError, ROOTS_KEY};
+use super::pki::credentials::{believe_anew, write_trusted};
 use phalanx_gateway::FRONT_PROXY_KEY;
 use phalanx_objects::ACCOUNT_KEY;
 use phalanx_security::at_rest::EncryptionFile;
@@ -48,7 +48,7 @@ use phalanx_security::renewal::{Clock, now_s};
 use phalanx_security::{NodeRequest, Roots, sealed, write_atomic, write_secret};
 use phalanx_store::{Peer, RESERVE_BYTES, Remains, Revision, StartError, StoreCopy, free_bytes};
 
-pub use self::place::{Fetched, Place, fetch, passphrase, store_at};
+pub use self::location::{Fetched, Place, fetch, passphrase, store_at};
 pub use self::s3::{S3, S3Error};
 
 /// Only backups have it.
@@ -140,11 +140,11 @@ async fn take_towards(member: &Shared, next: Option<PathBuf>) -> Result<Value, M
     let written = blocking(move || {
         remove_abandoned(&place);
         let (here, next) = (fs::metadata(&place)?, next.and_then(|next| fs::metadata(next).ok()));
-        let later = if next.is_some_and(|next| room::is_one_disk(&next, &here)) { copy.bytes() } else { 0 };
+        let later = if next.is_some_and(|next| disk_space::is_one_disk(&next, &here)) { copy.bytes() } else { 0 };
         // What a test or `phalanx chaos` has made of it.
         let most = if faults.disk_low() { RESERVE_BYTES - 1 } else { u64::MAX };
         let free = || free_bytes(&place).map(|free| free.min(most));
-        copy.write_within(&to, |bytes| room::leave(free(), bytes + later))
+        copy.write_within(&to, |bytes| disk_space::leave(free(), bytes + later))
     });
     written.await.map_err(failed("write to", &dir))?;
     Ok(json!({"path": path, "cluster": member.me.node.cluster, "revision": revision, "keys": keys}))
@@ -193,9 +193,9 @@ pub fn keep(made: &Path, file: &Path, passphrase: Option<&[u8]>) -> Result<(), L
 fn write_closed(from: &mut File, path: &Path, passphrase: Option<&[u8]>) -> io::Result<()> {
     let to = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     let made = from.metadata()?;
-    let is_beside_store = room::is_one_disk(&made, &to.metadata()?);
-    let room = |bytes: u64| if is_beside_store { room::leave(free_bytes(path), bytes) } else { Ok(()) };
-    let mut from = BufReader::new(room::Sparing::new(from, made.len(), room));
+    let is_beside_store = disk_space::is_one_disk(&made, &to.metadata()?);
+    let room = |bytes: u64| if is_beside_store { disk_space::leave(free_bytes(path), bytes) } else { Ok(()) };
+    let mut from = BufReader::new(disk_space::Sparing::new(from, made.len(), room));
     let mut to = BufWriter::new(to);
     match passphrase {
         Some(passphrase) => sealed::seal(from, &mut to, passphrase)?,
@@ -448,7 +448,7 @@ impl Left {
         let mut others = members(&self.remains.copy)?;
         // A witness, too, may have what this one lacks.
         others.retain(|one| one.raft_id().is_some() && one.name != self.name() && !is_stopped(&one.name));
-        let living = living::living(&self.dir, &self.node, &others, clock).await?;
+        let living = survivors::living(&self.dir, &self.node, &others, clock).await?;
         // A witness has no state with which to go on.
         let servers =
             others.iter().filter(|one| one.server_id.is_some()).filter_map(|one| living.get_key_value(&one.name));

@@ -211,7 +211,7 @@ fn names(keys: &[Arc<str>]) -> Vec<&str> {
 mod tests {
     use super::*;
     use crate::backup;
-    use crate::renewal::tests::{World, eventually, token};
+    use crate::pki::renewal::tests::{World, eventually, token};
     use phalanx_objects::ACCOUNT_KEY;
     use phalanx_security::TokenRole;
     use phalanx_security::service_account::AccountKey;

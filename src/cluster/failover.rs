@@ -3,6 +3,9 @@
 //! `chaos kill`, `chaos stop` and their counterparts in an embedded cluster leave a file in the directory of the node, which the node removes before it
 //! starts anything. The leader reads it only once its own detector has found the node silent, so the proof never shortens detection.
 
+pub(crate) mod fencing;
+pub(crate) mod lost_nodes;
+
 use std::collections::HashMap;
 use std::io;
 use std::path::PathBuf;

@@ -3,6 +3,8 @@
 //! YAML is read as everywhere, by way of a value, and not by that library: it compiles a reader of YAML for each of its types, which would make
 //! the program larger by half a megabyte. As in kubectl, a number where a text is wanted is that text. Called by the command line and by `embedded`.
 
+pub(crate) mod contexts;
+
 use std::io::{Error, ErrorKind, Result};
 use std::path::{Path, PathBuf};
 

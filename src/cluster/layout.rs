@@ -36,7 +36,7 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::containers::DefaultRuntime;
+use super::member::containers::DefaultRuntime;
 use phalanx_network::ClusterNetwork;
 use phalanx_network::ingress::IngressPorts;
 use phalanx_security::TokenRole;

@@ -9,7 +9,17 @@
 //! A `witness` is put together from fewer of them.
 //! The long-lived parts are watched over by actors (`member/...` in the tree). Must never print or exit: it answers with
 //! errors. Started by the CLI's `server` and `agent`, and by whoever embeds a cluster.
+pub(crate) mod agent;
+pub mod containers;
 mod error;
+pub mod identity;
+pub(crate) mod metrics;
+pub mod pod_paths;
+pub(crate) mod predecessors;
+pub mod roles;
+pub mod server;
+pub(crate) mod settings;
+pub mod witness;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -30,25 +40,29 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 pub use self::error::MemberError;
+use super::addresses::ports;
+use super::addresses::reachability::Reachability;
 use super::addresses::{self, AddressFile, Advertised};
-use super::administration::Administration;
-use super::containers::{self, CniDirs, Containers};
-use super::credentials::Credentials;
-use super::enrol::{self, Entry};
-use super::front::{self, View};
-use super::identity::{self, NodeIdentity};
+use super::admin::handler::Administration;
+use super::api_server::kubelet_port;
+use super::api_server::{self, View};
+use super::failover::fencing;
+use super::kubeconfig::contexts;
 use super::layout::{NodeDir, make_directory};
+use super::member::containers::{self, CniDirs, Containers};
+use super::member::identity::{self, NodeIdentity};
+use super::member::roles::{Leadership, Refresh, api_address};
+use super::member::server::{self, Server};
+use super::member::{agent, predecessors, settings};
 use super::membership::check_name;
-use super::reachability::Reachability;
-use super::removal::{self, Fate};
-use super::renewal::{self, Renewal, Renewing};
-use super::roles::{Leadership, Refresh, api_address};
-use super::roster::{self, Roster};
-use super::server::{self, Server};
-use super::signing::Signing;
-use super::{
-    admin, agent, backup, contexts, encryption, kubelets, ports, predecessors, replacement, roots, settings, tenure,
-};
+use super::membership::enroll::{self, Entry};
+use super::membership::removal::{self, Fate};
+use super::membership::roster::{self, Roster};
+use super::pki::credentials::Credentials;
+use super::pki::csr_signer::Signing;
+use super::pki::renewal::{self, Renewal, Renewing};
+use super::pki::{ca_rotation, roots};
+use super::{admin, backup, encryption};
 use phalanx_controllers::Profile;
 use phalanx_gateway::GatewayHandle;
 use phalanx_network::ClusterNetwork;
@@ -76,7 +90,7 @@ pub struct MemberConfig {
     pub name: String,
     /// Its directory.
     pub dir: NodeDir,
-    /// Server, agent, or witness, which [`super::witness::Witness`] runs. A known member keeps what it is.
+    /// Server, agent, or witness, which [`super::member::witness::Witness`] runs. A known member keeps what it is.
     pub role: TokenRole,
     /// For the first start of a machine that joins. A server without one begins a new cluster.
     pub join: Option<JoinToken>,
@@ -205,7 +219,7 @@ impl Member {
             None => None,
         };
         let kubelet = match config.kubelet_port {
-            Some(port) => Some(kubelets::bind(&me.node.member, port, entry).await?),
+            Some(port) => Some(kubelet_port::bind(&me.node.member, port, entry).await?),
             None => None,
         };
         me.node.member.api = https.as_ref().map(|(api, _)| api.to_string());
@@ -263,8 +277,8 @@ impl Member {
         let system = System::builder(shared.name()).build().map_err(|e| MemberError::Actors(e.into()))?;
         let mut tasks = JoinSet::new();
         let mut gateway = None;
-        front::serve_status(&shared, &system);
-        replacement::serve(&shared.renewing());
+        api_server::serve_status(&shared, &system);
+        ca_rotation::serve(&shared.renewing());
         if shared.server.is_none() {
             roster::tell_where(&shared.transport, shared.roster.voters());
         }
@@ -272,8 +286,8 @@ impl Member {
             renewal::serve(&shared.transport, &shared.me.credentials, &server.membership());
             roots::serve(&shared.transport, &shared.me.credentials, &server.membership());
             removal::serve(&shared.transport, &shared.me.credentials);
-            let face = front::open(&shared, server, listener, &mut tasks).await?;
-            kubelets::serve(&shared.transport, face.kubelets());
+            let face = api_server::open(&shared, server, listener, &mut tasks).await?;
+            kubelet_port::serve(&shared.transport, face.kubelets());
             gateway = Some(face);
             let reachability = Reachability::new(&shared.me, &shared.roster, &shared.transport);
             let takes_part = tokio::select! {
@@ -292,10 +306,10 @@ impl Member {
         let (agent, filter) = agent::start(&shared, &system, &config).await?;
         actors.start_child(shared.renewal(Some(&agent))).await.map_err(|e| MemberError::Actors(e.into()))?;
         if let Some(listener) = kubelet {
-            if let Some(listener) = kubelets::bind_inside(&listener, agent.node_ip()).await {
-                tasks.spawn(kubelets::listen(shared.clone(), listener));
+            if let Some(listener) = kubelet_port::bind_inside(&listener, agent.node_ip()).await {
+                tasks.spawn(kubelet_port::listen(shared.clone(), listener));
             }
-            tasks.spawn(kubelets::listen(shared.clone(), listener));
+            tasks.spawn(kubelet_port::listen(shared.clone(), listener));
         }
         tasks.spawn(containers::connect(agent.clone(), filter.clone(), shared.clone()));
         tasks.spawn(settings::keep_addresses(
@@ -307,9 +321,9 @@ impl Member {
             tasks.spawn(backup::schedule::follow(shared.clone()));
             tasks.spawn(contexts::follow(shared.clone()));
         }
-        tasks.spawn(tenure::need_lease(shared.leases.clone(), agent.exclusive()));
-        tasks.spawn(tenure::fence(system.clone(), shared.leases.status(), agent.lease()));
-        tasks.spawn(tenure::share_sleep(shared.leases.clone(), shared.name().to_owned(), shared.roster.members()));
+        tasks.spawn(fencing::need_lease(shared.leases.clone(), agent.exclusive()));
+        tasks.spawn(fencing::fence(system.clone(), shared.leases.status(), agent.lease()));
+        tasks.spawn(fencing::share_sleep(shared.leases.clone(), shared.name().to_owned(), shared.roster.members()));
         tasks.spawn(removal::keep_out(shared.clone()));
 
         let dir = &shared.me.dir;
@@ -571,7 +585,7 @@ pub(super) async fn appear(
     for dir in [&config.dir.0, &config.dir.pki()] {
         remove_unfinished(dir);
     }
-    let (mut node, entry, advertised) = enrol::enter(config, advertised, &clock).await?;
+    let (mut node, entry, advertised) = enroll::enter(config, advertised, &clock).await?;
     let credentials = Arc::new(Credentials::open(&config.dir, &node, clock)?);
     let incarnation = config.dir.next_incarnation(now_s(&credentials.clock))?;
     let transport = ports::transport(config, &node, entry, incarnation, &credentials).await?;
@@ -624,7 +638,7 @@ mod tests {
     use phalanx_transport::PeerEvent;
 
     use super::*;
-    use crate::renewal::tests::{World, eventually, token};
+    use crate::pki::renewal::tests::{World, eventually, token};
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_start_that_is_given_up_half_way_leaves_nothing_running() {

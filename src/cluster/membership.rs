@@ -12,10 +12,14 @@
 //! ```
 //! Must never give two members one index, or let a machine take a name that is another's. Called by the servers' side of
 //! `member`.
-pub(super) mod alone;
 pub(super) mod departed;
+pub(crate) mod enroll;
 pub(super) mod list;
-mod returned;
+pub(crate) mod quorum;
+mod readmission;
+pub(crate) mod removal;
+pub mod roster;
+pub(super) mod sole_server;
 pub(super) mod votes;
 
 use std::collections::BTreeSet;
@@ -27,7 +31,7 @@ use phalanx_transport::server_name;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::marks::Mark;
+use super::failover::lost_nodes::Mark;
 use phalanx_network::ClusterNetwork;
 use phalanx_security::join::{JoinRequest, JoinResponse, MemberRecord, check_clock};
 use phalanx_security::{

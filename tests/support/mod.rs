@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use phalanx::cluster::local::LocalCluster;
-use phalanx::cluster::processes;
+use phalanx::cluster::launcher::LocalCluster;
+use phalanx::cluster::launcher::processes;
 use serde_json::Value;
 use tokio::runtime::{Builder, Runtime};
 

@@ -3,7 +3,7 @@ use phalanx_store::Store;
 
 use super::*;
 use crate::member::Member;
-use crate::renewal::tests::{World, eventually, token};
+use crate::pki::renewal::tests::{World, eventually, token};
 
 fn ip(text: &str) -> IpAddr {
     text.parse().expect("an address")

@@ -28,7 +28,7 @@ use serde_json::{Value, json};
 use super::s3::{self, S3};
 use super::{Place, ROOTS_KEY, passphrase, store_at, take_towards};
 use crate::member::Shared;
-use crate::roster::is_among;
+use crate::membership::roster::is_among;
 
 /// See [`Last`].
 const LAST_KEY: &str = "/phalanx/backups";

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use phalanx_store::{Consistency, Store, Txn};
 
 use super::*;
-use crate::containers::DefaultRuntime;
+use crate::launcher::node_set::plan;
 use crate::member::Member;
-use crate::renewal::tests::{World, eventually, token};
-use crate::together::plan;
+use crate::member::containers::DefaultRuntime;
+use crate::pki::renewal::tests::{World, eventually, token};
 use phalanx_security::TokenRole;
 
 const KEY: &str = "/test/kept";

@@ -10,10 +10,10 @@ use phalanx_sys::errors::in_one_line;
 use tempfile::TempDir;
 
 use super::{Cluster, ClusterError};
-use crate::containers::DefaultRuntime;
+use crate::launcher::node_set::{self, Impossible, NODES_MAX, Turn};
 use crate::layout::{ClusterDir, ClusterFile, FORMAT, LayoutError};
+use crate::member::containers::DefaultRuntime;
 use crate::membership::check_name;
-use crate::together::{self, Impossible, NODES_MAX, Turn};
 use phalanx_controllers::{Offer, Profile};
 use phalanx_network::ClusterNetwork;
 use phalanx_network::ingress::IngressPorts;
@@ -211,7 +211,7 @@ impl ClusterBuilder {
     fn plan(&self) -> Result<ClusterFile, ClusterError> {
         let nodes = self.nodes.unwrap_or(1);
         let servers = self.servers.unwrap_or(if nodes < NODES_FOR_THREE_SERVERS { 1 } else { 3 });
-        let planned = together::plan(nodes, servers).map_err(|cannot_be| {
+        let planned = node_set::plan(nodes, servers).map_err(|cannot_be| {
             ClusterError::Invalid(match cannot_be {
                 Impossible::Nodes => format!("nodes must be 1 to {NODES_MAX}, not {nodes}"),
                 Impossible::Servers { most } => {

@@ -26,8 +26,8 @@ use tokio::time::Instant;
 
 use super::ClusterError;
 use super::builder::Settings;
-use crate::containers::{Containers, DefaultRuntime};
 use crate::layout::{ClusterFile, ClusterNode, NodeDir};
+use crate::member::containers::{Containers, DefaultRuntime};
 use crate::member::{Member, MemberConfig, MemberError, Shared};
 use phalanx_network::ClusterNetwork;
 use phalanx_network::ingress::IngressPorts;

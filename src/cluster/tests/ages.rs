@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::json;
 
 use crate::member::Member;
-use crate::renewal::tests::{World, eventually, is_of_certificates, token};
+use crate::pki::renewal::tests::{World, eventually, is_of_certificates, token};
 use phalanx_security::{TokenRole, certificates};
 
 fn roots_of(member: &Member) -> usize {

@@ -6,7 +6,7 @@ use phalanx_store::{SecretKey, prefix_end};
 use super::*;
 use crate::backup::restore;
 use crate::backup::s3::tests::Mock;
-use crate::renewal::tests::{World, eventually};
+use crate::pki::renewal::tests::{World, eventually};
 
 const HOUR_S: i64 = 3_600;
 

@@ -1,0 +1,127 @@
+//! Reports a server that answers over HTTPS but not over UDP. A machine joins over HTTPS, so a firewall that drops UDP lets it join, and then nothing
+//! else happens.
+//!
+//! Must never stop the member: it connects by itself once the firewall is opened. Started by `member`, on every member.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use phalanx_actors::{Actor, Ctx, Exit};
+use phalanx_security::join::{MemberRecord, answers};
+use phalanx_security::{JoinToken, TokenRole, certificates, fingerprint};
+use phalanx_transport::Transport;
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+
+use crate::admin::status::NodeAnswer;
+use crate::member::identity::NodeIdentity;
+use crate::member::roles::api_address;
+use crate::membership::roster::Roster;
+
+/// The time before the first check.
+const FIRST_CHECK: Duration = Duration::from_secs(1);
+/// The time between later checks. Each costs one TLS handshake for each server that is not connected.
+const CHECK_EVERY: Duration = Duration::from_secs(10);
+/// How long a server that answers over HTTPS has to answer over UDP, at least.
+const CONNECTS_WITHIN: Duration = Duration::from_secs(2);
+/// The same in multiples of the time that HTTPS took, for a server that is far away.
+const HANDSHAKES_MAX: u32 = 4;
+
+/// See the module.
+#[derive(Clone)]
+pub(crate) struct Reachability {
+    me: Arc<NodeIdentity>,
+    roster: Arc<Roster>,
+    transport: Transport,
+}
+
+impl Actor for Reachability {
+    fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
+        let this = self.clone();
+        ctx.spawn(async move { match this.watch().await {} });
+        Ok(())
+    }
+}
+
+impl Reachability {
+    pub(crate) fn new(me: &Arc<NodeIdentity>, roster: &Arc<Roster>, transport: &Transport) -> Self {
+        Self { me: me.clone(), roster: roster.clone(), transport: transport.clone() }
+    }
+
+    /// Logs when UDP to servers becomes blocked, and when it no longer is. Never returns.
+    pub(crate) async fn watch(&self) -> Infallible {
+        let mut reported = BTreeSet::new();
+        sleep(FIRST_CHECK).await;
+        loop {
+            let mut servers = self.roster.members().borrow().clone();
+            servers.retain(|one| one.server_id.is_some() && !self.transport.is_connected(&one.name));
+            if !reported.is_empty() && servers.is_empty() {
+                tracing::info!("all servers answer over UDP now");
+            }
+            reported.retain(|name| servers.iter().any(|server| server.name == *name));
+            servers.retain(|server| !reported.contains(&server.name));
+            let checked = join_all(servers.iter().map(|server| self.is_blocked(server))).await;
+            let blocked: Vec<&MemberRecord> =
+                servers.iter().zip(checked).filter_map(|(server, is_blocked)| is_blocked.then_some(server)).collect();
+            if !blocked.is_empty() {
+                let places: Vec<String> =
+                    blocked.iter().map(|one| format!("{} ({})", one.name, one.transport)).collect();
+                tracing::error!(
+                    "UDP is blocked: no answer from {}, although HTTPS works. Nodes talk over QUIC: allow UDP between {} and these addresses in both directions, in each firewall and security group. This node keeps trying",
+                    places.join(", "),
+                    self.me.record().transport
+                );
+                reported.extend(blocked.iter().map(|server| server.name.clone()));
+            }
+            sleep(CHECK_EVERY).await;
+        }
+    }
+
+    async fn is_blocked(&self, server: &MemberRecord) -> bool {
+        // No firewall is on the way there.
+        let is_here = server.transport.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback());
+        let asked = Instant::now();
+        if is_here || !self.answers_https(server).await {
+            return false;
+        }
+        let patience = CONNECTS_WITHIN.max(asked.elapsed() * HANDSHAKES_MAX);
+        // It may have started just now, during a pause between dials.
+        self.transport.nudge(&server.name);
+        sleep(patience).await;
+        // And it may have stopped since.
+        self.transport.is_silent(&server.name) && self.answers_https(server).await
+    }
+
+    /// A whole handshake, since the kernel accepts TCP connections also for a process that is frozen.
+    async fn answers_https(&self, server: &MemberRecord) -> bool {
+        let credentials = &self.me.credentials;
+        let roots = certificates(&credentials.trusted().borrow());
+        let (Some(api), Ok(roots)) = (api_address(server), roots) else { return false };
+        let (mut pins, _) = JoinToken::create(&api.to_string(), "", TokenRole::Agent, 0);
+        pins.roots_sha256 = roots.iter().map(|root| fingerprint(root)).collect();
+        answers(&pins, &credentials.clock).await
+    }
+}
+
+/// The advice of `status` for members that have joined, and have never told their address. `members` is the list that a server has.
+pub(crate) fn never_connected(members: &Value, nodes: &[NodeAnswer]) -> Option<String> {
+    let is_silent =
+        |name: &str| nodes.iter().any(|node| node.name == name && node.running.is_none() && node.answer.is_none());
+    let all = || members.as_array().into_iter().flatten();
+    let unheard = all().filter(|member| member["transport"] == "").filter_map(|member| member["name"].as_str());
+    let names: Vec<&str> = unheard.filter(|name| is_silent(name)).collect();
+    let servers =
+        all().filter(|member| !member["serverId"].is_null()).filter_map(|member| member["transport"].as_str());
+    let servers: Vec<&str> = servers.filter(|at| !at.is_empty()).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "{} joined over HTTPS but never connected over UDP: if it is running, allow UDP between it and {}",
+            names.join(", "),
+            servers.join(", ")
+        )
+    })
+}

@@ -1,0 +1,302 @@
+//! How a member is administered: what it does for who may open its control socket, and what it says of itself.
+//!
+//! Must never take longer to say that it lives than a moment, whatever else it is doing. The socket is `admin`'s. Made by `member`.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use phalanx_actors::System;
+use phalanx_sys::errors::in_one_line;
+use phalanx_transport::{Direction, Target};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+
+use super::status::links;
+use super::{ANSWER_DEADLINE, AdminRequest, AdminResponse};
+use crate::api_server::StatusRequest;
+use crate::failover::fencing::is_in_touch;
+use crate::member::Shared;
+use crate::membership::roster::MEMBERSHIP_PATH;
+use crate::pki::{ca_rotation, token_key};
+use crate::{backup, encryption};
+use phalanx_node::Agent;
+use phalanx_sessions::endpoint::LeaseStatus;
+use phalanx_sessions::lease::LeaseState;
+use phalanx_store::Store;
+
+/// How long the control plane may take to hear how pods have ended. Less than [`ANSWER_DEADLINE`].
+const TOLD_WITHIN: Duration = Duration::from_millis(500);
+
+/// See the module.
+#[derive(Clone)]
+pub(crate) struct Administration {
+    pub member: Shared,
+    pub system: System,
+    pub agent: Arc<Agent>,
+    /// Where somebody's wish is noted that the member stop; true: its pods, too.
+    pub stopping: watch::Sender<Option<bool>>,
+}
+
+impl Administration {
+    pub async fn answer(self, request: AdminRequest) -> AdminResponse {
+        match self.carry_out(request).await {
+            Ok(done) => AdminResponse::Ok(done),
+            Err(why) => AdminResponse::Error(why),
+        }
+    }
+
+    async fn carry_out(&self, request: AdminRequest) -> Result<Value, String> {
+        let (member, faults) = (&self.member, self.member.transport.faults());
+        Ok(match request {
+            AdminRequest::Status => member.status_as_written().await,
+            AdminRequest::Leader => member.status_of_leader().await?,
+            AdminRequest::Tree => serde_json::to_value(self.system.tree()).map_err(|e| e.to_string())?,
+            AdminRequest::Stop { pods, returns } => {
+                if returns {
+                    // Before it begins to end: the leader may run for longer than it takes to call this node lost.
+                    member.leases.leave();
+                }
+                self.stopping.send_replace(Some(pods));
+                Value::Null
+            }
+            AdminRequest::Halt { at_once } => {
+                let left = self.agent.halt(&self.system, at_once);
+                if left.is_empty() {
+                    hear_out(self.agent.halt_told(&self.system), self.member.leases.status()).await;
+                }
+                serde_json::to_value(left).map_err(|e| e.to_string())?
+            }
+            AdminRequest::Shutdown { grace } => {
+                member.shut_down.store(true, Ordering::Relaxed);
+                // How many pods there were, and how many of them still ran when their time was over.
+                let (pods, late) = self.agent.shut_down(&self.system, grace).await;
+                json!({"pods": pods, "late": late})
+            }
+            AdminRequest::Token { role, ttl_s } => {
+                let token = member.as_server()?.create_token(&member.me.credentials, role, ttl_s).await;
+                json!({"token": token.map_err(|error| in_one_line(&error))?})
+            }
+            AdminRequest::Vote { name, votes } => {
+                member.as_server()?.set_vote(&name, votes).await.map_err(|error| in_one_line(&error))?;
+                Value::Null
+            }
+            AdminRequest::Backup => backup::take(member).await.map_err(|error| in_one_line(&error))?,
+            AdminRequest::Encryption { forget } => encryption::tell(member, forget).await?,
+            AdminRequest::ReplaceAuthority { anew, without_lost } => {
+                ca_rotation::step(member, anew, without_lost).await?
+            }
+            AdminRequest::ReplaceTokenKey { keep_s, without_lost } => {
+                token_key::replace(member, keep_s, without_lost).await?
+            }
+            AdminRequest::RemoveMember { name, force } => {
+                let removal = member.as_server()?.removal(member.name(), &member.me.credentials);
+                removal.remove(&name, force).await.map_err(|error| in_one_line(&error))?;
+                Value::Null
+            }
+            AdminRequest::Kubeconfig => Value::String(member.kubeconfig()?),
+            AdminRequest::Partition => {
+                faults.cut(Target::All, Direction::Both);
+                Value::Null
+            }
+            AdminRequest::Delay { ms } => {
+                faults.delay_way(Target::All, Direction::Out, Duration::from_millis(ms));
+                Value::Null
+            }
+            AdminRequest::FillDisk => match &member.server {
+                Some(server) => {
+                    server.faults.low_disk(true);
+                    Value::Null
+                }
+                None => return Err(format!("{} is an agent; only servers have a store", member.name())),
+            },
+            AdminRequest::Crash { namespace, pod, container } => {
+                json!(self.agent.crash(&namespace, &pod, container.as_deref()).await)
+            }
+            AdminRequest::Heal => {
+                faults.heal(Target::All);
+                if let Some(server) = &member.server {
+                    server.faults.low_disk(false);
+                }
+                Value::Null
+            }
+        })
+    }
+}
+
+/// Waits until the control plane was `told` how the pods have ended, while all servers still run: whoever hears that none is left stops them next, all
+/// at about the same time. Not for long, and not where nobody leads.
+async fn hear_out(told: impl Future<Output = ()>, mut lease: watch::Receiver<LeaseStatus>) {
+    tokio::select! {
+        () = told => {}
+        _ = lease.wait_for(|status| !is_in_touch(status)) => {}
+        () = tokio::time::sleep(TOLD_WITHIN) => {}
+    }
+}
+
+impl Shared {
+    /// As [`Self::status`], with a node called lost once that is written down: until then it cannot be removed. `castOut` names the members that
+    /// can never come back.
+    pub async fn status_as_written(&self) -> Value {
+        let mut status = self.status();
+        let Some(server) = &self.server else { return status };
+        let membership = server.membership();
+        // A server that has not caught up would take any cluster for an old one.
+        if !self.leases.leases().is_empty() {
+            status["inheritsFencing"] = server.registry().inherits_fencing().await.unwrap_or(false).into();
+        }
+        status["castOut"] = json!(membership.outcasts().await.unwrap_or_default());
+        let Ok(lost) = membership.lost().await else { return status };
+        for lease in status["leases"].as_array_mut().into_iter().flatten() {
+            if lease["state"] == "Lost" && !lost.iter().any(|node| lease["node"] == *node) {
+                lease["state"] = "Suspect".into();
+            }
+        }
+        status
+    }
+
+    /// What the leader says of itself, and of everybody's lease.
+    async fn status_of_leader(&self) -> Result<Value, String> {
+        let leader = self.leases.status().borrow().leader.clone();
+        let (leader, _) = leader.ok_or("nobody leads")?;
+        let answer = self.transport.ask(&leader, MEMBERSHIP_PATH, &StatusRequest, ANSWER_DEADLINE).await;
+        serde_json::from_str(&answer.map_err(|e| e.to_string())?).map_err(|e| e.to_string())
+    }
+
+    /// What `phalanx status` shows of this member; on the leader also everybody's lease.
+    pub fn status(&self) -> Value {
+        let (node, server) = (&self.me.node, self.server.as_ref());
+        let lease = self.leases.status().borrow().clone();
+        let leases: Vec<Value> = self
+            .leases
+            .leases()
+            .into_iter()
+            .map(|view| {
+                let state = match view.state {
+                    LeaseState::Held => "Ready",
+                    LeaseState::Suspect => "Suspect",
+                    LeaseState::Lost => "Lost",
+                };
+                let pods = server.and_then(|server| server.sessions.pods(&view.node));
+                json!({"node": view.node, "state": state, "leaseAgeMs": view.age_ms, "timeoutMs": view.timeout_ms, "pods": pods})
+            })
+            .collect();
+        let witness = self.witness.as_ref();
+        let store = server.map(|server| server.store.status()).or_else(|| witness.map(|witness| witness.status()));
+        let store = store.map(|status| {
+            let role = if witness.is_some() { "witness".to_owned() } else { status.role.to_string() };
+            json!({
+                "role": role, "term": status.term, "revision": status.revision,
+                "readOnly": status.read_only, "stuck": status.is_stuck,
+                "voters": status.members.iter().filter(|m| m.voter).count(),
+                "applied": status.applied_index, "freeBytes": status.free_bytes,
+                "votes": status.members.iter().filter(|m| m.voter).map(|m| m.name.as_str()).collect::<Vec<_>>(),
+                "logBegins": status.log_begins, "logEnds": status.log_ends,
+            })
+        });
+        let (cut_off, delay) = self.transport.faults().of_all();
+        let members = self.roster.members().borrow().clone();
+        json!({
+            "cluster": node.cluster,
+            "name": self.name(),
+            "server": server.is_some(),
+            "agent": node.member.agent,
+            "pid": std::process::id(),
+            "incarnation": self.me.incarnation,
+            "transport": node.member.transport,
+            "api": node.member.api,
+            "leader": lease.leader.as_ref().map(|(name, _)| name),
+            "fenced": self.leases.is_cut_off(),
+            "store": store,
+            "backups": server.and_then(|server| server.backups.lock().clone()),
+            "encryption": server.and_then(|server| server.encryption.lock().clone()),
+            "lacksKey": server.map_or(Value::Null, |server| encryption::lacks_key(&server.store)),
+            "replacingAuthority": self.is_replacing_authority(),
+            "leases": leases,
+            "links": links(self.name(), &members, &self.transport.peers()),
+            "cutOff": cut_off,
+            "diskFilled": server.is_some_and(|server| server.faults.disk_low()),
+            "delayMs": u64::try_from(delay.as_millis()).unwrap_or(u64::MAX),
+            "podsWait": self.pods_wait.get(),
+            "podsPlain": self.pods_plain.get(),
+            "podNetwork": *self.pod_network.lock(),
+            "shutDown": self.shut_down.load(Ordering::Relaxed),
+            "keptOut": self.me.kept_out.lock().as_ref().map(|(_, why)| why.clone()),
+            "members": members,
+        })
+    }
+
+    /// Whether another authority is to take the place of the old one at once, and has not yet. Servers alone know.
+    fn is_replacing_authority(&self) -> bool {
+        let credentials = &self.me.credentials;
+        credentials.roots().is_some_and(|roots| matches!(roots.haste(&credentials.clock), Ok(Some(_))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+    use std::pin::pin;
+
+    use futures::FutureExt;
+    use tokio::sync::oneshot;
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::admin;
+    use crate::pki::renewal::tests::{World, eventually, token};
+    use phalanx_node::ShutdownGrace;
+    use phalanx_security::TokenRole;
+    use phalanx_sessions::lease::LeaseTimes;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_that_was_shut_down_says_so_until_its_next_start() {
+        let world = World::new();
+        let server = world.found("n1").await;
+        let says = |member: &Shared| member.status()["shutDown"] == true;
+        assert!(!says(server.shared()));
+        let request = AdminRequest::Shutdown { grace: ShutdownGrace { total_s: 0, critical_s: 0 } };
+        admin::call(&server.shared().me.dir, &request).await.expect("done");
+        assert!(says(server.shared()));
+        server.stop(true).await;
+        let server = world.start("n1", TokenRole::Server, None).await.expect("comes back");
+        assert!(!says(server.shared()));
+        server.stop(true).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_that_stops_with_all_others_is_not_lost_while_they_still_run() {
+        let world = World::new();
+        let server = world.found("n1").await;
+        let join = token(&server, TokenRole::Agent, 1).await;
+        let worker = world.start("w1", TokenRole::Agent, Some(&join)).await.expect("joins");
+        let stop = AdminRequest::Stop { pods: true, returns: true };
+        admin::call(&worker.shared().me.dir, &stop).await.expect("asked to stop");
+        assert!(worker.stop_requested().await, "its pods, too");
+        worker.stop(true).await;
+        let lease = || server.shared().leases.leases().into_iter().find(|lease| lease.node == "w1").expect("its lease");
+        let overdue_ms = 2 * LeaseTimes::default().ttl_ms;
+        eventually("silent for longer than others may be", || async { lease().age_ms > overdue_ms }).await;
+        assert_ne!(lease().state, LeaseState::Lost);
+        server.stop(true).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_says_that_none_of_its_pods_is_left_once_the_leader_knows_how_they_ended() {
+        let lease = watch::Sender::new(LeaseStatus { leader: Some(("n1".into(), 1)), fenced: false, lapses: 0 });
+        let (tell, told) = oneshot::channel::<()>();
+        let mut heard = pin!(hear_out(told.map(drop), lease.subscribe()));
+        assert!(heard.as_mut().now_or_never().is_none(), "the leader has not heard it");
+        tell.send(()).unwrap();
+        let began = Instant::now();
+        heard.await;
+        assert!(began.elapsed().is_zero());
+        // One that does not answer is not waited for, and none at all not even for a moment.
+        hear_out(pending(), lease.subscribe()).await;
+        let waited = began.elapsed();
+        assert!(waited >= TOLD_WITHIN && waited < ANSWER_DEADLINE);
+        lease.send_replace(LeaseStatus::default());
+        hear_out(pending(), lease.subscribe()).await;
+        assert_eq!(began.elapsed(), waited);
+    }
+}

@@ -1,0 +1,478 @@
+//! The cluster in one table: what every node says of itself, and what the leader says of their leases. Pure.
+//!
+//! Called by `local`, which asks through control sockets, and by `front`, which asks over the transport.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use phalanx_security::join::MemberRecord;
+use phalanx_transport::{PeerInfo, PeerState};
+use serde_json::{Map, Value, json};
+
+use crate::membership::quorum;
+
+/// So many of the members that one has no link to are named: a machine that is cut off has thousands.
+const UNLINKED_NAMED_MAX: usize = 5;
+/// Up to so many links each is told.
+const LINKS_TOLD_MAX: usize = 47;
+
+/// Nobody else says so once the command was interrupted.
+const REPLACING: &str = "the authority is being replaced, and the old one, or the old key for tokens, still counts: if no `phalanx authority replace` runs any more, repeat it";
+
+/// Shown until somebody has chosen a default.
+const INHERITS_FENCING: &str = "an earlier version founded this cluster, so StatefulSet pods that can move are killed when their node loses contact. To let them run on: `phalanx create configmap phalanx-failover -n kube-system --from-literal=exclusive=false`; `exclusive=true` keeps fencing, and hides this line";
+
+/// A node, and what it answered when it was asked for its own view ([`crate::member::Shared::status`]).
+pub struct NodeAnswer {
+    pub name: String,
+    /// Part of the control plane.
+    pub server: bool,
+    /// Whether its process runs; `None` when only the node itself could tell.
+    pub running: Option<bool>,
+    /// Its process, where known.
+    pub pid: Option<i64>,
+    pub answer: Option<Value>,
+}
+
+impl NodeAnswer {
+    /// Whether it runs as another user, who alone may ask it.
+    pub fn is_hidden(&self) -> bool {
+        // Where another server has asked, only the node itself has said which process it is.
+        self.running.is_none() && self.pid.is_some() && self.answer.is_none()
+    }
+}
+
+/// `{"cluster", "leader", "nodes": [{name, roles, leader, address, api, pid, running, state, answers, pods, fenced, leaseAgeMs, timeoutMs, incarnation,
+/// readOnly, links, cutOff, diskFilled, delayMs, podsWait, podsPlain, shutDown, keptOut, castOut}], "elsewhere", "servers", "backups", "encryption",
+/// "replacingAuthority", "inheritsFencing", "advice"}`: `elsewhere` has the same of the other members that `is_elsewhere` says of a name, and to which nothing can be
+/// done from here. Nobody asks them, but for the one that leads, which comes last in `nodes` then, see `led_from_elsewhere`. `servers` is as
+/// `quorum::stand` says, `backups` what is wrong with those that are to be made, `encryption` the same of what servers are to encrypt, a line each,
+/// `replacingAuthority` whether that is not done yet, and `advice` as [`advice`] says. `running` is known only of nodes that `up` has started, where
+/// they are. `answers` is null for a node that nobody has asked, as one that is known not to run. What a node says of itself is null when it does not
+/// answer: `links` (see [`links`]), the faults on purpose `cutOff`, `diskFilled` and `delayMs`, `podsWait`, why no new pods go there, `podsPlain`,
+/// why pods are plain processes there that were to be isolated, `shutDown`, whether its pods were ended for good and no others come, and `keptOut`,
+/// why the others do not let it in. A node that is `castOut` can never come back. `podNetwork` is why no pod traffic passes between
+/// the node and others.
+pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) -> bool) -> Value {
+    // Who leads keeps leases; an old leader that is cut off keeps some, too, so the newest term counts.
+    let leading = nodes
+        .iter()
+        .filter_map(|node| node.answer.as_ref())
+        .filter(|a| a["leases"].as_array().is_some_and(|l| !l.is_empty()))
+        .max_by_key(|a| a["store"]["term"].as_u64().unwrap_or(0));
+    // One that reaches no majority leads nobody, and calls nobody lost, however long he is dead.
+    let is_blind = leading.is_some_and(|answer| answer["fenced"] == true);
+    let leader = leading.filter(|_| !is_blind).and_then(|a| a["name"].as_str());
+    let knows = leading.or_else(|| nodes.iter().find_map(|node| node.answer.as_ref()));
+    let witnesses = quorum::witnesses(knows);
+    let elsewhere = elsewhere(knows, nodes, &is_elsewhere);
+    let lease = |name: &str| {
+        let leases = leading?.get("leases")?.as_array()?;
+        leases.iter().find(|l| l["node"] == name).cloned()
+    };
+    let outcasts = knows.and_then(|answer| answer["castOut"].as_array());
+    let is_cast_out = |name: &str| outcasts.is_some_and(|all| all.iter().any(|one| one == name));
+    let asked = nodes.iter().map(|node| (node, node.running != Some(false)));
+    let mut rows: Vec<Value> = asked
+        .chain(elsewhere.iter().map(|node| (node, false)))
+        .map(|(node, is_asked)| {
+            let lease = lease(&node.name).unwrap_or(Value::Null);
+            let state = match (node.running, lease["state"].as_str()) {
+                (Some(false), Some("Ready" | "Suspect")) if is_blind => "Stopped",
+                (_, Some(state)) => state,
+                (Some(false), None) => "Stopped",
+                (_, None) => "Unknown",
+            };
+            let roles = match node.server {
+                true => vec!["server", "agent"],
+                false if witnesses.contains(&node.name.as_str()) => vec!["witness"],
+                false => vec!["agent"],
+            };
+            let field = |key: &str| node.answer.as_ref().map_or(Value::Null, |a| a[key].clone());
+            json!({
+                "name": node.name,
+                "roles": roles,
+                "leader": leader == Some(node.name.as_str()),
+                "address": field("transport"),
+                "api": field("api"),
+                "pid": node.pid,
+                "running": node.running,
+                "state": state,
+                "answers": is_asked.then_some(node.answer.is_some()),
+                "pods": lease["pods"],
+                "fenced": field("fenced"),
+                "leaseAgeMs": lease["leaseAgeMs"],
+                "timeoutMs": lease["timeoutMs"],
+                "incarnation": field("incarnation"),
+                "readOnly": node.answer.as_ref().map_or(Value::Null, |a| a["store"]["readOnly"].clone()),
+                "links": field("links"),
+                "cutOff": field("cutOff"),
+                "diskFilled": field("diskFilled"),
+                "delayMs": field("delayMs"),
+                "podsWait": field("podsWait"),
+                "podsPlain": field("podsPlain"),
+                "podNetwork": field("podNetwork"),
+                "shutDown": field("shutDown"),
+                "keptOut": field("keptOut"),
+                "castOut": is_cast_out(&node.name),
+            })
+        })
+        .collect();
+    let elsewhere = rows.split_off(nodes.iter().filter(|node| !is_elsewhere(&node.name)).count());
+    let backups = leading.map_or(Value::Null, |answer| answer["backups"].clone());
+    // All servers know that.
+    let replacing = knows.map_or(Value::Null, |answer| answer["replacingAuthority"].clone());
+    let mut merged = json!({
+        "cluster": cluster,
+        "leader": leader,
+        "nodes": rows,
+        "elsewhere": elsewhere,
+        "servers": quorum::stand(leading, nodes),
+        "backups": backups,
+        "encryption": unencrypted(nodes),
+        "replacingAuthority": replacing,
+        "inheritsFencing": leading.is_some_and(|answer| answer["inheritsFencing"] == true),
+        "neverConnected": knows.and_then(|answer| crate::addresses::reachability::never_connected(&answer["members"], nodes)),
+    });
+    merged["advice"] = json!(advice(&merged));
+    merged
+}
+
+/// Which of the nodes can ask the leader, where that is none of them: one that holds its lease hears from it.
+pub(crate) fn led_from_elsewhere(nodes: &[NodeAnswer]) -> Option<&str> {
+    let is_here = |name: &str| nodes.iter().any(|node| node.name == name);
+    let follows = |node: &&NodeAnswer| {
+        let answer = node.answer.as_ref().filter(|answer| answer["fenced"] == false);
+        answer.and_then(|answer| answer["leader"].as_str()).is_some_and(|leader| !is_here(leader))
+    };
+    nodes.iter().find(follows).map(|node| node.name.as_str())
+}
+
+/// Which servers lack the key of what is encrypted, and what is wrong with the files that name it, a line each. Those of one directory share it.
+fn unencrypted(nodes: &[NodeAnswer]) -> Vec<String> {
+    let answers = || nodes.iter().filter_map(|node| Some((node.name.as_str(), node.answer.as_ref()?)));
+    // After a start servers may not have heard yet that others have lost it, too.
+    let lacks = |name: &str| answers().any(|(other, answer)| other == name && !answer["lacksKey"].is_null());
+    let mut faults: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+    for (name, answer) in answers() {
+        let (key, why) = (answer["lacksKey"]["id"].as_str(), answer["encryption"].as_str());
+        let mut with = answer["lacksKey"]["with"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        if key.is_some() || why.is_some() {
+            faults.entry((key, why, with.find(|other| !lacks(other)))).or_default().push(name);
+        }
+    }
+    let lines = faults.into_iter().map(|((key, why, with), names)| match (key, names.join(", ")) {
+        (Some(key), names) => unreadable(&names, key, with, why),
+        (None, names) => format!("encryption on {names} stays as it was: {}", why.unwrap_or_default()),
+    });
+    lines.collect()
+}
+
+/// What people should know of servers that lack the key of what is encrypted. `with` is one that has it, `why` what is wrong with their file.
+pub fn unreadable(servers: &str, key: &str, with: Option<&str>, why: Option<&str>) -> String {
+    let what_to_do = match (why, with) {
+        (Some(why), Some(with)) => format!("{why}; {with} has it"),
+        (Some(why), None) => why.to_owned(),
+        (None, Some(with)) => format!("take encryption.yaml from {with}, and the key that it names"),
+        (None, None) => "name it in encryption.yaml, or another one if it is lost".to_owned(),
+    };
+    format!("Secrets cannot be read or written through {servers} until the key {key} is there: {what_to_do}")
+}
+
+/// The members that `is_elsewhere` says of a name, and that are not among `nodes`: all that is known of them is what others say.
+fn elsewhere(knows: Option<&Value>, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) -> bool) -> Vec<NodeAnswer> {
+    let members = knows.and_then(|answer| answer["members"].as_array()).into_iter().flatten();
+    let unasked = members.filter_map(|member| {
+        let name = member["name"].as_str()?;
+        let is_here = nodes.iter().any(|node| node.name == name) || !is_elsewhere(name);
+        let server = !member["serverId"].is_null();
+        (!is_here).then(|| NodeAnswer { name: name.to_owned(), server, running: None, pid: None, answer: None })
+    });
+    unasked.collect()
+}
+
+/// A member's connections to the others: `{up, down, downTo, slowest, rttMs}`. `downTo` names some of those that it has none to, `slowest` is
+/// `{node, rttMs}`, or null where all are down. `rttMs` has each that is up, by its node, and null where they are many.
+pub fn links(me: &str, members: &[MemberRecord], peers: &[PeerInfo]) -> Value {
+    // The transport remembers whom it has ever met.
+    let others: BTreeSet<&str> = members.iter().map(|member| member.name.as_str()).filter(|name| *name != me).collect();
+    let up: Vec<&PeerInfo> =
+        peers.iter().filter(|peer| peer.state == PeerState::Connected && others.contains(&*peer.node)).collect();
+    let reached: BTreeSet<&str> = up.iter().map(|peer| &*peer.node).collect();
+    let tenths = |ms: f64| (ms * 10.0).round() / 10.0;
+    let slowest = up
+        .iter()
+        .filter_map(|peer| Some((peer.rtt_ms?, &*peer.node)))
+        .max_by(|(one, _), (other, _)| one.total_cmp(other))
+        .map(|(rtt_ms, node)| json!({"node": node, "rttMs": tenths(rtt_ms)}));
+    let each = (others.len() <= LINKS_TOLD_MAX).then(|| {
+        up.iter().map(|peer| (peer.node.to_string(), json!(peer.rtt_ms.map(tenths)))).collect::<Map<String, Value>>()
+    });
+    json!({
+        "up": reached.len(),
+        "down": others.len() - reached.len(),
+        "downTo": others.difference(&reached).take(UNLINKED_NAMED_MAX).collect::<Vec<_>>(),
+        "slowest": slowest,
+        "rttMs": each,
+    })
+}
+
+/// Whether anything can be written, as far as is known. Where nothing can, no member can be removed either.
+pub fn can_write(status: &Value) -> bool {
+    quorum::can_write(&status["servers"])
+}
+
+/// Whether [`advice`] says how to have this node back, which does not answer.
+pub fn is_missed(status: &Value, name: &str) -> bool {
+    quorum::is_missed(&status["servers"], name)
+}
+
+/// What people should know beside the table, a line each.
+pub fn advice(status: &Value) -> Vec<String> {
+    let mut lines = quorum::advice(&status["servers"]);
+    let start = status["start"].as_str();
+    lines.extend(start.map(|command| format!("nothing of this cluster runs here: `{command}` starts it again")));
+    // Without the key no backup is made either.
+    lines.extend(status["encryption"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned));
+    lines.extend(status["backups"].as_str().map(|why| format!("backups: {why}")));
+    if status["replacingAuthority"] == true {
+        lines.push(REPLACING.to_owned());
+    }
+    if status["inheritsFencing"] == true {
+        lines.push(INHERITS_FENCING.to_owned());
+    }
+    let nodes = || status["nodes"].as_array().into_iter().flatten();
+    lines.extend(nodes().filter_map(|node| {
+        let (name, why) = (node["name"].as_str()?, node["keptOut"].as_str()?);
+        Some(format!("{name} is kept out of the cluster: {why}"))
+    }));
+    let shut_down = nodes().filter(|node| node["shutDown"] == true).filter_map(|node| node["name"].as_str());
+    let shut_down = shut_down.collect::<Vec<_>>().join(", ");
+    if !shut_down.is_empty() {
+        lines.push(format!(
+            "no new pods go to {shut_down} since `phalanx shutdown`: switch the machine off, or restart the node to take that back"
+        ));
+    }
+    lines.extend(status["neverConnected"].as_str().map(str::to_owned));
+    lines.extend(unisolated(status));
+    lines.extend(crate::member::pod_paths::advice(status));
+    lines
+}
+
+/// Which nodes were to isolate their pods and cannot, and why: a line for those where pods wait, and one for those where they are plain processes.
+pub fn unisolated(status: &Value) -> Vec<String> {
+    let told = |field: &str| {
+        let rows = status["nodes"].as_array().into_iter().flatten();
+        let all: Vec<_> = rows.filter_map(|node| Some((node["name"].as_str()?, node[field].as_str()?))).collect();
+        let names: Vec<&str> = all.iter().map(|(name, _)| *name).collect();
+        // All that one user runs on a machine have the same reason.
+        all.first().map(|(_, why)| (names.join(", "), *why))
+    };
+    let waiting = told("podsWait").map(|(names, why)| format!("no new pods go to {names}: {why}"));
+    let plain = told("podsPlain").map(|(names, why)| {
+        format!("pods on {names} are plain processes: {why}. If that is what you want, say so with --runtime process")
+    });
+    waiting.into_iter().chain(plain).collect()
+}
+
+/// The nodes of a merged status that were asked and did not answer: frozen, hung, or out of reach.
+pub fn silent(status: &Value) -> Vec<&str> {
+    let nodes = status["nodes"].as_array().into_iter().flatten();
+    nodes.filter(|node| node["answers"] == false).filter_map(|node| node["name"].as_str()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn links_are_those_to_members_and_the_slowest_and_the_missing_have_names() {
+        let member = |name: &str| MemberRecord { name: name.to_owned(), agent: true, ..MemberRecord::default() };
+        let peer = |name: &str, rtt_ms: Option<f64>| PeerInfo {
+            node: name.into(),
+            addr: None,
+            state: rtt_ms.map_or(PeerState::Connecting, |_| PeerState::Connected),
+            incarnation: None,
+            rtt_ms,
+            sent_messages: 0,
+            received_messages: 0,
+            sent_bytes: 0,
+            received_bytes: 0,
+            dropped_messages: 0,
+        };
+        let members = ["n1", "n2", "n3", "n4", "n5"].map(member);
+        let peers = [peer("n2", Some(0.26)), peer("n3", Some(101.0)), peer("n4", None), peer("removed", Some(900.0))];
+        let slowest = json!({"node": "n3", "rttMs": 101.0});
+        let each = json!({"n2": 0.3, "n3": 101.0});
+        let some = json!({"up": 2, "down": 2, "downTo": ["n4", "n5"], "slowest": slowest, "rttMs": each});
+        assert_eq!(links("n1", &members, &peers), some);
+        let none = json!({"up": 0, "down": 0, "downTo": [], "slowest": null, "rttMs": {}});
+        assert_eq!(links("n1", &members[..1], &peers), none);
+    }
+
+    #[test]
+    fn a_witness_is_called_one_also_when_it_does_not_answer() {
+        let members =
+            json!([{"name": "n1", "serverId": 1}, {"name": "w", "witnessId": 3}, {"name": "a", "witnessId": null}]);
+        let node = |name: &str, answer| NodeAnswer {
+            name: name.to_owned(),
+            server: name == "n1",
+            running: None,
+            pid: None,
+            answer,
+        };
+        let answer = Some(json!({"name": "n1", "members": members}));
+        let merged = merge("c", &[node("w", None), node("n1", answer), node("a", None)], |_| false);
+        let roles: Vec<&Value> = (0..3).map(|row| &merged["nodes"][row]["roles"]).collect();
+        assert_eq!(roles, [&json!(["witness"]), &json!(["server", "agent"]), &json!(["agent"])]);
+    }
+
+    #[test]
+    fn members_of_other_machines_are_shown_by_what_the_leader_says_of_them() {
+        let members = json!([{"name": "n1", "serverId": 1}, {"name": "w", "witnessId": 3}, {"name": "removed"}]);
+        let leases = json!([{"node": "n1", "state": "Ready"}, {"node": "w", "state": "Lost", "leaseAgeMs": 9_000}]);
+        let store = json!({"term": 2, "votes": ["n1", "n2", "w"]});
+        let answer = json!({"name": "n1", "members": members, "leases": leases, "store": store, "castOut": ["w"]});
+        let node =
+            NodeAnswer { name: "n1".into(), server: true, running: Some(true), pid: Some(5), answer: Some(answer) };
+        let merged = merge("c", &[node], |name| name == "w");
+        let rows = [&merged["nodes"], &merged["elsewhere"]].map(|rows| rows.as_array().expect("rows").as_slice());
+        let [[_], [witness]] = rows else { panic!("{merged:#}") };
+        assert_eq!((&witness["name"], &witness["roles"]), (&json!("w"), &json!(["witness"])));
+        assert_eq!((&witness["state"], &witness["leaseAgeMs"]), (&json!("Lost"), &json!(9_000)));
+        assert!(witness["answers"].is_null() && silent(&merged).is_empty(), "nobody has asked it");
+        assert_eq!((&merged["nodes"][0]["castOut"], &witness["castOut"]), (&json!(false), &json!(true)));
+        let stand = &merged["servers"];
+        assert_eq!((&stand["silent"], &stand["spare"]), (&json!(["w"]), &json!(0)), "but it is lost");
+    }
+
+    #[test]
+    fn a_leader_from_elsewhere_is_asked_by_who_holds_a_lease_and_speaks_for_all() {
+        let node = |name: &str, answer| NodeAnswer {
+            name: name.to_owned(),
+            server: true,
+            running: Some(true),
+            pid: None,
+            answer: Some(answer),
+        };
+        let follows = |fenced: bool, leader: &str| json!({"fenced": fenced, "leader": leader, "leases": []});
+        // It led until it was cut off, and does not know yet that others have.
+        let lost = json!([{"node": "n2", "state": "Lost"}]);
+        let deposed = json!({"name": "n1", "fenced": true, "leader": "n1", "leases": lost});
+        let here = |leader: &str| [node("n1", deposed.clone()), node("n2", follows(false, leader))];
+        assert_eq!(led_from_elsewhere(&here("far")), Some("n2"));
+        assert_eq!(led_from_elsewhere(&here("n2")), None, "it was asked already");
+        assert_eq!(led_from_elsewhere(&[node("n1", follows(true, "far"))]), None, "it may be another by now");
+
+        let leases = json!([{"node": "n2", "state": "Ready"}, {"node": "far", "state": "Ready"}]);
+        let members = json!([{"name": "n1"}, {"name": "n2"}, {"name": "far", "serverId": 3}, {"name": "w"}]);
+        let far = json!({"name": "far", "leases": leases, "members": members, "store": {"term": 2}, "api": "a:1"});
+        let [n1, n2] = here("far");
+        let merged = merge("c", &[n1, n2, node("far", far)], |name| matches!(name, "far" | "w"));
+        assert_eq!((&merged["leader"], &merged["nodes"][1]["state"]), (&json!("far"), &json!("Ready")));
+        let names = |rows: &str| {
+            let rows = merged[rows].as_array().expect("rows");
+            rows.iter().map(|row| row["name"].as_str().expect("a name")).collect::<Vec<_>>()
+        };
+        assert_eq!((names("nodes"), names("elsewhere")), (vec!["n1", "n2"], vec!["far", "w"]));
+        let far = &merged["elsewhere"][0];
+        assert_eq!((&far["leader"], &far["api"], &far["answers"]), (&json!(true), &json!("a:1"), &json!(true)));
+    }
+
+    #[test]
+    fn a_leader_without_a_majority_does_not_lead_and_calls_nobody_ready_who_does_not_run() {
+        let seen = |fenced: bool| {
+            let leases = json!([{"node": "n1", "state": "Ready"}, {"node": "n2", "state": "Ready"}]);
+            let own = json!({"name": "n1", "store": {"term": 2}, "leases": leases, "fenced": fenced});
+            let node = |name: &str, answer: Option<Value>| NodeAnswer {
+                name: name.to_owned(),
+                server: true,
+                running: Some(answer.is_some()),
+                pid: None,
+                answer,
+            };
+            let merged = merge("c", &[node("n1", Some(own)), node("n2", None)], |_| false);
+            let rows = &merged["nodes"];
+            json!([merged["leader"], rows[0]["leader"], rows[1]["state"]])
+        };
+        assert_eq!(seen(true), json!([null, false, "Stopped"]));
+        // For a moment nobody has noticed, which people like to see.
+        assert_eq!(seen(false), json!(["n1", true, "Ready"]));
+    }
+
+    #[test]
+    fn servers_that_lack_the_key_are_named_with_one_that_has_it() {
+        let node = |name: &str, lacks: Value, why: Option<&str>| NodeAnswer {
+            name: name.to_owned(),
+            server: true,
+            running: None,
+            pid: None,
+            answer: Some(json!({"name": name, "lacksKey": lacks, "encryption": why})),
+        };
+        let lacks = |with: &str| json!({"id": "aa", "with": [with]});
+        let line = "Secrets cannot be read or written through n2 until the key aa is there: \
+                    take encryption.yaml from n1, and the key that it names";
+        assert_eq!(unencrypted(&[node("n1", Value::Null, None), node("n2", lacks("n1"), None)]), [line]);
+        let gone = Some("/c/encryption.yaml: /key: No such file");
+        let line = "Secrets cannot be read or written through n1, n2 until the key aa is there: \
+                    /c/encryption.yaml: /key: No such file";
+        assert_eq!(unencrypted(&[node("n1", lacks("n2"), gone), node("n2", lacks("n1"), gone)]), [line]);
+    }
+
+    #[test]
+    fn an_authority_that_is_being_replaced_is_told_of_also_if_the_leader_is_on_another_machine() {
+        let answer = Some(json!({"name": "n1", "replacingAuthority": true}));
+        let node = NodeAnswer { name: "n1".into(), server: true, running: Some(true), pid: Some(5), answer };
+        let merged = merge("c", &[node], |_| false);
+        assert!(advice(&merged).iter().any(|line| line == REPLACING), "{merged:#}");
+    }
+
+    #[test]
+    fn the_newest_leader_speaks_for_all_and_the_silent_are_shown() {
+        let answer = |name: &str, term: u64, state: &str| {
+            let leases = json!([{"node": "n1", "state": state, "leaseAgeMs": 7, "pods": 3}]);
+            let mut own = json!({"name": name, "store": {"term": term}, "leases": leases, "transport": "127.0.0.1:1"});
+            own["cutOff"] = json!(true);
+            own["replacingAuthority"] = json!(name == "n2");
+            own["encryption"] = json!("/c/encryption.yaml: no");
+            Some(own)
+        };
+        let node = |name: &str, running, answer| NodeAnswer {
+            name: name.to_owned(),
+            server: true,
+            running: Some(running),
+            pid: running.then_some(5),
+            answer,
+        };
+        let merged = merge(
+            "c",
+            &[
+                node("n1", true, answer("n1", 2, "Ready")),
+                node("n2", true, answer("n2", 3, "Lost")),
+                node("n3", false, None),
+                node("n4", true, None),
+            ],
+            |_| false,
+        );
+        assert_eq!(merged["leader"], "n2", "n1 was cut off while it led");
+        let rows = &merged["nodes"];
+        assert_eq!((&rows[0]["state"], &rows[0]["pods"]), (&json!("Lost"), &json!(3)));
+        assert_eq!((&rows[1]["state"], &rows[1]["leader"]), (&json!("Unknown"), &json!(true)));
+        assert_eq!((&rows[2]["state"], &rows[2]["pid"]), (&json!("Stopped"), &Value::Null));
+        let answers: Vec<&Value> = (0..4).map(|row| &rows[row]["answers"]).collect();
+        assert_eq!(answers, [&json!(true), &json!(true), &Value::Null, &json!(false)]);
+        assert_eq!(silent(&merged), ["n4"]);
+        assert_eq!(merged["advice"], json!(advice(&merged)));
+        let file = "encryption on n1, n2 stays as it was: /c/encryption.yaml: no";
+        assert!([REPLACING, file].iter().all(|said| advice(&merged).iter().any(|line| line == said)), "{merged:#}");
+        assert_eq!(advice(&json!({"backups": "the last backup failed"})), ["backups: the last backup failed"]);
+        let node = |name: &str, why: Option<&str>| json!({"name": name, "state": "Ready", "podsWait": why});
+        let idle = json!({"nodes": [node("n1", Some("refused")), node("n2", None), node("n3", Some("refused"))]});
+        assert_eq!(advice(&idle), ["no new pods go to n1, n3: refused"]);
+        let plain = json!({"nodes": [{"name": "n1", "podsPlain": "refused"}, {"name": "n2", "podsPlain": null}]});
+        let line = "pods on n1 are plain processes: refused. If that is what you want, say so with --runtime process";
+        assert_eq!(advice(&plain), [line]);
+        let copy = json!({"nodes": [{"name": "n1", "keptOut": "an older copy"}, {"name": "n2", "keptOut": null}]});
+        assert_eq!(advice(&copy), ["n1 is kept out of the cluster: an older copy"]);
+        assert_eq!((&rows[0]["cutOff"], &rows[3]["cutOff"]), (&json!(true), &Value::Null));
+    }
+}

@@ -1,0 +1,458 @@
+//! A server's HTTPS face, and what it asks of the member: letting machines join, and showing the cluster. Also what every member answers about itself.
+//!
+//! Must never answer for a node that it has not asked. Opened by `member`.
+
+pub(crate) mod fail_fast;
+pub(crate) mod kubelet_port;
+pub mod logs;
+pub(crate) mod shared_address;
+pub mod streams;
+
+use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use phalanx_actors::{ActorInfo, System};
+use phalanx_sys::errors::in_one_line;
+use phalanx_transport::{Remote, Transport};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::addresses::ports;
+use super::admin::ANSWER_DEADLINE;
+use super::admin::status::{NodeAnswer, merge};
+use super::api_server::shared_address::Sockets;
+use super::api_server::{logs, streams};
+use super::failover::fencing;
+use super::member::metrics::FiguresRequest;
+use super::member::server::Server;
+use super::member::{MemberError, Shared};
+use super::membership::removal::Removal;
+use super::membership::roster::{MEMBERSHIP_PATH, Roster, for_servers};
+use super::membership::{Membership, MembershipError};
+use super::pki::credentials::Credentials;
+use super::pki::roots::RootsNow;
+use phalanx_api::Status;
+use phalanx_controllers::autoscaler::Meter;
+use phalanx_gateway::{
+    Audit, ByteStream, ClusterView, Extras, Gateway, GatewayConfig, GatewayHandle, Issuers, JoinHandler, Listen,
+    LogRequest, NodeAccess, SharedAddress, Streams, Way,
+};
+use phalanx_node::Agent;
+use phalanx_node::usage::{NodeUsage, PastUsage};
+use phalanx_security::join::{JoinRequest, JoinResponse, MemberRecord, Returning};
+use phalanx_security::renewal::now_s;
+use phalanx_security::{GivenCertificate, certificates};
+use phalanx_sessions::endpoint::LeaseEndpoint;
+
+/// How often a machine is let in anew whose certificate comes from a root of before.
+const ROOTS_TRIES_MAX: usize = 8;
+/// How long a node may take to say what is used on it; it looks twice, see `node::usage`.
+const USAGE_DEADLINE: Duration = Duration::from_secs(4);
+
+/// Asks a node for its supervision tree.
+#[derive(Serialize, Deserialize)]
+pub struct TreeRequest;
+
+impl Remote for TreeRequest {
+    const NAME: &'static str = "Tree";
+    /// JSON, which a neighbouring version with more fields can still read.
+    type Reply = String;
+}
+
+/// Asks a node for its view of itself.
+#[derive(Serialize, Deserialize)]
+pub struct StatusRequest;
+
+impl Remote for StatusRequest {
+    const NAME: &'static str = "Status";
+    /// JSON.
+    type Reply = String;
+}
+
+/// Asks a node for what it and its containers use.
+#[derive(Serialize, Deserialize)]
+pub struct UsageRequest;
+
+impl Remote for UsageRequest {
+    const NAME: &'static str = "Usage";
+    /// JSON.
+    type Reply = String;
+}
+
+/// Asks a node for what its machine used within the last hour.
+#[derive(Serialize, Deserialize)]
+pub struct PastUsageRequest;
+
+impl Remote for PastUsageRequest {
+    const NAME: &'static str = "PastUsage";
+    /// JSON.
+    type Reply = String;
+}
+
+/// Asks a node for what a kubelet says of that at length.
+#[derive(Serialize, Deserialize)]
+pub struct SummaryRequest;
+
+impl Remote for SummaryRequest {
+    const NAME: &'static str = "Summary";
+    /// JSON.
+    type Reply = String;
+}
+
+/// Answers [`StatusRequest`] to every member, since one that joins asks before it is known, and [`TreeRequest`] to servers: it names pods. Called on
+/// every member.
+pub(super) fn serve_status(member: &Shared, system: &System) {
+    let (of, system, servers) = (member.clone(), system.clone(), member.roster.servers());
+    member.transport.serve(MEMBERSHIP_PATH, move |_, StatusRequest| {
+        let of = of.clone();
+        async move { Ok(of.status_as_written().await.to_string()) }
+    });
+    member.transport.serve(MEMBERSHIP_PATH, move |peer, TreeRequest| {
+        let tree = || serde_json::to_string(&system.tree()).map_err(|e| e.to_string());
+        let answer = for_servers(&servers, &peer.node).and_then(|()| tree());
+        async move { answer }
+    });
+}
+
+/// Answers [`UsageRequest`], [`PastUsageRequest`] and [`SummaryRequest`] to servers. Called on every member.
+pub fn serve_usage(transport: &Transport, agent: &Arc<Agent>, servers: &watch::Receiver<Vec<String>>) {
+    let (of, known) = (agent.clone(), servers.clone());
+    transport.serve(MEMBERSHIP_PATH, move |peer, PastUsageRequest| {
+        let text = || serde_json::to_string(&of.past_usage()).map_err(|e| e.to_string());
+        let answer = for_servers(&known, &peer.node).and_then(|()| text());
+        async move { answer }
+    });
+    let (of, known) = (agent.clone(), servers.clone());
+    transport.serve(MEMBERSHIP_PATH, move |peer, UsageRequest| {
+        let (agent, allowed) = (of.clone(), for_servers(&known, &peer.node));
+        async move {
+            allowed?;
+            serde_json::to_string(&agent.usage().await).map_err(|e| e.to_string())
+        }
+    });
+    let (of, known) = (agent.clone(), servers.clone());
+    transport.serve(MEMBERSHIP_PATH, move |peer, SummaryRequest| {
+        let (agent, allowed) = (of.clone(), for_servers(&known, &peer.node));
+        async move {
+            allowed?;
+            Ok(agent.summary().await.to_string())
+        }
+    });
+}
+
+/// What a request fails with when the node that it is about cannot be asked.
+pub(super) fn unreachable(node: &str, why: &dyn std::fmt::Display) -> Status {
+    Status::service_unavailable(format!("node {node}: {why}"), 1)
+}
+
+/// How long to wait for a node's answer: [`ANSWER_DEADLINE`], and the way there and back with one packet lost.
+fn answer_deadline(transport: &Transport, node: &str) -> Duration {
+    ANSWER_DEADLINE + transport.round_trip(node).unwrap_or_default() * 3
+}
+
+/// Does what may take its time at another node, for as long as that one answers at all: else it is given up after [`ANSWER_DEADLINE`].
+pub(super) async fn while_it_answers<T>(
+    transport: &Transport,
+    node: &str,
+    work: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    let silence = async {
+        while transport.ask(node, MEMBERSHIP_PATH, &StatusRequest, answer_deadline(transport, node)).await.is_ok() {
+            tokio::time::sleep(ANSWER_DEADLINE).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        done = work => done,
+        () = silence => Err(unreachable(node, &"it does not answer")),
+    }
+}
+
+/// Opens a server's HTTPS face. What watches over the address that it shares with others is added to `tasks`.
+pub(super) async fn open(
+    member: &Shared,
+    server: &Server,
+    listener: TcpListener,
+    tasks: &mut JoinSet<()>,
+) -> Result<GatewayHandle, MemberError> {
+    let credentials = &member.me.credentials;
+    let (identity, view) = (credentials.identity(), Arc::new(member.view()));
+    let face = GatewayConfig {
+        listen: Listen::Bound(listener),
+        shared: server.shared_api.map(|address| {
+            let serving = watch::Sender::new(true);
+            let sockets = Sockets::new(&member.me.dir, address);
+            tasks.spawn(sockets.clone().give());
+            let shared = SharedAddress { address, serving: serving.subscribe(), sockets: sockets.clone() };
+            tasks.spawn(fencing::keep_in_touch(member.leases.status(), serving, sockets));
+            shared
+        }),
+        client_ca: certificates(&credentials.trusted().borrow())?,
+        server_cert_chain: identity.chain()?,
+        server_key: identity.key()?,
+        advertise: server.api.to_string(),
+        registry: server.registry_of_clients(member.leases.clone()),
+        node_access: view.clone(),
+        cluster_view: view,
+        join: Arc::new(Door {
+            own: member.me.record(),
+            roster: member.roster.clone(),
+            credentials: credentials.clone(),
+            membership: server.membership(),
+            removal: server.removal(member.name(), credentials),
+        }),
+    };
+    let audit = member.figures.record(|| Audit::open(&member.me.dir.audit_policy(), &member.me.dir.0))?;
+    let issuers = Issuers::open(&member.me.dir.authentication())?;
+    let extras = Extras { audit, issuers, ..Extras::default() };
+    let gateway = Gateway::start_with(face, credentials.clock.clone(), extras).await?;
+    credentials.serve_https(gateway.certificates())?;
+    Ok(gateway)
+}
+
+/// Lets machines in.
+struct Door {
+    /// This server, and where it is.
+    own: MemberRecord,
+    /// Where the others are.
+    roster: Arc<Roster>,
+    /// Signs the newcomers' certificates.
+    credentials: Arc<Credentials>,
+    /// Admits them.
+    membership: Membership,
+    /// Frees the names of machines that are gone.
+    removal: Removal,
+}
+
+impl Door {
+    /// Whoever replaces the authority asks the members that there are at that moment. Who is let in meanwhile is none of them, and has to be given
+    /// what counts after it: so the roots have to be the same before and after that.
+    async fn admit(
+        &self,
+        request: &JoinRequest,
+        returning: &Returning,
+        peer: IpAddr,
+    ) -> Result<JoinResponse, MembershipError> {
+        // Who returns was a member from there, and an earlier version does not say where it listens now.
+        if returning.previous_pem.is_none()
+            && let Some(why) = self.apart(request, peer)
+        {
+            // That is told to nobody without a token.
+            self.membership.check_token(request, now_s(&self.credentials.clock)).await?;
+            return Err(MembershipError::Refused(why));
+        }
+        for _ in 0..ROOTS_TRIES_MAX {
+            let roots = RootsNow::read(&self.membership, &self.credentials).await?;
+            let answer = self.let_in(request, returning, &roots).await?;
+            if RootsNow::read(&self.membership, &self.credentials).await?.as_of == roots.as_of {
+                return Ok(JoinResponse { roots_pem: roots.roots_pem, roots_as_of: roots.as_of, ..answer });
+            }
+        }
+        Err(MembershipError::Refused("the cluster's authority is being replaced; join again when that is done".into()))
+    }
+
+    /// Why a machine that asks from there would never be heard of again.
+    fn apart(&self, request: &JoinRequest, peer: IpAddr) -> Option<String> {
+        let members = self.roster.members();
+        let members = members.borrow();
+        if ports::is_elsewhere(peer) { ports::apart(request, &self.own, &members) } else { None }
+    }
+
+    async fn let_in(
+        &self,
+        request: &JoinRequest,
+        returning: &Returning,
+        RootsNow { authority, roots_pem, .. }: &RootsNow,
+    ) -> Result<JoinResponse, MembershipError> {
+        let now_s = now_s(&self.credentials.clock);
+        if let Some(chain) = &returning.previous_pem {
+            let previous = GivenCertificate::read(chain, roots_pem)?;
+            return self.membership.readmit(authority, request, &previous, now_s).await;
+        }
+        match self.membership.admit(authority, request, now_s).await {
+            Err(MembershipError::Taken(name)) => match self.removal.give_way(&name).await? {
+                true => self.membership.admit(authority, request, now_s).await,
+                false => Err(self.membership.why_taken(name).await),
+            },
+            admitted => admitted,
+        }
+    }
+}
+
+#[async_trait]
+impl JoinHandler for Door {
+    async fn join(&self, body: Bytes, peer: SocketAddr) -> Result<Value, Status> {
+        let not_one = |e: serde_json::Error| Status::bad_request(format!("not a join request: {e}"));
+        let request: JoinRequest = serde_json::from_slice(&body).map_err(not_one)?;
+        let returning: Returning = serde_json::from_slice(&body).map_err(not_one)?;
+        match self.admit(&request, &returning, peer.ip()).await {
+            Ok(response) => {
+                tracing::info!(node = request.node, role = ?request.role, %peer, "joined the cluster");
+                serde_json::to_value(response).map_err(Status::internal)
+            }
+            Err(error) => {
+                let message = in_one_line(&error);
+                tracing::warn!(node = request.node, %peer, error = message, "refused to let a machine join");
+                Err(match error {
+                    MembershipError::Token(_) => {
+                        let mut status = Status::unauthorized();
+                        status.message = message;
+                        status
+                    }
+                    MembershipError::Refused(_) | MembershipError::Taken(_) | MembershipError::Authority(_) => {
+                        Status::bad_request(message)
+                    }
+                    MembershipError::Store(_) => Status::service_unavailable(message, 1),
+                    MembershipError::Damaged { .. } | MembershipError::Missing { .. } => Status::internal(message),
+                })
+            }
+        }
+    }
+}
+
+/// Shows the cluster as this server sees it.
+pub struct View {
+    pub(super) cluster: String,
+    pub(super) roster: Arc<Roster>,
+    pub(super) transport: Transport,
+    pub(super) leases: LeaseEndpoint,
+    /// On servers.
+    pub(super) removal: Option<Removal>,
+}
+
+impl View {
+    /// How the leader's autoscalers ask nodes what is used there.
+    pub(super) fn meter(self) -> Meter {
+        let view = Arc::new(self);
+        let usage = move |node: String| -> BoxFuture<'static, Option<NodeUsage>> {
+            let view = Arc::clone(&view);
+            Box::pin(async move { view.usage(&node).await.ok() })
+        };
+        Arc::new(usage)
+    }
+
+    /// What a node says of what is used there.
+    async fn measured<T: DeserializeOwned>(
+        &self,
+        node: &str,
+        request: &impl Remote<Reply = String>,
+    ) -> Result<T, Status> {
+        let asked = self.transport.ask(node, MEMBERSHIP_PATH, request, USAGE_DEADLINE);
+        let text =
+            while_it_answers(&self.transport, node, async { asked.await.map_err(|e| unreachable(node, &e)) }).await?;
+        serde_json::from_str(&text).map_err(Status::internal)
+    }
+
+    async fn node_tree(&self, node: &str, path: &str) -> Result<Vec<ActorInfo>, String> {
+        let text =
+            self.transport.ask(node, MEMBERSHIP_PATH, &TreeRequest, answer_deadline(&self.transport, node)).await;
+        let actors: Vec<ActorInfo> =
+            serde_json::from_str(&text.map_err(|e| e.to_string())?).map_err(|e| e.to_string())?;
+        let inside = |a: &ActorInfo| {
+            path.is_empty() || a.path.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        };
+        Ok(actors.into_iter().filter(inside).collect())
+    }
+}
+
+#[async_trait]
+impl ClusterView for View {
+    async fn status(&self) -> Result<Value, Status> {
+        let members = self.roster.members().borrow().clone();
+        let asked = members.into_iter().map(|member| {
+            let deadline = answer_deadline(&self.transport, &member.name);
+            let asked = self.transport.ask(&member.name, MEMBERSHIP_PATH, &StatusRequest, deadline);
+            async move {
+                let answer: Option<Value> = asked.await.ok().and_then(|text| serde_json::from_str(&text).ok());
+                NodeAnswer {
+                    server: member.server_id.is_some(),
+                    running: None,
+                    pid: answer.as_ref().and_then(|a| a["pid"].as_i64()),
+                    name: member.name,
+                    answer,
+                }
+            }
+        });
+        // All were asked.
+        Ok(merge(&self.cluster, &futures::future::join_all(asked).await, |_| false))
+    }
+
+    async fn tree(&self, path: &str) -> Result<Value, Status> {
+        let names: Vec<String> = self.roster.members().borrow().iter().map(|m| m.name.clone()).collect();
+        let path = path.trim_matches('/');
+        let asked = names.iter().map(|node| self.node_tree(node, path));
+        let nodes: Vec<Value> = futures::future::join_all(asked)
+            .await
+            .into_iter()
+            .zip(&names)
+            .map(|(answer, node)| match answer {
+                Ok(actors) => json!({"node": node, "error": null, "actors": actors}),
+                Err(error) => json!({"node": node, "error": error, "actors": []}),
+            })
+            .collect();
+        Ok(json!({"nodes": nodes}))
+    }
+
+    /// As its own lease says: no leader grants one without a majority.
+    async fn in_touch(&self) {
+        let mut lease = self.leases.status();
+        // It fails only when the member has ended.
+        let _ = lease.wait_for(fencing::is_in_touch).await;
+    }
+
+    /// None while this member has not started yet.
+    async fn figures(&self) -> Option<String> {
+        NodeAccess::figures(self, self.transport.node()).await.ok()
+    }
+
+    async fn remove_member(&self, name: &str, force: bool) -> Result<Value, Status> {
+        let Some(removal) = &self.removal else { return Err(Status::method_not_allowed()) };
+        removal.remove(name, force).await.map(|()| json!({"removed": name})).map_err(|error| {
+            let message = in_one_line(&error);
+            match error {
+                MembershipError::Store(_) => Status::service_unavailable(message, 1),
+                _ => Status::bad_request(message),
+            }
+        })
+    }
+}
+
+#[async_trait]
+impl NodeAccess for View {
+    async fn logs(&self, node: &str, request: LogRequest) -> Result<ByteStream, Status> {
+        logs::open(&self.transport, node, &request).await
+    }
+
+    async fn open(&self, node: &str, way: Way) -> Result<Streams, Status> {
+        streams::open(&self.transport, node, &way).await
+    }
+
+    async fn usage(&self, node: &str) -> Result<NodeUsage, Status> {
+        self.measured(node, &UsageRequest).await
+    }
+
+    async fn past_usage(&self, node: &str) -> Result<Vec<PastUsage>, Status> {
+        self.measured(node, &PastUsageRequest).await
+    }
+
+    async fn summary(&self, node: &str) -> Result<Value, Status> {
+        self.measured(node, &SummaryRequest).await
+    }
+
+    async fn figures(&self, node: &str) -> Result<String, Status> {
+        let asked = self.transport.ask(node, MEMBERSHIP_PATH, &FiguresRequest, USAGE_DEADLINE);
+        asked.await.map_err(|error| unreachable(node, &error))
+    }
+
+    async fn tree(&self, node: &str, path: &str) -> Result<Value, Status> {
+        let actors = self.node_tree(node, path.trim_matches('/')).await;
+        actors.map(|a| json!(a)).map_err(|e| unreachable(node, &e))
+    }
+}

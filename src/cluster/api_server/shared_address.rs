@@ -1,0 +1,253 @@
+//! The sockets of the address that the servers of `up` share. Each server has those of the others, too, and takes what comes to any of them: one that is
+//! frozen (SIGSTOP) holds up no new connection.
+//!
+//! ```text
+//!   n1 ── listens on ──▶ socket ── handed over nodes/n1/api.sock ──▶ n2 and n3 listen on the same
+//! ```
+//! A server without a leader hands over none, even while it answers at the address: so the others know that clients cannot be left to it.
+//!
+//! Must never hand a socket to another user, nor keep one when this server has left the address. Used by `front`.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::net::{SocketAddr, TcpListener};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use phalanx_gateway::SharedSockets;
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
+    recvmsg, sendmsg,
+};
+use tokio::io::Interest;
+use tokio::net::{UnixListener, UnixStream};
+
+use crate::admin::{listen_at, short_path};
+use crate::layout::NodeDir;
+
+/// One for each server that was started while it found no other one.
+const SOCKETS_MAX: usize = 16;
+/// How long another server may take to hand over its own.
+const PATIENCE: Duration = Duration::from_millis(200);
+
+/// Those that one server has.
+pub(crate) struct Sockets {
+    dir: NodeDir,
+    address: SocketAddr,
+    /// By the kernel's numbers for them.
+    held: Mutex<BTreeMap<u64, OwnedFd>>,
+    /// Whether the others may leave clients to this server.
+    is_able: AtomicBool,
+}
+
+impl Sockets {
+    pub(crate) fn new(dir: &NodeDir, address: SocketAddr) -> Arc<Self> {
+        Arc::new(Self { dir: dir.clone(), address, held: Mutex::default(), is_able: AtomicBool::new(true) })
+    }
+
+    /// Says whether the others may leave clients to this server from now on.
+    pub(crate) fn vouch(&self, is_able: bool) {
+        self.is_able.store(is_able, Ordering::Relaxed);
+    }
+
+    /// Whether another server answers at the address to which clients may be left. Where the directories of servers do not lie beside each other
+    /// nobody can say, and the others are trusted.
+    pub(crate) async fn others_answer(&self) -> bool {
+        for other in self.dir.neighbours() {
+            if !self.offered(&other).await.is_empty() {
+                return true;
+            }
+        }
+        !self.dir.is_in_cluster()
+    }
+
+    /// What another server hands over.
+    async fn offered(&self, other: &NodeDir) -> Vec<TcpListener> {
+        let Ok(Ok(mut came)) = tokio::time::timeout(PATIENCE, ask(other)).await else { return Vec::new() };
+        came.retain(|socket| socket.local_addr().is_ok_and(|at| at == self.address));
+        came
+    }
+
+    /// Hands them to the others whenever they ask.
+    pub(crate) async fn give(self: Arc<Self>) {
+        let asked: UnixListener = match listen_at(&self.dir.api_socket()) {
+            Ok(asked) => asked,
+            Err(error) => {
+                tracing::warn!(%error, "while this server is frozen, clients of the shared address may have to wait");
+                return;
+            }
+        };
+        loop {
+            match asked.accept().await {
+                Ok((stream, _)) => {
+                    if let Err(error) = self.hand(&stream) {
+                        tracing::debug!(%error, "the sockets of the shared address were not handed over");
+                    }
+                }
+                // Out of open files, most likely: it passes.
+                Err(_) => tokio::time::sleep(PATIENCE).await,
+            }
+        }
+    }
+
+    fn hand(&self, stream: &UnixStream) -> io::Result<()> {
+        let held = self.held.lock();
+        let most = if self.is_able.load(Ordering::Relaxed) { SOCKETS_MAX } else { 0 };
+        let sockets: Vec<BorrowedFd<'_>> = held.values().take(most).map(AsFd::as_fd).collect();
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        if !sockets.is_empty() && !control.push(SendAncillaryMessage::ScmRights(&sockets)) {
+            return Err(io::Error::other("there are too many"));
+        }
+        sendmsg(stream, &[IoSlice::new(b"s")], &mut control, SendFlags::NOSIGNAL)?;
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl SharedSockets for Sockets {
+    async fn take(&self) -> Vec<TcpListener> {
+        let mut new = Vec::new();
+        for other in self.dir.neighbours() {
+            new.extend(self.offered(&other).await.into_iter().filter(|socket| self.hold(socket)));
+        }
+        new
+    }
+
+    fn hold(&self, socket: &TcpListener) -> bool {
+        let Ok(own) = socket.as_fd().try_clone_to_owned() else { return false };
+        let own = File::from(own);
+        let Ok(number) = own.metadata().map(|of| of.ino()) else { return false };
+        self.held.lock().insert(number, own.into()).is_none()
+    }
+
+    fn let_go(&self) {
+        self.held.lock().clear();
+    }
+}
+
+async fn ask(other: &NodeDir) -> io::Result<Vec<TcpListener>> {
+    let (_open, short) = short_path(&other.api_socket())?;
+    let stream = UnixStream::connect(short).await?;
+    loop {
+        stream.readable().await?;
+        match stream.try_io(Interest::READABLE, || receive(&stream)) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            came => return came,
+        }
+    }
+}
+
+fn receive(stream: &UnixStream) -> io::Result<Vec<TcpListener>> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let mut byte = [0];
+    // No container gets one.
+    recvmsg(stream, &mut [IoSliceMut::new(&mut byte)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    let mut came = Vec::new();
+    for message in control.drain() {
+        if let RecvAncillaryMessage::ScmRights(sockets) = message {
+            came.extend(sockets.map(TcpListener::from));
+        }
+    }
+    Ok(came)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpStream;
+
+    use super::*;
+
+    /// Asks until it gets one: the other may not be listening yet, or be late.
+    async fn taken(by: &Sockets) -> TcpListener {
+        loop {
+            if let Some(taken) = by.take().await.pop() {
+                return taken;
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    #[tokio::test]
+    async fn what_comes_to_a_server_that_accepts_nothing_is_taken_by_another() {
+        let root = tempfile::tempdir().expect("a directory");
+        let dirs = ["n1", "n2"].map(|name| NodeDir(root.path().join("nodes").join(name)));
+        dirs.iter().for_each(|dir| std::fs::create_dir_all(&dir.0).expect("made"));
+        let frozen = TcpListener::bind("127.0.0.1:0").expect("bound");
+        let address = frozen.local_addr().expect("an address");
+        let [first, second] = dirs.map(|dir| Sockets::new(&dir, address));
+        assert!(second.take().await.is_empty(), "nobody has one");
+
+        assert!(first.hold(&frozen) && !first.hold(&frozen), "it is one, however often it is held");
+        let giving = tokio::spawn(first.clone().give());
+        let socket = taken(&second).await;
+        assert!(second.take().await.is_empty(), "it has it now");
+        let client = TcpStream::connect(address).expect("connected");
+        let (_, from) = socket.accept().expect("accepted");
+        assert_eq!(from, client.local_addr().expect("an address"));
+
+        second.let_go();
+        // It may come back.
+        taken(&second).await;
+        giving.abort();
+    }
+
+    #[tokio::test]
+    async fn clients_are_left_to_a_server_that_has_a_leader_and_to_no_other() {
+        let root = tempfile::tempdir().expect("a directory");
+        let dirs = ["n1", "n2"].map(|name| NodeDir(root.path().join("nodes").join(name)));
+        dirs.iter().for_each(|dir| std::fs::create_dir_all(&dir.0).expect("made"));
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
+        let address = listener.local_addr().expect("an address");
+        let [first, second] = dirs.map(|dir| Sockets::new(&dir, address));
+        assert!(first.hold(&listener) && !second.others_answer().await, "it does not run");
+
+        let giving = tokio::spawn(first.clone().give());
+        // It may not be listening yet, or be late.
+        while !second.others_answer().await {
+            tokio::task::yield_now().await;
+        }
+        first.vouch(false);
+        assert!(!second.others_answer().await);
+        giving.abort();
+    }
+
+    #[tokio::test]
+    async fn a_server_that_is_killed_while_it_hands_its_socket_over_takes_no_client_with_it() {
+        let root = tempfile::tempdir().expect("a directory");
+        let dirs = ["n1", "n2", "n3"].map(|name| NodeDir(root.path().join("nodes").join(name)));
+        dirs.iter().for_each(|dir| std::fs::create_dir_all(&dir.0).expect("made"));
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
+        let address = listener.local_addr().expect("an address");
+        let [killed, second, third] = dirs.map(|dir| Sockets::new(&dir, address));
+        assert!(killed.hold(&listener));
+
+        // Right after it had handed it over: what a client has sent there by then is answered.
+        let (ours, theirs) = UnixStream::pair().expect("connected");
+        killed.hand(&ours).expect("sent");
+        let client = TcpStream::connect(address).expect("connected");
+        drop((ours, listener));
+        killed.let_go();
+        theirs.readable().await.expect("readable");
+        let came = theirs.try_io(Interest::READABLE, || receive(&theirs)).expect("received").pop().expect("a socket");
+        let (_, from) = came.accept().expect("accepted");
+        assert_eq!(from, client.local_addr().expect("an address"));
+
+        // Right before: whoever has asked goes on with the next server.
+        let asked = listen_at(&killed.dir.api_socket()).expect("listens");
+        let dies = tokio::spawn(async move { drop(asked.accept().await.expect("asked")) });
+        assert!(second.hold(&came));
+        let giving = tokio::spawn(second.clone().give());
+        taken(&third).await;
+        dies.await.expect("it was asked, too");
+        giving.abort();
+    }
+}

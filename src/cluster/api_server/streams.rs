@@ -1,0 +1,305 @@
+//! The way into a pod from the server that was asked to the node that has it: one stream of the transport for each command,
+//! attached client and forwarded connection, so that one that stalls holds up nobody else.
+//!
+//! ```text
+//! exec, attach   frames of `runtime::attach` both ways; the last one from the node is a `Status`, with the exit code of an exec alone
+//! port           one frame with a `Status`; after a success the connection's bytes, each way with an end of its own
+//! ```
+//! Only servers may open them: they know who may. When the stream breaks off, the node ends what was started for it. `serve` is
+//! called on every member, `open` by the gateway's seam.
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{SinkExt, StreamExt};
+use phalanx_sys::errors::in_one_line;
+use phalanx_transport::{RecvStream, SendStream, Transport};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::{Semaphore, watch};
+use tokio_util::codec::{FramedRead, FramedWrite};
+
+use super::{unreachable, while_it_answers};
+use phalanx_api::Status;
+use phalanx_gateway::{Destination, Streams, Way};
+use phalanx_node::Agent;
+use phalanx_node::streams::{PodRef, StreamError};
+use phalanx_runtime::attach::{Channel, FRAME_BYTES_MAX, Frame, Frames, SESSION_LOST};
+use phalanx_runtime::{ExitStatus, Input, Output, Session, SessionControl};
+
+const STREAMS_PATH: &str = "agent/streams";
+/// Ways into the pods of one node at once; more are refused.
+const WAYS_MAX: usize = 1_000;
+/// How often the node sends an empty frame: what tells it that nobody listens, when it is itself waiting for a command to read.
+const PULSE: Duration = Duration::from_secs(2);
+/// How long output may pause after the end of a command before the rest is given up: what it left running may hold it open.
+const LAST_OUTPUT: Duration = Duration::from_millis(500);
+
+/// Serves the ways into this member's pods, to servers.
+pub fn serve(transport: &Transport, agent: &Arc<Agent>, servers: watch::Receiver<Vec<String>>) {
+    let agent = agent.clone();
+    let room = Arc::new(Semaphore::new(WAYS_MAX));
+    transport.serve_stream(STREAMS_PATH, move |peer, header, send, recv| {
+        let (agent, room) = (agent.clone(), room.clone());
+        let allowed = servers.borrow().iter().any(|server| **server == *peer.node);
+        async move {
+            if !allowed {
+                tracing::warn!(node = %peer.node, "who is no server asked for a way into a pod; refused");
+                return;
+            }
+            let Ok(_place) = room.try_acquire() else {
+                let refusal =
+                    Status::too_many_requests(format!("{WAYS_MAX} connections lead into this node's pods"), 1);
+                let frame = serde_json::to_vec(&refusal).map(|json| Frame::new(Channel::Status, json));
+                if let Ok(frame) = frame {
+                    let mut to_server = FramedWrite::new(send, Frames);
+                    // Whoever is gone needs no refusal.
+                    let _ = to_server.send(frame).await;
+                    let _ = to_server.into_inner().finish().await;
+                }
+                return;
+            };
+            if let Err(error) = answer(&agent, &header, send, recv).await {
+                tracing::debug!(node = %peer.node, %error, "a connection to a pod broke off");
+            }
+        }
+    });
+}
+
+async fn answer(agent: &Agent, header: &[u8], send: SendStream, recv: RecvStream) -> io::Result<()> {
+    let way: Way = serde_json::from_slice(header)?;
+    let pod = PodRef { namespace: way.namespace, name: way.pod, uid: way.uid };
+    let mut to_server = FramedWrite::new(send, Frames);
+    let is_attached = matches!(way.to, Destination::Attach { .. });
+    let opened = match way.to {
+        Destination::Exec { container, request } => agent.open_exec(&pod, &container, request).await,
+        Destination::Attach { container, stdin } => agent.attach(&pod, &container).await.map(|mut session| {
+            session.stdin = session.stdin.filter(|_| stdin);
+            session
+        }),
+        Destination::Port(port) => return answer_port(agent.dial(&pod, port).await, to_server, recv).await,
+        Destination::Address(port) => return answer_port(agent.dial_address(&pod, port).await, to_server, recv).await,
+    };
+    match opened {
+        Ok(session) => carry(session, is_attached, &mut to_server, FramedRead::new(recv, Frames)).await?,
+        Err(error) => {
+            let status = Status::internal(error);
+            to_server.send(Frame::new(Channel::Status, serde_json::to_vec(&status)?)).await?;
+        }
+    }
+    to_server.into_inner().finish().await
+}
+
+/// Says whether a port was reached, and carries its connection.
+async fn answer_port(
+    connected: Result<TcpStream, StreamError>,
+    mut to_server: FramedWrite<SendStream, Frames>,
+    recv: RecvStream,
+) -> io::Result<()> {
+    let status = match &connected {
+        Ok(_) => Status::of_exit_code(0),
+        Err(error) => Status::server_error(in_one_line(error)),
+    };
+    to_server.send(Frame::new(Channel::Status, serde_json::to_vec(&status)?)).await?;
+    let mut send = to_server.into_inner();
+    let Ok(connection) = connected else { return send.finish().await };
+    carry_port(connection, send, recv).await
+}
+
+/// Carries a session's streams until its process ends (then everything has been sent) or its client goes.
+async fn carry(
+    session: Session,
+    is_attached: bool,
+    to_server: &mut FramedWrite<SendStream, Frames>,
+    from_server: FramedRead<RecvStream, Frames>,
+) -> io::Result<()> {
+    let Session { stdin, stdout, stderr, control } = session;
+    tokio::select! {
+        gone = take_input(from_server, stdin, &*control) => Err(gone),
+        sent = send_output(to_server, stdout, stderr, &*control, is_attached) => sent,
+    }
+}
+
+/// Carries a connection to a port until the pod ends it or the client goes.
+async fn carry_port(mut connection: TcpStream, mut send: SendStream, mut recv: RecvStream) -> io::Result<()> {
+    // Only a matter of speed.
+    let _ = connection.set_nodelay(true);
+    let (mut from_pod, mut to_pod) = connection.split();
+    let up = async {
+        let mut piece = vec![0; FRAME_BYTES_MAX];
+        loop {
+            match recv.read(&mut piece).await {
+                Ok(0) => {
+                    let _ = to_pod.shutdown().await;
+                    // The pod may still have something to say.
+                    std::future::pending::<()>().await;
+                }
+                // One that takes no more, too.
+                Ok(count) => drop(to_pod.write_all(&piece[..count]).await),
+                Err(error) => return error,
+            }
+        }
+    };
+    let down = async {
+        let mut piece = vec![0; FRAME_BYTES_MAX];
+        let mut pulse = tokio::time::interval(PULSE);
+        loop {
+            tokio::select! {
+                count = from_pod.read(&mut piece) => match count? {
+                    0 => return send.finish().await,
+                    count => send.write_all(&piece[..count]).await?,
+                },
+                // Sends nothing, and fails when nobody listens any more.
+                _ = pulse.tick() => {
+                    let _nothing = send.write(&[]).await?;
+                }
+            }
+        }
+    };
+    tokio::select! {
+        gone = up => Err(gone),
+        done = down => done,
+    }
+}
+
+/// Ends only with the stream from the server: the client is gone.
+async fn take_input(
+    mut frames: FramedRead<RecvStream, Frames>,
+    mut stdin: Option<Input>,
+    control: &dyn SessionControl,
+) -> io::Error {
+    loop {
+        let frame = match frames.next().await {
+            Some(Ok(frame)) => frame,
+            Some(Err(error)) => return error,
+            None => return io::ErrorKind::UnexpectedEof.into(),
+        };
+        match frame.channel {
+            Channel::Stdin => {
+                if let Some(open) = &mut stdin {
+                    let written = async {
+                        open.write_all(&frame.payload).await?;
+                        open.flush().await
+                    };
+                    // A process that has closed its input does not care for more.
+                    if written.await.is_err() {
+                        stdin = None;
+                    }
+                }
+            }
+            Channel::Close if frame.ends(Channel::Stdin) => {
+                if let Some(mut open) = stdin.take() {
+                    let _ = open.shutdown().await;
+                }
+            }
+            Channel::Resize => {
+                if let Ok(size) = serde_json::from_slice(&frame.payload) {
+                    // One that has just ended needs no size.
+                    let _ = control.resize(size).await;
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+async fn send_output(
+    to_server: &mut FramedWrite<SendStream, Frames>,
+    mut stdout: Option<Output>,
+    mut stderr: Option<Output>,
+    control: &dyn SessionControl,
+    is_attached: bool,
+) -> io::Result<()> {
+    let (mut out, mut err) = (vec![0; FRAME_BYTES_MAX], vec![0; FRAME_BYTES_MAX]);
+    let mut pulse = tokio::time::interval(PULSE);
+    let mut exit = None;
+    while exit.is_none() || stdout.is_some() || stderr.is_some() {
+        let frame = tokio::select! {
+            read = read(&mut stdout, &mut out) => piece(Channel::Stdout, &mut stdout, &out, read),
+            read = read(&mut stderr, &mut err) => piece(Channel::Stderr, &mut stderr, &err, read),
+            status = control.wait(), if exit.is_none() => {
+                exit = Some(status);
+                None
+            }
+            () = tokio::time::sleep(LAST_OUTPUT), if exit.is_some() => break,
+            _ = pulse.tick(), if exit.is_none() => Some(Frame::new(Channel::Stdout, Vec::new())),
+        };
+        if let Some(frame) = frame {
+            to_server.send(frame).await?;
+        }
+    }
+    to_server.send(Frame::new(Channel::Status, serde_json::to_vec(&end(exit, is_attached))?)).await
+}
+
+/// How a session ended. As with a kubelet, who was attached is told of a failure only if it is one of the connection: clients would read the log
+/// instead, and ask the pod for the exit code.
+fn end(exit: Option<ExitStatus>, is_attached: bool) -> Status {
+    match exit {
+        Some(exit) if exit.reason.as_deref() == Some(SESSION_LOST) => {
+            Status::internal(exit.message.unwrap_or_default())
+        }
+        Some(exit) if !is_attached => Status::of_exit_code(exit.code),
+        _ => Status::of_exit_code(0),
+    }
+}
+
+/// Waits for output; for ever where there is none.
+async fn read(from: &mut Option<Output>, into: &mut [u8]) -> io::Result<usize> {
+    match from {
+        Some(from) => from.read(into).await,
+        None => std::future::pending().await,
+    }
+}
+
+fn piece(channel: Channel, from: &mut Option<Output>, bytes: &[u8], read: io::Result<usize>) -> Option<Frame> {
+    match read {
+        Ok(count @ 1..) => Some(Frame::new(channel, bytes[..count].to_vec())),
+        _ => {
+            *from = None;
+            None
+        }
+    }
+}
+
+/// Connects to a pod on the node that has it.
+///
+/// # Errors
+/// 503 when the node cannot be reached, 500 with its words when nothing listens at the port.
+pub async fn open(transport: &Transport, node: &str, way: &Way) -> Result<Streams, Status> {
+    let header = serde_json::to_vec(way).map_err(Status::internal)?;
+    let opened = transport.open_stream(node, STREAMS_PATH, header.into());
+    let opened = async { opened.await.map_err(|error| unreachable(node, &error)) };
+    let (send, recv) = while_it_answers(transport, node, opened).await?;
+    if !matches!(way.to, Destination::Port(_) | Destination::Address(_)) {
+        return Ok((Box::pin(recv), Box::pin(send)));
+    }
+    let mut frames = FramedRead::new(recv, Frames);
+    let first = async {
+        let first = frames.next().await.unwrap_or_else(|| Err(io::ErrorKind::UnexpectedEof.into()));
+        first.map_err(|error| unreachable(node, &error))
+    };
+    let first = while_it_answers(transport, node, first).await?;
+    let status: Status = serde_json::from_slice(&first.payload).map_err(Status::internal)?;
+    if !status.success {
+        return Err(status);
+    }
+    // What came behind the first frame is the connection's.
+    let parts = frames.into_parts();
+    Ok((Box::pin(io::Cursor::new(parts.read_buf).chain(parts.io)), Box::pin(send)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_tells_its_exit_code_and_a_container_does_not_tell_it_to_whom_is_attached() {
+        let failed = || Some(ExitStatus::exited(3));
+        assert_eq!(end(failed(), false), Status::of_exit_code(3));
+        assert_eq!(end(failed(), true), Status::of_exit_code(0));
+        let lost = || Some(ExitStatus::exited(-1).because(SESSION_LOST, "broke off"));
+        for is_attached in [false, true] {
+            assert_eq!(end(lost(), is_attached), Status::internal("broke off"));
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! What a member does as its lease comes and goes: its exclusive pods stop and start, and a server that is alone stops answering for all.
+//!
+//! A server that has been without a leader for two seconds leaves the API address that it shares with others to those that have one. Where nobody
+//! has, it goes on: clients learn from its answers what is wrong, and from a closed door nothing.
+//!
+//! Must never decide whether the lease is held: that is for `leases` to say. Started by `member`, ends with it.
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use phalanx_actors::System;
+use tokio::sync::watch;
+
+use crate::api_server::shared_address::Sockets;
+use phalanx_node::{Fence, SyncActor, Unfence};
+use phalanx_runtime::shim::bound::LeaseFile;
+use phalanx_security::join::MemberRecord;
+use phalanx_sessions::endpoint::{LeaseEndpoint, LeaseStatus};
+
+/// The pause before a fence is tried again that met no actor, in milliseconds.
+const FENCE_RETRY_MS: u64 = 20;
+/// A server that is without a leader for longer than this leaves the shared address to others, in milliseconds: longer than
+/// any election.
+const OUT_OF_TOUCH_MS: u64 = 2_000;
+/// How often it looks whether there are others, in milliseconds.
+const OTHERS_LOOK_MS: u64 = 1_000;
+
+/// Has exclusive pods run only while the node holds its lease: without it, it may be declared lost at any time. Also tells
+/// an actor that was restarted meanwhile.
+pub(crate) async fn fence(system: System, mut lease: watch::Receiver<LeaseStatus>, shims: Arc<LeaseFile>) {
+    let sync = system.named::<SyncActor>("agent/sync");
+    // What an earlier agent has left running may go on only if the lease was held all the time.
+    let mut told_lapses = Some(lease.borrow().lapses).filter(|_| shims.is_inherited() && !shims.is_over());
+    loop {
+        let (fenced, lapses) = {
+            let status = lease.borrow_and_update();
+            (status.fenced, status.lapses)
+        };
+        let mut told = Ok(());
+        // Also a lapse that is over by now: what ran may have been replaced.
+        if fenced || told_lapses != Some(lapses) {
+            told = sync.ask(Fence).await.map(|pods| {
+                if pods > 0 {
+                    tracing::warn!(pods, "stopping exclusive pods: this node may have been declared lost");
+                }
+            });
+        }
+        if told.is_ok() && !fenced {
+            shims.settle();
+            told = sync.ask(Unfence).await;
+        }
+        let Some(pid) = sync.resolve().map(|sync| sync.pid()).filter(|_| told.is_ok()) else {
+            tokio::time::sleep(Duration::from_millis(FENCE_RETRY_MS)).await;
+            continue;
+        };
+        told_lapses = Some(lapses);
+        tokio::select! {
+            changed = lease.wait_for(|status| status.fenced != fenced || status.lapses != lapses) => if changed.is_err() {
+                return;
+            },
+            // Shims have seen its end, by a moment: what was exclusive is dead, and may not begin before this is settled.
+            () = shims.held_again(), if !fenced => told_lapses = None,
+            // The next one begins by trusting nothing, which is enough while the lease is held.
+            _ = pid.exited() => {}
+        }
+    }
+}
+
+/// Has the lease renewed more often while there are exclusive pods here: they are not to end because another server begins to lead.
+pub(crate) async fn need_lease(leases: LeaseEndpoint, mut exclusive: watch::Receiver<bool>) {
+    loop {
+        let is_needed = *exclusive.borrow_and_update();
+        leases.need(is_needed);
+        if exclusive.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Has a machine that sleeps with all servers on it, such as a laptop, go on with its exclusive pods when it wakes up.
+pub(crate) async fn share_sleep(leases: LeaseEndpoint, me: String, mut members: watch::Receiver<Vec<MemberRecord>>) {
+    loop {
+        leases.share_sleep(are_all_here(&me, &members.borrow_and_update()));
+        if members.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Whether all who vote are on this machine: they are `me`, or nobody else can reach them.
+fn are_all_here(me: &str, members: &[MemberRecord]) -> bool {
+    let is_here = |one: &MemberRecord| {
+        one.name == me || one.transport.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback())
+    };
+    let mut voters = members.iter().filter(|one| one.raft_id().is_some()).peekable();
+    voters.peek().is_some() && voters.all(is_here)
+}
+
+/// Whether this node hears from a leader, and that one from a majority of the servers.
+pub(crate) fn is_in_touch(status: &LeaseStatus) -> bool {
+    !status.fenced && status.leader.is_some()
+}
+
+/// Says false while this node has not been granted its lease for [`OUT_OF_TOUCH_MS`], as when it is cut off, and another server answers the shared
+/// address that has a leader.
+pub(crate) async fn keep_in_touch(
+    mut lease: watch::Receiver<LeaseStatus>,
+    serving: watch::Sender<bool>,
+    sockets: Arc<Sockets>,
+) {
+    while lease.wait_for(|status| !is_in_touch(status)).await.is_ok() {
+        let mut patience_ms = OUT_OF_TOUCH_MS;
+        loop {
+            match tokio::time::timeout(Duration::from_millis(patience_ms), lease.wait_for(is_in_touch)).await {
+                Ok(Ok(_)) => break,
+                Ok(Err(_)) => return,
+                Err(_) => {}
+            }
+            // Before it asks: of two that lose their leader together, one at least sees that the other has none either, and stays.
+            sockets.vouch(false);
+            serving.send_replace(!sockets.others_answer().await);
+            patience_ms = OTHERS_LOOK_MS;
+        }
+        sockets.vouch(true);
+        serving.send_replace(true);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::layout::NodeDir;
+    use crate::pki::renewal::tests::{World, eventually};
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn exclusive_pods_may_begin_again_after_a_lapse_that_only_shims_have_seen() {
+        let world = World::new();
+        let server = world.found("n1").await;
+        let lease = server.agent().lease();
+        lease.hold_until(1);
+        eventually("that is settled", || async { !lease.is_over() }).await;
+        server.stop(true).await;
+    }
+
+    #[test]
+    fn a_machine_sleeps_alone_when_somebody_else_may_lead_meanwhile() {
+        let voter = |name: &str, transport: &str| MemberRecord {
+            name: name.into(),
+            index: 1,
+            server_id: Some(1),
+            agent: true,
+            transport: transport.into(),
+            ..MemberRecord::default()
+        };
+        let (near, here) = (voter("n1", "127.0.0.1:1"), voter("n2", "192.0.2.2:1"));
+        let (far, coming) = (voter("n3", "192.0.2.3:1"), voter("n4", ""));
+        let all_here = |members: &[&MemberRecord]| {
+            are_all_here("n2", &members.iter().map(|one| (*one).clone()).collect::<Vec<_>>())
+        };
+        assert!(all_here(&[&near, &here]) && all_here(&[&near]) && all_here(&[&here]));
+        assert!(!all_here(&[&near, &here, &far]) && !all_here(&[&here, &coming]) && !all_here(&[]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_without_a_leader_leaves_the_shared_address_only_where_others_answer() {
+        let root = tempfile::tempdir().unwrap();
+        // It was killed.
+        std::fs::create_dir_all(root.path().join("nodes/n2")).unwrap();
+        for (dir, stays) in [("nodes/n1", true), ("one-server/nodes/n1", true), ("others-are-elsewhere", false)] {
+            let sockets = Sockets::new(&NodeDir(root.path().join(dir)), SocketAddr::from(([127, 0, 0, 1], 1)));
+            let (lease, serving) = (watch::Sender::new(LeaseStatus::default()), watch::Sender::new(true));
+            let mut served = serving.subscribe();
+            let keeping = tokio::spawn(keep_in_touch(lease.subscribe(), serving, sockets));
+            tokio::time::sleep(Duration::from_millis(2 * OUT_OF_TOUCH_MS)).await;
+            assert_eq!(*served.borrow(), stays, "{dir}");
+            lease.send_replace(LeaseStatus { leader: Some(("n2".into(), 1)), fenced: false, lapses: 0 });
+            assert!(served.wait_for(|served| *served).await.is_ok());
+            keeping.abort();
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! What a node that runs no more has left on its machine: one of `up`, or a single `server` or `agent`.
+//!
+//! Whoever stops it, or finds it killed, is told in one line what cannot be taken back. Must never touch anything of a node that runs.
+use std::io::ErrorKind;
+use std::path::Path;
+
+use phalanx_sys::errors::in_one_line;
+use phalanx_sys::files::FileError;
+
+use super::super::layout::{ClusterDir, LayoutError, NodeDir, NodeFile};
+use super::processes;
+use super::{LocalCluster, LocalError};
+use crate::member::{containers, identity};
+use phalanx_node::has_isolated;
+
+/// A member that `phalanx server` or `phalanx agent` ran in a directory of its own. Its containers may run on.
+#[derive(Debug)]
+pub struct Ended {
+    dir: NodeDir,
+    node: NodeFile,
+}
+
+impl Ended {
+    /// Finds it by its directory. `None`: it runs, or `up` has made it, or nobody was ever there.
+    pub fn find(dir: &Path) -> Option<Self> {
+        let dir = NodeDir(dir.into());
+        let node = dir.known().ok()??;
+        let is_single = !dir.is_in_cluster() && matches!(ClusterDir(dir.0.clone()).load(), Ok(None));
+        let has_ended = matches!(identity::running(&dir), Ok(None));
+        (is_single && has_ended).then_some(Self { dir, node })
+    }
+
+    /// Its name.
+    pub fn name(&self) -> &str {
+        &self.node.member.name
+    }
+
+    /// Kills what it has left running, as a power cut would, and takes back what it had of the machine. Its next start begins its pods anew.
+    pub async fn clear(&self) -> Result<(), LocalError> {
+        let agent = self.dir.agent();
+        if let Err(source) = std::fs::read_dir(&agent)
+            && source.kind() == ErrorKind::PermissionDenied
+        {
+            return Err(LayoutError::from(FileError { verb: "clear", path: agent, source }).into());
+        }
+        processes::kill_node(None, &self.dir.0);
+        match has_isolated(&agent) {
+            true => take_back(&self.dir, &self.node, &self.dir.0).await,
+            false => Ok(()),
+        }
+    }
+}
+
+impl LocalCluster {
+    /// Forgets a node that is no member any more and has `ended`, also where something of it stays: with a node that nobody lets in, the cluster would
+    /// not start again.
+    pub(super) fn strike_out(&mut self, name: &str, ended: Result<(), LocalError>) -> Result<(), LocalError> {
+        let stays = match ended {
+            Err(LocalError::Left { why, .. }) => Some(why),
+            ended => {
+                ended?;
+                None
+            }
+        };
+        self.file.nodes.retain(|node| node.name != name);
+        self.dir.save(&self.file)?;
+        let Some(why) = stays else { return Ok(()) };
+        Err(LocalError::Other(format!(
+            "{name} has left the cluster, but something of it stays on this machine: {why}; a restart of the machine removes it"
+        )))
+    }
+
+    /// Forgets nodes that run no more and are given up. What they have left running ends first: nobody would find it later, and others are to run it.
+    pub(crate) async fn give_up(&mut self, names: &[String]) -> Result<(), LayoutError> {
+        for name in names.iter().filter(|name| self.node(name).is_ok()) {
+            self.kill_processes(name);
+            // What cannot be taken back now, the next agent collects.
+            let _ = self.forget(name).await;
+        }
+        self.file.nodes.retain(|node| !names.contains(&node.name));
+        self.dir.save(&self.file)
+    }
+}
+
+/// Takes back what it has of the machine's network, and what is mounted for its pods. `place`: the directory that `phalanx down` takes.
+pub(super) async fn take_back(dir: &NodeDir, node: &NodeFile, place: &Path) -> Result<(), LocalError> {
+    let mut taken = containers::forget(&dir.0, node).await;
+    if taken.is_err() {
+        // Others that end at the same moment take back what they all have.
+        taken = containers::forget(&dir.0, node).await;
+    }
+    let Err(why) = taken else { return Ok(()) };
+    let (name, why) = (node.member.name.clone(), in_one_line(&*why));
+    if !has_isolated(&dir.agent()) {
+        // Where nobody may change the network, it had nothing there.
+        tracing::info!(node = name, why, "nothing can be taken back of a node that has isolated no pods");
+        return Ok(());
+    }
+    Err(LocalError::Left { node: name, why, dir: place.to_owned() })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::{Command, Stdio};
+
+    use phalanx_network::ClusterNetwork;
+    use phalanx_security::join::MemberRecord;
+
+    use super::super::{UpOptions, plan};
+    use super::*;
+    use crate::layout::FORMAT;
+    use crate::member::identity::record_running;
+
+    #[test]
+    fn a_node_that_has_left_the_cluster_is_started_no_more_though_something_of_it_stays() {
+        let place = tempfile::tempdir().expect("tempdir");
+        let dir = place.path().to_owned();
+        let planned = plan(&UpOptions::of_processes(dir.clone(), "c", 2, 1)).expect("planned");
+        ClusterDir(dir.clone()).save(&planned).expect("saved");
+        let known = || LocalCluster::open(&dir).expect("a cluster");
+        let left = LocalError::Left { node: "n2".into(), why: "it is in use".into(), dir: dir.clone() };
+        let told = known().strike_out("n2", Err(left)).expect_err("something stays").to_string();
+        assert!(told.contains(": it is in use; "), "{told}");
+        assert_eq!(known().nodes().into_iter().map(|node| node.name).collect::<Vec<_>>(), ["n1"]);
+        assert!(known().strike_out("n1", Err(LocalError::Other("it runs".into()))).is_err());
+        assert_eq!(known().nodes().len(), 1, "who may not end it has not removed it");
+    }
+
+    #[tokio::test]
+    async fn what_a_single_node_has_left_running_ends_once_it_runs_no_more() {
+        let place = tempfile::tempdir().expect("tempdir");
+        let dir = NodeDir(place.path().join("node"));
+        std::fs::create_dir_all(dir.agent()).expect("made");
+        assert!(Ended::find(&dir.0).is_none(), "nobody was there");
+        let member = MemberRecord { name: "w1".into(), index: 1, agent: true, ..MemberRecord::default() };
+        let (cluster_id, cluster, network) = ("a".to_owned(), "c".to_owned(), ClusterNetwork::default());
+        dir.save(&NodeFile { format: FORMAT, cluster_id, cluster, network, member }).expect("saved");
+        record_running(&dir).expect("written");
+        assert!(Ended::find(&dir.0).is_none(), "it runs");
+        std::fs::remove_file(dir.run_file()).expect("removed");
+
+        // Called as a shim is, which names what it holds.
+        let (name, held) = (place.path().join("shim"), dir.agent().join("held"));
+        [&name, &held].into_iter().for_each(|file| std::fs::write(file, "").expect("written"));
+        let mut shim = Command::new("tail");
+        shim.args(["shim", "-f"]).arg(&held).current_dir(place.path()).stdout(Stdio::null());
+        let mut shim = shim.spawn().expect("it runs");
+        let ended = Ended::find(&dir.0).expect("a node that runs no more");
+        assert_eq!(ended.name(), "w1");
+        let cleared = ended.clear().await;
+        let died = shim.try_wait().expect("a child");
+        let _ = shim.kill();
+        let _ = shim.wait();
+        assert_eq!(died.and_then(|status| status.signal()), Some(9));
+        assert!(cleared.is_ok(), "{cleared:?}");
+    }
+}

@@ -1,0 +1,78 @@
+//! Which cluster a command means that names a directory. Most directories have one, but whoever names none begins everything in the default one: there
+//! may be a cluster of `up` and a single server.
+//!
+//! Must never choose the single server while anything of `up` runs.
+
+use std::path::Path;
+
+use super::super::layout::{ClusterDir, NodeDir};
+use super::{LocalCluster, LocalError, running};
+
+impl LocalCluster {
+    /// The cluster that `up` made in a directory, if it is the one to ask. It is not where all of it is stopped, and a server of another cluster runs in
+    /// the same place.
+    pub fn asked(dir: &Path) -> Result<Option<Self>, LocalError> {
+        if ClusterDir(dir.into()).load()?.is_none() {
+            return Ok(None);
+        }
+        let (cluster, place) = (Self::open(dir)?, NodeDir(dir.into()));
+        if running(&place).is_none() || cluster.nodes().iter().any(|node| node.pid.is_some()) {
+            return Ok(Some(cluster));
+        }
+        let own = cluster.file.nodes.iter().find_map(|node| cluster.dir.node(&node.name).known().ok()?);
+        let server = place.known().ok().flatten().filter(|node| node.member.server_id.is_some());
+        let is_another = server.is_some_and(|server| own.is_none_or(|own| own.cluster_id != server.cluster_id));
+        Ok(if is_another { None } else { Some(cluster) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_network::ClusterNetwork;
+    use phalanx_network::ingress::IngressPorts;
+    use phalanx_security::join::MemberRecord;
+
+    use super::*;
+    use crate::launcher::node_set::plan;
+    use crate::layout::{ClusterFile, FORMAT, NodeFile};
+    use crate::member::containers::DefaultRuntime;
+    use crate::member::identity::record_running;
+
+    #[test]
+    fn a_server_in_the_directory_of_up_is_asked_while_it_runs_alone() {
+        let place = tempfile::tempdir().expect("tempdir");
+        let (dir, alone) = (ClusterDir(place.path().into()), NodeDir(place.path().into()));
+        let is_ups = || LocalCluster::asked(place.path()).expect("readable").is_some();
+        let save = |dir: &NodeDir, cluster_id: &str, server_id: Option<u64>| {
+            let member = MemberRecord { name: "n1".into(), server_id, ..MemberRecord::default() };
+            let (cluster_id, cluster, network) = (cluster_id.to_owned(), "c".to_owned(), ClusterNetwork::default());
+            dir.save(&NodeFile { format: FORMAT, cluster_id, cluster, network, member }).expect("saved");
+        };
+        save(&alone, "b", Some(1));
+        assert!(!is_ups(), "there is none");
+
+        let file = ClusterFile {
+            format: FORMAT,
+            cluster: "c".into(),
+            api: None,
+            runtime: DefaultRuntime::Process,
+            network: None,
+            ingress: IngressPorts::Off,
+            kubelet_port: None,
+            traces: None,
+            nodes: plan(1, 1).expect("planned"),
+        };
+        dir.save(&file).expect("saved");
+        save(&dir.node("n1"), "a", Some(1));
+        assert!(is_ups(), "nothing runs");
+        record_running(&alone).expect("written");
+        assert!(!is_ups());
+        for (cluster_id, server_id, why) in [("a", Some(2), "it has joined that of `up`"), ("b", None, "an agent")] {
+            save(&alone, cluster_id, server_id);
+            assert!(is_ups(), "{why}");
+        }
+        save(&alone, "b", Some(1));
+        record_running(&dir.node("n1")).expect("written");
+        assert!(is_ups(), "both run");
+    }
+}

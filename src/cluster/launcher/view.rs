@@ -1,0 +1,156 @@
+//! The cluster as its nodes see it, and as its leader does, wherever that is.
+//!
+//! Must never take who is not asked for one that does not answer. Called by the CLI, and by `up`, which waits for its last node.
+
+use serde_json::{Value, json};
+
+use super::super::admin::{self, AdminError, AdminRequest};
+use super::{LocalCluster, LocalError, running};
+use crate::admin::status::{NodeAnswer, advice, led_from_elsewhere, merge};
+
+impl LocalCluster {
+    /// The cluster as its nodes see it, see [`merge`]: those of this directory, and members that have joined from elsewhere. Nodes that this user may
+    /// not ask are `hidden`. Where none of them runs, `start` is the command that starts them all.
+    pub async fn status(&self) -> Value {
+        let asked = self.nodes().into_iter().map(|node| async move {
+            let dir = self.dir.node(&node.name);
+            let (mut pid, mut answer, mut is_hidden) = (node.pid, None, false);
+            if pid.is_some() {
+                let asked = admin::call(&dir, &AdminRequest::Status).await;
+                is_hidden = matches!(asked, Err(AdminError::Refused(_)));
+                answer = asked.ok();
+            }
+            if answer.is_none() {
+                // It may have ended meanwhile.
+                pid = pid.filter(|pid| running(&dir).is_some_and(|(now, _)| now == *pid));
+            }
+            let node = NodeAnswer {
+                name: node.name,
+                server: node.server,
+                running: (!is_hidden).then_some(pid.is_some()),
+                pid: pid.map(i64::from),
+                answer,
+            };
+            (node, is_hidden)
+        });
+        let (mut nodes, hidden): (Vec<_>, Vec<_>) = futures::future::join_all(asked).await.into_iter().unzip();
+        let leader = self.leader_from_elsewhere(&nodes).await;
+        nodes.extend(leader);
+        // Whatever lies in the directory: that of a node that was removed stays, and another machine may have its name.
+        let is_elsewhere = |name: &str| self.file.nodes.iter().all(|node| node.name != name);
+        let mut status = merge(&self.file.cluster, &nodes, is_elsewhere);
+        for (row, _) in status["nodes"].as_array_mut().into_iter().flatten().zip(hidden).filter(|(_, hidden)| *hidden) {
+            // Nobody knows whether it would.
+            (row["answers"], row["hidden"]) = (Value::Null, true.into());
+        }
+        if nodes.iter().all(|node| node.running == Some(false)) {
+            status["start"] = format!("phalanx up --dir {}", self.dir.0.display()).into();
+            status["advice"] = json!(advice(&status));
+        }
+        status
+    }
+
+    /// Why a node is not started whose process runs. One that is frozen or hangs has to go first.
+    pub(super) async fn in_the_way(&self, name: &str, pid: i32) -> LocalError {
+        let asked = admin::call(&self.dir.node(name), &AdminRequest::Status).await;
+        LocalError::Other(match asked {
+            Err(AdminError::NoAnswer { .. }) => {
+                format!(
+                    "{name} does not answer: its process {pid} is frozen, or hangs; end it with `kill -9 {pid}` first"
+                )
+            }
+            _ => format!("{name} is running already"),
+        })
+    }
+
+    /// What the leader says that is none of these nodes, if there is one: it has no socket here, and a node asks it.
+    async fn leader_from_elsewhere(&self, nodes: &[NodeAnswer]) -> Option<NodeAnswer> {
+        let asks = self.dir.node(led_from_elsewhere(nodes)?);
+        let answer = admin::call(&asks, &AdminRequest::Leader).await.ok()?;
+        // One of them may have taken over meanwhile.
+        let name = answer["name"].as_str().filter(|name| nodes.iter().all(|node| node.name != *name))?.to_owned();
+        Some(NodeAnswer { name, server: true, running: None, pid: None, answer: Some(answer) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::super::{UpOptions, plan};
+    use super::*;
+    use crate::admin::AdminResponse;
+    use crate::layout::ClusterDir;
+    use crate::member::identity::record_running;
+
+    /// A cluster whose directory has `n1`, and what is left of a removed `n3`.
+    fn made(place: &Path) -> ClusterDir {
+        let dir = ClusterDir(place.into());
+        for node in ["n1", "n3"] {
+            std::fs::create_dir_all(dir.node(node).0).expect("made");
+        }
+        dir.save(&plan(&UpOptions::of_processes(dir.0.clone(), "c", 1, 1)).expect("planned")).expect("saved");
+        dir
+    }
+
+    /// What is shown of it where `n1` answers so.
+    async fn shown(answer: impl Fn(AdminRequest) -> Value + Send + Sync + 'static) -> Value {
+        let place = tempfile::tempdir().expect("tempdir");
+        let dir = made(place.path());
+        let listener = admin::listen(&dir.node("n1")).expect("listens");
+        let served = admin::serve(listener, move |request| std::future::ready(AdminResponse::Ok(answer(request))));
+        record_running(&dir.node("n1")).expect("written");
+        let cluster = LocalCluster::open(place.path()).expect("a cluster");
+        tokio::select! {
+            status = cluster.status() => status,
+            () = served => panic!("it serves no more"),
+        }
+    }
+
+    // In virtual time: a runtime that only waits is at its next deadline at once.
+    #[tokio::test(start_paused = true)]
+    async fn who_would_start_a_frozen_node_is_told_to_end_it_first() {
+        let place = tempfile::tempdir().expect("tempdir");
+        let node = made(place.path()).node("n1");
+        // It takes what it is asked, and says nothing.
+        let _frozen = admin::listen(&node).expect("listens");
+        record_running(&node).expect("written");
+        let cluster = LocalCluster::open(place.path()).expect("a cluster");
+        let (why, pid) = (cluster.restart("n1").await.expect_err("it runs").to_string(), std::process::id());
+        assert!(why.ends_with(&format!("end it with `kill -9 {pid}` first")), "{why}");
+    }
+
+    #[tokio::test]
+    async fn of_a_cluster_that_is_down_it_is_said_what_starts_it() {
+        let place = tempfile::tempdir().expect("tempdir");
+        made(place.path());
+        let status = LocalCluster::open(place.path()).expect("a cluster").status().await;
+        let line =
+            format!("nothing of this cluster runs here: `phalanx up --dir {}` starts it again", place.path().display());
+        assert_eq!((&status["nodes"][0]["state"], &status["advice"]), (&json!("Stopped"), &json!([line])));
+        let status = shown(|_| json!({"name": "n1"})).await;
+        assert_eq!((&status["start"], &status["advice"]), (&Value::Null, &json!([])), "it runs");
+    }
+
+    #[tokio::test]
+    async fn a_machine_that_has_the_name_of_a_removed_node_is_shown() {
+        let members = json!([{"name": "n1", "serverId": 1}, {"name": "n3", "serverId": 4}]);
+        let leases = json!([{"node": "n1", "state": "Ready"}, {"node": "n3", "state": "Lost"}]);
+        let status = shown(move |_| json!({"name": "n1", "members": members, "leases": leases})).await;
+        let [n1, n3] = [&status["nodes"], &status["elsewhere"]].map(|rows| &rows[0]);
+        assert_eq!((&n1["name"], &n1["state"]), (&json!("n1"), &json!("Ready")), "{status:#}");
+        assert_eq!((&n3["name"], &n3["state"]), (&json!("n3"), &json!("Lost")), "{status:#}");
+    }
+
+    #[tokio::test]
+    async fn a_leader_from_elsewhere_is_asked_who_is_there() {
+        let leases = json!([{"node": "n1", "state": "Ready"}, {"node": "far", "state": "Ready"}]);
+        let answer = move |request: AdminRequest| match request {
+            AdminRequest::Leader => json!({"name": "far", "leases": leases}),
+            _ => json!({"name": "n1", "fenced": false, "leader": "far", "leases": []}),
+        };
+        let status = shown(answer).await;
+        assert_eq!((&status["leader"], &status["nodes"][0]["state"]), (&json!("far"), &json!("Ready")), "{status:#}");
+        assert_eq!(status["elsewhere"][0]["leader"], true, "{status:#}");
+    }
+}

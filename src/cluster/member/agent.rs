@@ -1,0 +1,101 @@
+//! A member's agent: what it is told when it starts, and who may ask it for what.
+//!
+//! Must never decide how pods are run: that is `containers`' and the agent's own. Called by `member`.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use phalanx_actors::System;
+use phalanx_api::meta::STARTED_BY;
+
+use super::containers::{self, Isolation};
+use super::metrics;
+use super::{MemberConfig, MemberError, Shared};
+use crate::api_server::serve_usage;
+use crate::api_server::{logs, streams};
+use crate::layout::seccomp;
+use crate::pki::token_key;
+use phalanx_network::dns::ClusterDns;
+use phalanx_network::services::ServiceFilter;
+use phalanx_node::{Agent, AgentConfig, PodNetwork};
+use phalanx_sessions::agent::session::RemoteControlPlane;
+use phalanx_sessions::server::session::SERVER_LABEL;
+
+/// Starts it. Answers also with the packet filter of its services, where it isolates pods.
+pub(crate) async fn start(
+    member: &Shared,
+    system: &System,
+    config: &MemberConfig,
+) -> Result<(Arc<Agent>, Option<ServiceFilter>), MemberError> {
+    let (node, dir) = (&member.me.node, &member.me.dir);
+    let address = node.member.transport.parse::<SocketAddr>().map(|transport| transport.ip());
+    let base = AgentConfig::new(member.name(), dir.agent());
+    let host_ip = address.ok().filter(|ip| !ip.is_unspecified()).unwrap_or(base.host_ip);
+    // The first is what `kubectl get nodes` shows as ROLES.
+    let of_servers = ["node-role.kubernetes.io/control-plane", SERVER_LABEL].map(|key| (key.to_owned(), String::new()));
+    let of_up = config.of_up.then(|| (STARTED_BY.to_owned(), "up".to_owned()));
+    let Isolation { runtimes, privileges, network } =
+        containers::prepare(config, node, host_ip).await.map_err(MemberError::Agent)?;
+    let (network, not_isolated) = match network {
+        Ok(network) => (Some(network), None),
+        Err(why) => (None, why),
+    };
+    if let Some(why) = &not_isolated {
+        let waits = runtimes.select(None).is_some_and(|one| one.isolates());
+        if waits {
+            let _ = member.pods_wait.set(why.clone());
+        } else if containers::are_to_be_isolated(config) {
+            let _ = member.pods_plain.set(why.clone());
+        }
+    }
+    // An ordinary user's pods are in a network that the machine itself does not reach.
+    let near = network.as_ref().filter(|network| !network.reach.is_apart());
+    let config = AgentConfig {
+        host_ip,
+        inner_ip: near.and_then(|network| network.isolated.network.inner_ip()),
+        labels: member.server.iter().flat_map(|_| of_servers.clone()).chain(of_up).collect(),
+        eviction: config.eviction.clone(),
+        cluster_dns: ClusterDns { addresses: vec![node.network.dns_service().into()], ..base.cluster_dns.clone() },
+        ingress: config.ingress,
+        kubelet_port: config.kubelet_port,
+        manifests: Some(config.manifests.clone().unwrap_or_else(|| dir.manifests())),
+        // An ordinary user has no say in the machine's own directories.
+        seccomp: if nix::unistd::geteuid().is_root() { base.seccomp.clone() } else { seccomp(&dir.0) },
+        pod_network: pod_network(&node.cluster_id, node.member.index),
+        privileges,
+        not_isolated,
+        isolated: network.as_ref().map(|network| network.isolated.clone()),
+        policies: network.as_ref().map(|network| network.policies.clone()),
+        service_table: network.as_ref().map(|network| network.table.clone()),
+        pod_reach: network.as_ref().map(|network| network.reach.clone()).unwrap_or_default(),
+        figures: member.figures.clone(),
+        dns: network.as_ref().map_or(base.dns, |_| SocketAddr::new(containers::GATEWAY.into(), 0)),
+        ..base
+    };
+    let filter = network.map(|network| network.filter);
+    let (transport, roster) = (&member.transport, &member.roster);
+    let control = RemoteControlPlane::new(transport.clone(), member.leases.status(), roster.servers());
+    let agent = Agent::new(config, runtimes, control).map_err(|error| MemberError::Agent(error.into()))?;
+    let lease = agent.lease();
+    member.leases.inherit(|| lease.left_ms());
+    member.leases.keep(move |until_ms, stands_still| match stands_still {
+        true => lease.hold_awake_until(until_ms),
+        false => lease.hold_until(until_ms),
+    });
+    token_key::serve(member, &agent);
+    agent.remove_leftovers();
+    agent.collect_networks().await;
+    system.start(agent.tree()).await.map_err(|error| MemberError::Agent(error.into()))?;
+    logs::serve(transport, &agent, roster.servers());
+    streams::serve(transport, &agent, roster.servers());
+    serve_usage(transport, &agent, &roster.servers());
+    metrics::serve(member, system, &agent);
+    Ok((agent, filter))
+}
+
+/// The loopback addresses of a member's pods. Clusters on one machine begin at different places, so that their pods do
+/// not get in each other's way.
+fn pod_network(cluster_id: &str, index: u32) -> PodNetwork {
+    let start = cluster_id.bytes().fold(0_u32, |hash, byte| hash.wrapping_mul(31).wrapping_add(u32::from(byte)));
+    PodNetwork::loopback((start.wrapping_add(index) % u32::from(u16::MAX)) as u16)
+}

@@ -1,0 +1,227 @@
+//! What a member counts, put together when somebody reads it: `/metrics` of a server, and `nodes/NAME/proxy/metrics` of every member.
+//!
+//! Counters that belong to somebody's work are bound to [`Shared::figures`] where he begins. What others keep account of anyway (actors, leases, the
+//! store, the connections) is copied from there at each reading, under the names that dashboards of Kubernetes and etcd know where there are any.
+//! Only servers may ask: they know who may read it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use metrics::{counter, gauge, histogram};
+use phalanx_actors::System;
+use phalanx_gateway::process_figures;
+use phalanx_node::Agent;
+use phalanx_sessions::endpoint::{LeaseStatus, LeaseView, NodeEvent};
+use phalanx_sessions::lease::LeaseState;
+use phalanx_store::{Role, Store, StoreStatus};
+use phalanx_sys::figures::Figures;
+use phalanx_transport::{PeerInfo, PeerState, Remote};
+use serde::{Deserialize, Serialize};
+
+use super::Shared;
+use crate::membership::roster::{MEMBERSHIP_PATH, for_servers};
+
+/// What the leader alone can tell.
+const LEASES: &str = "phalanx_leases";
+const LEASE_AGE: &str = "phalanx_lease_age_max_seconds";
+
+/// Asks a member for all that it counts.
+#[derive(Serialize, Deserialize)]
+pub struct FiguresRequest;
+
+impl Remote for FiguresRequest {
+    const NAME: &'static str = "Figures";
+    /// In Prometheus' text format.
+    type Reply = String;
+}
+
+/// Answers [`FiguresRequest`] to servers. Called on every member.
+pub(crate) fn serve(member: &Shared, system: &System, agent: &Arc<Agent>) {
+    let (of, system, agent) = (member.clone(), system.clone(), agent.clone());
+    let servers = member.roster.servers();
+    member.transport.serve(MEMBERSHIP_PATH, move |peer, FiguresRequest| {
+        let allowed = for_servers(&servers, &peer.node);
+        let (of, system, agent) = (of.clone(), system.clone(), agent.clone());
+        async move {
+            allowed?;
+            // Not on the thread that carries the leases.
+            let text = tokio::task::spawn_blocking(move || text(&of, &system, &agent)).await;
+            text.map_err(|error| error.to_string())
+        }
+    });
+}
+
+fn text(member: &Shared, system: &System, agent: &Agent) -> String {
+    // A copy: who holds on to it keeps the lease from changing.
+    let own = member.leases.status().borrow().clone();
+    member.figures.record(|| {
+        system.record_metrics();
+        agent.record_metrics();
+        leases(&member.figures, &own, &member.leases.leases());
+        links(&member.transport.peers());
+        if let Some(server) = &member.server {
+            store(&server.store.status(), own.fenced);
+        }
+    });
+    member.figures.text() + &process_figures()
+}
+
+/// The leader notes that a node is lost, or is there.
+pub(crate) fn note(figures: &Figures, event: &NodeEvent) {
+    figures.record(|| match event {
+        NodeEvent::Lost { silent_ms, .. } => {
+            counter!(description: "Nodes that this server declared lost", "phalanx_nodes_lost_total").increment(1);
+            histogram!(description: "How long they had been silent then", "phalanx_node_loss_silence_seconds")
+                .record(Duration::from_millis(*silent_ms));
+        }
+        NodeEvent::Back { .. } => {
+            counter!(description: "Nodes that came, or came back", "phalanx_nodes_back_total").increment(1);
+        }
+        NodeEvent::Leaving { .. } | NodeEvent::Away { .. } => {}
+    });
+}
+
+/// This server hears of another leader than before.
+pub(crate) fn note_leader(figures: &Figures) {
+    figures.record(|| {
+        counter!(description: "Leaders that this server has seen come", "etcd_server_leader_changes_seen_total")
+            .increment(1);
+    });
+}
+
+/// `all`: those of the leader's table. Elsewhere there are none, and to say so would look as if all nodes were gone.
+fn leases(figures: &Figures, own: &LeaseStatus, all: &[LeaseView]) {
+    gauge!(description: "Whether this node holds its lease", "phalanx_lease_held").set(number(!own.fenced));
+    counter!(description: "How often it has lapsed", "phalanx_lease_lapses_total").absolute(own.lapses);
+    if all.is_empty() {
+        figures.forget(LEASES);
+        figures.forget(LEASE_AGE);
+        return;
+    }
+    for (state, name) in [(LeaseState::Held, "held"), (LeaseState::Suspect, "suspect"), (LeaseState::Lost, "lost")] {
+        let count = all.iter().filter(|lease| lease.state == state).count();
+        gauge!(description: "Leases of nodes, on the leader alone", LEASES, "state" => name).set(count as f64);
+    }
+    let oldest_ms = all.iter().filter(|lease| lease.state != LeaseState::Lost).map(|lease| lease.age_ms).max();
+    gauge!(description: "Longest time since a node renewed that is not lost", LEASE_AGE)
+        .set(Duration::from_millis(oldest_ms.unwrap_or(0)));
+}
+
+fn links(peers: &[PeerInfo]) {
+    let connected = peers.iter().filter(|peer| peer.state == PeerState::Connected);
+    gauge!(description: "Members that this one is connected with", "phalanx_transport_peers")
+        .set(connected.count() as f64);
+    let slowest_ms = peers.iter().filter_map(|peer| peer.rtt_ms).fold(0.0, f64::max);
+    gauge!(description: "To the farthest of them and back", "phalanx_transport_round_trip_max_seconds")
+        .set(slowest_ms / 1e3);
+    let sum = |of: fn(&PeerInfo) -> u64| peers.iter().map(of).sum::<u64>();
+    counter!("phalanx_transport_sent_bytes_total").absolute(sum(|peer| peer.sent_bytes));
+    counter!("phalanx_transport_received_bytes_total").absolute(sum(|peer| peer.received_bytes));
+    counter!("phalanx_transport_sent_messages_total").absolute(sum(|peer| peer.sent_messages));
+    counter!("phalanx_transport_received_messages_total").absolute(sum(|peer| peer.received_messages));
+    counter!(description: "Messages that nobody took here", "phalanx_transport_dropped_messages_total")
+        .absolute(sum(|peer| peer.dropped_messages));
+}
+
+fn store(status: &StoreStatus, is_fenced: bool) {
+    // Who led before the majority was lost is known for ever.
+    gauge!(description: "Whether this server hears from a leader that has a majority", "etcd_server_has_leader")
+        .set(number(status.leader.is_some() && !is_fenced));
+    gauge!(description: "Whether it is that", "etcd_server_is_leader").set(number(status.role == Role::Leader));
+    gauge!(description: "Whether it follows without a vote", "etcd_server_is_learner")
+        .set(number(status.role == Role::Learner));
+    gauge!(description: "Entries of the log that are in the state", "etcd_server_proposals_applied_total")
+        .set(status.applied_index as f64);
+    gauge!(description: "Bytes of all keys and values", "etcd_mvcc_db_total_size_in_use_in_bytes")
+        .set(status.bytes as f64);
+    gauge!(description: "Keys in the store", "etcd_debugging_mvcc_keys_total").set(status.keys as f64);
+    gauge!("etcd_debugging_mvcc_current_revision").set(status.revision as f64);
+    gauge!("etcd_debugging_mvcc_compact_revision").set(status.oldest_revision as f64);
+    gauge!(description: "Raft's term", "phalanx_raft_term").set(status.term as f64);
+    gauge!(description: "Entries that the log has, and the state not yet", "phalanx_raft_unapplied_entries")
+        .set(status.last_log_index.saturating_sub(status.applied_index) as f64);
+    let voters = status.members.iter().filter(|member| member.voter).count();
+    gauge!(description: "Servers that vote", "phalanx_raft_voters").set(voters as f64);
+    gauge!(
+        description: "Whether writes are refused here, or there is no room to catch up with them",
+        "phalanx_store_read_only"
+    )
+    .set(number(status.read_only.is_some()));
+    if let Some(free) = status.free_bytes {
+        gauge!(description: "What is free on the store's disk", "phalanx_store_disk_free_bytes").set(free as f64);
+    }
+}
+
+fn number(is_so: bool) -> f64 {
+    f64::from(u8::from(is_so))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn has(figures: &Figures, lines: &[&str]) {
+        for line in lines {
+            assert!(figures.says(line), "{line}\n{}", figures.text());
+        }
+    }
+
+    #[test]
+    fn leases_are_counted_by_their_state_and_only_while_this_server_leads() {
+        let figures = Figures::default();
+        let lease = |state, age_ms| LeaseView { node: "n".to_owned(), state, age_ms, timeout_ms: 250 };
+        let all = [lease(LeaseState::Held, 40), lease(LeaseState::Held, 250), lease(LeaseState::Lost, 9_000)];
+        let own = LeaseStatus { leader: None, fenced: false, lapses: 2 };
+        let look = |own: &LeaseStatus, all: &[LeaseView]| figures.record(|| leases(&figures, own, all));
+        look(&own, &all);
+        has(&figures, &[r#"phalanx_leases{state="held"} 2"#, r#"phalanx_leases{state="lost"} 1"#]);
+        has(&figures, &["phalanx_lease_age_max_seconds 0.25", "phalanx_lease_lapses_total 2", "phalanx_lease_held 1"]);
+        look(&LeaseStatus::default(), &[]);
+        has(&figures, &["phalanx_lease_held 0"]);
+        let text = figures.text();
+        assert!(!text.contains(LEASES) && !text.contains(LEASE_AGE), "{text}");
+        look(&own, &all[..1]);
+        has(&figures, &[r#"phalanx_leases{state="held"} 1"#, "phalanx_lease_age_max_seconds 0.04"]);
+    }
+
+    #[test]
+    fn a_lost_node_is_counted_with_its_silence() {
+        let figures = Figures::default();
+        note(&figures, &NodeEvent::Lost { node: "n4".to_owned(), incarnation: 1, silent_ms: 460 });
+        note(&figures, &NodeEvent::Back { node: "n4".to_owned(), incarnation: 2 });
+        has(
+            &figures,
+            &["phalanx_nodes_lost_total 1", "phalanx_nodes_back_total 1", "phalanx_node_loss_silence_seconds_sum 0.46"],
+        );
+    }
+
+    #[test]
+    fn the_store_has_the_names_that_dashboards_of_etcd_ask_for() {
+        let figures = Figures::default();
+        let status = StoreStatus {
+            server_id: 1,
+            name: "n1".to_owned(),
+            role: Role::Leader,
+            term: 3,
+            leader: Some(1),
+            applied_index: 40,
+            last_log_index: 42,
+            snapshot_index: 0,
+            revision: 30,
+            oldest_revision: 1,
+            keys: 7,
+            bytes: 900,
+            members: Vec::new(),
+            read_only: None,
+            is_stuck: false,
+            free_bytes: Some(5),
+            log_begins: [0; 3],
+            log_ends: [3, 1, 42],
+        };
+        figures.record(|| store(&status, true));
+        has(&figures, &["etcd_server_has_leader 0"]);
+        figures.record(|| store(&status, false));
+        has(&figures, &["etcd_server_has_leader 1", "etcd_server_is_leader 1", "etcd_debugging_mvcc_keys_total 7"]);
+        has(&figures, &["phalanx_raft_unapplied_entries 2", "phalanx_store_disk_free_bytes 5"]);
+    }
+}

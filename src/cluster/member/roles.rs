@@ -1,0 +1,753 @@
+//! The actors of a member: one keeps it acquainted with the others, one (on servers) takes and leaves the lead.
+//!
+//! Must never hold state that a restart would miss: each begins from the store, the transport and the disk.
+
+use std::collections::BTreeSet;
+use std::mem;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use phalanx_actors::{
+    Actor, ChildError, ChildSpec, Ctx, Exit, Handler, Message, Reply, Strategy, SupervisorRef, SupervisorSpec, TaskRef,
+    TimerRef,
+};
+use phalanx_sys::errors::in_one_line;
+use phalanx_transport::Transport;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::metrics::{note, note_leader};
+use super::server::Server;
+use crate::failover::Detector;
+use crate::failover::lost_nodes::Marks;
+use crate::layout::NodeDir;
+use crate::membership::list::Known;
+use crate::membership::roster::{Hello, MEMBERSHIP_PATH, Roster, Whereabouts, is_among};
+use crate::membership::{MEMBERS_PREFIX, Membership, MembershipError};
+use phalanx_controllers::autoscaler::Meter;
+use phalanx_controllers::watches::{self, Watches};
+use phalanx_controllers::{ControlDeps, Profile, control_children};
+use phalanx_objects::{ReadAhead, Recorder};
+use phalanx_security::join::MemberRecord;
+use phalanx_sessions::endpoint::{LeaseEndpoint, NodeEvent};
+use phalanx_sessions::server::assignments::Assignments;
+use phalanx_sessions::server::node::{Look, NodeActor, NodeDeps, Standing, Standings, found_away, node_child};
+use phalanx_sessions::server::session::{Desk, Registered};
+use phalanx_store::{Consistency, Leadership as Office, Store, prefix_end};
+
+/// How often a member asks a server for news of the others.
+const HELLO_EVERY: Duration = Duration::from_secs(2);
+/// While nobody has answered yet.
+const HELLO_RETRY: Duration = Duration::from_millis(100);
+/// How long it waits for the answer.
+const HELLO_DEADLINE: Duration = Duration::from_secs(2);
+/// The same while there is no connection: as often an agent asks others where the servers are.
+const SEEK_DEADLINE: Duration = Duration::from_millis(500);
+
+/// Says hello to a server now and then: where this member is, and who is there.
+pub struct Refresh {
+    me: MemberRecord,
+    roster: Arc<Roster>,
+    transport: Transport,
+    leases: LeaseEndpoint,
+    next: usize,
+    /// What the roster has.
+    known: Known,
+}
+
+impl Refresh {
+    /// For one member.
+    pub fn new(me: MemberRecord, roster: Arc<Roster>, transport: Transport, leases: LeaseEndpoint) -> Self {
+        let known = Known::new(roster.members());
+        Self { me, roster, transport, leases, next: 0, known }
+    }
+
+    fn hello(&mut self, ctx: &mut Ctx<Self>) {
+        let servers = self.roster.servers().borrow().clone();
+        let leader = self.leases.status().borrow().leader.clone().map(|(name, _)| name);
+        // The leader knows most; when it does not answer, another is asked next time, and then whoever leads by then.
+        let server = match leader.filter(|_| self.next.is_multiple_of(2)) {
+            Some(leader) => leader,
+            None if servers.is_empty() => return,
+            None => servers[self.next.div_ceil(2) % servers.len()].clone(),
+        };
+        let (transport, api, knows) = (self.me.transport.clone(), self.me.api.clone(), Some(self.known.checksum()));
+        // A witness that a restored cluster does not know must not become one of its workers.
+        let hello = Hello { transport, api, index: self.me.agent.then_some(self.me.index), knows };
+        let is_near = self.transport.is_connected(&server);
+        if !is_near {
+            self.seek(ctx);
+        }
+        let deadline = if is_near { HELLO_DEADLINE } else { SEEK_DEADLINE };
+        let answer = self.transport.ask(&server, MEMBERSHIP_PATH, &hello, deadline);
+        ctx.pipe(answer, move |this, answer, ctx| {
+            let pause = match answer {
+                Ok(news) => {
+                    this.next = 0;
+                    if let Some(members) = news {
+                        this.roster.learn(members);
+                    }
+                    HELLO_EVERY
+                }
+                Err(error) => {
+                    tracing::debug!(server, %error, "no news of the members");
+                    this.next += 1;
+                    HELLO_RETRY
+                }
+            };
+            ctx.send_after(pause, Again);
+        });
+    }
+
+    /// A server may be somewhere else by now. One that was begun from a backup finds the agents that were there by then; they tell the others.
+    fn seek(&self, ctx: &mut Ctx<Self>) {
+        let neighbours = self.roster.neighbours();
+        if neighbours.is_empty() || self.me.server_id.is_some() || !self.me.agent {
+            return;
+        }
+        let neighbour = &neighbours[self.next % neighbours.len()];
+        let answer = self.transport.ask(neighbour, MEMBERSHIP_PATH, &Whereabouts, HELLO_DEADLINE);
+        let roster = self.roster.clone();
+        ctx.spawn(async move {
+            match answer.await {
+                Ok(places) => roster.look_at(&places),
+                // One of an earlier version does not know the question.
+                Err(error) => tracing::debug!(%error, "another agent does not say where the servers are"),
+            }
+        });
+    }
+}
+
+struct Again;
+
+impl Message for Again {
+    type Reply = ();
+}
+
+impl Actor for Refresh {
+    fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
+        self.hello(ctx);
+        Ok(())
+    }
+}
+
+impl Handler<Again> for Refresh {
+    fn handle(&mut self, _: Again, ctx: &mut Ctx<Self>) -> Reply<()> {
+        self.hello(ctx);
+        ().into()
+    }
+}
+
+/// Between two tries to write down who is lost: a full disk refuses each at once.
+const MARKS_RETRY: Duration = Duration::from_secs(1);
+/// A leader that no majority answers for so long has most likely been replaced, and stops its controllers. Its term begins again if one does answer.
+const ISOLATED_MAX: Duration = Duration::from_secs(1);
+/// Restarts of the leader's parts before this server begins its term anew.
+const CONTROL_INTENSITY: u32 = 10;
+const CONTROL_PERIOD: Duration = Duration::from_secs(10);
+
+/// Follows Raft: leads the leases and runs the control plane while this server leads, and follows whoever else does. Meanwhile it reads ahead what
+/// the control plane begins with: with many objects that takes longer than all else together.
+///
+/// ```text
+/// leadership
+/// └── control (rest_for_one)     only on the leader
+///     ├── nodes                  one Node actor a member
+///     ├── scheduler
+///     ├── controllers
+///     └── detector               timeouts and proofs of death, for the lease table
+/// ```
+pub struct Leadership {
+    server: Arc<Server>,
+    roster: Arc<Roster>,
+    leases: LeaseEndpoint,
+    /// The certificates by which pods know the API, PEM.
+    root: watch::Receiver<Arc<str>>,
+    /// Asks nodes what is used there.
+    meter: Meter,
+    /// Schedulers of the program around it.
+    profiles: Vec<Profile>,
+    /// Where everything runs that is no actor.
+    runtime: Handle,
+    /// This server's directory, beside which those of killed nodes may lie.
+    dir: Option<NodeDir>,
+    leading: Option<u64>,
+    /// While it leads and no majority answers: the timer that stops its controllers.
+    isolated: Option<TimerRef>,
+    /// Who led last, as far as this server has heard.
+    leader: Option<u64>,
+    /// How many terms it has begun. One of Raft's may begin twice, each time with a lease table of its own.
+    nth: u64,
+    term: Option<Term>,
+    /// While this server follows: what its next term begins with, and the task that reads it.
+    ahead: Option<(ReadAhead, AbortOnDropHandle<()>)>,
+    /// Of the last term, which may still be ending.
+    ending: Option<SupervisorRef>,
+    /// Where the servers that hold their lease answer HTTPS: what the service `default/kubernetes` leads to.
+    apis: watch::Sender<BTreeSet<SocketAddr>>,
+    /// Whether this server, as it leads, has made sure of what every cluster has.
+    is_made: watch::Receiver<bool>,
+    /// Sees to that, for as long as this server leads: where leaders change often, each term would else leave one that asks and asks.
+    /// `None` while its controllers are stopped.
+    making: Option<TaskRef>,
+}
+
+/// What runs for one term of leadership.
+struct Term {
+    /// [`Leadership::nth`], with this one.
+    nth: u64,
+    control: SupervisorRef,
+    standings: Standings,
+    /// Nodes that end in order, and are expected back.
+    leaving: BTreeSet<String>,
+    marks: Marks,
+    /// They are to be written again after a pause.
+    marks_due: bool,
+    deps: NodeDeps,
+    /// Feeds all of it; ends when it is dropped.
+    _watches: Watches,
+    _registering: AbortOnDropHandle<()>,
+}
+
+impl Leadership {
+    /// For one server.
+    pub fn new(
+        server: Arc<Server>,
+        roster: Arc<Roster>,
+        leases: LeaseEndpoint,
+        root: watch::Receiver<Arc<str>>,
+        meter: Meter,
+        profiles: Vec<Profile>,
+        runtime: Handle,
+    ) -> Self {
+        Self {
+            server,
+            roster,
+            leases,
+            root,
+            meter,
+            profiles,
+            runtime,
+            dir: None,
+            leading: None,
+            isolated: None,
+            leader: None,
+            nth: 0,
+            term: None,
+            ahead: None,
+            ending: None,
+            apis: watch::Sender::default(),
+            is_made: watch::channel(false).1,
+            making: None,
+        }
+    }
+
+    /// For a server that runs in this directory.
+    #[must_use]
+    pub fn in_directory(self, dir: NodeDir) -> Self {
+        Self { dir: Some(dir), ..self }
+    }
+
+    fn office(&mut self, office: Office, ctx: &mut Ctx<Self>) {
+        if office.leader.is_some() && office.leader != self.leader {
+            self.leader = office.leader;
+            note_leader(&self.server.figures);
+        }
+        let is_isolated = office.in_office && !office.is_self;
+        if let Some(timer) = self.isolated.take_if(|_| !is_isolated) {
+            timer.cancel();
+        }
+        if is_isolated && self.isolated.is_none() {
+            self.isolated = Some(ctx.send_after(ISOLATED_MAX, Isolated));
+        }
+        if office.in_office {
+            // A leader that does not hear from its quorum for a moment goes on, but grants no leases: what it writes needs
+            // the quorum anyway, and beginning its term anew would cost more than the moment.
+            self.leases.quorum(office.is_self);
+            if self.leading != Some(office.term) || office.is_self && self.making.is_none() {
+                self.leading = Some(office.term);
+                self.lead(office.term, ctx);
+            }
+            return;
+        }
+        if self.leading.take().is_some() {
+            tracing::info!("this server leads no more");
+            self.step_down();
+        }
+        let members = self.roster.members();
+        let members = members.borrow();
+        let leader = members.iter().find(|m| m.server_id.is_some() && m.server_id == office.leader);
+        if let Some(leader) = leader {
+            self.leases.follow(&leader.name, office.term);
+        }
+        if self.ahead.is_none() {
+            let ahead = watches::read_ahead();
+            let reading = self.runtime.spawn(ahead.clone().follow(self.server.registry()));
+            self.ahead = Some((ahead, AbortOnDropHandle::new(reading)));
+        }
+    }
+
+    fn step_down(&mut self) {
+        self.leases.step_down();
+        self.stop_control();
+    }
+
+    /// Kills the controllers: they keep no state, and the store refuses whatever they would still write.
+    fn stop_control(&mut self) {
+        if let Some(making) = self.making.take() {
+            making.cancel();
+        }
+        self.server.sessions.close();
+        if let Some(term) = self.term.take() {
+            term.control.pid().kill();
+            self.ending = Some(term.control);
+        }
+    }
+
+    fn lead(&mut self, term: u64, ctx: &mut Ctx<Self>) {
+        // A term that follows its own predecessor.
+        self.step_down();
+        tracing::info!(term, "this server leads");
+        let (registry, is_made) = (self.server.registry().unasked(), watch::Sender::new(false));
+        self.is_made = is_made.subscribe();
+        // Each leader does it anew: the one before may not have come to its end.
+        let making = ctx.spawn(async move {
+            while let Err(error) = registry.ensure_bootstrap().await {
+                tracing::warn!(%error, "cannot make the first namespaces; trying again");
+                tokio::time::sleep(HELLO_RETRY).await;
+            }
+            is_made.send_replace(true);
+        });
+        self.making = Some(making);
+        self.take_over(term, ctx);
+    }
+
+    /// Begins a term as soon as a majority has said what there is. If too many servers die before that, what was read ahead stays at hand until some
+    /// are back.
+    fn take_over(&mut self, term: u64, ctx: &mut Ctx<Self>) {
+        let (membership, ending) = (self.server.membership(), self.ending.clone());
+        let (server, leases) = (self.server.clone(), self.leases.clone());
+        let known = async move {
+            if let Some(control) = ending {
+                control.stop().await;
+            }
+            // What is read after this, and all that the watches begin with, has everything that was acknowledged before.
+            let members = membership.members(Consistency::Linearizable).await;
+            // Only then: all nodes are read for it.
+            if let Ok(members) = &members
+                && leases.start_left_ms() > 0
+            {
+                leases.await_away(found_away(&server.registry(), members.iter().map(|member| &*member.name)));
+            }
+            (members, membership.lost().await)
+        };
+        ctx.pipe(known, move |this, (members, lost), ctx| {
+            // An office that was lost for a moment of this term has begun it twice.
+            if this.leading != Some(term) || this.making.is_none() || this.term.is_some() {
+                return;
+            }
+            let (members, lost) = match (members, lost) {
+                (Ok(members), Ok(lost)) => (members, lost),
+                (Err(MembershipError::Store(error)), _) | (_, Err(MembershipError::Store(error))) => {
+                    tracing::warn!(term, %error, "cannot read the members; trying again");
+                    ctx.send_after(HELLO_RETRY, TakeOver(term));
+                    return;
+                }
+                (Err(error), _) | (_, Err(error)) => {
+                    // The supervisor starts this actor anew, and it begins with the present office.
+                    return ctx.stop(Exit::Error(format!("cannot read the members: {}", in_one_line(&error))));
+                }
+            };
+            let nodes: Vec<(String, u64)> = members.iter().map(|m| (m.name.clone(), 0)).collect();
+            this.begin_term(term, &members, &lost, ctx);
+            this.roster.learn(members);
+            this.follow_moved(ctx);
+            let mut events = this.leases.lead(term, nodes, &lost);
+            let (me, nth) = (ctx.self_ref(), this.nth);
+            ctx.spawn(async move {
+                while let Some(event) = events.recv().await {
+                    if me.send(Changed { nth, event }).await.is_err() {
+                        return;
+                    }
+                }
+            });
+        });
+    }
+}
+
+impl Leadership {
+    /// Starts the scheduler, the controllers and the actors of the nodes, and serves the agents' sessions.
+    fn begin_term(&mut self, term: u64, members: &[MemberRecord], lost: &[String], ctx: &mut Ctx<Self>) {
+        let ahead = self.ahead.take().map(|(ahead, _)| ahead).unwrap_or_default();
+        let (registry, runtime) = (self.server.registry_in(term).with_read_ahead(ahead), self.runtime.clone());
+        let recorder = {
+            let _entered = runtime.enter();
+            // What has happened may still be told when another one leads.
+            Recorder::start(self.server.registry())
+        };
+        let (children, watches) = control_children(&ControlDeps {
+            registry: registry.clone(),
+            recorder: recorder.clone(),
+            runtime: runtime.clone(),
+            servers: self.apis.subscribe(),
+            root: self.root.clone(),
+            meter: self.meter.clone(),
+            adapters: self.server.adapters(&self.runtime),
+            profiles: self.profiles.clone(),
+            fault: None,
+        });
+        let assignments = Assignments::start(&watches.pods, &runtime);
+        let lost: BTreeSet<&str> = lost.iter().map(String::as_str).collect();
+        let standings = Standings::new(members.iter().map(|member| {
+            let is_lost = lost.contains(&*member.name);
+            (member.name.clone(), if is_lost { Standing::Lost } else { Standing::Held })
+        }));
+        let deps = NodeDeps {
+            registry: registry.clone(),
+            recorder: recorder.clone(),
+            assignments: assignments.clone(),
+            standings: standings.clone(),
+            runtime,
+        };
+        let (names, node_deps): (Vec<String>, _) = (members.iter().map(|m| m.name.clone()).collect(), deps.clone());
+        let nodes = ChildSpec::supervisor("nodes", move || {
+            let nodes = SupervisorSpec::new("nodes", Strategy::OneForOne).unlimited();
+            names.iter().fold(nodes, |nodes, name| nodes.child(node_child(name, &node_deps)))
+        });
+        let control = SupervisorSpec::new("control", Strategy::RestForOne)
+            .intensity(CONTROL_INTENSITY, CONTROL_PERIOD)
+            .child(nodes);
+        let (leases, dir) = (self.leases.clone(), self.dir.clone());
+        let detector = Detector { registry: registry.clone(), watches: watches.clone(), leases, dir };
+        let control = ctx.supervise(children.into_iter().fold(control, SupervisorSpec::child).child(detector.child()));
+        let (servers, voters) = (self.roster.servers(), self.roster.voters());
+        let (may_lead, leases) = (servers.clone(), self.leases.clone());
+        self.server.sessions.open(Desk {
+            registry,
+            recorder,
+            assignments,
+            volumes: watches.volumes.informer().clone(),
+            standings: standings.clone(),
+            losses: Arc::new(move || leases.losses()),
+            term,
+            is_server: Arc::new(move |node| is_among(&servers, node)),
+            is_witness: Arc::new(move |node| is_among(&voters, node) && !is_among(&may_lead, node)),
+            registered: Registered::default(),
+            is_made: self.is_made.clone(),
+        });
+        let again = self.server.sessions.clone().keep_registered(watches.nodes.subscribe());
+        let registering = AbortOnDropHandle::new(self.runtime.spawn(again));
+        self.nth += 1;
+        self.term = Some(Term {
+            nth: self.nth,
+            control,
+            standings,
+            leaving: BTreeSet::new(),
+            marks: Marks::new(lost.iter().map(|node| (*node).to_owned())),
+            marks_due: false,
+            deps,
+            _watches: watches,
+            _registering: registering,
+        });
+        self.tell_apis(members);
+    }
+
+    fn tell_apis(&self, members: &[MemberRecord]) {
+        let Some(term) = &self.term else { return };
+        let held = |member: &&MemberRecord| term.standings.is(&member.name) == Standing::Held;
+        let stays = |member: &&MemberRecord| held(member) && !term.leaving.contains(&member.name);
+        let mut apis = api_addresses(members.iter().filter(stays));
+        if apis.is_empty() {
+            apis = api_addresses(members.iter().filter(held));
+        }
+        self.apis.send_if_modified(|known| {
+            let changed = *known != apis;
+            *known = apis;
+            changed
+        });
+    }
+
+    /// Has Raft look for voters where they say that they are: one may have moved, or was begun from a backup at another address.
+    fn follow_moved(&self, ctx: &mut Ctx<Self>) {
+        if self.leading.is_none() {
+            return;
+        }
+        let voters = self.server.store.status().members;
+        let moved = |member: &MemberRecord| {
+            let known = voters.iter().find(|one| one.voter && Some(one.id) == member.raft_id())?;
+            let has_moved = !member.transport.is_empty() && known.addr != member.transport;
+            has_moved.then(|| (known.id, member.name.clone(), member.transport.clone()))
+        };
+        let moved: Vec<(u64, String, String)> = self.roster.members().borrow().iter().filter_map(moved).collect();
+        let store = self.server.store.clone();
+        ctx.spawn(async move {
+            for (id, name, at) in moved {
+                if let Err(error) = store.add_server(id, &name, &at).await {
+                    // Once more with the next change of a member, or by the next leader.
+                    tracing::warn!(name, at, error = in_one_line(&error), "cannot note where a server has moved to");
+                }
+            }
+        });
+    }
+
+    /// Nodes that have left the cluster are none to wait for.
+    fn forget_departed(&mut self, ctx: &mut Ctx<Self>) {
+        let Some(term) = &mut self.term else { return };
+        let members = self.roster.members();
+        let members = members.borrow();
+        let names: BTreeSet<&str> = members.iter().map(|member| &*member.name).collect();
+        for lease in self.leases.leases() {
+            if names.contains(&*lease.node) {
+                continue;
+            }
+            self.leases.forget(&lease.node);
+            term.standings.forget(&lease.node);
+            term.marks.forget(&lease.node);
+            self.server.sessions.forget(&lease.node);
+            let nodes = ctx.system().supervisor(&format!("{}/nodes", term.control.path()));
+            ctx.spawn(async move {
+                if let Some(nodes) = nodes {
+                    // Fails when it has none, which is as well.
+                    let _ = nodes.terminate_child(&lease.node).await;
+                    let _ = nodes.delete_child(&lease.node).await;
+                }
+            });
+        }
+    }
+
+    /// Writes down who is lost, one write after the other, until all is written.
+    fn write_marks(&mut self, ctx: &mut Ctx<Self>) {
+        let (Some(number), Some(term)) = (self.leading, &mut self.term) else { return };
+        let Some(marks) = term.marks.begin() else { return };
+        let (membership, nth) = (self.server.membership_in(number), term.nth);
+        let write = async move { membership.mark(&marks).await };
+        ctx.pipe(write, move |this, done, ctx| {
+            let Some(term) = this.term.as_mut().filter(|term| term.nth == nth) else { return };
+            match done {
+                Ok(()) => {
+                    for node in term.marks.done() {
+                        this.node_stands(&node, Standing::Held, ctx);
+                    }
+                    this.write_marks(ctx);
+                }
+                Err(error) => {
+                    tracing::warn!(error = in_one_line(&error), "cannot write down which nodes are lost; trying again");
+                    term.marks.failed();
+                    // One at a time, however often nodes come and go meanwhile.
+                    if !mem::replace(&mut term.marks_due, true) {
+                        ctx.send_after(MARKS_RETRY, MarksDue);
+                    }
+                }
+            }
+        });
+    }
+
+    fn node_stands(&mut self, node: &str, standing: Standing, ctx: &mut Ctx<Self>) {
+        let Some(term) = &mut self.term else { return };
+        term.leaving.remove(node);
+        let Some(term) = &self.term else { return };
+        term.standings.set(node, standing);
+        self.tell_apis(&self.roster.members().borrow());
+        let path = format!("{}/nodes/{node}", term.control.path());
+        let system = ctx.system();
+        if system.named::<NodeActor>(&path).tell(Look).is_ok() {
+            return;
+        }
+        // A node that is new, or whose actor is being restarted: that one finds the standing by itself.
+        let (nodes, child) = (format!("{}/nodes", term.control.path()), node_child(node, &term.deps));
+        ctx.spawn(async move {
+            if let Some(nodes) = system.supervisor(&nodes) {
+                match nodes.start_child(child).await {
+                    Ok(_) | Err(ChildError::AlreadyStarted | ChildError::AlreadyPresent | ChildError::Restarting) => {}
+                    Err(error) => tracing::warn!(path, %error, "cannot start the actor of a node"),
+                }
+            }
+        });
+    }
+}
+
+/// Where pods reach the API. A server that answers on its own machine alone is of use where no other does, as on a cluster of one machine.
+fn api_addresses<'a>(members: impl Iterator<Item = &'a MemberRecord>) -> BTreeSet<SocketAddr> {
+    let servers = members.filter(|member| member.server_id.is_some());
+    let mut apis: BTreeSet<SocketAddr> = servers.filter_map(api_address).collect();
+    if apis.iter().any(|api| !api.ip().is_loopback()) {
+        apis.retain(|api| !api.ip().is_loopback());
+    }
+    apis
+}
+
+/// Where others reach a server's HTTPS face. One that listens on all addresses is reached where its transport is.
+pub fn api_address(member: &MemberRecord) -> Option<SocketAddr> {
+    let mut api: SocketAddr = member.api.as_deref()?.parse().ok()?;
+    if api.ip().is_unspecified() {
+        api.set_ip(member.transport.parse::<SocketAddr>().ok()?.ip());
+    }
+    (!api.ip().is_unspecified()).then_some(api)
+}
+
+/// The beginning of this term was put off.
+struct TakeOver(u64);
+
+impl Message for TakeOver {
+    type Reply = ();
+}
+
+impl Handler<TakeOver> for Leadership {
+    fn handle(&mut self, TakeOver(term): TakeOver, ctx: &mut Ctx<Self>) -> Reply<()> {
+        if self.leading == Some(term) && self.making.is_some() {
+            self.take_over(term, ctx);
+        }
+        ().into()
+    }
+}
+
+/// No majority has answered this leader for [`ISOLATED_MAX`].
+struct Isolated;
+
+impl Message for Isolated {
+    type Reply = ();
+}
+
+impl Handler<Isolated> for Leadership {
+    fn handle(&mut self, _: Isolated, _: &mut Ctx<Self>) -> Reply<()> {
+        if self.isolated.is_some() {
+            tracing::info!("no majority answers: this server stops its controllers");
+            self.stop_control();
+        }
+        ().into()
+    }
+}
+
+/// What the lease table of a term says.
+struct Changed {
+    /// [`Term::nth`].
+    nth: u64,
+    event: NodeEvent,
+}
+
+impl Message for Changed {
+    type Reply = ();
+}
+
+impl Actor for Leadership {
+    fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
+        let (mut offices, me) = (self.server.store.leadership(), ctx.self_ref());
+        ctx.spawn(async move {
+            loop {
+                let office = offices.borrow_and_update().clone();
+                if me.send(OfficeChanged(office)).await.is_err() || offices.changed().await.is_err() {
+                    return;
+                }
+            }
+        });
+        // Servers see new members as soon as they are written.
+        let (store, membership) = (self.server.store.clone(), self.server.membership());
+        let (roster, me) = (self.roster.clone(), ctx.self_ref());
+        ctx.spawn(async move {
+            loop {
+                let Ok(mut watch) = store.watch(MEMBERS_PREFIX.into(), prefix_end(MEMBERS_PREFIX), 0) else { return };
+                roster.learn(present(&membership).await);
+                while let Some(Ok(_)) = watch.next().await {
+                    roster.learn(present(&membership).await);
+                    if me.send(Learned).await.is_err() {
+                        return;
+                    }
+                }
+                tokio::time::sleep(HELLO_RETRY).await;
+            }
+        });
+        Ok(())
+    }
+
+    fn stopping(&mut self, _: &Exit, _: &mut Ctx<Self>) {
+        self.step_down();
+    }
+}
+
+/// The members as they are now. A store that is still catching up shows how they once were: who believed that would know none of the servers
+/// that it needs for the rest.
+async fn present(membership: &Membership) -> Vec<MemberRecord> {
+    loop {
+        match membership.members(Consistency::Linearizable).await {
+            Ok(members) if !members.is_empty() => return members,
+            _ => tokio::time::sleep(HELLO_RETRY).await,
+        }
+    }
+}
+
+/// The members' records have changed.
+struct Learned;
+
+impl Message for Learned {
+    type Reply = ();
+}
+
+impl Handler<Learned> for Leadership {
+    fn handle(&mut self, _: Learned, ctx: &mut Ctx<Self>) -> Reply<()> {
+        self.tell_apis(&self.roster.members().borrow());
+        self.forget_departed(ctx);
+        self.follow_moved(ctx);
+        ().into()
+    }
+}
+
+struct OfficeChanged(Office);
+
+impl Message for OfficeChanged {
+    type Reply = ();
+}
+
+impl Handler<OfficeChanged> for Leadership {
+    fn handle(&mut self, change: OfficeChanged, ctx: &mut Ctx<Self>) -> Reply<()> {
+        self.office(change.0, ctx);
+        ().into()
+    }
+}
+
+impl Handler<Changed> for Leadership {
+    fn handle(&mut self, Changed { nth, event }: Changed, ctx: &mut Ctx<Self>) -> Reply<()> {
+        // Of a term that is over: its successor has its own table.
+        let Some(now) = self.term.as_mut().filter(|term| term.nth == nth) else { return ().into() };
+        note(&self.server.figures, &event);
+        match event {
+            NodeEvent::Lost { node, incarnation, .. } => {
+                now.marks.lost(&node, incarnation);
+                self.node_stands(&node, Standing::Lost, ctx);
+            }
+            NodeEvent::Back { node, .. } => {
+                if now.marks.back(&node) {
+                    self.node_stands(&node, Standing::Held, ctx);
+                }
+            }
+            NodeEvent::Away { node } => self.node_stands(&node, Standing::Away, ctx),
+            NodeEvent::Leaving { node } => {
+                now.leaving.insert(node);
+                self.tell_apis(&self.roster.members().borrow());
+            }
+        }
+        self.write_marks(ctx);
+        ().into()
+    }
+}
+
+/// Some were not written.
+struct MarksDue;
+
+impl Message for MarksDue {
+    type Reply = ();
+}
+
+impl Handler<MarksDue> for Leadership {
+    fn handle(&mut self, _: MarksDue, ctx: &mut Ctx<Self>) -> Reply<()> {
+        if let Some(term) = &mut self.term {
+            term.marks_due = false;
+        }
+        self.write_marks(ctx);
+        ().into()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,40 @@
+//! What an operator says when a server starts, and the cluster keeps as objects that can be changed there later.
+//!
+//! Started by `member`, once for each start.
+use std::time::Duration;
+
+use serde_json::json;
+
+use phalanx_api::Status;
+use phalanx_controllers::loadbalancers::{POOL, POOL_KEY, POOL_NAMESPACE};
+use phalanx_network::load_balancer::AddressPool;
+use phalanx_objects::{Registry, WriteOptions};
+
+/// The pause before a write is tried again.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// Writes down the addresses for load balancers, if the operator has given some, and tries until somebody takes them.
+pub(crate) async fn keep_addresses(registry: Option<Registry>, pool: Option<AddressPool>) {
+    let Some((registry, pool)) = registry.zip(pool) else { return };
+    while let Err(status) = write(&registry, &pool).await {
+        tracing::debug!(%status, "the addresses for load balancers cannot be written yet");
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+async fn write(registry: &Registry, pool: &AddressPool) -> Result<(), Status> {
+    let kind = registry.kinds().by_kind("", "v1", "ConfigMap").ok_or_else(Status::unknown_resource)?;
+    let map = json!({
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {"name": POOL, "namespace": POOL_NAMESPACE},
+        "data": {POOL_KEY: pool.to_string()},
+    });
+    let (namespace, options) = (Some(POOL_NAMESPACE), WriteOptions::default());
+    match registry.create(kind, namespace, map.clone(), &options).await {
+        Err(status) if status.http_code() == 409 => {
+            registry.update(kind, namespace, POOL, None, map, &options).await.map(drop)
+        }
+        created => created.map(drop),
+    }
+}

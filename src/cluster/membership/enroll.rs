@@ -1,0 +1,385 @@
+//! How a machine becomes a member: it founds a cluster, or joins one with a token, and keeps who it is in its directory.
+//!
+//! Must never overwrite an identity: a directory that has one is another start of the same member. Called by `member`.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
+
+use super::{API_NAMES, MembershipError};
+use crate::addresses::ports::{self, reached};
+use crate::addresses::{AddressFile, Advertised};
+use crate::encryption;
+use crate::layout::{FORMAT, LayoutError, NodeDir, NodeFile, refuse_full_disk};
+use crate::member::containers;
+use crate::member::{MemberConfig, MemberError};
+use crate::pki::credentials::{authority, has_trusted, trusted_by, write_trusted};
+use phalanx_network::ClusterNetwork;
+use phalanx_security::join::{JoinRequest, JoinResponse, MemberRecord, Returning, answers, join_by};
+use phalanx_security::renewal::{Clock, now_s};
+use phalanx_security::{
+    Authority, AuthorityError, ClientIdentity, GivenCertificate, IssuedCertificate, JoinToken, NodeRequest, TokenRole,
+    certificates, fingerprint, read_to_string,
+};
+use phalanx_store::free_bytes;
+use phalanx_sys::errors::root_cause;
+
+/// How a member comes to its cluster with this start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Entry {
+    /// It begins a new one.
+    Founds,
+    /// It joins one for the first time.
+    Joins,
+    /// It is a member already.
+    Returns,
+}
+
+/// Finds out who this member is, or has it become one, with a certificate that counts.
+pub(crate) async fn enter(
+    config: &MemberConfig,
+    advertised: Option<Advertised>,
+    clock: &Clock,
+) -> Result<(NodeFile, Entry, Advertised), MemberError> {
+    let mut known = config.dir.load(&config.name)?;
+    let last = AddressFile::load(&config.dir)?;
+    let advertised = advertised.unwrap_or_else(|| last.advertised.clone());
+    if let Some(node) = &mut known {
+        last.follow(&mut node.member, &config.dir.members()?);
+    }
+    refuse_unreachable(config, known.as_ref(), &advertised)?;
+    if known.is_none() && config.role == TokenRole::Server {
+        // Before there is a cluster, or one has let it in. A server that returns is needed, whatever its file says.
+        encryption::refuse_fault(&config.dir).await?;
+    }
+    let mut token = config.join.as_ref();
+    let (node, entry) = match (known, token) {
+        (Some(node), given) => {
+            if let Some(given) = given {
+                token = current_token(config, &node, given, clock).await?;
+            }
+            (node, Entry::Returns)
+        }
+        (None, Some(token)) => (enlist(config, token, clock).await?, Entry::Joins),
+        (None, None) if config.role == TokenRole::Server => {
+            refuse_full_disk(&config.dir.0, free_bytes(&config.dir.0))?;
+            let network = containers::ranges(config).await?;
+            (found(config, network, clock)?, Entry::Founds)
+        }
+        (None, None) => return Err(MemberError::NoCluster { dir: config.dir.0.display().to_string() }),
+    };
+    refuse_other_work(config, &node)?;
+    refuse_other_ranges(config, &node)?;
+    revive(config, &node, token, clock).await?;
+    certify_names(config, &node, (&last.advertised, &advertised), clock)?;
+    Ok((node, entry, advertised))
+}
+
+/// The token that a member was started with, unless it is of an earlier authority: the command stays the same for years, and has to start the member
+/// whatever its token names. A directory of one cluster and a token of another are refused, since one of them was not meant. But earlier versions have
+/// written down no roots of before, so another cluster has to answer for its token.
+async fn current_token<'a>(
+    config: &MemberConfig,
+    node: &NodeFile,
+    token: &'a JoinToken,
+    clock: &Clock,
+) -> Result<Option<&'a JoinToken>, MemberError> {
+    let pki = config.dir.pki();
+    let trusted = certificates(&trusted_by(&pki, &own_chain(&config.dir)?)?)?;
+    if trusted.iter().any(|root| token.pins(&fingerprint(root))) {
+        return Ok(Some(token));
+    }
+    if has_trusted(&pki, token) {
+        return Ok(None);
+    }
+    let (dir, found) = (config.dir.0.display().to_string(), node.owner());
+    if answers(token, clock).await {
+        return Err(MemberError::OtherCluster { name: node.member.name.clone(), dir, found });
+    }
+    tracing::warn!(
+        "the join token names an authority that {found} does not know, an earlier one or another cluster's: it starts without the token, which may be left out"
+    );
+    Ok(None)
+}
+
+/// The first server of a new cluster.
+fn found(config: &MemberConfig, network: ClusterNetwork, clock: &Clock) -> Result<NodeFile, MemberError> {
+    let authority = Authority::create_by_clock(&config.cluster, clock.clone())?;
+    let pki = config.dir.pki();
+    authority.save(&pki)?;
+    let request = NodeRequest::generate()?;
+    let mut names = vec![phalanx_transport::server_name(&config.cluster, &config.name), "localhost".into()];
+    names.extend(API_NAMES.map(str::to_owned));
+    let mut ips = vec![[127, 0, 0, 1].into(), network.api_service().into()];
+    let places = ports::places(config, &MemberRecord::default());
+    ips.extend(places.into_iter().filter_map(reached).filter(|ip| !ip.is_loopback()));
+    let issued = authority.sign_node(&request.csr_pem()?, &config.name, &names, &ips)?;
+    request.accept(issued).save(&pki).map_err(LayoutError::from)?;
+    let member = MemberRecord {
+        name: config.name.clone(),
+        index: 1,
+        server_id: Some(1),
+        agent: true,
+        transport: places[0].to_string(),
+        api: None,
+        witness_id: None,
+    };
+    let cluster_id = uuid::Uuid::new_v4().to_string();
+    Ok(NodeFile { format: FORMAT, cluster_id, cluster: config.cluster.clone(), network, member })
+}
+
+/// A machine that joins.
+async fn enlist(config: &MemberConfig, token: &JoinToken, clock: &Clock) -> Result<NodeFile, MemberError> {
+    // Before the cluster gives the name away: a directory that cannot be written must not cost one.
+    config.dir.save_members(&[])?;
+    // Whoever is interrupted from here on asks again with the same key, and gets what it was given.
+    let key = NodeRequest::kept(&config.dir.pki())?;
+    let server = ports::resolve(&token.address).await;
+    let places = ports::first_places(config, &server, &[]);
+    let response = ask(config, (config.role, places), token, key, Returning::default(), clock).await?;
+    let mut member = response.member;
+    let [transport, api] = ports::first_places(config, &server, &response.members);
+    member.transport = transport.to_string();
+    member.api = member.server_id.map(|_| api.to_string());
+    let (cluster_id, cluster) = (response.cluster_id, response.cluster);
+    let network: Option<ClusterNetwork> =
+        serde_json::from_value(response.network).map_err(MemberError::UnknownRanges)?;
+    let network = network.unwrap_or_default();
+    Ok(NodeFile { format: FORMAT, cluster_id, cluster, network, member })
+}
+
+/// Joins with this key, as who listens at these places, and writes down what the cluster gives.
+async fn ask(
+    config: &MemberConfig,
+    (role, places): (TokenRole, [SocketAddr; 2]),
+    token: &JoinToken,
+    key: NodeRequest,
+    returning: Returning,
+    clock: &Clock,
+) -> Result<JoinResponse, MemberError> {
+    let request = JoinRequest {
+        token_id: token.id.clone(),
+        token_secret: token.secret.clone(),
+        node: config.name.clone(),
+        role,
+        csr_pem: key.csr_pem()?,
+        addresses: places.into_iter().filter_map(reached).collect(),
+        clock_s: now_s(clock),
+    };
+    let response = join_by(token, &request, &returning, clock).await?;
+    let pki = config.dir.pki();
+    // First, so that whoever is found with the certificate trusts those who gave it.
+    let trusted = if response.roots_pem.is_empty() { &response.ca_pem } else { &response.roots_pem };
+    write_trusted(&pki, trusted, response.roots_as_of)?;
+    key.accept(IssuedCertificate { chain_pem: response.chain_pem.clone() }).save(&pki).map_err(LayoutError::from)?;
+    if let Some(ca_key) = &response.ca_key_pem {
+        Authority::from_pem(&response.ca_pem, ca_key)?.save(&pki)?;
+    }
+    config.dir.save_members(&response.members)?;
+    Ok(response)
+}
+
+/// Sees that a member has a certificate that counts. One that ended while the member was off is renewed where the authority's key is at
+/// hand, or else with a join token, by which the member keeps its name. One that does not count yet is, too, where that key is at hand, and one whose
+/// own key is lost.
+async fn revive(
+    config: &MemberConfig,
+    node: &NodeFile,
+    token: Option<&JoinToken>,
+    clock: &Clock,
+) -> Result<(), MemberError> {
+    let identity = match read_identity(&config.dir) {
+        Err(MemberError::Layout(lost @ LayoutError::Damaged { .. })) => {
+            let Ok(Some((authority, _))) = authority_at_hand(&config.dir, node, clock) else {
+                return Err(lost.into());
+            };
+            sign_again(config, node, &authority).map_err(|_| lost)?;
+            tracing::info!(name = node.member.name, "has another key and certificate, since its key was lost");
+            return Ok(());
+        }
+        identity => identity?,
+    };
+    let (life, now_s) = (identity.life()?, now_s(clock));
+    if !life.has_ended(now_s) {
+        if now_s < life.begins_s
+            && let Some((authority, _)) = authority_at_hand(&config.dir, node, clock)?
+            && life.is_ahead(authority.life(), now_s)
+        {
+            sign_again(config, node, &authority)?;
+            tracing::info!(name = node.member.name, "renewed its certificate, which a clock that was ahead had signed");
+        }
+        return Ok(());
+    }
+    let (name, pki) = (&node.member.name, config.dir.pki());
+    let ended = jiff::Timestamp::from_second(life.ends_s).map(|at| at.strftime("%Y-%m-%d").to_string());
+    let ended = ended.unwrap_or_default();
+    let mut at_hand = authority_at_hand(&config.dir, node, clock)?;
+    if let (Some((authority, trusted)), Some(token)) = (&at_hand, token) {
+        let (signing, trusted) = (authority.certificate()?, certificates(trusted)?);
+        // Oldest first: a token that names only roots of before says nothing new.
+        let mut later = trusted.iter().skip_while(|root| **root != signing).skip(1);
+        if !token.pins(&fingerprint(&signing)) && later.any(|root| token.pins(&fingerprint(root))) {
+            // The cluster has had another root since.
+            at_hand = None;
+        }
+    }
+    let (authority, trusted) = match (at_hand, token) {
+        (Some(at_hand), _) => at_hand,
+        (None, Some(token)) => {
+            let known = (node.member.role(), ports::places(config, &node.member));
+            let key = NodeRequest::with_key(&identity.key_pem)?;
+            ask(config, known, token, key, Returning { previous_pem: Some(identity.chain_pem) }, clock).await?;
+            tracing::info!(name, ended, "joined again: its certificate had ended");
+            return Ok(());
+        }
+        (None, None) => {
+            return Err(MemberError::Ended {
+                command: if node.member.witness_id.is_some() { "server --witness" } else { "agent" },
+                name: name.clone(),
+                date: ended,
+                dir: config.dir.0.display().to_string(),
+            });
+        }
+    };
+    write_trusted(&pki, &trusted, 0)?;
+    sign_again(config, node, &authority)?;
+    tracing::info!(name, ended, "renewed its certificate, which had ended");
+    Ok(())
+}
+
+/// Gives a server a certificate for all that clients may call it now, without the names that it advertised `before` and no longer does.
+fn certify_names(
+    config: &MemberConfig,
+    node: &NodeFile,
+    (before, advertised): (&Advertised, &Advertised),
+    clock: &Clock,
+) -> Result<(), MemberError> {
+    if node.member.server_id.is_none() {
+        return Ok(());
+    }
+    let places = ports::places(config, &node.member);
+    let told = ports::told(places[0], &config.dir.members()?).ip();
+    let here =
+        places.into_iter().filter_map(reached).chain([told]).filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
+    let always = [Ipv4Addr::LOCALHOST, node.network.api_service()].map(IpAddr::from);
+    let mut wanted: Vec<String> = here.chain(always).map(|ip| ip.to_string()).collect();
+    wanted.extend(API_NAMES.into_iter().chain(["localhost"]).map(str::to_owned).chain(advertised.names()));
+
+    let (given, before) = (own_certificate(config)?, before.names());
+    let present: BTreeSet<String> = given.names().into_iter().collect();
+    let names: BTreeSet<String> = present.iter().filter(|name| !before.contains(name)).cloned().chain(wanted).collect();
+    if names == present {
+        return Ok(());
+    }
+    let given = given.with_names(&names.into_iter().collect::<Vec<_>>());
+    sign_as(config, node, &authority(&config.dir.pki(), clock)?, &given)
+}
+
+/// An address that leads to this machine is of no use to a member that listens on loopback.
+fn refuse_unreachable(
+    config: &MemberConfig,
+    known: Option<&NodeFile>,
+    advertised: &Advertised,
+) -> Result<(), MemberError> {
+    let Some(address) = advertised.address.filter(|address| !address.is_loopback()) else { return Ok(()) };
+    // A machine that joins finds its address by itself.
+    let joins = known.is_none() && config.join.is_some() && config.transport.is_none();
+    let [transport, _] = ports::places(config, &known.map(|node| node.member.clone()).unwrap_or_default());
+    if joins || !transport.ip().is_loopback() {
+        return Ok(());
+    }
+    Err(MemberError::Membership(MembershipError::Refused(format!(
+        "--advertise-address {address} cannot lead to a node that listens on {}; name this machine's own address, or 0.0.0.0, in --listen (and for a server in --api)",
+        transport.ip()
+    ))))
+}
+
+/// The certificate of this directory.
+fn own_certificate(config: &MemberConfig) -> Result<GivenCertificate, MemberError> {
+    let chain_pem = own_chain(&config.dir)?;
+    // It is this machine's own: what signed it is not in question.
+    Ok(GivenCertificate::read(&chain_pem, &trusted_by(&config.dir.pki(), &chain_pem)?)?)
+}
+
+/// Takes the next certificate from an authority that is at hand.
+fn sign_again(config: &MemberConfig, node: &NodeFile, authority: &Authority) -> Result<(), MemberError> {
+    sign_as(config, node, authority, &own_certificate(config)?)
+}
+
+/// The same with the names of `given`.
+fn sign_as(
+    config: &MemberConfig,
+    node: &NodeFile,
+    authority: &Authority,
+    given: &GivenCertificate,
+) -> Result<(), MemberError> {
+    let request = NodeRequest::generate()?;
+    let issued = given.renew_at(authority, &node.member.name, &request.csr_pem()?, &[])?;
+    Ok(request.accept(issued).save(&config.dir.pki()).map_err(LayoutError::from)?)
+}
+
+/// The authority of a server, or of another server of the same cluster in the same directory, and whom its members trust.
+fn authority_at_hand(
+    dir: &NodeDir,
+    node: &NodeFile,
+    clock: &Clock,
+) -> Result<Option<(Authority, String)>, MemberError> {
+    let with_trusted = |pki: &Path, authority: Authority| {
+        let trusted = trusted_by(pki, authority.cert_pem())?;
+        Ok(Some((authority, trusted)))
+    };
+    if node.member.server_id.is_some() {
+        return with_trusted(&dir.pki(), authority(&dir.pki(), clock)?);
+    }
+    for other in dir.neighbours() {
+        let Ok(Some(known)) = other.known() else { continue };
+        if known.cluster_id == node.cluster_id
+            && known.member.server_id.is_some()
+            && let Ok(authority) = authority(&other.pki(), clock)
+        {
+            return with_trusted(&other.pki(), authority);
+        }
+    }
+    Ok(None)
+}
+
+pub(crate) fn read_identity(dir: &NodeDir) -> Result<ClientIdentity, MemberError> {
+    let pki = dir.pki();
+    let identity = ClientIdentity::load(&pki).map_err(LayoutError::of_needed)?;
+    let damaged = |file: &str, error: &AuthorityError| LayoutError::Damaged {
+        path: pki.join(file),
+        why: root_cause(error).to_string(),
+    };
+    identity.life().map_err(|error| damaged("node.crt", &error))?;
+    identity.key().map_err(|error| damaged("node.key", &error))?;
+    Ok(identity)
+}
+
+/// Its certificate with the root, PEM, whether its key is there or not.
+fn own_chain(dir: &NodeDir) -> Result<String, MemberError> {
+    Ok(read_to_string(&dir.pki().join("node.crt")).map_err(LayoutError::of_needed)?)
+}
+
+/// A member keeps what it is, and a witness is started as one.
+fn refuse_other_work(config: &MemberConfig, node: &NodeFile) -> Result<(), MemberError> {
+    let (name, is_witness) = (&node.member.name, node.member.witness_id.is_some());
+    if is_witness == (config.role == TokenRole::Witness) {
+        return Ok(());
+    }
+    let (found, wanted) = match is_witness {
+        true => (format!("the witness {name}, which `phalanx server --witness` starts"), "a server or an agent"),
+        false => (format!("the node {name}"), "a witness"),
+    };
+    Err(MemberError::Layout(LayoutError::Other { path: config.dir.0.clone(), found, wanted: wanted.into() }))
+}
+
+/// Ranges cannot be changed: pods, services and certificates have their addresses.
+fn refuse_other_ranges(config: &MemberConfig, node: &NodeFile) -> Result<(), MemberError> {
+    let [pods, services] = node.network.texts();
+    match config.network {
+        Some(wanted) if wanted != node.network => {
+            Err(MemberError::OtherRanges { cluster: node.cluster.clone(), pods, services })
+        }
+        _ => Ok(()),
+    }
+}

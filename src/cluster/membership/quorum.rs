@@ -1,0 +1,504 @@
+//! How the servers stand: who votes, who of them answers, how many more may be lost, and what to do about it. Pure, over what the nodes say of
+//! themselves (see `status`).
+//!
+//! Must never call a cluster safe by the word of a server that is behind: who leads is asked.
+
+use phalanx_store::RESERVE_BYTES;
+use serde_json::{Value, json};
+
+use crate::admin::status::NodeAnswer;
+
+/// Entries of the log that a server may be behind the leader without a word: a moment of writes.
+const BEHIND_MAX: u64 = 1_000;
+/// A server whose store has less room should get more before it is full.
+const ROOM_MIB_MIN: u64 = 256;
+
+/// The witnesses among the members that somebody knows: they vote and keep nothing.
+pub fn witnesses(answer: Option<&Value>) -> Vec<&str> {
+    let members = answer.and_then(|answer| answer["members"].as_array()).into_iter().flatten();
+    members.filter(|member| !member["witnessId"].is_null()).filter_map(|member| member["name"].as_str()).collect()
+}
+
+/// `{"voters", "voteless", "witnesses", "silent", "startable", "frozen", "stuck", "full", "spare", "led", "outdated", "behind", "freeMiB"}`: the
+/// names of who votes, of servers that live and do not, of witnesses, and of voters that do not answer, or are kept out; whether `up` has started all
+/// of these here; the processes of those of them that hang; the names of voters that answer and whose logs take nothing; who leads, if there is no
+/// room for anything new there; how many more voters may be lost before nothing can be written (below 0: too many are); whether anybody leads, and
+/// where not, who may not, see `outdated`; by how many entries each server is behind the leader, and how much room those have whose disk is short of
+/// it. Null where no server has said who votes.
+pub fn stand(leading: Option<&Value>, nodes: &[NodeAnswer]) -> Value {
+    // Where nobody leads, the one that has seen the newest term knows best.
+    let answers = || nodes.iter().filter_map(word);
+    let knows = leading.or_else(|| answers().max_by_key(|answer| answer["store"]["term"].as_u64()));
+    let Some(voters) = knows.and_then(|answer| answer["store"]["votes"].as_array()) else { return Value::Null };
+    let voters: Vec<&str> = voters.iter().filter_map(Value::as_str).collect();
+    if voters.is_empty() {
+        return Value::Null;
+    }
+    let witnesses: Vec<&str> = witnesses(knows).into_iter().filter(|name| voters.contains(name)).collect();
+    // Servers of other machines are not among the nodes of a directory, and nobody has asked them: who leads knows which are lost.
+    let leases = leading.and_then(|answer| answer["leases"].as_array());
+    let is_lost =
+        |name: &str| leases.is_some_and(|all| all.iter().any(|one| one["node"] == name && one["state"] == "Lost"));
+    let is_silent = |name: &str| match nodes.iter().find(|node| node.name == name) {
+        Some(node) if !node.is_hidden() => word(node).is_none(),
+        _ => is_lost(name),
+    };
+    let silent: Vec<&str> = voters.iter().copied().filter(|name| is_silent(name)).collect();
+    // Only where `up` has started it is it known whether its process runs.
+    let is_down = |node: &&NodeAnswer| node.running.is_some() && node.answer.is_none() && silent.contains(&&*node.name);
+    let down: Vec<&NodeAnswer> = nodes.iter().filter(is_down).collect();
+    let hanging = down.iter().filter(|node| node.running == Some(true));
+    let frozen: Vec<i64> = hanging.filter_map(|node| node.pid).collect();
+    let is_stuck = |answer: &Value| answer["store"]["stuck"] == true;
+    let stuck: Vec<&str> =
+        answers().filter(|answer| is_stuck(answer)).filter_map(|answer| answer["name"].as_str()).collect();
+    let stuck: Vec<&str> = voters.iter().copied().filter(|name| stuck.contains(name)).collect();
+    // It gives the lead away, if it can, to one that may have more room.
+    let full = leading.filter(|answer| answer["store"]["readOnly"].is_string() && !is_stuck(answer));
+    let full = full.map(|answer| &answer["name"]);
+    let members = knows.and_then(|answer| answer["members"].as_array()).into_iter().flatten();
+    let servers = members.filter(|member| !member["serverId"].is_null()).filter_map(|member| member["name"].as_str());
+    let voteless: Vec<&str> = servers.filter(|name| !voters.contains(name) && !is_silent(name)).collect();
+    let (all, able) = (signed(voters.len()), signed(voters.len() - silent.len() - stuck.len()));
+    let last = leading.and_then(|answer| answer["store"]["applied"].as_u64());
+    let behind: serde_json::Map<String, Value> = nodes
+        .iter()
+        .filter_map(|node| {
+            // One that takes nothing does not catch up.
+            let answer = word(node).filter(|answer| !is_stuck(answer))?;
+            let behind = last?.saturating_sub(answer["store"]["applied"].as_u64()?);
+            (behind > BEHIND_MAX).then(|| (node.name.clone(), behind.into()))
+        })
+        .collect();
+    let short: serde_json::Map<String, Value> = nodes
+        .iter()
+        .filter_map(|node| {
+            let free = node.answer.as_ref()?["store"]["freeBytes"].as_u64()? >> 20;
+            (free < ROOM_MIB_MIN).then(|| (node.name.clone(), free.into()))
+        })
+        .collect();
+    let spare = able - (all / 2 + 1);
+    // Whoever hears from a leader holds a lease. A voter that nobody has asked may hear from one that those here do not reach.
+    let is_any = |fenced: bool| answers().any(|answer| answer["fenced"] == fenced);
+    let is_asked = |name: &&str| nodes.iter().any(|node| node.name == **name);
+    let is_led = is_any(false) || !is_any(true) || !voters.iter().all(is_asked);
+    let outdated = if is_led { Vec::new() } else { outdated(&voters, &witnesses, &silent, nodes) };
+    json!({
+        "voters": voters,
+        "voteless": voteless,
+        "witnesses": witnesses,
+        "silent": silent,
+        "startable": down.len() == silent.len(),
+        "frozen": frozen,
+        "stuck": stuck,
+        "full": full,
+        "spare": spare,
+        "led": is_led,
+        "outdated": outdated,
+        "behind": behind,
+        "freeMiB": short,
+    })
+}
+
+/// What a node says, if it takes part: the others keep out an older copy of a member, and what that knows is of long ago.
+fn word(node: &NodeAnswer) -> Option<&Value> {
+    node.answer.as_ref().filter(|answer| answer["keptOut"].is_null())
+}
+
+/// The servers that answer, if none of them may lead: they lack what a witness has acknowledged and no longer has. One that has all of it, or gets
+/// the rest from the witness, leads in a moment.
+fn outdated<'a>(voters: &[&'a str], witnesses: &[&str], silent: &[&str], nodes: &[NodeAnswer]) -> Vec<&'a str> {
+    let end = |name: &str, of_log: &str| -> Option<Vec<u64>> {
+        let answer = nodes.iter().find(|node| node.name == name)?.answer.as_ref()?;
+        answer["store"][of_log].as_array()?.iter().map(Value::as_u64).collect()
+    };
+    let kept_from = witnesses.iter().filter_map(|name| end(name, "logBegins")).max();
+    let lacks_some = |name: &&str| end(name, "logEnds").is_some_and(|ends| Some(ends) < kept_from);
+    let servers = voters.iter().copied().filter(|name| !witnesses.contains(name) && !silent.contains(name));
+    let servers: Vec<&str> = servers.collect();
+    if servers.iter().all(lacks_some) { servers } else { Vec::new() }
+}
+
+/// Whether anything can be written, as far as is known.
+pub fn can_write(stand: &Value) -> bool {
+    stand["led"] != false && stand["spare"].as_i64().is_none_or(|spare| spare >= 0)
+}
+
+/// Whether [`advice`] says how to have this voter back, which does not answer.
+pub fn is_missed(stand: &Value, name: &str) -> bool {
+    let each = |key: &str| stand[key].as_array().into_iter().flatten();
+    let is_told = match stand["spare"].as_i64() {
+        Some(spare) if spare < 0 => true,
+        Some(_) if !can_write(stand) => each("outdated").next().is_some(),
+        spare => spare == Some(0),
+    };
+    is_told && each("silent").any(|one| one == name)
+}
+
+fn signed(count: usize) -> i64 {
+    i64::try_from(count).unwrap_or(i64::MAX)
+}
+
+/// How to have servers back that do not answer. Those that are `frozen` have to go first. `is_startable`: `up` has started them all here.
+fn start(silent: &[&str], frozen: &[String], is_startable: bool) -> String {
+    let with = match silent {
+        _ if !is_startable => String::new(),
+        [one] => format!(" with `phalanx chaos start {one}`"),
+        _ => ", each with `phalanx chaos start NODE`".to_owned(),
+    };
+    let start = format!("start {} again{with}", silent.join(", "));
+    match frozen {
+        [] => start,
+        frozen => format!("end what is frozen or hangs with `kill -9 {}`, and {start}", frozen.join(" ")),
+    }
+}
+
+/// What is wrong with servers whose logs take nothing, and what would help.
+fn unwritable(stuck: &[&str]) -> String {
+    match stuck {
+        [one] => format!("the disk of {one} takes nothing: make room there, or repair it"),
+        several => format!("the disks of {} take nothing: make room there, or repair them", several.join(", ")),
+    }
+}
+
+/// What people should know of it, a line each; nothing where all is well.
+pub fn advice(stand: &Value) -> Vec<String> {
+    let names = |key: &str| stand[key].as_array().into_iter().flatten().filter_map(Value::as_str).collect::<Vec<_>>();
+    let each = |key: &str| stand[key].as_object().into_iter().flatten();
+    let (voters, witnesses, silent, stuck) = (names("voters"), names("witnesses"), names("silent"), names("stuck"));
+    let voteless = names("voteless").join(" or ");
+    let behind = each("behind").map(|(name, entries)| format!("{name} is {entries} writes behind, and catches up"));
+    let (can_write, outdated, spare) = (can_write(stand), names("outdated"), stand["spare"].as_i64());
+    // Below it is said of these what comes of that.
+    let tells_stuck = spare.is_some_and(|spare| spare < 0 || (spare == 0 && can_write && silent.is_empty()));
+    let is_told = |name: &str| (can_write && stand["full"] == name) || (tells_stuck && stuck.contains(&name));
+    let reserve = RESERVE_BYTES >> 20;
+    let short = each("freeMiB").filter(|(name, _)| !is_told(name)).map(|(name, free)| {
+        format!(
+            "the disk of {name}'s store has {free} MiB left, and should have {ROOM_MIB_MIN}: with less than {reserve} it can write nothing new; make room there"
+        )
+    });
+    let mut lines: Vec<String> = behind.chain(short).collect();
+    let frozen = stand["frozen"].as_array().into_iter().flatten().map(Value::to_string).collect::<Vec<_>>();
+    let is_startable = stand["startable"] == true;
+    let start = start(&silent, &frozen, is_startable);
+    if let (Some(leader), true) = (stand["full"].as_str(), can_write) {
+        lines.push(format!(
+            "nothing new can be written, and only deletions and small changes go on: {leader} leads, and its disk has no room; make some there"
+        ));
+    }
+    match spare {
+        Some(spare) if spare < 0 => {
+            let (able, all) = (voters.len() - silent.len() - stuck.len(), voters.len());
+            let does = if stuck.is_empty() { "answer" } else { "can write" };
+            let mut line =
+                format!("nothing can be written: {able} of {all} voting servers {does}, and more than half have to");
+            if !stuck.is_empty() {
+                line.push_str(&format!("; {}", unwritable(&stuck)));
+            }
+            if !silent.is_empty() {
+                line.push_str(&match is_startable {
+                    true => format!("; {start}"),
+                    false => format!(
+                        ". Look at the network between the servers first, then {start}; only if they are lost for good, see `phalanx recover`"
+                    ),
+                });
+            }
+            lines.push(line);
+        }
+        Some(_) if !outdated.is_empty() => {
+            let (own, witness) = (outdated.join(", "), witnesses.join(", "));
+            let whole = silent.iter().copied().filter(|name| !witnesses.contains(name)).collect::<Vec<_>>().join(", ");
+            lines.push(format!(
+                "nothing can be written: {own} lacks writes that only {whole} has; {start}. Only if {whole} is lost for good, stop {witness} and {own}, and run `phalanx recover` on {own}"
+            ));
+        }
+        Some(_) if !can_write => lines.push(
+            "nothing can be written while nobody leads: servers that reach each other elect a leader within seconds. If it stays so, look at the network between them".into(),
+        ),
+        Some(0) if !silent.is_empty() => {
+            let or = if is_startable { "" } else { ", or replace it, see `phalanx node remove`" };
+            lines.push(format!("one more lost server, and nothing can be written: {start}{or}"));
+        }
+        Some(0) if !stuck.is_empty() => {
+            lines.push(format!("one more lost server, and nothing can be written: {}", unwritable(&stuck)));
+        }
+        Some(0) if voters.len() == 1 && !voteless.is_empty() => lines.push(format!(
+            "only {} votes, and without it nothing can be written: give {voteless} a vote with `phalanx server promote`",
+            voters[0]
+        )),
+        Some(0) if voters.len() == 2 && !voteless.is_empty() => lines.push(format!(
+            "only {} vote, and both have to run for writes: give {voteless} a vote with `phalanx server promote`",
+            voters.join(" and ")
+        )),
+        Some(0) if voters.len() == 2 && witnesses.is_empty() => lines.push(
+            "two servers vote, and both have to run for writes: add a third, or a witness on a small machine with `phalanx server --witness`".into(),
+        ),
+        _ if !witnesses.is_empty() && voters.len().is_multiple_of(2) => lines.push(format!(
+            "{} voters bear no more losses than {}: a witness ({}) is of use beside two servers; add a server, or remove the witness",
+            voters.len(),
+            voters.len() - 1,
+            witnesses.join(", ")
+        )),
+        _ => {}
+    }
+    let whole: Vec<&str> = voters.into_iter().filter(|name| !witnesses.contains(name)).collect();
+    let able: Vec<&str> =
+        whole.iter().copied().filter(|name| !silent.contains(name) && !stuck.contains(name)).collect();
+    if let ([alone], true) = (&able[..], can_write && whole.len() > 1 && !witnesses.is_empty()) {
+        lines.push(format!("what is written now is on the disk of {alone} alone: a witness keeps none of it"));
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `n2` is behind, and has as many MiB free as it is.
+    fn standing(servers: u64, silent: &[&str], behind: u64) -> Value {
+        let names: Vec<String> = (1..=servers).map(|n| format!("n{n}")).collect();
+        let node = |name: &String| {
+            let applied = if name == "n2" { 5_000 - behind } else { 5_000 };
+            let free = if name == "n2" && behind > 0 { behind << 20 } else { 1 << 40 };
+            let store = json!({"term": 3, "votes": names, "applied": applied, "freeBytes": free});
+            let answer = (!silent.contains(&name.as_str())).then(|| json!({"name": name, "store": store}));
+            NodeAnswer { name: name.clone(), server: true, running: None, pid: None, answer }
+        };
+        let nodes: Vec<NodeAnswer> = names.iter().map(node).collect();
+        stand(nodes[0].answer.as_ref(), &nodes)
+    }
+
+    #[test]
+    fn people_are_told_when_the_next_loss_would_stop_writes_and_when_it_has() {
+        for (servers, silent, behind, spare, says) in [
+            (1, &[][..], 0, 0, None),
+            (2, &[], 0, 0, Some("two servers vote, and both have to run")),
+            (3, &[], 0, 1, None),
+            (3, &["n3"], 0, 0, Some("one more lost server, and nothing can be written: start n3 again")),
+            (3, &["n2", "n3"], 0, -1, Some("nothing can be written: 1 of 3 voting servers answer")),
+            (4, &[], 0, 1, None),
+            (5, &["n4"], 0, 1, None),
+            (3, &[], 1_500, 1, Some("n2 is 1500 writes behind")),
+            (3, &[], 100, 1, Some("the disk of n2's store has 100 MiB left, and should have 256: with less than 32")),
+        ] {
+            let stand = standing(servers, silent, behind);
+            assert_eq!(stand["spare"], spare, "{servers} without {silent:?}");
+            let advice = advice(&stand);
+            assert_eq!(advice.len(), usize::from(says.is_some()), "{advice:?}");
+            assert!(says.is_none_or(|says| advice[0].starts_with(says)), "{advice:?}");
+        }
+    }
+
+    #[test]
+    fn servers_whose_logs_take_nothing_count_for_no_majority() {
+        let standing = |stuck: &[&str], silent: &[&str]| {
+            let names = ["n1", "n2", "n3"];
+            let node = |name: &&str| {
+                let reason = stuck.contains(name).then_some("no room");
+                let (stuck, free) = (reason.is_some(), reason.map(|_| 0));
+                let store = json!({"term": 1, "votes": names, "readOnly": reason, "stuck": stuck, "freeBytes": free});
+                let answer = (!silent.contains(name)).then(|| json!({"name": name, "store": store}));
+                NodeAnswer { name: (*name).to_owned(), server: true, running: None, pid: None, answer }
+            };
+            let nodes = names.each_ref().map(node);
+            let stand = stand(nodes[0].answer.as_ref(), &nodes);
+            (stand["spare"].as_i64(), advice(&stand).join("\n"))
+        };
+        let too_few = "nothing can be written: 1 of 3 voting servers can write, and more than half have to";
+        let room = "the disks of n1, n2 take nothing: make room there, or repair them";
+        assert_eq!(standing(&["n1", "n2"], &[]), (Some(-1), format!("{too_few}; {room}")));
+        let next = "one more lost server, and nothing can be written: the disk of n2 takes nothing: make room there";
+        let (spare, says) = standing(&["n2"], &[]);
+        assert!(spare == Some(0) && says.starts_with(next), "{says}");
+        let (spare, says) = standing(&["n2"], &["n3"]);
+        assert!(spare == Some(-1) && says.starts_with(too_few) && says.contains("then start n3 again"), "{says}");
+    }
+
+    #[test]
+    fn a_leader_without_room_is_named_since_nothing_new_is_written() {
+        let says = |read_only: Option<&str>| {
+            let free = read_only.map(|_| 20 << 20);
+            let store = json!({"term": 1, "votes": ["n1"], "readOnly": read_only, "stuck": false, "freeBytes": free});
+            let answer = Some(json!({"name": "n1", "store": store}));
+            let node = NodeAnswer { name: "n1".into(), server: true, running: None, pid: None, answer };
+            advice(&stand(node.answer.as_ref(), std::slice::from_ref(&node)))
+        };
+        assert!(says(None).is_empty());
+        let said = says(Some("no room"));
+        assert!(said.len() == 1 && said[0].starts_with("nothing new can be written"), "{said:?}");
+        assert!(said[0].contains("n1 leads"), "{said:?}");
+    }
+
+    #[test]
+    fn an_older_copy_of_a_server_speaks_for_nobody_and_counts_as_missing() {
+        let votes = ["n1", "n2", "n3"];
+        let node = |name: &str, applied: Option<u64>, kept_out: Option<&str>| {
+            let store = json!({"term": 1, "votes": votes, "applied": applied});
+            let answer = applied.map(|_| json!({"name": name, "store": store, "keptOut": kept_out}));
+            NodeAnswer { name: name.to_owned(), server: true, running: Some(true), pid: Some(7), answer }
+        };
+        let copy = || node("n3", Some(5), Some("an older copy"));
+        let nodes = [node("n1", Some(5_000), None), node("n2", Some(5_000), None), copy()];
+        let says = advice(&stand(nodes[0].answer.as_ref(), &nodes));
+        let next = "one more lost server, and nothing can be written: start n3 again, or replace it";
+        assert!(says.len() == 1 && says[0].starts_with(next), "{says:?}");
+        assert!(stand(None, &[node("n1", None, None), node("n2", None, None), copy()]).is_null(), "they are well");
+    }
+
+    #[test]
+    fn a_server_that_only_another_user_may_ask_is_not_called_lost() {
+        let node = |name: &str, running, is_asked: bool| {
+            let answer = is_asked.then(|| json!({"name": name, "store": {"term": 1, "votes": ["n1", "n2", "n3"]}}));
+            NodeAnswer { name: name.to_owned(), server: true, running, pid: Some(7), answer }
+        };
+        let nodes = [node("n1", Some(true), true), node("n2", Some(true), true), node("n3", None, false)];
+        let stand = stand(nodes[0].answer.as_ref(), &nodes);
+        assert_eq!((&stand["spare"], advice(&stand)), (&json!(1), vec![]));
+    }
+
+    #[test]
+    fn who_is_merely_cut_off_is_not_told_first_to_go_on_alone() {
+        let says = advice(&standing(3, &["n2", "n3"], 0)).join("\n").to_lowercase();
+        let at = ["look at the network", "start n2, n3 again", "only if they are lost for good", "`phalanx recover`"];
+        let at = at.map(|words| says.find(words));
+        assert!(at.is_sorted() && at[0].is_some(), "{says}");
+    }
+
+    #[test]
+    fn servers_that_up_has_started_are_started_by_a_command_and_what_is_frozen_ends_first() {
+        let says = |servers: usize, frozen: &[&str]| {
+            let names = ["n1", "n2", "n3", "n4", "n5"];
+            let names = &names[..servers];
+            let node = |name: &&str| {
+                let answer = (*name < "n3").then(|| json!({"name": name, "store": {"term": 1, "votes": names}}));
+                let is_running = answer.is_some() || frozen.contains(name);
+                let pid = is_running.then_some(7);
+                NodeAnswer { name: (*name).to_owned(), server: true, running: Some(is_running), pid, answer }
+            };
+            let nodes: Vec<NodeAnswer> = names.iter().map(node).collect();
+            advice(&stand(None, &nodes)).join("\n")
+        };
+        let next = "one more lost server, and nothing can be written";
+        assert_eq!(says(3, &[]), format!("{next}: start n3 again with `phalanx chaos start n3`"));
+        let too_few = "nothing can be written: 2 of 5 voting servers answer, and more than half have to";
+        let start = "start n3, n4, n5 again, each with `phalanx chaos start NODE`";
+        assert_eq!(says(5, &[]), format!("{too_few}; {start}"));
+        let end = "end what is frozen or hangs with `kill -9 7 7`";
+        assert_eq!(says(5, &["n3", "n4"]), format!("{too_few}; {end}, and {start}"));
+    }
+
+    #[test]
+    fn two_servers_and_a_witness_bear_one_loss_and_an_even_number_with_one_is_advised_against() {
+        let standing = |servers: &[&str], silent: &[&str]| {
+            let votes: Vec<&str> = servers.iter().copied().chain(["w"]).collect();
+            let answer = |name: &&str| {
+                let store = json!({"term": 3, "votes": votes, "applied": 5});
+                let members = json!([{"name": "n1", "serverId": 1}, {"name": "w", "witnessId": 3}]);
+                (!silent.contains(name)).then(|| json!({"name": name, "store": store, "members": members}))
+            };
+            let node = |name: &&str| NodeAnswer {
+                name: (*name).to_owned(),
+                server: *name != "w",
+                running: None,
+                pid: None,
+                answer: answer(name),
+            };
+            let nodes: Vec<NodeAnswer> = votes.iter().map(node).collect();
+            let stand = stand(nodes.iter().find_map(|node| node.answer.as_ref()), &nodes);
+            (stand["spare"].as_i64(), advice(&stand))
+        };
+        assert_eq!(standing(&["n1", "n2"], &[]), (Some(1), vec![]));
+        let (spare, says) = standing(&["n1", "n2"], &["n1"]);
+        assert_eq!((spare, says.len()), (Some(0), 2), "{says:?}");
+        assert!(says[0].contains("start n1 again") && says[1].contains("on the disk of n2 alone"), "{says:?}");
+        let (spare, says) = standing(&["n1", "n2"], &["w"]);
+        assert_eq!((spare, says.len()), (Some(0), 1), "{says:?}");
+        for servers in [&["n1"][..], &["n1", "n2", "n3"]] {
+            let says = standing(servers, &[]).1;
+            assert!(says.len() == 1 && says[0].contains("beside two servers"), "{says:?}");
+        }
+    }
+
+    #[test]
+    fn where_nobody_leads_though_enough_servers_answer_it_is_said_who_lacks_what() {
+        let says = |fenced: bool, ends: u64| {
+            let votes = ["n1", "n2", "w"];
+            let answer = |name: &str, begins: u64, ends: u64| {
+                let log = |index: u64| [2, 1, index];
+                let store = json!({"term": 3, "votes": votes, "logBegins": log(begins), "logEnds": log(ends)});
+                let members = json!([{"name": "w", "witnessId": 3}]);
+                Some(json!({"name": name, "fenced": fenced, "store": store, "members": members}))
+            };
+            let answers = [("n1", answer("n1", 0, ends)), ("n2", None), ("w", answer("w", 700, 900))];
+            let node = |(name, answer): (&str, Option<Value>)| NodeAnswer {
+                name: name.to_owned(),
+                server: name != "w",
+                running: None,
+                pid: None,
+                answer,
+            };
+            let stand = stand(None, &answers.map(node));
+            (can_write(&stand), advice(&stand))
+        };
+        let lacking = "nothing can be written: n1 lacks writes that only n2 has; start n2 again. Only if n2 is lost for good, stop w and n1, and run `phalanx recover` on n1";
+        assert_eq!(says(true, 699), (false, vec![lacking.to_owned()]));
+        // What it lacks the witness still has.
+        let (writes, said) = says(true, 700);
+        assert!(!writes && said.len() == 1 && said[0].contains("while nobody leads"), "{said:?}");
+        let (writes, said) = says(false, 699);
+        assert!(writes && said[0].starts_with("one more lost server"), "{said:?}");
+    }
+
+    #[test]
+    fn where_two_vote_and_a_third_server_does_not_it_is_named() {
+        let server = |id: u64| json!({"name": format!("n{id}"), "serverId": id});
+        let members = json!([server(1), server(2), server(3), {"name": "w", "witnessId": 4}, {"name": "a"}]);
+        for other in ["n2", "w"] {
+            let answer = Some(json!({"name": "n1", "members": members, "store": {"term": 1, "votes": ["n1", other]}}));
+            let node = NodeAnswer { name: "n1".into(), server: true, running: Some(true), pid: None, answer };
+            let stand = stand(node.answer.as_ref(), std::slice::from_ref(&node));
+            let says = advice(&stand);
+            let voteless = if other == "n2" { "n3" } else { "n2 or n3" };
+            let wanted = format!(
+                "only n1 and {other} vote, and both have to run for writes: give {voteless} a vote with `phalanx server promote`"
+            );
+            assert_eq!(says, [wanted]);
+        }
+    }
+
+    #[test]
+    fn where_one_votes_the_servers_beside_it_are_named() {
+        for (servers, voteless) in [(1, None), (2, Some("n2")), (3, Some("n2 or n3"))] {
+            let members: Vec<Value> =
+                (1..=servers).map(|id| json!({"name": format!("n{id}"), "serverId": id})).collect();
+            let answer = Some(json!({"name": "n1", "members": members, "store": {"term": 1, "votes": ["n1"]}}));
+            let node = NodeAnswer { name: "n1".into(), server: true, running: Some(true), pid: None, answer };
+            let stand = stand(node.answer.as_ref(), std::slice::from_ref(&node));
+            let wanted = voteless.map(|voteless| {
+                format!(
+                    "only n1 votes, and without it nothing can be written: give {voteless} a vote with `phalanx server promote`"
+                )
+            });
+            assert_eq!(advice(&stand), Vec::from_iter(wanted));
+        }
+    }
+
+    #[test]
+    fn servers_that_nobody_has_asked_are_not_called_silent() {
+        let answer = Some(json!({"name": "n1", "store": {"term": 1, "votes": ["n1", "far", "away"]}}));
+        let node = NodeAnswer { name: "n1".into(), server: true, running: Some(true), pid: None, answer };
+        let stand = stand(node.answer.as_ref(), std::slice::from_ref(&node));
+        assert!(advice(&stand).is_empty(), "{stand}");
+    }
+
+    #[test]
+    fn nothing_is_said_of_a_cluster_whose_servers_say_nothing() {
+        assert!(stand(None, &[]).is_null());
+        assert!(advice(&Value::Null).is_empty());
+        // Of an earlier version.
+        let answer = Some(json!({"name": "n1", "store": {"term": 1, "voters": 1}}));
+        let node = NodeAnswer { name: "n1".into(), server: true, running: None, pid: None, answer };
+        assert!(stand(None, &[node]).is_null());
+    }
+}

@@ -1,0 +1,289 @@
+//! Whole members in this process that are removed, come back, or are interrupted while they join.
+
+use std::task::Poll;
+
+use k8s_openapi::api::core::v1::Node;
+
+use super::*;
+use crate::member::{Member, MemberError};
+use crate::membership::enroll;
+use crate::pki::renewal::tests::{World, eventually, token};
+use phalanx_security::TokenRole;
+use phalanx_store::{MemoryNetwork, StoreConfig};
+
+fn removal(server: &Member) -> Removal {
+    let shared = server.shared();
+    shared.as_server().expect("a server").removal(shared.name(), &shared.me.credentials)
+}
+
+async fn refused(removal: &Removal, name: &str) -> String {
+    in_one_line(&removal.remove(name, false).await.expect_err("refused"))
+}
+
+async fn lost(removal: &Removal, name: &str) {
+    eventually("it is lost", || async {
+        removal.membership.lost().await.is_ok_and(|lost| lost.iter().any(|lost| lost == name))
+    })
+    .await;
+}
+
+async fn registered(removal: &Removal, name: &str) -> Option<String> {
+    removal.registry.api::<Node>().get(None, name).await.ok().and_then(|node| node.metadata.uid)
+}
+
+fn is_told(error: Option<MemberError>, name: &str) {
+    let why = in_one_line(&error.expect("refused"));
+    assert!(why.starts_with(&format!("{name} was removed from the cluster years")) && !why.contains('\n'), "{why}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_machine_that_is_gone_leaves_its_name_to_the_next_and_cannot_come_back() {
+    let world = World::new();
+    let server = world.found("n1").await;
+    let (removal, join) = (removal(&server), token(&server, TokenRole::Agent, 1).await);
+    let first = world.start("w1", TokenRole::Agent, Some(&join)).await.expect("joins");
+    let index = first.record().index;
+    eventually("it is registered", || async { registered(&removal, "w1").await.is_some() }).await;
+    assert!(refused(&removal, "w1").await.starts_with("w1 lives"));
+    assert!(refused(&removal, "w9").await.contains("there is no member w9"));
+    assert!(refused(&removal, "n1").await.starts_with("n1 is the only server"));
+
+    first.stop(true).await;
+    lost(&removal, "w1").await;
+    let why = world.start("rebuilt/w1", TokenRole::Agent, Some(&join)).await.err().expect("taken").to_string();
+    assert!(why.contains("run `phalanx node remove w1` on a server first"), "{why}");
+    removal.remove("w1", false).await.expect("removed");
+    removal.remove("w1", false).await.expect("once more does no harm");
+    assert_eq!(registered(&removal, "w1").await, None);
+    is_told(world.start("w1", TokenRole::Agent, None).await.err(), "w1");
+
+    let next = world.start("rebuilt/w1", TokenRole::Agent, Some(&join)).await.expect("joins");
+    assert!(next.record().index > index && next.shared().me.incarnation == 1);
+    eventually("it is registered", || async { registered(&removal, "w1").await.is_some() }).await;
+    is_told(world.start("w1", TokenRole::Agent, None).await.err(), "w1");
+    assert!(!next.shared().leases.status().borrow().fenced && next.removed().is_none());
+    assert!(removal.membership.outcasts().await.expect("read").is_empty(), "the name is another machine's");
+    next.stop(true).await;
+    server.stop(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_that_was_freed_by_a_clock_that_was_ahead_is_not_given_away_before_its_time() {
+    let world = World::new();
+    let server = world.found("n1").await;
+    let (removal, join) = (removal(&server), token(&server, TokenRole::Agent, 1).await);
+    let first = world.start("w1", TokenRole::Agent, Some(&join)).await.expect("joins");
+    let member = first.record().clone();
+    first.stop(true).await;
+    // By a time zone.
+    let ahead_s = now_s(&world.clock()) + 14 * 3_600;
+    assert!(removal.membership.cast_out(&member, ahead_s).await.expect("written"));
+    removal.membership.strike(&member).await.expect("written");
+    let why = world.start("rebuilt/w1", TokenRole::Agent, Some(&join)).await.err().expect("refused").to_string();
+    assert!(why.contains("before 2030-01-01T13:05:01Z; choose another with --name"), "{why}");
+    assert!(removal.membership.member("w1").await.expect("read").is_none(), "nobody has to remove it again");
+    server.stop(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_is_removed_while_it_lives_ends_with_its_pods() {
+    let world = World::new();
+    let server = world.found("n1").await;
+    let (removal, join) = (removal(&server), token(&server, TokenRole::Agent, 1).await);
+    let worker = world.start("w1", TokenRole::Agent, Some(&join)).await.expect("joins");
+    removal.remove("w1", true).await.expect("removed");
+    assert!(worker.stop_requested().await, "its pods, too");
+    is_told(worker.removed(), "w1");
+    let names: Vec<String> =
+        removal.membership.members(Consistency::Local).await.expect("read").into_iter().map(|m| m.name).collect();
+    assert_eq!(names, ["n1"]);
+    eventually("nobody waits for it", || async { server.shared().leases.leases().len() == 1 }).await;
+    worker.stop(true).await;
+    server.stop(true).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_removal_waits_for_who_has_time_to_come_back_after_a_power_cut() {
+    let (dir, network) = (tempfile::tempdir().expect("tempdir"), MemoryNetwork::new());
+    let config = StoreConfig::new("test", 1, "s1", "memory", dir.path(), network.transport(1));
+    config.faults.virtual_time();
+    let store = config.start().await.expect("a store");
+    store.bootstrap().await.expect("begun");
+    store.wait_for_leader(Duration::from_secs(60)).await.expect("it leads");
+    let membership = Membership::new(Arc::new(store.clone()));
+    let is_found_lost = async {
+        tokio::time::sleep(Duration::from_millis(RESTART_MS)).await;
+        membership.mark_lost("w1", 1).await
+    };
+    let (waited, written) = tokio::join!(wait_until_lost(&membership, "w1"), is_found_lost);
+    written.expect("written");
+    waited.expect("it has let go of its lease");
+    store.abort().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_is_gone_votes_no_more_and_another_takes_its_place() {
+    let world = World::new();
+    let n1 = world.found("n1").await;
+    let join = token(&n1, TokenRole::Server, 1).await;
+    let n2 = world.start("n2", TokenRole::Server, Some(&join)).await.expect("joins");
+    let n3 = world.start("n3", TokenRole::Server, Some(&join)).await.expect("joins");
+    let by_n2 = removal(&n2);
+    let removal = removal(&n1);
+    let voters = || {
+        let members = removal.store.status().members.into_iter().filter(|member| member.voter);
+        members.map(|member| member.id).collect::<Vec<_>>()
+    };
+    let gone = n3.record().server_id.expect("a server");
+    n3.stop(true).await;
+    lost(&removal, "n3").await;
+    removal.remove("n3", false).await.expect("removed");
+    assert_eq!(voters().len(), 2);
+    is_told(world.start("n3", TokenRole::Server, None).await.err(), "n3");
+
+    let next = world.start("new/n3", TokenRole::Server, Some(&join)).await.expect("joins");
+    eventually("three vote", || async { voters().len() == 3 }).await;
+    assert!(!voters().contains(&gone), "its number is never given again");
+
+    // Who began the cluster may go as well. Others that come back read in their logs how everything began, and must not believe that it is so.
+    n1.stop(true).await;
+    lost(&by_n2, "n1").await;
+    by_n2.remove("n1", false).await.expect("removed");
+    next.stop(true).await;
+    let next = world.start("new/n3", TokenRole::Server, None).await.expect("comes back");
+    let servers = next.shared().roster.servers();
+    eventually("it knows who is there", || async {
+        let mut servers = servers.borrow().clone();
+        servers.sort_unstable();
+        servers == ["n2", "n3"]
+    })
+    .await;
+    next.stop(true).await;
+    n2.stop(true).await;
+}
+
+/// Goes on with something for so many steps, and drops it then: what the end of the process leaves of it.
+pub async fn for_steps<T>(steps: usize, work: impl Future<Output = T>) -> Option<T> {
+    let mut work = std::pin::pin!(work);
+    let mut done = 0;
+    std::future::poll_fn(|context| {
+        done += 1;
+        if done > steps { Poll::Ready(None) } else { work.as_mut().poll(context).map(Some) }
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_removal_that_is_interrupted_anywhere_ends_when_it_is_repeated() {
+    let world = World::new();
+    let n1 = world.found("n1").await;
+    let join = token(&n1, TokenRole::Server, 1).await;
+    let n2 = world.start("n2", TokenRole::Server, Some(&join)).await.expect("joins");
+    let removal = removal(&n1);
+    let mut steps = 1..;
+    let done = loop {
+        if let Some(done) = for_steps(steps.next().expect("no end"), removal.remove("n2", true)).await {
+            break done;
+        }
+    };
+    done.expect("removed");
+    assert_eq!(removal.store.status().members.len(), 1);
+    assert_eq!(removal.membership.members(Consistency::Local).await.expect("read").len(), 1);
+    assert_eq!(registered(&removal, "n2").await, None);
+    n2.stop(true).await;
+    n1.stop(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_is_interrupted_while_it_joins_goes_on_when_it_is_started_again() {
+    let world = World::new();
+    let n1 = world.found("n1").await;
+    let join = token(&n1, TokenRole::Server, 1).await;
+    let config = world.config("n2", TokenRole::Server, Some(&join));
+    // Let in, and ended before it had written down who it is.
+    let (node, _, _) = enroll::enter(&config, None, &world.clock()).await.expect("let in");
+    // The same with a store that nobody has heard of.
+    config.dir.enter().expect("written");
+    std::fs::create_dir_all(config.dir.store()).expect("made");
+    std::fs::write(config.dir.store().join("identity.json"), "{").expect("torn");
+    // Another machine does not get the name.
+    let why = world.start("other/n2", TokenRole::Server, Some(&join)).await.err().expect("taken").to_string();
+    assert!(why.contains("a node named n2 is a member already"), "{why}");
+
+    let n2 = world.start("n2", TokenRole::Server, Some(&join)).await.expect("joins");
+    assert_eq!((n2.record().index, n2.record().server_id), (node.member.index, node.member.server_id));
+    let status = n1.shared().as_server().expect("a server").store.status();
+    assert!(status.members.len() == 2 && status.members.iter().all(|member| member.voter), "{:?}", status.members);
+    n2.stop(true).await;
+    n1.stop(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn servers_that_were_let_in_and_never_came_can_be_removed_one_after_the_other() {
+    let world = World::new();
+    let n1 = world.found("n1").await;
+    let join = token(&n1, TokenRole::Server, 1).await;
+    for name in ["n2", "n3"] {
+        enroll::enter(&world.config(name, TokenRole::Server, Some(&join)), None, &world.clock()).await.expect("let in");
+    }
+    let removal = removal(&n1);
+    for name in ["n2", "n3"] {
+        removal.remove(name, false).await.expect("removed");
+    }
+    assert!(refused(&removal, "n1").await.starts_with("n1 is the only server"));
+    n1.stop(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_deleted_registers_again_while_it_lives_and_else_gives_way() {
+    let world = World::new();
+    let server = world.found("n1").await;
+    let (removal, join) = (removal(&server), token(&server, TokenRole::Agent, 1).await);
+    let worker = world.start("w1", TokenRole::Agent, Some(&join)).await.expect("joins");
+    eventually("it is registered", || async { registered(&removal, "w1").await.is_some() }).await;
+    let uid = registered(&removal, "w1").await;
+    let delete = || async {
+        let nodes = removal.registry.api::<Node>();
+        nodes.delete(None, "w1", &DeleteOptions::default()).await.expect("deleted");
+    };
+    delete().await;
+    eventually("it is registered again", || async {
+        let now = registered(&removal, "w1").await;
+        now.is_some() && now != uid
+    })
+    .await;
+
+    worker.stop(true).await;
+    lost(&removal, "w1").await;
+    delete().await;
+    let next = world.start("rebuilt/w1", TokenRole::Agent, Some(&join)).await.expect("joins");
+    next.stop(true).await;
+    server.stop(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_has_lost_the_number_of_its_boots_comes_back_and_an_older_copy_says_why_it_is_kept_out() {
+    let world = World::new();
+    let server = world.found("n1").await;
+    let join = token(&server, TokenRole::Agent, 1).await;
+    for _ in 0..2 {
+        world.start("w1", TokenRole::Agent, Some(&join)).await.expect("let in").stop(true).await;
+    }
+    let config = || world.config("w1", TokenRole::Agent, None);
+    let number = config().dir.0.join("incarnation");
+    std::fs::remove_file(&number).expect("removed");
+    world.start("w1", TokenRole::Agent, None).await.expect("comes back").stop(true).await;
+
+    std::fs::write(&number, "2").expect("written");
+    let copy = Member::start_by(config(), world.clock()).await.expect("starts");
+    let kept_out = || copy.shared().status()["keptOut"].as_str().map(str::to_owned);
+    eventually("it says why", || async { kept_out().is_some() }).await;
+    let why = kept_out().unwrap_or_default();
+    assert!(why.ends_with(", see `phalanx node remove`") && why.contains("this is boot 3: "), "{why}");
+    // One that is started anew has seen no later boot.
+    server.stop(true).await;
+    let server = world.start("n1", TokenRole::Server, None).await.expect("comes back");
+    eventually("who is let in is not called kept out", || async { kept_out().is_none() }).await;
+    copy.stop(true).await;
+    server.stop(true).await;
+}

@@ -1,0 +1,306 @@
+//! Whole members in this process that get another authority at once, and who may hold that up.
+
+use super::*;
+use crate::member::Member;
+use crate::membership::removal::tests::for_steps;
+use crate::pki::renewal::tests::{World, eventually, is_of_certificates, token};
+use crate::pki::roots;
+use crate::pki::token_key::TokenKeyNews;
+use phalanx_security::TokenRole;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+#[test]
+fn nobody_who_lives_is_left_behind_and_who_is_lost_only_if_somebody_says_so() {
+    let judged = |answers: Vec<(&str, Answer)>, without_lost: bool| {
+        let answers = answers.into_iter().map(|(name, answer)| (name.to_owned(), answer)).collect();
+        let waits = in_the_way(&answers, without_lost);
+        waits.iter().map(|(name, why)| format!("{name}: {why}")).collect::<Vec<_>>().join("; ")
+    };
+    let follows = |others: &[&str]| Answer::Follows(others.iter().map(ToString::to_string).collect());
+    let with = |other: Answer| vec![("n1", follows(&["n2"])), ("n2", other)];
+    assert_eq!(judged(vec![("n1", follows(&[])), ("n2", follows(&["removed"]))], false), "");
+    assert_eq!(judged(with(Answer::Lost), true), "", "nobody waits for what it shows");
+    assert_eq!(judged(with(Answer::Lost), false), "n2: it is lost");
+    for without_lost in [false, true] {
+        let unseen = "n1: it has not seen the new certificate of n2";
+        assert_eq!(judged(with(follows(&[])), without_lost), unseen);
+        assert_eq!(judged(with(Answer::Behind("why".into())), without_lost), format!("{unseen}; n2: why"));
+        let earlier = judged(with(Answer::Unknowing), without_lost);
+        assert_eq!(earlier, format!("{unseen}; n2: it runs an earlier version"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_authority_takes_over_at_once_and_no_connection_is_lost() {
+    let world = World::new();
+    let n1 = world.found("n1").await;
+    let before = token(&n1, TokenRole::Agent, 1).await;
+    let w1 = world.start("w1", TokenRole::Agent, Some(&before)).await.expect("joins");
+    let gone = world.start("gone", TokenRole::Agent, Some(&before)).await.expect("joins");
+    gone.stop(true).await;
+    let (server, membership) = (n1.shared(), n1.shared().as_server().expect("a server").membership());
+    eventually("it alone is away", || async {
+        let (members, lost) = (membership.members(Consistency::Local).await, membership.lost().await.expect("read"));
+        let away = members.expect("read").into_iter().filter(|one| !lives(one, &lost));
+        lost == ["gone"] && away.map(|one| one.name).eq(["gone"])
+    })
+    .await;
+
+    let refused = step(server, true, false).await.expect_err("one of them may have been stolen");
+    assert!(refused.starts_with("gone: lost. ") && refused.contains("`phalanx node remove gone`"), "{refused}");
+    // No certificate of a node is enough for it.
+    let refused = step(w1.shared(), true, true).await.expect_err("it has no authority");
+    assert_eq!(refused, "w1 is an agent; ask a server");
+    let order = Follow { roots_pem: String::new(), signing_pem: String::new(), as_of: 0 };
+    let asked = w1.shared().transport.ask("n1", MEMBERSHIP_PATH, &order, FOLLOW_DEADLINE).await;
+    let refused = asked.expect_err("it is no server").to_string();
+    assert!(refused.starts_with("w1 is no server"), "{refused}");
+
+    let trusted = |member: &Shared| member.me.credentials.trusted().borrow().to_string();
+    let (old, dir) = (trusted(server), server.me.dir.0.clone());
+    let roots_of_before = server.me.credentials.roots().expect("a server");
+    let copy = std::fs::read_to_string(dir.join("kubeconfig")).expect("a kubeconfig");
+    let mut events = [&n1, &w1].map(|member| member.shared().transport.events());
+    let is_told = |is_replacing: bool| async move { server.status()["replacingAuthority"] == is_replacing };
+    assert!(is_told(false).await);
+    let token_keys = || async { server.registry().expect("a server").believed_token_keys().await.expect("read") };
+    let token_keys_of_before = token_keys().await;
+    // The first command is interrupted.
+    for _ in 0..2 {
+        assert_eq!(step(server, true, true).await.expect("begun")["done"], false);
+    }
+    eventually("its status says so", || is_told(true)).await;
+    eventually("it is done", || async { step(server, false, true).await.expect("a step")["done"] == true }).await;
+    assert!(token_keys().await.is_disjoint(&token_keys_of_before), "no other command is needed for that");
+    eventually("its status says nothing any more", || is_told(false)).await;
+    let new = trusted(server);
+    assert_eq!(step(server, false, true).await.expect("no step")["done"], true, "also for who has not heard it");
+    assert!(certificates(&new).expect("a root").len() == 1 && new != old);
+    for member in [&n1, &w1] {
+        let credentials = &member.shared().me.credentials;
+        assert_eq!(trusted(member.shared()), new);
+        assert!(credentials.identity().chain_pem.ends_with(&new));
+    }
+    for events in &mut events {
+        while let Ok(event) = events.try_recv() {
+            assert!(!is_of_certificates(&event), "{event:?}");
+        }
+    }
+
+    // An order that was on its way for long brings nothing back, and neither does a store that is not yet as far as it was.
+    let late = Follow { roots_pem: format!("{old}{new}"), signing_pem: new.clone(), as_of: 1 };
+    let late = server.transport.ask("w1", MEMBERSHIP_PATH, &late, FOLLOW_DEADLINE).await;
+    let refused = late.expect_err("too late").to_string();
+    assert!(refused.contains("the cluster has other roots since it was asked for these"), "{refused}");
+    server.me.credentials.learn_roots(roots_of_before, 1, &server.transport).expect("left alone");
+    for member in [&n1, &w1] {
+        assert_eq!(trusted(member.shared()), new);
+    }
+    assert_eq!(server.me.credentials.authority().expect("a server").cert_pem(), new);
+    // A server of an earlier version does not say as of when, and is believed. Whoever asks hears better.
+    let agent = w1.shared();
+    let brought_back = agent.me.credentials.trust(&format!("{old}{new}"), 0, &agent.transport);
+    assert!(brought_back.expect("taken"));
+    let asks = agent.renewing();
+    tokio::select! {
+        () = roots::follow(&asks) => {}
+        () = eventually("it has asked", || async { trusted(agent) == new }) => {}
+    }
+
+    let path = "/api/v1/namespaces";
+    assert_eq!(world.ask(&dir, "GET", path, Value::Null).await.expect("answered").0, 200);
+    assert!(world.ask_by(&copy, "GET", path, Value::Null).await.is_err(), "its holder trusts the old authority");
+    let refused = world.start("w2", TokenRole::Agent, Some(&before)).await.err().expect("refused").to_string();
+    assert!(refused.contains("has another root certificate since"), "{refused}");
+    let next = token(&n1, TokenRole::Agent, 1).await;
+    let refused = world.start("gone", TokenRole::Agent, Some(&next)).await.err().expect("left out").to_string();
+    assert!(refused.contains("was replaced while this node was off") && refused.contains("remove gone`"), "{refused}");
+    let w2 = world.start("w2", TokenRole::Agent, Some(&next)).await.expect("joins");
+    for member in [w2, w1, n1] {
+        member.stop(true).await;
+    }
+}
+
+/// A busy machine may lose the agent for a moment.
+async fn begin(server: &Shared) {
+    eventually("it begins", || async { step(server, true, false).await.is_ok() }).await;
+}
+
+/// Takes the next step, whatever it has to wait for.
+async fn go_on(server: &Shared) {
+    eventually("it is one step further", || async {
+        step(server, false, false).await.is_ok_and(|told| told["waits"].is_null())
+    })
+    .await;
+}
+
+async fn end(server: &Shared) {
+    eventually("it is done", || async { step(server, false, false).await.is_ok_and(|told| told["done"] == true) })
+        .await;
+}
+
+/// Of a server and an agent, which trust each other.
+async fn one_authority_is_left(server: &Member, agent: &Member) {
+    end(server.shared()).await;
+    let [own, others] = [server, agent].map(|member| member.shared().me.credentials.trusted().borrow().to_string());
+    assert!(own == others && certificates(&own).expect("roots").len() == 1, "{own} {others}");
+    assert!(agent.shared().me.credentials.identity().chain_pem.ends_with(&own));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_that_is_interrupted_anywhere_ends_when_it_is_repeated() {
+    let world = World::new();
+    let n1 = world.found("n1").await;
+    let join = token(&n1, TokenRole::Agent, 1).await;
+    let w1 = world.start("w1", TokenRole::Agent, Some(&join)).await.expect("joins");
+    let replace = || async {
+        begin(n1.shared()).await;
+        end(n1.shared()).await;
+    };
+    let mut steps = 1;
+    while for_steps(steps, replace()).await.is_none() {
+        steps += 1 + steps / 4;
+    }
+    one_authority_is_left(&n1, &w1).await;
+    w1.stop(true).await;
+    n1.stop(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_start_by_the_command_that_they_joined_by_also_after_another_authority() {
+    let world = World::new();
+    let n1 = world.found("n1").await;
+    let before = token(&n1, TokenRole::Server, 1).await;
+    let w1 = world.start("w1", TokenRole::Agent, Some(&before)).await.expect("joins");
+    let index = w1.record().index;
+    begin(n1.shared()).await;
+    one_authority_is_left(&n1, &w1).await;
+    w1.stop(true).await;
+    n1.stop(true).await;
+    for by_earlier_version in [false, true] {
+        for node in ["n1", "w1"].into_iter().filter(|_| by_earlier_version) {
+            let pki = world.config(node, TokenRole::Agent, None).dir.pki();
+            std::fs::remove_file(pki.join("roots.sha256")).expect("removed");
+        }
+        let n1 = world.start("n1", TokenRole::Server, Some(&before)).await.expect("starts");
+        world.start("w1", TokenRole::Agent, Some(&before)).await.expect("starts").stop(true).await;
+        n1.stop(true).await;
+    }
+
+    let n1 = world.start("n1", TokenRole::Server, None).await.expect("comes back");
+    let other = world.found("other/n1").await;
+    let theirs = token(&other, TokenRole::Agent, 1).await;
+    let why = world.start("w1", TokenRole::Agent, Some(&theirs)).await.err().expect("refused").to_string();
+    let says = "/w1 belongs to node w1 of cluster years, not to the cluster of the join token; start it without";
+    assert!(why.contains(says), "{why}");
+    other.stop(true).await;
+    let w1 = world.start("w1", TokenRole::Agent, Some(&theirs)).await.expect("is what it was");
+    assert_eq!(w1.record().index, index);
+    w1.stop(true).await;
+
+    // Longer than its certificate.
+    for _ in 0..4 {
+        world.live(100, &[&n1]).await;
+    }
+    let why = world.start("w1", TokenRole::Agent, Some(&before)).await.err().expect("refused").to_string();
+    assert!(why.contains("join again, and it keeps its name"), "{why}");
+    let now = token(&n1, TokenRole::Agent, 1).await;
+    let w1 = world.start("w1", TokenRole::Agent, Some(&now)).await.expect("comes back");
+    assert_eq!(w1.record().index, index);
+    w1.stop(true).await;
+    n1.stop(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_was_off_for_long_needs_nobody_although_its_token_is_of_an_earlier_authority() {
+    let world = World::new();
+    let n1 = world.found("n1").await;
+    let before = token(&n1, TokenRole::Server, 1).await;
+    let signing = || n1.shared().me.credentials.authority().expect("a server").cert_pem().to_owned();
+    let old = signing();
+    begin(n1.shared()).await;
+    go_on(n1.shared()).await;
+    eventually("the new one signs, and the old one is trusted", || async { signing() != old }).await;
+    n1.stop(true).await;
+    // Longer than its certificate.
+    world.live(400, &[]).await;
+    world.start("n1", TokenRole::Server, Some(&before)).await.expect("comes back").stop(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pods_hear_of_the_new_authority_before_servers_show_certificates_of_it() {
+    let world = World::new();
+    let n1 = world.found("n1").await;
+    let join = token(&n1, TokenRole::Agent, 1).await;
+    let w1 = world.start("w1", TokenRole::Agent, Some(&join)).await.expect("joins");
+    let looks = Arc::new(AtomicUsize::new(0));
+    let counted = looks.clone();
+    w1.shared().transport.serve(MEMBERSHIP_PATH, move |_, _: TokenKeyNews| {
+        counted.fetch_add(1, Ordering::Relaxed);
+        async { Ok(()) }
+    });
+    begin(n1.shared()).await;
+    assert_eq!(looks.load(Ordering::Relaxed), 0, "their files have nothing new yet");
+    go_on(n1.shared()).await;
+    assert!(looks.load(Ordering::Relaxed) > 0);
+    end(n1.shared()).await;
+    w1.stop(true).await;
+    n1.stop(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn it_is_not_done_as_long_as_the_old_key_for_tokens_counts() {
+    let world = World::new();
+    let n1 = world.found("n1").await;
+    let join = token(&n1, TokenRole::Agent, 1).await;
+    let w1 = world.start("w1", TokenRole::Agent, Some(&join)).await.expect("joins");
+    let is_slow = Arc::new(AtomicBool::new(true));
+    let slow = is_slow.clone();
+    w1.shared().transport.serve(MEMBERSHIP_PATH, move |_, _: TokenKeyNews| {
+        let answer = if slow.load(Ordering::Relaxed) { Err("not now".to_owned()) } else { Ok(()) };
+        async { answer }
+    });
+    let server = n1.shared();
+    let token_keys = || async { server.registry().expect("a server").believed_token_keys().await.expect("read") };
+    let is_told = |is_replacing: bool| async move { server.status()["replacingAuthority"] == is_replacing };
+    let before = token_keys().await;
+    begin(server).await;
+    eventually("the key for tokens alone is missing", || async {
+        let Ok(told) = step(server, false, false).await else { return false };
+        assert_eq!(told["done"], false, "{told}");
+        told["waits"][TOKENS].as_str().is_some_and(|why| why.contains("w1: ") && why.contains("not now"))
+    })
+    .await;
+    // The command is killed.
+    eventually("its status says so", || is_told(true)).await;
+    assert_eq!(token_keys().await, before);
+
+    is_slow.store(false, Ordering::Relaxed);
+    begin(server).await;
+    one_authority_is_left(&n1, &w1).await;
+    assert!(token_keys().await.is_disjoint(&before));
+    eventually("its status says nothing any more", || is_told(false)).await;
+    w1.stop(true).await;
+    n1.stop(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_that_end_at_any_stage_of_it_come_back() {
+    let world = World::new();
+    let mut n1 = world.found("n1").await;
+    let join = token(&n1, TokenRole::Agent, 1).await;
+    let mut w1 = world.start("w1", TokenRole::Agent, Some(&join)).await.expect("joins");
+    for stages in 0..3 {
+        begin(n1.shared()).await;
+        for _ in 0..stages {
+            go_on(n1.shared()).await;
+        }
+        w1.stop(true).await;
+        n1.stop(true).await;
+        n1 = world.start("n1", TokenRole::Server, None).await.expect("comes back");
+        w1 = world.start("w1", TokenRole::Agent, None).await.expect("comes back");
+    }
+    one_authority_is_left(&n1, &w1).await;
+    w1.stop(true).await;
+    n1.stop(true).await;
+}

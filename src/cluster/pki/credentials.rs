@@ -1,0 +1,527 @@
+//! Who this member is and whom it trusts, as long as it runs: its certificate, the cluster's roots, and on servers what signs.
+//!
+//! ```text
+//!   pki/node.crt, node.key    what the transport and, on servers, the HTTPS face show
+//!      /roots.crt             whom this member trusts, and as of when; missing in directories of versions that knew one root
+//!      /roots.sha256          whom it has ever trusted, for `enrol` alone; earlier versions did not write that down
+//!      /ca.crt, ca.key        servers: the root that signs now
+//! ```
+//! Whoever is told of the roots may be told late, and after a start a server's store may know less than it did: it is as far as its log only when
+//! others have said so. So what is known is as of a revision of the store, and nothing of before is believed. A member that forgot a new root would
+//! refuse all who show certificates of it, and hear nothing any more.
+//!
+//! Must never write down a certificate that the transport has not taken, nor give the authority's key to anybody but a server. Made by
+//! `member`, kept new by `renewal`.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+use phalanx_sys::errors::in_one_line;
+use phalanx_transport::{Identity, Transport};
+use tokio::sync::watch;
+
+use super::roots::RootsNow;
+use crate::layout::{ClusterDir, LayoutError, NodeDir, NodeFile};
+use crate::member::MemberError;
+use crate::membership::departed::Outdated;
+use crate::membership::enroll::read_identity;
+use phalanx_gateway::Certificates;
+use phalanx_security::renewal::{Clock, now_s};
+use phalanx_security::{
+    ADMIN_GROUP, ADMIN_USER, Authority, AuthorityError, ClientIdentity, FileError, GivenCertificate, JoinToken,
+    Kubeconfig, Roots, certificates, fingerprint, kubeconfig_renewed_by, kubeconfig_with, node_user, read_to_string,
+    render_kubeconfig, renewed_kubeconfig, write_atomic, write_secret,
+};
+use phalanx_store::{Revision, SecretKey};
+
+const ROOTS_FILE: &str = "roots.crt";
+/// The SHA-256 of each root that was ever in that file, one a line.
+const EVER_FILE: &str = "roots.sha256";
+/// Begins the first line of [`ROOTS_FILE`]; the revision follows. What is not between the lines of a certificate means nothing to others who read it.
+const AS_OF: &str = "# as of revision ";
+/// Of the roots' secrets that close a witness's log.
+const LOG_PURPOSE: &str = "phalanx log of witnesses";
+
+/// See the module.
+pub struct Credentials {
+    /// By which certificates are held against the time.
+    pub clock: Clock,
+    pki: PathBuf,
+    /// In use.
+    identity: Mutex<ClientIdentity>,
+    /// Signed, and not yet seen to be in use.
+    fresh: Mutex<Option<ClientIdentity>>,
+    /// Whom this member trusts, PEM.
+    trusted: watch::Sender<Arc<str>>,
+    /// With their keys; on servers.
+    roots: Option<Mutex<Roots>>,
+    /// The HTTPS face, once it serves.
+    https: OnceLock<Certificates>,
+    /// Whose certificates count no more.
+    outdated: Mutex<Outdated>,
+    /// As of which revision of the store the roots are; 0: nobody has said that. Held by whoever changes certificate or roots: what is in use,
+    /// lies on the disk and is shown by the HTTPS face has to be the same.
+    as_of: Mutex<Revision>,
+    /// Held by whoever changes a kubeconfig.
+    rewriting: Mutex<()>,
+}
+
+impl Credentials {
+    /// From a member's directory.
+    pub(crate) fn open(dir: &NodeDir, node: &NodeFile, clock: Clock) -> Result<Self, MemberError> {
+        let (pki, identity) = (dir.pki(), read_identity(dir)?);
+        let roots = match node.member.server_id {
+            Some(_) => Some(Mutex::new(Roots::of(&authority(&pki, &clock)?))),
+            None => None,
+        };
+        let trusted = watch::Sender::new(trusted_by(&pki, &identity.chain_pem)?.into());
+        let as_of = Mutex::new(told(&pki)?.0);
+        let (identity, fresh, rewriting) = (Mutex::new(identity), Mutex::default(), Mutex::default());
+        let (https, outdated) = (OnceLock::new(), Mutex::default());
+        Ok(Self { clock, pki, identity, fresh, trusted, roots, https, outdated, as_of, rewriting })
+    }
+
+    /// The certificate in use, for the transport.
+    pub fn quic(&self) -> Result<Identity, AuthorityError> {
+        quic(&self.identity.lock())
+    }
+
+    /// The certificate in use, with its key.
+    pub fn identity(&self) -> ClientIdentity {
+        self.identity.lock().clone()
+    }
+
+    /// Whom this member trusts, PEM, as it changes.
+    pub fn trusted(&self) -> watch::Receiver<Arc<str>> {
+        self.trusted.subscribe()
+    }
+
+    /// The root that signs now; servers only.
+    pub fn authority(&self) -> Result<Authority, AuthorityError> {
+        match &self.roots {
+            Some(roots) => roots.lock().signing(&self.clock),
+            None => Err(AuthorityError::Sign("an agent has no authority; ask a server".into())),
+        }
+    }
+
+    /// Those that this server has last heard of; servers only.
+    pub(crate) fn roots_known(&self) -> Result<RootsNow, AuthorityError> {
+        let (as_of, roots_pem) = (*self.as_of.lock(), self.trusted.borrow().to_string());
+        Ok(RootsNow { authority: self.authority()?, roots_pem, as_of })
+    }
+
+    /// The roots with their keys; servers only.
+    pub(crate) fn roots(&self) -> Option<Roots> {
+        self.roots.as_ref().map(|roots| roots.lock().clone())
+    }
+
+    /// What servers have and witnesses have not. None on a member that is no server.
+    pub(crate) fn log_keys(&self) -> Vec<SecretKey> {
+        self.roots().map(|roots| self.log_keys_of(&roots)).unwrap_or_default()
+    }
+
+    /// The same by these roots.
+    pub(crate) fn log_keys_of(&self, roots: &Roots) -> Vec<SecretKey> {
+        // Roots that are damaged are told of by whoever signs with them.
+        roots.secrets(LOG_PURPOSE, &self.clock).unwrap_or_default().into_iter().map(SecretKey::new).collect()
+    }
+
+    /// From now on the HTTPS face shows what the transport shows.
+    pub(crate) fn serve_https(&self, https: Certificates) -> Result<(), MemberError> {
+        let (_alone, known) = (self.as_of.lock(), self.outdated.lock());
+        https.count_after(by_user(&known));
+        // A member has one.
+        let _ = self.https.set(https);
+        // Both may have changed since it was started with them.
+        self.show_https()
+    }
+
+    /// Takes the roots that the store holds, as of this revision; 0 for those of a cluster that has had one alone.
+    pub(crate) fn learn_roots(&self, roots: Roots, as_of: Revision, transport: &Transport) -> Result<(), MemberError> {
+        let Some(known) = &self.roots else { return Ok(()) };
+        let mut known_as_of = self.as_of.lock();
+        if as_of < *known_as_of {
+            return Ok(());
+        }
+        let signing = roots.signing(&self.clock)?;
+        // For a start without the others. First: who has said that it knows the root which signs must not come back with the one before it.
+        if read_to_string(&self.pki.join("ca.crt")).map_err(LayoutError::from)? != signing.cert_pem() {
+            signing.save(&self.pki)?;
+            tracing::info!("the cluster's certificates come from another root from now on");
+        }
+        self.change_trust(&mut known_as_of, &roots.bundle_pem(), as_of, transport)?;
+        *known.lock() = roots;
+        Ok(())
+    }
+
+    /// Trusts these roots and no others from now on, unless it knows newer ones; false then. `as_of` is 0 where an earlier version says it, which is
+    /// believed. Whoever has a certificate of theirs stays connected.
+    pub(crate) fn trust(&self, roots_pem: &str, as_of: Revision, transport: &Transport) -> Result<bool, MemberError> {
+        let mut known_as_of = self.as_of.lock();
+        if is_late(as_of, *known_as_of) {
+            return Ok(false);
+        }
+        self.change_trust(&mut known_as_of, roots_pem, as_of, transport).map(|()| true)
+    }
+
+    fn change_trust(
+        &self,
+        known_as_of: &mut Revision,
+        roots_pem: &str,
+        as_of: Revision,
+        transport: &Transport,
+    ) -> Result<(), MemberError> {
+        let is_known = **self.trusted.borrow() == *roots_pem;
+        if is_known && as_of == *known_as_of {
+            return Ok(());
+        }
+        if !is_known {
+            transport.set_trust(certificates(roots_pem)?)?;
+        }
+        write_trusted(&self.pki, roots_pem, as_of)?;
+        *known_as_of = as_of;
+        if is_known {
+            return Ok(());
+        }
+        self.trusted.send_replace(roots_pem.into());
+        self.show_https()
+    }
+
+    /// Lets nobody in whose certificate belongs to a machine that was removed. Who tells it may be behind: what is known stays.
+    pub(crate) fn outdate(&self, mut outdated: Outdated, transport: &Transport) {
+        let mut known = self.outdated.lock();
+        for (name, until_s) in &*known {
+            let told = outdated.entry(name.clone()).or_default();
+            *told = (*told).max(*until_s);
+        }
+        if *known == outdated {
+            return;
+        }
+        let secs =
+            |(name, until_s): (&String, &i64)| (name.as_str().into(), u64::try_from(*until_s).unwrap_or_default());
+        transport.set_outdated(outdated.iter().map(secs).collect());
+        if let Some(https) = self.https.get() {
+            https.count_after(by_user(&outdated));
+        }
+        *known = outdated;
+    }
+
+    /// Whose certificates count no more, as this member last heard.
+    pub(crate) fn outdated(&self) -> Outdated {
+        self.outdated.lock().clone()
+    }
+
+    /// A certificate that was signed for this member. It counts once the transport has taken it.
+    pub(crate) fn offer(&self, identity: ClientIdentity) -> Result<Identity, AuthorityError> {
+        let quic = quic(&identity)?;
+        *self.fresh.lock() = Some(identity);
+        Ok(quic)
+    }
+
+    /// Writes down the certificate that the transport has taken, and shows it to clients of the HTTPS face.
+    pub(crate) fn keep(&self, transport: &Transport) -> Result<(), MemberError> {
+        let _alone = self.as_of.lock();
+        let Some(fresh) = self.fresh.lock().clone() else { return Ok(()) };
+        if i64::try_from(transport.identity_expires_secs()) != Ok(fresh.life()?.ends_s) {
+            return Ok(());
+        }
+        fresh.save(&self.pki).map_err(LayoutError::from)?;
+        *self.identity.lock() = fresh.clone();
+        self.show_https()?;
+        // Another may have been signed meanwhile, and is not written down yet.
+        self.fresh.lock().take_if(|now| now.chain_pem == fresh.chain_pem);
+        Ok(())
+    }
+
+    fn show_https(&self) -> Result<(), MemberError> {
+        let Some(https) = self.https.get() else { return Ok(()) };
+        let (identity, trusted) = (self.identity(), certificates(&self.trusted.borrow())?);
+        Ok(https.set(identity.chain()?, identity.key()?, &trusted)?)
+    }
+
+    /// Of the root that signs now, and of the others that this member trusts; servers only.
+    pub(crate) fn fingerprints(&self) -> Result<(String, Vec<String>), AuthorityError> {
+        let signing = fingerprint(&self.authority()?.certificate()?);
+        let trusted = certificates(&self.trusted.borrow())?;
+        let others = trusted.iter().map(|root| fingerprint(root)).filter(|root| *root != signing).collect();
+        Ok((signing, others))
+    }
+
+    /// An administrator's kubeconfig for a server's URL, with a new certificate; servers only.
+    pub(crate) fn kubeconfig(&self, cluster: &str, server: &str) -> Result<String, AuthorityError> {
+        let (identity, ca_pem) = (self.administrator()?, self.trusted.borrow().clone());
+        Ok(render_kubeconfig(&Kubeconfig { cluster, server, ca_pem: &ca_pem, identity: &identity }))
+    }
+
+    /// The same where it belongs, with what people have written there; servers only.
+    pub(crate) fn write_kubeconfig(&self, path: &Path, cluster: &str, server: &str) -> Result<(), MemberError> {
+        let new = self.kubeconfig(cluster, server)?;
+        let _alone = self.rewriting.lock();
+        Ok(write_kubeconfig(path, &new).map_err(LayoutError::from)?)
+    }
+
+    fn administrator(&self) -> Result<ClientIdentity, AuthorityError> {
+        self.authority()?.issue_client(ADMIN_USER, &[ADMIN_GROUP.into()])
+    }
+
+    /// Renews the administrators' kubeconfigs that lie at these paths. `dice` is from 0 to 1.
+    pub(crate) fn renew_kubeconfigs(&self, paths: Vec<PathBuf>, dice: f64) -> Result<(), MemberError> {
+        let (now_s, root) = (now_s(&self.clock), self.authority()?.life());
+        self.renew_where(paths, |given| given.life.is_due(now_s, dice) || given.life.is_ahead(root, now_s))
+    }
+
+    /// The same for those that another root has signed than the one that signs now, which is to go soon; servers only.
+    pub(crate) fn replace_kubeconfigs(&self, paths: Vec<PathBuf>) -> Result<(), MemberError> {
+        let (signing, _) = self.fingerprints()?;
+        self.renew_where(paths, |given| given.root_sha256 != signing)
+    }
+
+    fn renew_where(&self, paths: Vec<PathBuf>, is_due: impl Fn(&GivenCertificate) -> bool) -> Result<(), MemberError> {
+        let trusted = self.trusted.borrow().clone();
+        for path in paths {
+            if self.rewrite(&path, |text| renewed_kubeconfig(text, &trusted, &is_due, || self.administrator()))? {
+                tracing::info!(path = %path.display(), "renewed the kubeconfig");
+            }
+        }
+        Ok(())
+    }
+
+    /// Has the cluster's kubeconfig that lies there name these servers, too, by their names and URLs, and no others.
+    pub(crate) fn name_servers(
+        &self,
+        path: &Path,
+        cluster: &str,
+        others: &BTreeMap<String, String>,
+    ) -> Result<(), MemberError> {
+        self.rewrite(path, |text| Ok(kubeconfig_with(text, cluster, others))).map(drop)
+    }
+
+    /// Whether there was a file, and another text for it.
+    fn rewrite(
+        &self,
+        path: &Path,
+        change: impl FnOnce(&str) -> Result<Option<String>, AuthorityError>,
+    ) -> Result<bool, MemberError> {
+        let _alone = self.rewriting.lock();
+        if !path.exists() {
+            return Ok(false);
+        }
+        let unread = |source| FileError { verb: "read", path: path.to_owned(), source };
+        let text = phalanx_yaml::file(path).map_err(unread).map_err(LayoutError::from)?;
+        let Some(new) = change(&text)? else { return Ok(false) };
+        replace_text(path, &new).map_err(LayoutError::from)?;
+        Ok(true)
+    }
+}
+
+/// Writes the kubeconfig that a cluster has made for its administrator where it belongs. What people have written there stays; what cannot be read
+/// is set aside.
+pub(crate) fn write_kubeconfig(path: &Path, new: &str) -> Result<(), FileError> {
+    let known = phalanx_yaml::file(path).map_err(|error| error.to_string());
+    let beside = path.parent().map(clusters_of).unwrap_or_default();
+    match known.and_then(|text| kubeconfig_renewed_by(&text, new, &beside)) {
+        Ok(text) => replace_text(path, &text),
+        Err(why) => {
+            // There may be none.
+            let aside = path.with_extension("damaged");
+            if std::fs::rename(path, &aside).is_ok() {
+                tracing::warn!(aside = %aside.display(), why, "the kubeconfig cannot be read and was set aside");
+            }
+            write_secret(path, new.as_bytes())
+        }
+    }
+}
+
+/// The clusters that were begun in a directory: there may be one of `up` and that of a single server. Who starts one means that one from now on.
+fn clusters_of(dir: &Path) -> Vec<String> {
+    let up = ClusterDir(dir.into()).load().ok().flatten().map(|file| file.cluster);
+    let alone = NodeDir(dir.into()).known().ok().flatten().map(|node| node.cluster);
+    up.into_iter().chain(alone).collect()
+}
+
+/// Replaces the text of a file that is somebody's own.
+fn replace_text(path: &Path, text: &str) -> Result<(), FileError> {
+    // Where it really lies: a link stays one.
+    let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let owner = std::fs::metadata(&path).map(|of| {
+        use std::os::unix::fs::MetadataExt;
+        (of.uid(), of.gid())
+    });
+    write_secret(&path, text.as_bytes())?;
+    if let Ok((user, group)) = owner {
+        // It stays its reader's. Who may not give it away had it before.
+        let _ = std::os::unix::fs::chown(&path, Some(user), Some(group));
+    }
+    Ok(())
+}
+
+fn by_user(outdated: &Outdated) -> BTreeMap<String, i64> {
+    outdated.iter().map(|(name, until_s)| (node_user(name), *until_s)).collect()
+}
+
+fn quic(identity: &ClientIdentity) -> Result<Identity, AuthorityError> {
+    Ok(Identity { cert_chain: identity.chain()?, key: identity.key()? })
+}
+
+/// The authority of a directory. A root that ended while the whole cluster was off goes on under its name and key, so that those who trust
+/// it do not notice.
+pub(crate) fn authority(pki: &Path, clock: &Clock) -> Result<Authority, MemberError> {
+    let authority = Authority::load(pki).map_err(|error| match error {
+        AuthorityError::File(error) => LayoutError::of_needed(error),
+        error => LayoutError::Damaged { path: pki.join("ca.key"), why: in_one_line(&error) },
+    });
+    let authority = authority?.by_clock(clock.clone());
+    if !authority.life().has_ended(now_s(clock)) {
+        return Ok(authority);
+    }
+    let authority = authority.prolonged()?;
+    authority.save(pki)?;
+    Ok(authority)
+}
+
+/// Whether roots as of a revision are of before those that are known.
+fn is_late(as_of: Revision, known_as_of: Revision) -> bool {
+    as_of != 0 && as_of < known_as_of
+}
+
+/// Whom a member trusts, PEM: always the root at the end of its own chain, and those that it was told of.
+pub(crate) fn trusted_by(pki: &Path, chain_pem: &str) -> Result<String, MemberError> {
+    let (_, mut told) = told(pki)?;
+    if let Some(own) = certificates(chain_pem)?.last()
+        && !certificates(&told)?.contains(own)
+    {
+        // The last of the chain's texts.
+        told.push_str(&chain_pem[chain_pem.rfind("-----BEGIN").unwrap_or_default()..]);
+    }
+    Ok(told)
+}
+
+/// Of which roots a member was told, PEM, and as of which revision of the store.
+fn told(pki: &Path) -> Result<(Revision, String), MemberError> {
+    let text = match read_to_string(&pki.join(ROOTS_FILE)) {
+        Ok(text) => text,
+        Err(error) if error.source.kind() == std::io::ErrorKind::NotFound => String::new(),
+        Err(error) => return Err(LayoutError::from(error).into()),
+    };
+    let parts = text.strip_prefix(AS_OF).and_then(|rest| rest.split_once('\n'));
+    let told = parts.map(|(as_of, roots_pem)| (as_of.parse().unwrap_or_default(), roots_pem.to_owned()));
+    Ok(told.unwrap_or((0, text)))
+}
+
+/// For a store that begins anew and may lack what this member was told: whatever it says of the roots is believed again.
+pub(crate) fn believe_anew(pki: &Path) -> Result<(), MemberError> {
+    let (_, roots_pem) = told(pki)?;
+    if roots_pem.is_empty() { Ok(()) } else { write_trusted(pki, &roots_pem, 0) }
+}
+
+/// Records whom a member trusts, and as of which revision of the store; 0 where nobody has said that.
+pub(crate) fn write_trusted(pki: &Path, roots_pem: &str, as_of: Revision) -> Result<(), MemberError> {
+    remember(pki, roots_pem)?;
+    let first = if as_of == 0 { String::new() } else { format!("{AS_OF}{as_of}\n") };
+    Ok(write_atomic(&pki.join(ROOTS_FILE), format!("{first}{roots_pem}").as_bytes()).map_err(LayoutError::from)?)
+}
+
+fn remember(pki: &Path, roots_pem: &str) -> Result<(), MemberError> {
+    let (ever, roots) = (ever_trusted(pki), certificates(roots_pem)?);
+    let new = roots.iter().map(|root| fingerprint(root)).filter(|root| !ever.contains(root.as_str()));
+    let new: String = new.map(|root| root + "\n").collect();
+    if new.is_empty() {
+        return Ok(());
+    }
+    Ok(write_atomic(&pki.join(EVER_FILE), format!("{ever}{new}").as_bytes()).map_err(LayoutError::from)?)
+}
+
+fn ever_trusted(pki: &Path) -> String {
+    // Who has lost it takes longer to recognise an old token, and lacks nothing else.
+    read_to_string(&pki.join(EVER_FILE)).unwrap_or_default()
+}
+
+/// Whether a join token names a root that this member trusts or has trusted. No certificate counts for that.
+pub(crate) fn has_trusted(pki: &Path, token: &JoinToken) -> bool {
+    ever_trusted(pki).lines().any(|root| token.pins(root))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::layout::FORMAT;
+    use phalanx_security::TokenRole;
+
+    #[test]
+    fn what_is_known_of_the_roots_stands_beside_them_and_is_no_certificate() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let root = Authority::create("t").expect("a root");
+        let chain_pem = root.issue_client("eve", &[]).expect("a client").chain_pem;
+        assert_eq!(told(dir.path()).expect("nothing yet"), (0, String::new()));
+        for as_of in [7, 0] {
+            write_trusted(dir.path(), root.cert_pem(), as_of).expect("written");
+            assert_eq!(told(dir.path()).expect("read"), (as_of, root.cert_pem().to_owned()));
+            assert_eq!(trusted_by(dir.path(), &chain_pem).expect("read"), root.cert_pem());
+            // As earlier versions read it, and other programs.
+            let text = std::fs::read_to_string(dir.path().join(ROOTS_FILE)).expect("a file");
+            assert_eq!(certificates(&text).expect("PEM"), [root.certificate().expect("a root")]);
+        }
+        write_trusted(dir.path(), root.cert_pem(), 7).expect("written");
+        believe_anew(dir.path()).expect("written");
+        assert_eq!(told(dir.path()).expect("read").0, 0);
+    }
+
+    #[test]
+    fn a_token_of_a_root_that_is_gone_is_still_known() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let [old, new, other] = ["t", "t", "t"].map(|cluster| Authority::create(cluster).expect("a root"));
+        let knows = |root: &Authority| {
+            let root = fingerprint(&root.certificate().expect("a root"));
+            has_trusted(dir.path(), &JoinToken::create("h:1", &root, TokenRole::Agent, 0).0)
+        };
+        write_trusted(dir.path(), old.cert_pem(), 0).expect("written");
+        write_trusted(dir.path(), &format!("{}{}", old.cert_pem(), new.cert_pem()), 7).expect("written");
+        write_trusted(dir.path(), new.cert_pem(), 8).expect("written");
+        assert_eq!([&old, &new, &other].map(knows), [true, true, false]);
+    }
+
+    #[test]
+    fn a_kubeconfig_stays_where_people_have_put_it_and_one_that_cannot_be_read_is_set_aside() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let [path, own, aside] = ["kubeconfig", "mine", "kubeconfig.damaged"].map(|name| dir.path().join(name));
+        let read = |path: &Path| std::fs::read_to_string(path).expect("a file");
+        let new = r#"{"clusters": [{"name": "t"}], "users": [{"name": "t-admin"}], "contexts": [{"name": "t"}]}"#;
+        std::fs::write(&own, "users: [{name: anna}]").expect("written");
+        std::os::unix::fs::symlink(&own, &path).expect("linked");
+        write_kubeconfig(&path, new).expect("written");
+        assert!(path.is_symlink() && !aside.exists());
+        assert!(["anna", "t-admin"].iter().all(|user| read(&own).contains(user)), "{}", read(&own));
+        std::fs::write(&own, "users: ]").expect("written");
+        write_kubeconfig(&path, new).expect("written");
+        assert_eq!((read(&path).as_str(), read(&aside).as_str()), (new, "users: ]"));
+    }
+
+    #[test]
+    fn of_two_clusters_in_one_directory_the_one_that_was_started_last_is_asked() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (path, alone) = (dir.path().join("kubeconfig"), NodeDir(dir.path().into()));
+        let start = |name: &str| {
+            let (one, user) = (json!([{"name": name}]), json!([{"name": format!("{name}-admin")}]));
+            let new = json!({"clusters": one, "users": user, "contexts": one, "current-context": name}).to_string();
+            write_kubeconfig(&path, &new).expect("written");
+            let written: Value = serde_json::from_slice(&std::fs::read(&path).expect("a file")).expect("JSON");
+            assert_eq!(written["current-context"], name);
+        };
+        start("up");
+        let (cluster_id, cluster) = ("a".to_owned(), "alone".to_owned());
+        let (network, member) = Default::default();
+        alone.save(&NodeFile { format: FORMAT, cluster_id, cluster, network, member }).expect("saved");
+        start("alone");
+        start("up");
+    }
+
+    #[test]
+    fn only_what_is_said_to_be_of_before_comes_late() {
+        assert!(is_late(6, 7) && !is_late(7, 7) && !is_late(8, 7) && !is_late(1, 0));
+        assert!(!is_late(0, 7), "an earlier version does not say it");
+    }
+}

@@ -1,0 +1,103 @@
+//! Whole members in this process whose tokens get another key, and who may ask for that.
+
+use super::*;
+use crate::membership::roster::tell_where;
+use crate::pki::renewal::tests::{World, eventually, token};
+use phalanx_objects::{Registry, TokenOrder};
+use phalanx_security::TokenRole;
+
+/// A token of the account that each namespace has. The controller that makes it may be late.
+async fn given(registry: &Registry) -> String {
+    let order = TokenOrder::default();
+    eventually("the account is there", || async { registry.issue_token("default", "default", &order).await.is_ok() })
+        .await;
+    registry.issue_token("default", "default", &order).await.expect("given").token
+}
+
+/// On a machine under load a member may be lost for a moment, and then nothing is changed.
+fn is_lost(why: &str) -> bool {
+    why.contains(": lost. ")
+}
+
+/// What [`replace`] says that it has done, when all members live.
+async fn replaced(server: &Shared, keep_s: u32) -> Value {
+    let membership = server.as_server().expect("a server").membership();
+    loop {
+        eventually("all are known to live", || async {
+            let members = membership.members(Consistency::Local).await.expect("read");
+            let lost = membership.lost().await.expect("read");
+            members.len() == 2 && members.iter().all(|one| lives(one, &lost))
+        })
+        .await;
+        match replace(server, keep_s, false).await {
+            Ok(done) => return done,
+            Err(why) => assert!(is_lost(&why), "{why}"),
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_key_signs_tokens_and_only_who_runs_a_server_may_ask_for_it() {
+    let world = World::new();
+    let n1 = world.found("n1").await;
+    let join = token(&n1, TokenRole::Agent, 1).await;
+    let w1 = world.start("w1", TokenRole::Agent, Some(&join)).await.expect("joins");
+    let server = n1.shared();
+    let registry = server.registry().expect("a server");
+    let first = given(&registry).await;
+    let published = || async { registry.token_keys().await.expect("told")["keys"].as_array().map(Vec::len) };
+
+    // No certificate of a node is enough for it, nor has a node the key.
+    let refused = replace(w1.shared(), 0, true).await.expect_err("it has no keys");
+    assert_eq!(refused, "w1 is an agent; ask a server");
+    let news = TokenKeyNews { is_replaced: true };
+    let asked = w1.shared().transport.ask("n1", MEMBERSHIP_PATH, &news, HEAR_DEADLINE).await;
+    let refused = asked.expect_err("it is no server").to_string();
+    assert!(refused.starts_with("w1 is no server"), "{refused}");
+    assert!(registry.authenticate(&first).await.is_ok(), "nothing has changed");
+
+    let done = replaced(server, 3_600).await;
+    assert!(done["until"].is_string() && done["behind"] == json!({}), "{done}");
+    let second = given(&registry).await;
+    // A registry of its own, as another server has.
+    for knows in [&registry, &server.registry().expect("a server")] {
+        for token in [&first, &second] {
+            assert!(knows.authenticate(token).await.is_ok(), "copies count for an hour more");
+        }
+    }
+    assert_eq!(published().await, Some(2));
+
+    let done = replaced(server, 0).await;
+    assert!(done["until"].is_null() && done["behind"] == json!({}), "{done}");
+    for token in [&first, &second] {
+        let refused = registry.authenticate(token).await.expect_err("its key counts no more");
+        assert_eq!(refused.http_code(), 401);
+    }
+    let third = given(&registry).await;
+    assert!(registry.authenticate(&third).await.is_ok());
+    assert_eq!(published().await, Some(1));
+
+    // As one of an earlier version, which knows other messages alone.
+    w1.shared().transport.unserve(MEMBERSHIP_PATH);
+    tell_where(&w1.shared().transport, w1.shared().roster.voters());
+    eventually("it is found to be of an earlier version", || async {
+        let refused = replace(server, 0, false).await.expect_err("its pods would be left behind");
+        let is_earlier = refused.starts_with("nothing was changed: w1: it runs an earlier version");
+        assert!(is_earlier || is_lost(&refused), "{refused}");
+        is_earlier
+    })
+    .await;
+    assert!(registry.authenticate(&third).await.is_ok());
+
+    // It may have been stolen, and would be given the next key.
+    w1.stop(true).await;
+    let membership = server.as_server().expect("a server").membership();
+    eventually("it is lost", || async { membership.lost().await.expect("read") == ["w1"] }).await;
+    let refused = replace(server, 0, false).await.expect_err("one is lost");
+    assert!(refused.starts_with("w1: lost. ") && refused.contains("`phalanx node remove w1`"), "{refused}");
+    assert!(registry.authenticate(&third).await.is_ok(), "nothing has changed");
+    let done = replace(server, 0, true).await.expect("done without it");
+    assert_eq!(done["lost"], json!(["w1"]));
+    assert!(registry.authenticate(&third).await.is_err());
+    n1.stop(true).await;
+}
