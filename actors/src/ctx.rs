@@ -4,7 +4,7 @@
 
 use crate::actor::{Actor, Handler, Message, Replier, Reply};
 use crate::exit::Exit;
-use crate::far::later;
+use crate::far_future::later;
 use crate::observe::Measure;
 use crate::panic::drop_guarded;
 use crate::pid::{MonitorRef, Pid, doing};

@@ -47,7 +47,7 @@ mod core;
 mod ctx;
 mod error;
 mod exit;
-mod far;
+mod far_future;
 mod groups;
 mod inspect;
 mod mailbox;

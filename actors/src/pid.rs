@@ -23,12 +23,12 @@ use std::task::Waker;
 use tokio::sync::{Notify, oneshot};
 
 mod account;
-mod elsewhere;
 mod links;
+mod remote;
 
 use account::{Places, Taken, Waiters};
-pub use elsewhere::ExitWatch;
-pub(crate) use elsewhere::WeakPid;
+pub use remote::ExitWatch;
+pub(crate) use remote::WeakPid;
 
 /// One incarnation of an actor or a supervisor. A restarted actor has another pid, and the same path.
 #[derive(Clone)]

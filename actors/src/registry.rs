@@ -4,7 +4,7 @@
 //! refers to one at a time, and only copies leave. Written by supervisors and by ending actors, read by lookups and observers.
 
 use crate::exit::Exit;
-use crate::far::later;
+use crate::far_future::later;
 use crate::inspect::{ActorInfo, Current, Kind, LAST_EXITS, PastExit, State, ms};
 use crate::observe::Totals;
 use crate::pid::Pid;

@@ -9,7 +9,7 @@ use crate::actor::{Actor, Handler, Message, Replier, Reply};
 use crate::core::singleton::{Action, Answer, Event, Limits, Singleton as Core};
 use crate::ctx::{Ctx, TimerRef};
 use crate::exit::Exit;
-use crate::far::later;
+use crate::far_future::later;
 use crate::pid::Pid;
 use crate::spec::{ChildSpec, SupervisorSpec};
 use crate::supervisor::SupervisorRef;

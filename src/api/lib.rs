@@ -24,7 +24,6 @@ pub mod discovery;
 pub mod disruption;
 pub mod failover;
 mod fields;
-pub mod figures;
 pub mod flowcontrol;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
@@ -51,6 +50,7 @@ pub mod runtime_class;
 pub mod schema;
 pub mod selector;
 pub mod service;
+pub mod state_metrics;
 pub mod status;
 pub mod stored;
 pub mod table;

@@ -9,7 +9,7 @@
 //!   replaced.
 
 pub mod api;
-mod figures;
+mod results;
 pub mod schedule;
 pub mod takeover;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use futures::FutureExt;
 use phalanx_sys::errors::in_one_line;
-use phalanx_sys::precedence;
+use phalanx_sys::priority;
 use serde_json::json;
 
 use super::addresses::{self, OrNone};
@@ -315,9 +315,9 @@ async fn run_to_its_end(
     global: &Global,
 ) -> Result<(), CliError> {
     if args.own_session {
-        precedence::begin_session();
+        priority::begin_session();
     }
-    precedence::take();
+    priority::take();
     let dir = NodeDir(std::path::absolute(global.directory_of_member())?);
     let name = args.node(&dir)?;
     args.pod_paths.keep(&dir).map_err(CliError::new)?;

@@ -9,13 +9,13 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use parking_lot::Mutex;
 use serde_json::json;
 
-use crate::edge::Writer;
 use crate::index::Index;
 use crate::ownership::key_of;
 use crate::pods::failover::{Fencing, is_fenced_by_default};
 use crate::pods::volumes::{claims_of, fits_node};
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Watches, feed};
+use crate::writer::Writer;
 use phalanx_api::meta::EXCLUSIVE_DEFAULT;
 use phalanx_api::{Patch, Status};
 use phalanx_objects::{EventType, InformerEvent};

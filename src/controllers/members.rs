@@ -11,13 +11,13 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 
-use super::edge::{Writer, is_namespace_terminating};
 use super::index::Index;
 use super::ownership::controller_of;
 use super::pods::failover::is_displaced;
 use super::pods::is_active;
 use super::reconcile::Urgency;
 use super::replicaset::core::{Failure, batches};
+use super::writer::{Writer, is_namespace_terminating};
 use phalanx_api::Status;
 use phalanx_objects::{ApiObject, DeleteOptions, Deleted, EventType, InformerEvent};
 

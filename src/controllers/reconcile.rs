@@ -23,12 +23,12 @@ use phalanx_actors::{
     Actor, Backoff, ChildError, ChildSpec, Ctx, Exit, Handler, Message, Ref, Reply, Restart, SendError, Shutdown,
     Strategy, SupervisorRef, SupervisorSpec, TimerRef,
 };
-use phalanx_sys::figures::Figures;
+use phalanx_sys::metrics::Figures;
 
 use super::backlog::Backlog;
 pub use super::backlog::Urgency;
-use super::passes::{Passes, Waiting};
-use super::room::{Listener, Room};
+use super::quota_wakeup::{Listener, Room};
+use super::workqueue_metrics::{Passes, Waiting};
 
 /// Waits after failed passes in a row. An event ends the wait, and so does [`Room`] for who was refused.
 const RETRY: Backoff = Backoff::doubling(Duration::from_millis(5), Duration::from_secs(30));

@@ -33,8 +33,8 @@ use tokio::task::AbortHandle;
 
 use super::endpoints::core::LEGACY_MANAGED_BY;
 use super::loadbalancers::POOL;
+use super::quota_wakeup::Room;
 use super::reconcile::{Feed, Key, Ready};
-use super::room::Room;
 use super::serviceaccounts::{DEFAULT, ROOT_CERTIFICATE, SECRET_TYPE};
 use phalanx_api::failover::{SETTINGS_NAME, SETTINGS_NAMESPACE};
 use phalanx_api::{FieldSelector, LabelSelector};

@@ -13,7 +13,7 @@
 //! `reader` asks them for the metrics by which the cluster's own autoscalers go.
 
 mod core;
-mod front;
+mod front_proxy;
 pub mod reader;
 
 use std::sync::Arc;
@@ -40,11 +40,11 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 use tokio_rustls::TlsConnector;
 
-pub use self::front::KEY as FRONT_PROXY_KEY;
+pub use self::front_proxy::KEY as FRONT_PROXY_KEY;
 
 use self::core::{Remote, Unavailable, cause, judged};
 use super::certificates::Client;
-use super::lasting::Shown;
+use super::long_running::Shown;
 use super::proxy::exchange::{exchange, switched};
 use super::proxy::{self, Asked, REMOTE};
 use super::request::{self, Query, ResourceRequest};
@@ -229,7 +229,7 @@ async fn refresh(gate: &Gate, remotes: Vec<(Object, Remote)>) -> Option<Duration
         if !before.0.is_empty() {
             *gate.aggregation.0.lock() = Arc::default();
         }
-        let is_announced = front::announce(&gate.registry.unasked()).await.unwrap_or(false);
+        let is_announced = front_proxy::announce(&gate.registry.unasked()).await.unwrap_or(false);
         return (!is_announced).then_some(BAD_PAUSE);
     }
     // They may take long to answer. Whoever asks for their objects meanwhile must not be told that there is no such thing. Where only the APIService has
@@ -240,7 +240,7 @@ async fn refresh(gate: &Gate, remotes: Vec<(Object, Remote)>) -> Option<Duration
     });
     *gate.aggregation.0.lock() = Arc::new(Others(expected.collect()));
     // No webhook may stand between this server and those that it leads to.
-    let identity = match front::identity(&gate.registry.unasked()).await {
+    let identity = match front_proxy::identity(&gate.registry.unasked()).await {
         Ok(identity) => identity,
         Err(status) => {
             tracing::warn!(error = status.message, "this server has no identity for the API servers of others yet");

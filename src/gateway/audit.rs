@@ -284,7 +284,7 @@ fn in_groups(id: u128) -> String {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_sys::figures::Figures;
+    use phalanx_sys::metrics::Figures;
 
     use super::*;
 

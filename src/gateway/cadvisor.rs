@@ -4,7 +4,7 @@
 use std::fmt::Write;
 
 use phalanx_api::{Object, meta};
-use phalanx_sys::figures::quoted;
+use phalanx_sys::metrics::quoted;
 use serde_json::Value;
 
 use super::kubelet::{number, second};

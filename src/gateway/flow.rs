@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::schema::Schemas;
 use self::seats::{Found, Seats, Ticket};
-use super::lasting::Stay;
+use super::long_running::Stay;
 use super::user::User;
 use phalanx_api::rbac::Ask;
 use phalanx_api::{Object, Status, flowcontrol, meta};

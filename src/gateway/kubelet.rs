@@ -13,7 +13,7 @@ use super::request::{Query, ResourceRequest, Verb, list_options};
 use super::routes::Gate;
 use super::{cadvisor, respond};
 use phalanx_api::{Object, Status};
-use phalanx_sys::figures::{MEDIA_TYPE as METRICS, quoted};
+use phalanx_sys::metrics::{MEDIA_TYPE as METRICS, quoted};
 
 /// `path`: of the whole request.
 pub async fn serve(gate: &Gate, wanted: &ResourceRequest, path: &str) -> Result<Response, Status> {

@@ -8,7 +8,7 @@ use std::fmt::Write;
 use axum::response::Response;
 use phalanx_api::{Status, discovery};
 use phalanx_runtime::proc;
-use phalanx_sys::figures::{MEDIA_TYPE, quoted};
+use phalanx_sys::metrics::{MEDIA_TYPE, quoted};
 
 use super::respond;
 use super::routes::Gate;

@@ -31,13 +31,13 @@ use super::{Streams, flow, kubelet, respond};
 use phalanx_api::{FieldSelector, Kind, Status};
 use phalanx_objects::ListOptions;
 
+mod body;
 pub mod exchange;
-mod held;
 mod links;
-mod whom;
+mod target;
 
-pub use held::held;
-use whom::Name;
+pub use body::held;
+use target::Name;
 
 pub const SUBRESOURCE: &str = "proxy";
 /// Where a kubelet listens.
@@ -85,7 +85,7 @@ pub fn by_finer_right(wanted: &ResourceRequest, path: &str) -> Option<ResourceRe
 pub fn path_behind<'a>(wanted: &ResourceRequest, path: &'a str) -> &'a str {
     // `api/v1/nodes/NAME/proxy`, or that in a namespace.
     let parts = if wanted.namespace.is_some() { 7 } else { 5 };
-    whom::split(path, parts).1
+    target::split(path, parts).1
 }
 
 pub async fn serve(gate: Arc<Gate>, wanted: ResourceRequest, asked: Asked) -> Result<Response, Status> {
@@ -102,7 +102,7 @@ pub async fn serve(gate: Arc<Gate>, wanted: ResourceRequest, asked: Asked) -> Re
                 true => of_service(&gate, namespace, name).await?,
                 false => {
                     let pod = gate.registry.get(&wanted.kind, Some(namespace), name.name).await?;
-                    vec![Target::of(&pod, whom::port_of_pod(&pod, name)?)?]
+                    vec![Target::of(&pod, target::port_of_pod(&pod, name)?)?]
                 }
             };
             (targets, format!("namespaces/{namespace}/"))
@@ -170,7 +170,7 @@ async fn of_node(gate: &Gate, node: &Kind, name: Name<'_>) -> Result<Vec<Target>
     let field = FieldSelector::parse(pods, &format!("spec.nodeName={}", name.name))?;
     let options = ListOptions { field, ..ListOptions::default() };
     let pods = gate.registry.list(pods, None, &options).await?;
-    match whom::on_node(&pods.items, port) {
+    match target::on_node(&pods.items, port) {
         Some((pod, inside)) => Ok(vec![Target::of(pod, inside)?]),
         None => Err(unreached(&format!("no pod of node {} has its port {port}", name.name))),
     }

@@ -8,7 +8,7 @@ use std::time::Instant;
 use ::metrics::{Gauge, Label, SharedString};
 use axum::http::{HeaderMap, StatusCode, header};
 use hyper::Method;
-use phalanx_sys::figures::Figures;
+use phalanx_sys::metrics::Figures;
 
 use super::request::{Query, ResourceRequest, Verb};
 

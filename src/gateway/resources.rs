@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::negotiate::{Encoding, Form, form, head_of_list, tail_of_list};
 use super::request::{self, Query, ResourceRequest, Verb};
-use super::{carried, respond};
+use super::{connect_admission, respond};
 use phalanx_api::decode::{decode_as, decode_delete_options};
 use phalanx_api::table::ListMeta;
 use phalanx_api::validate::not_supported;
@@ -301,7 +301,7 @@ async fn bind(
         node: node.to_owned(),
         metadata: sent["metadata"].clone(),
     };
-    carried::created(registry, wanted, &sent, dry_run).await?;
+    connect_admission::created(registry, wanted, &sent, dry_run).await?;
     match dry_run {
         true => registry.can_bind(&binding).await?,
         false => drop(registry.bind_many(vec![binding]).await.into_iter().collect::<Result<Vec<_>, _>>()?),
@@ -346,7 +346,7 @@ async fn token(
     let body = request::body(body).await?;
     let order = ordered(registry, wanted, headers, &body)?;
     let namespace = wanted.namespace.as_deref().unwrap_or_default();
-    carried::created(registry, wanted, &order, dry_run).await?;
+    connect_admission::created(registry, wanted, &order, dry_run).await?;
     let given = registry.token_request(namespace, &wanted.name, &order).await?;
     Ok(respond::value(201, form.encoding, &given))
 }

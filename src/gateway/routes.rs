@@ -22,17 +22,17 @@ use super::audit::{self, Audit, Came, Record};
 use super::authorize::{Authorizer, asked};
 use super::certificates::Client;
 use super::compress;
+use super::dispatch::Granted;
 use super::documents::{self, Documents, Served};
 use super::flow::{self, Flow, Place};
-use super::granted::Granted;
-use super::lasting::{Lasting, Shown};
+use super::long_running::{Lasting, Shown};
 use super::negotiate::Encoding;
 use super::oidc::Issuers;
 use super::request::{self, Query, ResourceRequest, Target, Verb};
 use super::requests::{Counted, Requests};
 use super::user::User;
 use super::{
-    ClusterView, JoinHandler, NodeAccess, Patience, bearer, console, health, openid, origin, past, pretty, process,
+    ClusterView, JoinHandler, NodeAccess, Patience, bearer, console, health, history, openid, origin, pretty, process,
     protobuf, proxy, respond, state, why,
 };
 use phalanx_api::Status;
@@ -325,7 +325,7 @@ async fn serve(
     }
     let by = shown(&gate, &peer, &head.headers).await?;
     let whole = head.uri.clone();
-    let past = past::taken(&head.method, &mut head.uri)?;
+    let past = history::taken(&head.method, &mut head.uri)?;
     request::watch_by_parameter(&head.method, &mut head.uri);
     let audited = gate.audit.is_some().then(|| by.clone());
     let judged = gate.authorizer.judged(by, &head.headers).await;

@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::certificates::{Certificates, Client};
 use super::kubelets::Kubelets;
-use super::lasting::{self, Lasting};
+use super::long_running::{self, Lasting};
 use super::routes::{self, Gate, Peer};
 use super::{Extras, GatewayConfig, Listen, Patience, SharedAddress, aggregation, flow, respond, unread};
 use phalanx_security::renewal::{Clock, now_s};
@@ -168,7 +168,7 @@ pub async fn start(config: GatewayConfig, clock: Clock, extras: Extras) -> Resul
     // Ends when the gateway stops.
     tokio::spawn(aggregation::follow(Arc::clone(&gate)));
     tokio::spawn(flow::follow(gate.flow.clone(), gate.registry.clone(), stopping.clone()));
-    tokio::spawn(lasting::follow(lasting, gate.registry.clone(), stopping.clone()));
+    tokio::spawn(long_running::follow(lasting, gate.registry.clone(), stopping.clone()));
     let end = End { leaving: leaving.clone(), stopping: stopping.clone(), patience: extras.patience };
     let kubelets = Kubelets { gate: Arc::clone(&gate), tls: tls.clone(), end: end.clone(), room: room() };
     let router = routes::router(gate);

@@ -1,14 +1,14 @@
 //! `/metrics/state`: what all objects tell Prometheus. kube-state-metrics need not run for it.
 //!
-//! Who may list a kind in all namespaces is told of it. The others are left out, and a comment names them. What is told is in `phalanx_api::figures`.
+//! Who may list a kind in all namespaces is told of it. The others are left out, and a comment names them. What is told is in `phalanx_api::state_metrics`.
 //! Called by `routes`.
 
 use axum::response::Response;
 use phalanx_api::Status;
-use phalanx_api::figures::{KINDS, Lines};
 use phalanx_api::rbac::Ask;
+use phalanx_api::state_metrics::{KINDS, Lines};
 use phalanx_objects::ListOptions;
-use phalanx_sys::figures::MEDIA_TYPE;
+use phalanx_sys::metrics::MEDIA_TYPE;
 
 use super::routes::Gate;
 use super::user::User;

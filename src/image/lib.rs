@@ -17,7 +17,10 @@ mod access;
 mod archive;
 mod clients;
 mod credentials;
+mod external_policy;
 mod failure;
+#[cfg(test)]
+mod fixture;
 mod layers;
 pub mod layout;
 pub mod load;
@@ -36,15 +39,12 @@ mod referrers;
 mod registries;
 mod remote;
 pub mod scan;
-#[cfg(test)]
-mod scene;
 pub mod service;
 mod signature;
 mod sparse;
 pub mod store;
 mod unpack;
 mod uses;
-mod vet;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -55,12 +55,12 @@ use phalanx_sys::errors::{Cause, in_one_line};
 use phalanx_sys::of_another_user;
 
 pub use credentials::{Credentials, IDENTITY_TOKEN, REGISTRY_TOKEN};
+pub use external_policy::Vetted;
 pub use pull::{Meter, Progress};
 pub use service::{Collected, Disk, ImageService, PullPolicy, PullRequest, ReadyImage, Settings};
 pub use store::{Image, ImageStore};
 pub use unpack::{LAYER_BYTES_MAX, LAYER_ENTRIES_MAX};
 pub use uses::Use;
-pub use vet::Vetted;
 
 /// Most bytes of an index, a manifest or a configuration; registries take 4 MiB (OCI distribution specification).
 pub const DOCUMENT_BYTES_MAX: u64 = 4 << 20;

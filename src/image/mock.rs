@@ -21,8 +21,8 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::task::AbortHandle;
 
+use crate::fixture::Scene;
 use crate::remote::INDEX;
-use crate::scene::Scene;
 use crate::signature::signer::Signer;
 use crate::{ImageError, ImageService, PullPolicy, PullRequest, ReadyImage, Settings};
 

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
 use super::disk::{Assignment, Assignments};
-use super::{Agent, AgentConfig, base};
+use super::{Agent, AgentConfig, pod_setup};
 use phalanx_network::ClusterNetwork;
 use phalanx_network::paths::Report;
 use phalanx_network::pods::Adopted;
@@ -175,7 +175,7 @@ impl Agent {
     pub fn networked_pods(&self) -> Vec<Adopted> {
         let networked = |known: Assignment| match known.ip {
             Some(IpAddr::V4(address)) if !address.is_loopback() => {
-                let host_ports = base::host_ports(&known.pod);
+                let host_ports = pod_setup::host_ports(&known.pod);
                 Some(Adopted { uid: known.uid().to_owned(), address, host_ports })
             }
             _ => None,

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Taint;
-use phalanx_sys::figures::Figures;
+use phalanx_sys::metrics::Figures;
 
 use super::addresses::PodNetwork;
-use super::base::Isolated;
 use super::crash_loop::CrashLoopTimes;
 use super::eviction;
+use super::pod_setup::Isolated;
 use phalanx_network::cni::PluginNetworks;
 use phalanx_network::dns::{CLUSTER_DOMAIN, ClusterDns};
 use phalanx_network::ingress::IngressPorts;

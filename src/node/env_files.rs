@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Container, FileKeySelector};
 
-use super::base::Base;
+use super::pod_setup::Base;
 use phalanx_runtime::{Mount, Runtime, RuntimeError};
 
 /// Longer files are refused: an environment has no room for more.

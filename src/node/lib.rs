@@ -24,7 +24,6 @@
 
 mod addresses;
 mod admission;
-mod base;
 mod config;
 mod container;
 pub mod crash_loop;
@@ -33,7 +32,6 @@ mod disk;
 pub mod env;
 mod env_files;
 pub mod eviction;
-mod figures;
 mod grpc;
 mod grpc_health;
 mod halt;
@@ -45,14 +43,16 @@ mod leftovers;
 mod limits;
 pub mod logs;
 pub mod manifests;
+mod metrics;
 pub mod node_info;
+mod periodic;
 mod pod;
 mod pod_leases;
+mod pod_setup;
 pub mod probe;
 mod prober;
 mod report;
 mod resize;
-mod rounds;
 mod services;
 mod shutdown;
 pub mod status;
@@ -80,7 +80,6 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 pub use addresses::PodNetwork;
-pub use base::Isolated;
 pub use config::{AgentConfig, PODS_MAX};
 pub use container::ContainerActor;
 pub use crash_loop::CrashLoopTimes;
@@ -93,6 +92,7 @@ pub use phalanx_agent_api::{
     PodReport, PodTokenRequest, ReportOutcome, references,
 };
 pub use pod::PodActor;
+pub use pod_setup::Isolated;
 pub use report::{EVENTS_WAITING_MAX, Reporter};
 pub use services::{Services, ServicesActor};
 pub use shutdown::ShutdownGrace;
@@ -102,17 +102,17 @@ use self::addresses::PodAddresses;
 use self::disk::Assignments;
 use self::env::NodeFacts;
 use self::eviction::EvictionActor;
-use self::figures::Counts;
 use self::halt::Halt;
 use self::images::Images;
 use self::ingress::IngressActor;
 use self::logs::{LogError, LogRequest};
 use self::manifests::{ManifestsActor, Mirrors};
+use self::metrics::Counts;
 use self::node_info::NodeInfo;
+use self::periodic::Rounds;
 use self::pod::Wake;
 use self::pod_leases::PodLeases;
 use self::report::{Recorder, StatusBoard};
-use self::rounds::Rounds;
 use self::streams::{Doors, PodDialer, PodRef, StreamError};
 use self::summary::{Disks, Summaries};
 use self::sync::own_grace;
@@ -376,7 +376,7 @@ impl Agent {
     pub fn host_ports(&self) -> Vec<ServicePort> {
         let isolated = |known: &Assignment| known.ip.filter(|ip| !ip.is_loopback());
         let pods = self.assignments.all().into_iter().filter_map(|known| Some((isolated(&known)?, known)));
-        pods.flat_map(|(ip, known)| base::host_ports(&known.pod).into_iter().map(move |port| port.service(ip)))
+        pods.flat_map(|(ip, known)| pod_setup::host_ports(&known.pod).into_iter().map(move |port| port.service(ip)))
             .collect()
     }
 

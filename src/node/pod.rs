@@ -4,9 +4,9 @@
 //! process itself, and its own end, for any reason but the pod's, leaves the containers running.
 //! Everything it knows comes from the assignment, from disk and from the containers' slots: a restarted Pod actor
 //! finds its pod as it was.
-mod anew;
 mod deadline;
 mod resize;
+mod restart_all;
 mod stop;
 
 use std::collections::{HashMap, HashSet};
@@ -21,15 +21,15 @@ use phalanx_actors::{
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use self::anew::Anew;
 use self::deadline::Deadline;
 use self::resize::Resizing;
+use self::restart_all::Anew;
 use self::stop::Hook;
 pub(crate) use self::stop::ordered_grace;
-use super::base::Base;
 use super::container::{ContainerActor, Part, Restarts, Run, Slot};
 use super::control_plane::{EventType, PodReport};
 use super::disk::{Assignment, UNWRITTEN_RETRY};
+use super::pod_setup::Base;
 use super::status::{
     ContainerView, Facts, Failure, RestartPolicy, RunState, ephemeral_container, first_reason, last_pod_status, plan,
     pod_status,

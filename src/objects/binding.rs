@@ -9,7 +9,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
 use super::bulk::{BULK_TXNS_MAX, Item, Next, same_uid};
-use super::places::{Known, Place};
+use super::topology::{Known, Place};
 use super::{Registry, codec};
 use phalanx_api::{Kind, Object, Status, meta, validate_update};
 use phalanx_store::{Consistency, Txn};

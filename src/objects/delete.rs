@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::admission::Written;
 use super::write::{Current, WRITE_ATTEMPTS, is_released};
-use super::{ListOptions, ObjectList, Registry, Write, allocation, codec, steps};
+use super::{ListOptions, ObjectList, Registry, Write, allocation, codec, spans};
 use phalanx_api::kinds::pod_has_ended;
 use phalanx_api::priority::SYSTEM_CLASSES;
 use phalanx_api::webhook::{Asked, Operation};
@@ -162,7 +162,7 @@ impl Registry {
             if let Some((key, revision)) = &options.decided_by {
                 txn.compares.push(Compare::ModRevision { key: key.clone(), equals: *revision });
             }
-            let _step = steps::writing(None);
+            let _step = spans::writing(None);
             let result = match &next {
                 Some(_) => self.store.txn(txn).await,
                 None => self.replace_and_keep(kind, &current, None, "", txn).await,

@@ -9,7 +9,7 @@
 //! what is gone would else take down what depends on it.
 //!
 //! Who holds all objects of a kind reads each from the store's own text into its type, in one pass. Who selects needs the [`Object`] to select by.
-//! What was read ahead ([`super::ahead`]) is not decoded again. Of very many objects most are held as that text alone ([`super::kept`]).
+//! What was read ahead ([`super::warm_cache`]) is not decoded again. Of very many objects most are held as that text alone ([`super::cached`]).
 //!
 //! What keeps the copy and passes events on knows no type ([`AnyInformer`], [`AnyEvent`]), so it is compiled once, not for each of more than forty
 //! kinds. [`Informer`] and [`InformerEvents`] are for who knows the type.
@@ -28,9 +28,9 @@ use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 
-use super::ahead::Held;
-use super::kept::{Copies, Decoded, Kept};
+use super::cached::{Copies, Decoded, Kept};
 use super::typed::{ApiObject, Model, model, served_now};
+use super::warm_cache::Held;
 use super::{ListOptions, ObjectEvent, ObjectWatch, Registry, WatchOptions, codec};
 use phalanx_api::{FieldSelector, Kind, LabelSelector, Object, Status, meta};
 use phalanx_store::{

@@ -36,16 +36,15 @@ use ipnet::{Ipv4Net, Ipv6Net};
 
 use phalanx_api::{FieldValidation, Kinds, Object};
 use phalanx_store::Store;
-use phalanx_sys::figures::Figures;
+use phalanx_sys::metrics::Figures;
 
 mod admission;
-mod ahead;
 mod allocation;
-mod at_hand;
 mod binding;
 mod bootstrap;
 mod bootstrap_tokens;
 mod bulk;
+mod cached;
 mod codec;
 mod components;
 mod decoded;
@@ -56,10 +55,9 @@ pub mod failover;
 mod followed;
 mod guard;
 mod informer;
-mod kept;
 mod keyring;
 mod notes;
-mod places;
+mod orphans;
 mod quota;
 mod ranges;
 mod read;
@@ -67,13 +65,15 @@ mod requester;
 mod roles;
 mod scale;
 mod served;
-mod steps;
-mod strays;
+mod small_cache;
+mod spans;
 mod texts;
 mod tokens;
+mod topology;
 mod typed;
 mod update;
 mod versions;
+mod warm_cache;
 mod watch;
 mod webhooks;
 mod write;
@@ -81,7 +81,6 @@ mod write;
 #[cfg(test)]
 mod tests;
 
-pub use ahead::ReadAhead;
 pub use binding::Binding;
 pub use bootstrap_tokens::{
     BOOTSTRAP_TOKEN_EXPIRATION, BOOTSTRAP_TOKEN_NAMESPACE, BOOTSTRAP_TOKEN_TYPE, Bootstrapper, bootstrap_token_end,
@@ -97,11 +96,12 @@ pub use keyring::{KEY as ACCOUNT_KEY, forget_secret_tokens, remember_secret_toke
 pub use quota::QuotaChanges;
 pub use read::{ListOptions, ObjectList, VersionMatch, check_continue_age, continue_now, parse_resource_version};
 pub use scale::selector_text;
-pub use steps::{request_step, requested_uid};
+pub use spans::{request_step, requested_uid};
 pub use tokens::{AccountToken, AccountUser, Bearer, Tie, TokenOrder};
 pub use typed::{Api, ApiObject, TypedEvent, TypedWatch, from_object, to_object};
 pub use update::Patched;
 pub use versions::{Moment, PREFIX as VERSIONS_PREFIX, PastList, Point, Version};
+pub use warm_cache::ReadAhead;
 pub use watch::{INITIAL_EVENTS_END, ObjectEvent, ObjectWatch, WatchOptions};
 pub use webhooks::{Caller, Webhooks};
 
@@ -155,11 +155,11 @@ pub struct Registry {
     /// Where is counted what is done with it.
     figures: Figures,
     /// The priority classes: each new pod asks which one is everybody's.
-    classes: Arc<at_hand::AtHand>,
+    classes: Arc<small_cache::AtHand>,
     /// The ServiceCIDRs: each new Service asks from where it gets its address.
-    ranges: Arc<at_hand::AtHand>,
+    ranges: Arc<small_cache::AtHand>,
     /// Where nodes are: each binding asks.
-    places: Arc<places::Places>,
+    places: Arc<topology::Places>,
     /// What informers need not decode; see [`Registry::with_read_ahead`].
     ahead: ReadAhead,
     /// Bytes of versions that were kept since the last look at all of them; see [`versions`].

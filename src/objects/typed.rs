@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use super::kept::Decoded;
+use super::cached::Decoded;
 use super::{
     DeleteOptions, Deleted, ListOptions, ObjectEvent, ObjectWatch, Registry, WatchOptions, WriteOptions, codec,
 };

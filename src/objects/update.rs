@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::admission::Written;
 use super::webhooks::Rounds;
 use super::write::{Current, WEBHOOK_ROUNDS, WRITE_ATTEMPTS, author, is_released, status_part};
-use super::{Registry, Write, WriteOptions, allocation, codec, scale, steps};
+use super::{Registry, Write, WriteOptions, allocation, codec, scale, spans};
 use phalanx_api::managed::{self, Intent, Views};
 use phalanx_api::webhook::{Asked, Operation};
 use phalanx_api::{
@@ -394,7 +394,7 @@ impl Registry {
             allocation::keep_records(kind, &mut txn, Some(&current.object), (!gone).then_some(&wanted));
             txn.compares.extend(charged.compares);
             txn.success.extend(charged.success);
-            let _step = steps::writing(None);
+            let _step = spans::writing(None);
             let result = match gone || by_user && way.part != "status" {
                 true => {
                     let next = (!gone).then_some(&wanted);

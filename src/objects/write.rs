@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::admission::Written;
 use super::webhooks::Rounds;
-use super::{Registry, Write, WriteOptions, allocation, codec, steps};
+use super::{Registry, Write, WriteOptions, allocation, codec, spans};
 use phalanx_actors::Step;
 use phalanx_api::lifecycle::prepare_create_by;
 use phalanx_api::managed::Author;
@@ -129,7 +129,7 @@ impl Registry {
     ) -> Result<(Object, Option<Step>), Status> {
         self.ask_guard(&Write { kind, subresource: "", old: None, new: Some(&object) })?;
         let uid = options.uid.clone().unwrap_or_else(random_uid);
-        let step = steps::creation(kind, namespace, &object, &uid, options.uid.is_some());
+        let step = spans::creation(kind, namespace, &object, &uid, options.uid.is_some());
         let new = NewObject { now: Timestamp::now(), uid: &uid, namespace };
         prepare_create_by(kind, &mut object, &new, author);
         complete_defaults(kind, &mut object);
@@ -229,7 +229,7 @@ impl Registry {
             allocation::keep_records(kind, &mut txn, None, Some(&object));
             txn.compares.extend(charged.compares);
             txn.success.extend(charged.success);
-            let _step = steps::writing(step.as_ref().map(Step::trace));
+            let _step = spans::writing(step.as_ref().map(Step::trace));
             let result = self.store.txn(txn).await.map_err(codec::store_status)?;
             if result.succeeded {
                 meta::set_text(&mut object, "resourceVersion", &result.revision.to_string());

@@ -5,7 +5,7 @@
 use std::time::Instant;
 
 use metrics::{Counter, Gauge, Histogram};
-use phalanx_sys::figures::Figures;
+use phalanx_sys::metrics::Figures;
 
 use super::actor::SCHEDULER_NAME;
 use super::queue::Queue;

@@ -17,10 +17,12 @@
 #![forbid(unsafe_code)]
 
 pub mod actor;
+pub mod affinity_index;
 mod attempts;
 pub mod budgets;
+mod config_validation;
 pub mod core;
-pub mod crowd;
+mod defaults;
 pub mod devices;
 mod evictions;
 mod feeds;
@@ -36,8 +38,6 @@ pub mod remedies;
 mod reports;
 pub mod state;
 mod strategy;
-mod usual;
-mod written;
 
 pub use phalanx_pods::{needs, peers, requests, volumes};
 

@@ -12,8 +12,8 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
+use super::affinity_index::SortId;
 use super::budgets::Spent;
-use super::crowd::SortId;
 use super::plugins::node_resources;
 use super::requests::{PodInfo, Requests};
 use super::state::{NodeIndex, Room, Snapshot};

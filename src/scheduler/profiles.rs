@@ -14,12 +14,12 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;
 
+use super::config_validation::{list, map, only, text};
+use super::defaults;
 use super::plugins::{PLUGINS, Plugin};
 use super::requests::PodInfo;
 use super::state::{NodeFacts, Room, Special};
 use super::strategy::Strategy;
-use super::usual;
-use super::written::{list, map, only, text};
 use phalanx_api::yaml;
 
 /// The name under which pods ask for this scheduler, and events are written.
@@ -200,7 +200,7 @@ impl Profile {
             for plugin in enabled {
                 let (name, weight) = plugin_of(plugin).map_err(at)?;
                 let Some(known) = known(name) else {
-                    if is_everywhere && usual::PLUGINS.contains(&name) {
+                    if is_everywhere && defaults::PLUGINS.contains(&name) {
                         continue;
                     }
                     let all: Vec<&str> = scoring().map(|plugin| plugin.name).collect();
@@ -213,9 +213,9 @@ impl Profile {
         for plugin in list(config, "pluginConfig")? {
             only(plugin, &["name", "args"]).map_err(at)?;
             let name = text(plugin, "name").map_err(at)?;
-            usual::check(name, map(plugin, "args").map_err(at)?).map_err(at)?;
-            if name == usual::FIT {
-                let strategy = Strategy::read(&plugin["args"][usual::STRATEGY]).map_err(at)?;
+            defaults::check(name, map(plugin, "args").map_err(at)?).map_err(at)?;
+            if name == defaults::FIT {
+                let strategy = Strategy::read(&plugin["args"][defaults::STRATEGY]).map_err(at)?;
                 self.strategy = Some(strategy).filter(|strategy| *strategy != Strategy::default());
             }
         }

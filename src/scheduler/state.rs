@@ -16,9 +16,9 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
+use super::affinity_index::{Crowd, SortId};
 use super::budgets::Budgets;
 use super::core::{Buffers, Verdicts};
-use super::crowd::{Crowd, SortId};
 use super::fit::Causes;
 use super::gangs::Gangs;
 use super::needs::Need;

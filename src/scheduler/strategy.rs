@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
+use super::config_validation::{list, only};
 use super::requests::PodInfo;
 use super::state::{NodeIndex, Snapshot};
-use super::written::{list, only};
 
 /// Kubernetes' scale of the points of a curve.
 const POINT_SCORE_MAX: i64 = 10;

@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use super::authority::{AuthorityError, certificates};
-use super::given::GivenCertificate;
+use super::issued::GivenCertificate;
 use super::renewal::Life;
 use super::{ADMIN_GROUP, ADMIN_USER, ClientIdentity};
 

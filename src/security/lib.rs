@@ -18,7 +18,7 @@ pub mod at_rest;
 mod authority;
 pub mod aws;
 mod files;
-mod given;
+mod issued;
 pub mod join;
 mod kubeconfig;
 pub mod renewal;
@@ -33,7 +33,7 @@ pub use authority::{
     certificate_window, certificates, fingerprint, last_beginning_s, node_user,
 };
 pub use files::{FileError, read_to_string, write_atomic, write_secret};
-pub use given::{GivenCertificate, key_of_request};
+pub use issued::{GivenCertificate, key_of_request};
 pub use kubeconfig::{
     Kubeconfig, ended_advice, render as render_kubeconfig, renewed as renewed_kubeconfig,
     renewed_by as kubeconfig_renewed_by, with_servers as kubeconfig_with,

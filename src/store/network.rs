@@ -29,13 +29,13 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncRead;
 
 use super::agreement::{Agreement, Ends, Search};
-use super::closed::LogKeys;
 use super::disk::Room;
 use super::log::LogStore;
-use super::patience::PATIENCE;
+use super::raft_runtime::PATIENCE;
 use super::snapshot::{SnapshotDir, SnapshotFile};
 use super::state::{Command, Response};
 use super::types::{CommittedLeaderId, LogId, Peer, SnapshotMeta, TypeConfig, Vote, encoded_bytes, log_index};
+use super::witness_log::LogKeys;
 use super::{ServerId, StoreError, StoreFaults, is_witness};
 
 /// The body of a snapshot on its way.

@@ -9,6 +9,7 @@
 //! Pre-vote keeps a server that only itself stood still from disturbing the others. Nothing new is written while less than 32 MiB of the disk are
 //! free, before it is full: a log that cannot be written holds up its server. `upkeep` looks after that, and `fitness` has another server lead.
 
+mod batching;
 mod changes;
 mod clock;
 mod crash;
@@ -19,7 +20,6 @@ mod members;
 mod rewrite;
 mod succession;
 mod term;
-mod together;
 mod upkeep;
 mod witness;
 
@@ -43,7 +43,6 @@ pub use self::rewrite::Encryption;
 pub use self::witness::Witness;
 use super::agreement::Ends;
 use super::check::check;
-use super::closed::LogKeys;
 use super::copy::StoreCopy;
 use super::disk::{self, Room};
 use super::encryption;
@@ -52,12 +51,13 @@ use super::log::LogStore;
 use super::machine::Machine;
 use super::network::{self, AddressBook, Answer, Network, Proposed, RaftTransport, Refusal, Request, TransportError};
 use super::requests::Requests;
+use super::retry::{Miss, Tries};
 use super::service::Service;
 use super::start::{self, StartError, StoreConfig};
 use super::state::{Command, Response, State};
-use super::tries::{Miss, Tries};
 use super::types::{Peer, SnapshotMeta, TypeConfig, log_index, position, votes_alone};
 use super::watch::{Replica, Watch};
+use super::witness_log::LogKeys;
 use super::{
     Consistency, KeyValue, Leadership, Member, RangeRequest, RangeResult, Revision, Role, ServerId, Store, StoreError,
     StoreStatus, Txn, TxnResult, is_witness,
@@ -86,7 +86,7 @@ pub struct ReplicatedStore {
     /// See [`ReplicatedStore::in_term`].
     term: Option<u64>,
     /// Of this term.
-    groups: Arc<together::Groups>,
+    groups: Arc<batching::Groups>,
 }
 
 pub(super) struct Inner {

@@ -13,8 +13,8 @@ use futures::TryStreamExt;
 use futures::future::{BoxFuture, ready};
 use openraft::RaftLogReader;
 use phalanx_sys::errors::Cause;
-use phalanx_sys::figures::Figures;
 use phalanx_sys::files::{Survives, keep_private, replace};
+use phalanx_sys::metrics::Figures;
 use phalanx_sys::of_another_user;
 use serde::{Deserialize, Serialize};
 

@@ -7,7 +7,7 @@ use openraft::{EntryPayload, RaftTypeConfig};
 use serde::{Deserialize, Serialize};
 
 use super::ServerId;
-use super::patience::Patient;
+use super::raft_runtime::Patient;
 use super::state::{Command, Response};
 
 openraft::declare_raft_types!(

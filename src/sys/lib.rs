@@ -8,14 +8,14 @@
 
 mod boot;
 pub mod errors;
-pub mod figures;
 pub mod files;
 mod inherited;
 pub mod landlock;
 mod memory;
+pub mod metrics;
 pub mod open_files;
 pub mod percent;
-pub mod precedence;
+pub mod priority;
 mod seconds;
 mod users;
 

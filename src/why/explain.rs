@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::facts::{Facts, Finding, Told, named};
 use crate::text::{counted, str_at};
 use crate::{
-    autoscaler, ending, ingress, limits, node, past, pod, room, schedule, service, storage, webhook, workload,
+    autoscaler, disk_space, ending, history, ingress, limits, node, pod, schedule, service, storage, webhook, workload,
 };
 
 /// All that stands in the way, the object's own obstacles first. Nothing, where all is well.
@@ -46,7 +46,7 @@ fn counting(facts: &Facts) -> Vec<&Value> {
     let (object, mut pods) = (&facts.object, pod::but_replaced(&facts.pods));
     let is_theirs = matches!(str_at(object, "/kind"), "Node" | "PersistentVolumeClaim");
     let well = pods.iter().filter(|pod| pod::is_well(pod)).count();
-    if !is_theirs && well >= room::wanted(object).max(1) {
+    if !is_theirs && well >= disk_space::wanted(object).max(1) {
         pods.retain(|pod| !pod::is_ending(pod, facts.now));
     }
     pods
@@ -58,7 +58,7 @@ fn own(facts: &Facts) -> Vec<Finding> {
     let kind = str_at(object, "/kind");
     if facts.is_gone {
         let known = service::absent(facts).or_else(|| workload::to_come(facts));
-        return vec![known.unwrap_or_else(|| past::gone(facts))];
+        return vec![known.unwrap_or_else(|| history::gone(facts))];
     }
     if meta::is_terminating(object) && kind != "Pod" {
         return match kind {

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::facts::Facts;
 use crate::text::{self, query, selector_text, str_at};
-use crate::{container, daemonset, events, ingress, past, placement, pod, room, service, storage, workload};
+use crate::{container, daemonset, disk_space, events, history, ingress, placement, pod, service, storage, workload};
 
 /// How the cluster and its servers stand, as `phalanx status` shows it.
 pub const STATUS_PATH: &str = "/phalanx/v1/status";
@@ -156,7 +156,7 @@ impl<A: Api> Seen<'_, A> {
         let mut facts = Facts { object, events, nodes, knows_nodes, budgets, ..facts };
         // Few may ask how the servers are, and whoever is refused pods hears why.
         let is_refused = facts.object["kind"] != "CronJob" && workload::refusal(&facts.object, &facts).is_some();
-        if !is_refused && room::lacks_some(&facts.object, &facts.pods, facts.now) {
+        if !is_refused && disk_space::lacks_some(&facts.object, &facts.pods, facts.now) {
             let status = self.answer(STATUS_PATH, "Server").await?;
             facts.others.extend(status.map(|status| ("Server", vec![status["servers"].clone()])));
         }
@@ -288,9 +288,9 @@ impl<A: Api> Seen<'_, A> {
     }
 
     async fn past(&mut self, object: &Value) -> Result<Vec<Value>, A::Error> {
-        let labelled = query(&[("labelSelector", past::HISTORY)]);
+        let labelled = query(&[("labelSelector", history::HISTORY)]);
         let path = format!("/api/v1{}/events{labelled}", within(text::namespace(object)));
-        Ok(past::of(object, self.list(&path, "Event").await?))
+        Ok(history::of(object, self.list(&path, "Event").await?))
     }
 
     /// Those that the object has, or that use it. Without them nothing true could be said of it.

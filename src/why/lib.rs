@@ -12,18 +12,18 @@
 mod autoscaler;
 mod container;
 mod daemonset;
+mod disk_space;
 mod ending;
 pub mod events;
 mod explain;
 mod facts;
 mod gather;
+mod history;
 mod ingress;
 mod limits;
 mod node;
-mod past;
 mod placement;
 mod pod;
-mod room;
 mod schedule;
 mod service;
 mod storage;
@@ -47,7 +47,7 @@ pub fn lines(facts: &Facts) -> Vec<String> {
     if lines.is_empty() {
         lines.push(format!("{}: {}", named(&facts.object), well(facts)));
     }
-    lines.extend(past::lines(&facts.past, facts.now).into_iter().map(|line| format!("  {line}")));
+    lines.extend(history::lines(&facts.past, facts.now).into_iter().map(|line| format!("  {line}")));
     lines
 }
 
@@ -61,7 +61,7 @@ pub fn json(facts: &Facts) -> Value {
         "namespace": facts.object["metadata"]["namespace"],
         "obstacles": obstacles,
         "well": well,
-        "past": past::json(&facts.past),
+        "past": history::json(&facts.past),
         "notSeen": facts.unseen,
     })
 }

@@ -9,8 +9,8 @@ use phalanx_api::meta;
 use phalanx_api::quantity::human_duration;
 use serde_json::Value;
 
+use crate::disk_space;
 use crate::facts::{Facts, Finding, condition, named, written};
-use crate::room;
 use crate::text::{self, because, list_at, parse_time, sentence, str_at};
 use crate::workload::suspended;
 
@@ -39,7 +39,7 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
         ));
         found.push(finding.helped_by(format!("see why job/{name} takes so long, or allow both")));
     }
-    found.extend(room::finding(facts));
+    found.extend(disk_space::finding(facts));
     found.extend(last_failure(object, facts));
     found
 }

@@ -9,7 +9,7 @@ use crate::daemonset;
 use crate::events;
 use crate::facts::{Facts, Finding, condition, named, written};
 use crate::text::{self, because, counted, int_at, list_at, sentence, str_at};
-use crate::{pod, room};
+use crate::{disk_space, pod};
 
 /// What a Deployment says whose rollout has made no progress for too long.
 const TIMED_OUT: &str = "ProgressDeadlineExceeded";
@@ -19,7 +19,7 @@ const OVER_QUOTA: &str = "exceeded quota: ";
 pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     let (spec, shown) = (&object["spec"], named(object));
     let mut found = Vec::new();
-    found.extend(refusal(object, facts).or_else(|| room::finding(facts)));
+    found.extend(refusal(object, facts).or_else(|| disk_space::finding(facts)));
     found.extend(condition(object, "Failed").map(|failed| end(object, failed)));
     found.extend(rollout(object, facts));
     if spec["paused"] == true {

@@ -10,8 +10,8 @@
 #![forbid(unsafe_code)]
 
 mod encoding;
+mod errors;
 mod pointers;
-mod words;
 
 use std::marker::PhantomData;
 
@@ -20,8 +20,8 @@ use serde_json::Value;
 use serde_saphyr::{Error, Options};
 
 pub use encoding::{NotText, file, plain, text};
+pub use errors::{REPEATED, cause, said};
 use pointers::{Handed, Place, Seed};
-pub use words::{REPEATED, cause, said};
 
 /// Reads what somebody has written into a file of settings.
 ///
@@ -29,7 +29,7 @@ pub use words::{REPEATED, cause, said};
 /// What is wrong and where, without the lines around it: a password may stand there.
 pub fn read<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     let text = plain(text);
-    read_with(&text, Options::default()).map_err(|error| words::told(&error, &text))
+    read_with(&text, Options::default()).map_err(|error| errors::told(&error, &text))
 }
 
 /// The same as the parser says it.

@@ -20,8 +20,8 @@
 //! Must never call out while locked, but into groups; and never wait. Called by the link that reads an announcement, by the peer's slot
 //! when a link comes and goes, and by whoever spreads a group.
 
-mod elsewhere;
-mod here;
+mod local;
+mod remote;
 
 use std::{
     any::TypeId,
@@ -35,10 +35,8 @@ use phalanx_actors::{Group, Membership, Message};
 use serde::{Deserialize, Serialize};
 use tokio::task::AbortHandle;
 
-use self::{
-    elsewhere::DoorOf,
-    here::{pump, unserve},
-};
+use self::local::{pump, unserve};
+use self::remote::DoorOf;
 use crate::{
     Transport, decode,
     error::SpreadError,

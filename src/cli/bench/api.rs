@@ -19,8 +19,8 @@ use serde_json::{Map, Value, json};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
-use super::figures::{Used, known, mib, per_second, rounded};
 use super::percentile;
+use super::results::{Used, known, mib, per_second, rounded};
 use crate::cli::client::{ApiClient, JSON, MERGE_PATCH};
 use crate::cli::columns::align;
 use crate::cli::error::{complain, print};

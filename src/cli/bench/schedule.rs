@@ -24,7 +24,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::figures::{Used, known, mib, per_second, rounded};
+use super::results::{Used, known, mib, per_second, rounded};
 use super::{directory, remove};
 use crate::api::{Kinds, typed_of};
 use crate::cli::columns::align;

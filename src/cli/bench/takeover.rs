@@ -17,7 +17,7 @@ use k8s_openapi::api::core::v1::Pod;
 use phalanx_actors::{Strategy, SupervisorSpec};
 use serde_json::{Map, Value, json};
 
-use super::figures::{Used, known, mib, rounded};
+use super::results::{Used, known, mib, rounded};
 use super::schedule::{Bed, ScheduleArgs, control_deps, node};
 use crate::api::typed_of;
 use crate::cli::columns::align;

@@ -19,7 +19,7 @@ use super::{MemberConfig, MemberError, Shared};
 use crate::layout::{NodeDir, NodeFile, images, pod_host};
 use phalanx_image::{ImageService, Settings};
 use phalanx_network::cni::{self, PluginConfig, PluginNetworks};
-use phalanx_network::keeper::Keeper;
+use phalanx_network::drift::Keeper;
 use phalanx_network::pods::{
     self, Claim, NetworkError, Overlay, PodInterfaces, PodNetworkConfig, PodReach, PodSide, WayOut,
 };

@@ -14,7 +14,7 @@ use phalanx_node::Agent;
 use phalanx_sessions::endpoint::{LeaseStatus, LeaseView, NodeEvent};
 use phalanx_sessions::lease::LeaseState;
 use phalanx_store::{Role, Store, StoreStatus};
-use phalanx_sys::figures::Figures;
+use phalanx_sys::metrics::Figures;
 use phalanx_transport::{PeerInfo, PeerState, Remote};
 use serde::{Deserialize, Serialize};
 

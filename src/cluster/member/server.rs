@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use phalanx_sys::errors::in_one_line;
-use phalanx_sys::figures::Figures;
+use phalanx_sys::metrics::Figures;
 use phalanx_transport::{Remote, Transport};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;

@@ -17,7 +17,7 @@ use phalanx_security::renewal::{Clock, system_clock};
 use phalanx_sessions::endpoint::LeaseEndpoint;
 use phalanx_sessions::lease::LeaseTimes;
 use phalanx_store as store;
-use phalanx_sys::figures::Figures;
+use phalanx_sys::metrics::Figures;
 use phalanx_transport::Transport;
 use serde_json::{Value, json};
 use tokio::sync::watch;

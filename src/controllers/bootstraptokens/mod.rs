@@ -8,11 +8,11 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use parking_lot::Mutex;
 
-use super::edge::{Writer, until};
 use super::index::Index;
 use super::ownership::key_of;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use super::watches::{Watches, feed};
+use super::writer::{Writer, until};
 use phalanx_objects::{BOOTSTRAP_TOKEN_EXPIRATION, DeleteOptions, InformerEvent, bootstrap_token_end};
 
 /// The controller of these Secrets.

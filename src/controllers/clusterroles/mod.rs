@@ -11,11 +11,11 @@ use phalanx_api::rbac::aggregated;
 use phalanx_api::{Object, Status};
 use phalanx_objects::InformerEvent;
 
-use super::edge::Writer;
 use super::index::Index;
 use super::ownership::key_of;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use super::watches::{Synced, Watches, feed};
+use super::writer::Writer;
 
 /// The controller.
 pub struct ClusterRoles {

@@ -14,11 +14,11 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::core::Contents;
-use crate::edge::Writer;
 use crate::index::Index;
 use crate::ownership::key_of;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Hub, Watches, feed};
+use crate::writer::Writer;
 use phalanx_api::{Object, Patch, Status, meta};
 use phalanx_objects::{ApiObject, EventType, InformerEvent, ObjectEvent, ObjectWatch, WatchOptions};
 

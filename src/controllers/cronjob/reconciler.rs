@@ -9,11 +9,11 @@ use k8s_openapi::api::batch::v1::{CronJob, Job};
 use parking_lot::Mutex;
 
 use super::core::{self, Plan};
-use crate::edge::{Writer, is_namespace_terminating, until};
 use crate::index::Index;
 use crate::ownership::{controller_of, key_of};
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
+use crate::writer::{Writer, is_namespace_terminating, until};
 use phalanx_objects::{DeleteOptions, Deleted, EventType, InformerEvent, Propagation};
 
 /// Longest wait for the next time: timers do not notice that the clock was set, or that the machine slept.

@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 use super::core::{self, Plan, View};
 use super::placement::new_pod;
 use super::rollback;
-use crate::edge::{Writer, until};
 use crate::index::{Index, concerned};
 use crate::members::{AHEAD_CHECK, Members};
 use crate::ownership::{claimed, key_of, selects};
@@ -23,6 +22,7 @@ use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::revisions::Revisions;
 use crate::revisions::core::{POD_REVISION, name};
 use crate::watches::{Synced, Watches, feed};
+use crate::writer::{Writer, until};
 use phalanx_api::Status;
 use phalanx_objects::{EventType, InformerEvent};
 

@@ -12,8 +12,8 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::edge::Writer;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
+use super::writer::Writer;
 use phalanx_api::custom::stored_kind_of;
 use phalanx_api::{Kind, Object, Patch, Status, meta};
 use phalanx_objects::{DeleteOptions, ListOptions, ObjectEvent, ObjectWatch, WatchOptions};

@@ -15,11 +15,11 @@ use serde_json::json;
 
 use super::core::{self, Plan};
 use super::template::{REVISION, same_template};
-use crate::edge::{Writer, is_namespace_terminating, until};
 use crate::index::{Index, concerned};
 use crate::ownership::{controller_of, is_controlled_by, selects};
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler, Urgency};
 use crate::watches::{Synced, Watches, feed};
+use crate::writer::{Writer, is_namespace_terminating, until};
 use phalanx_api::{Patch, Status};
 use phalanx_objects::DeleteOptions;
 use phalanx_objects::{Deleted, EventType, InformerEvent, Propagation};

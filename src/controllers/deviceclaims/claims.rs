@@ -8,10 +8,10 @@ use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimConsumerReferen
 use parking_lot::Mutex;
 
 use super::core;
-use crate::edge::Writer;
 use crate::index::Index;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
+use crate::writer::Writer;
 use phalanx_api::Status;
 use phalanx_objects::{DeleteOptions, InformerEvent};
 use phalanx_pods::devices::device_claims;

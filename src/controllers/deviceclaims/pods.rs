@@ -8,11 +8,11 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use super::core;
-use crate::edge::{Writer, is_namespace_terminating};
 use crate::index::Index;
 use crate::ownership::key_of;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Watches, feed};
+use crate::writer::{Writer, is_namespace_terminating};
 use phalanx_api::{Patch, Status};
 use phalanx_objects::{EventType, InformerEvent};
 use phalanx_pods::devices::device_claims;

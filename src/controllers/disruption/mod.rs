@@ -3,7 +3,7 @@
 //! An eviction counts anew by the same rules ([`phalanx_objects`]), so a status that is behind lets no pod go too much.
 
 pub mod core;
-mod spared;
+mod stale_conditions;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,13 +13,13 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 use parking_lot::Mutex;
 
-pub use self::spared::SparedPods;
-use super::edge::{Writer, until};
+pub use self::stale_conditions::SparedPods;
 use super::index::Index;
 use super::ownership::{controller_of, key_of};
 use super::pods::is_finished;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use super::watches::{Synced, Watches, feed};
+use super::writer::{Writer, until};
 use phalanx_api::{Status, disruption};
 use phalanx_objects::{EventType, InformerEvent, Owners};
 

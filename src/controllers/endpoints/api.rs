@@ -14,10 +14,10 @@ use tokio::sync::watch;
 
 use super::legacy::same_endpoints;
 use super::{core, fixed};
-use crate::edge::Writer;
 use crate::ownership::key_of;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Watches, feed};
+use crate::writer::Writer;
 use phalanx_api::Status;
 use phalanx_objects::InformerEvent;
 

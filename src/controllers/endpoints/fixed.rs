@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use crate::edge::Writer;
+use crate::writer::Writer;
 use phalanx_api::{LabelSelector, Status};
 use phalanx_objects::{DeleteOptions, ListOptions};
 

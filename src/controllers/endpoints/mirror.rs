@@ -7,10 +7,10 @@ use k8s_openapi::api::core::v1::{Endpoints, Service};
 use parking_lot::Mutex;
 
 use super::{core, fixed};
-use crate::edge::Writer;
 use crate::index::Index;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
+use crate::writer::Writer;
 use phalanx_objects::InformerEvent;
 
 /// The controller of copied Endpoints.

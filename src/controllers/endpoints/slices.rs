@@ -13,11 +13,11 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
 
 use super::core::{self, Plan};
-use crate::edge::Writer;
 use crate::index::Index;
 use crate::ownership::{Labels, key_of};
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
+use crate::writer::Writer;
 use phalanx_api::Status;
 use phalanx_objects::{DeleteOptions, Deleted, InformerEvent};
 use phalanx_scheduler::state::ZONE_LABEL;

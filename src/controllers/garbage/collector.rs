@@ -16,9 +16,9 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use super::core::{Decision, FOREGROUND, Graph, Item, ORPHAN, Owner, Propagation, Uid};
-use crate::edge::Writer;
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler, Urgency};
 use crate::watches::{Hub, Watches, feed};
+use crate::writer::Writer;
 use phalanx_api::kinds::parse_group_version;
 use phalanx_api::{Kind, Object, Patch, Status, meta};
 use phalanx_objects::{

@@ -97,10 +97,10 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::edge::Writer;
     use crate::garbage::collector::EVENTS_AT_ONCE;
     use crate::reconcile::{Key, Reconciler};
     use crate::watches::Watches;
+    use crate::writer::Writer;
 
     /// Defines widgets in these versions, and has them stored in the first. Gives the kind of definitions.
     async fn define_widgets(registry: &Registry, versions: &[&str], conversion: Value) -> Arc<Kind> {

@@ -12,8 +12,8 @@ use futures::{FutureExt, StreamExt};
 use jiff::{SignedDuration, Timestamp};
 
 use super::requests;
-use crate::edge::Writer;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
+use crate::writer::Writer;
 use phalanx_api::{Kind, Object, Status, meta};
 use phalanx_objects::{DeleteOptions, ListOptions, Registry};
 

@@ -11,10 +11,10 @@ use futures::{FutureExt, StreamExt};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::edge::Writer;
 use crate::pods::is_finished;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::Watches;
+use crate::writer::Writer;
 use phalanx_objects::DeleteOptions;
 
 /// So many stay.

@@ -13,11 +13,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use self::core::Front;
-use super::edge::Writer;
 use super::index::Index;
 use super::ownership::key_of;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use super::watches::{Synced, Watches, feed};
+use super::writer::Writer;
 use phalanx_network::ingress::routes::{class_of, faults_of, is_ours, secrets_of};
 use phalanx_objects::{EventType, InformerEvent};
 

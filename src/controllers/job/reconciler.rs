@@ -18,7 +18,6 @@ use super::core::{self, Plan};
 use super::facts::{TRACKING, is_foreign, is_tracked, over, tracked_by};
 use super::tally::{is_news, uid_of, uncounted};
 use super::template::new_pod;
-use crate::edge::{Writer, until};
 use crate::index::{Index, concerned};
 use crate::members::{AHEAD_CHECK, Members};
 use crate::ownership::{Claim, claim, controller_reference, is_controlled_by, key_of, revision_of, selects};
@@ -26,6 +25,7 @@ use crate::pods;
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use crate::replicaset::core::Failure;
 use crate::watches::{Synced, Watches, feed};
+use crate::writer::{Writer, until};
 use phalanx_api::{LabelSelector, Patch, Status};
 use phalanx_objects::{DeleteOptions, InformerEvent, ListOptions, Propagation};
 

@@ -12,11 +12,11 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
 
 use self::core::{Nodes, Plan, View};
-use super::edge::Writer;
 use super::index::Index;
 use super::ownership::key_of;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use super::watches::{Synced, Watches, feed};
+use super::writer::Writer;
 use phalanx_api::Status;
 use phalanx_network::catalog::endpoints;
 use phalanx_network::load_balancer::AddressPool;

@@ -1,8 +1,8 @@
 //! Namespaces that are being deleted: empties them, then lets them go. What a namespace left behind goes, too.
 
 pub mod core;
+mod orphans;
 mod reconciler;
-mod strays;
 
+pub use orphans::Strays;
 pub use reconciler::Namespaces;
-pub use strays::Strays;

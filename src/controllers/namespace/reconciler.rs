@@ -13,11 +13,11 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
 use super::core::{self, AfterSweep, FINALIZER, Remains, Turn};
-use crate::edge::Writer;
 use crate::index::Index;
 use crate::ownership::key_of;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Watches, feed};
+use crate::writer::Writer;
 use phalanx_api::{Status, meta};
 use phalanx_objects::{DeleteOptions, InformerEvent, ListOptions, Propagation};
 

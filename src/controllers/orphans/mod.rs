@@ -12,13 +12,13 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use parking_lot::Mutex;
 
-use super::edge::{Writer, until};
 use super::index::Index;
 use super::nodes::Bound;
 use super::ownership::key_of;
 use super::pods::node_name;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use super::watches::{Synced, Watches, feed};
+use super::writer::{Writer, until};
 use phalanx_api::Status;
 use phalanx_objects::{DeleteOptions, InformerEvent};
 

@@ -11,10 +11,10 @@ use phalanx_api::{Patch, Status};
 use phalanx_objects::InformerEvent;
 use serde_json::json;
 
-use super::edge::Writer;
 use super::index::Index;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use super::watches::{Watches, feed};
+use super::writer::Writer;
 
 /// The controller.
 pub struct PolicyTypes {

@@ -11,10 +11,10 @@ use futures::StreamExt;
 use k8s_openapi::api::core::v1::{LimitRange, ResourceQuota};
 use parking_lot::Mutex;
 
-use super::edge::Writer;
+use super::quota_wakeup::leaves_more;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
-use super::room::leaves_more;
 use super::watches::{Watches, feed};
+use super::writer::Writer;
 use phalanx_objects::QuotaChanges;
 
 /// Between two tries to follow what changes.

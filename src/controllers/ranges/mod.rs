@@ -11,8 +11,8 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::edge::{Writer, until};
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
+use super::writer::{Writer, until};
 use phalanx_api::lifecycle::SERVICE_CIDR_PROTECTION;
 use phalanx_api::{Kind, Object, Patch, Status, meta};
 use phalanx_objects::{ObjectEvent, ObjectWatch, WatchOptions};

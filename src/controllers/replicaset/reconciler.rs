@@ -12,12 +12,12 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
 use super::{Replicated, core};
-use crate::edge::{Writer, until};
 use crate::index::{Index, concerned};
 use crate::members::{AHEAD_CHECK, Members};
 use crate::ownership::{controller_of, controller_reference};
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler, Urgency};
 use crate::watches::{Synced, Watches, feed};
+use crate::writer::{Writer, until};
 use phalanx_objects::InformerEvent;
 
 /// The controller of one kind that keeps a number of pods.

@@ -18,10 +18,10 @@ use self::core::Found;
 use self::rollback::Rollback;
 use crate::deployment::COMPLETE;
 use crate::deployment::template::annotate;
-use crate::edge::Writer;
 use crate::index::Index;
 use crate::ownership::{Claim, claim, controller_of, controller_reference, is_controlled_by, key_of};
 use crate::reconcile::Key;
+use crate::writer::Writer;
 use phalanx_api::Status;
 use phalanx_objects::{ApiObject, DeleteOptions, Deleted, EventType, InformerEvent};
 

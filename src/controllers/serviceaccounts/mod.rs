@@ -13,11 +13,11 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::edge::{Writer, is_namespace_terminating};
 use super::index::Index;
 use super::ownership::key_of;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use super::watches::{Watches, feed};
+use super::writer::{Writer, is_namespace_terminating};
 use phalanx_api::Status;
 use phalanx_objects::{ApiObject, InformerEvent};
 

@@ -12,11 +12,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::edge::Writer;
 use crate::index::Index;
 use crate::ownership::key_of;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Watches, feed};
+use crate::writer::Writer;
 use phalanx_api::Status;
 use phalanx_objects::{DeleteOptions, InformerEvent, ListOptions, forget_secret_tokens, remember_secret_token};
 

@@ -15,7 +15,6 @@ use parking_lot::Mutex;
 use super::core::{self, Birth, Plan, Revision, View};
 use super::identity::{ordinal_of, revision_of};
 use super::storage::has_claim;
-use crate::edge::{Writer, is_namespace_terminating, until};
 use crate::index::{Index, concerned};
 use crate::members::{AHEAD_CHECK, Members};
 use crate::ownership::{key_of, selects};
@@ -24,6 +23,7 @@ use crate::pods::is_finished;
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler, Urgency};
 use crate::revisions::{self, Revisions};
 use crate::watches::{Synced, Watches, feed};
+use crate::writer::{Writer, is_namespace_terminating, until};
 use phalanx_api::Status;
 use phalanx_objects::{EventType, InformerEvent};
 

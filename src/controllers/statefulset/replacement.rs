@@ -10,8 +10,8 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::core::{Plan, Revision};
 use super::identity::{new_pod, ordinal_of};
-use crate::edge::Writer;
 use crate::pods::is_finished;
+use crate::writer::Writer;
 use phalanx_api::Status;
 use phalanx_objects::{EventType, WriteOptions};
 

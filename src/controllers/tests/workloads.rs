@@ -10,8 +10,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use phalanx_objects::HISTORY;
 
 use super::*;
+use crate::quota_wakeup::Listener;
 use crate::reconcile::Key;
-use crate::room::Listener;
 
 fn all_run(image: &'static str, count: usize) -> impl Fn(&[Pod]) -> bool {
     let runs = move |pod: &Pod| {

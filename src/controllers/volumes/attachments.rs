@@ -16,12 +16,12 @@ use tokio::sync::Notify;
 
 use super::attach::{attached, attachment, detached_after, is_attachable, is_own, is_shared, name_on_nodes};
 use super::core::holds;
-use crate::edge::Writer;
 use crate::index::Index;
 use crate::ownership::key_of;
 use crate::pods::node_name;
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
+use crate::writer::Writer;
 use phalanx_objects::{DeleteOptions, EventType, InformerEvent};
 use phalanx_scheduler::volumes::claims_of;
 

@@ -12,11 +12,11 @@ use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 use parking_lot::Mutex;
 
 use super::core::released;
-use crate::edge::Writer;
 use crate::index::Index;
 use crate::ownership::key_of;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Watches, feed};
+use crate::writer::Writer;
 use phalanx_api::Status;
 use phalanx_api::lifecycle::VAC_PROTECTION;
 use phalanx_objects::{ApiObject, InformerEvent, ListOptions};

@@ -12,11 +12,11 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use parking_lot::Mutex;
 
 use super::core::{self, ClaimStep};
-use crate::edge::Writer;
 use crate::index::Index;
 use crate::ownership::key_of;
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
+use crate::writer::Writer;
 use phalanx_api::Status;
 use phalanx_api::lifecycle::PVC_PROTECTION;
 use phalanx_objects::{EventType, InformerEvent, ListOptions};

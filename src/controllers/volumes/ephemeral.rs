@@ -6,12 +6,12 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
 use super::core;
-use crate::edge::Writer;
 use crate::index::Index;
 use crate::ownership::key_of;
 use crate::pods::is_active;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Watches, feed};
+use crate::writer::Writer;
 use phalanx_objects::InformerEvent;
 
 /// The controller of ephemeral volumes.

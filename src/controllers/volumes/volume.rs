@@ -11,11 +11,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
 
 use super::core::{self, VolumeStep};
-use crate::edge::Writer;
 use crate::index::Index;
 use crate::ownership::key_of;
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
+use crate::writer::Writer;
 use phalanx_api::Status;
 use phalanx_objects::{DeleteOptions, InformerEvent};
 

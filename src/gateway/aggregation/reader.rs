@@ -19,7 +19,7 @@ use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::core::Remote;
-use super::{DISCOVERY_DEADLINE, DOCUMENT_BYTES_MAX, connector, front, get};
+use super::{DISCOVERY_DEADLINE, DOCUMENT_BYTES_MAX, connector, front_proxy, get};
 use crate::user::User;
 use crate::{Identity, NodeAccess, request};
 
@@ -101,7 +101,7 @@ impl MetricsReader {
             return Ok(identity.clone());
         }
         // No webhook may stand between this server and those that it asks.
-        let identity = front::identity(&self.registry.unasked()).await?;
+        let identity = front_proxy::identity(&self.registry.unasked()).await?;
         *known = Some((Instant::now(), identity.clone()));
         Ok(identity)
     }

@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use super::*;
+use crate::fixture::{Scene, layer_with};
 use crate::mock::{Registry, pull, refused, service};
-use crate::scene::{Scene, layer_with};
 use crate::{Credentials, PullPolicy, PullRequest};
 
 #[test]

@@ -6,8 +6,8 @@ use oci_spec::image::{Arch, MediaType, Os};
 use serde_json::json;
 
 use super::*;
+use crate::fixture::{Scene, digest, layer_with, on_small_disk};
 use crate::load;
-use crate::scene::{Scene, digest, layer_with, on_small_disk};
 
 impl Scene {
     fn web(&self) -> Image {

@@ -8,7 +8,7 @@ use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::scene::{Scene, digest, layer_with, packed};
+use crate::fixture::{Scene, digest, layer_with, packed};
 
 const NAME: &str = "docker.io/library/web:1";
 

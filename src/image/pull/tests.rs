@@ -10,10 +10,10 @@ use oci_spec::image::{Arch, MediaType, Os, PlatformBuilder};
 use serde_json::json;
 
 use super::*;
+use crate::fixture::{Scene, digest, layer_with};
 use crate::mock::{Registry, pull, refused, service, wants_signature_of};
 use crate::referrers::{SIGNATURE, SIGNATURE_ARTIFACT, SIGNED_TEXT};
 use crate::remote::{INDEX, MANIFEST};
-use crate::scene::{Scene, digest, layer_with};
 use crate::signature::signer::Signer;
 use crate::{PullPolicy, PullRequest};
 

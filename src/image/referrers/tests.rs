@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::PullPolicy;
+use crate::fixture::{Scene, layer_with};
 use crate::mock::{Registry, pull, refused, wants_signature_of};
 use crate::remote::MANIFEST;
-use crate::scene::{Scene, layer_with};
 use crate::signature::signer::Signer;
 
 /// A bundle about an image in the registry, and its entry in a list.
@@ -50,7 +50,7 @@ async fn a_bundle_signs_an_image_on_whatever_page_it_is_and_without_pages() {
     refused(&scene, &names[0], "none of its 1 signatures is by a key of the policy").await;
     let signed = attach(&scene, &signer, &images[0], SIGNED);
     // One is of another kind, one has been deleted.
-    let gone = json!({"digest": crate::scene::digest(b"gone"), "artifactType": SIGNATURE_ARTIFACT});
+    let gone = json!({"digest": crate::fixture::digest(b"gone"), "artifactType": SIGNATURE_ARTIFACT});
     list(&images[0], vec![built(&images[0]), json!({"digest": "?", "artifactType": "text/plain"}), gone, signed]);
     pull(&scene, &names[0], PullPolicy::Always).await.expect("signed on the last page");
     pull(&scene, &names[0], PullPolicy::Never).await.expect("the signature is kept");

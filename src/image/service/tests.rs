@@ -4,7 +4,7 @@ use oci_spec::image::{Arch, MediaType, Os, PlatformBuilder};
 use serde_json::json;
 
 use super::*;
-use crate::scene::{Scene, layer_with};
+use crate::fixture::{Scene, layer_with};
 
 fn wanted(image: &str, policy: PullPolicy) -> PullRequest {
     PullRequest { image: image.into(), policy, ..PullRequest::default() }

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::digest_of;
-use crate::scene::on_small_disk;
+use crate::fixture::on_small_disk;
 
 /// A layer in the making, whose names are taken as they are.
 struct Layer(tar::Builder<Vec<u8>>);

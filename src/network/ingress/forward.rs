@@ -16,8 +16,8 @@ use hyper_util::rt::TokioIo;
 use tokio::time::Instant;
 
 use super::annotations::{Options, ToHttps};
-use super::door::Client;
 use super::headers::{self, Host, Speech};
+use super::listener::Client;
 use super::pool::{ConnectError, Pool};
 use super::progress::{Progress, Upload};
 use super::table::Found;

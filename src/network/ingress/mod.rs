@@ -13,9 +13,9 @@
 //! are the business of `node`, which owns the proxy. It ends, with all its connections, when it is dropped.
 mod annotations;
 mod certificates;
-mod door;
 mod forward;
 pub mod headers;
+mod listener;
 mod pool;
 mod progress;
 pub mod routes;
@@ -42,7 +42,7 @@ use tokio_util::task::TaskTracker;
 
 use self::certificates::Certificates;
 pub use self::certificates::{CertificateError, certified};
-use self::door::Places;
+use self::listener::Places;
 use self::pool::Pool;
 use self::routes::SecretRef;
 use self::table::Table;
@@ -239,7 +239,7 @@ impl IngressProxy {
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
         let at = listener.local_addr()?;
-        let accepting = self.runtime.spawn(door::accept(listener, at.port(), tls, self.shared.clone()));
+        let accepting = self.runtime.spawn(listener::accept(listener, at.port(), tls, self.shared.clone()));
         if scheme == Scheme::Https {
             self.shared.https_port.store(at.port(), Ordering::Relaxed);
         }

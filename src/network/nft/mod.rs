@@ -39,18 +39,18 @@
 //! socket.commit(batch)?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
+mod affinity;
 mod batch;
 mod connections;
-mod memory;
 mod rule;
 mod set;
 mod socket;
 mod wire;
 
+pub use affinity::Memory;
 pub(crate) use batch::Deletions;
 pub use batch::{Base, Batch, Family, Hook, Kind, Table};
 pub use connections::Connection;
-pub use memory::Memory;
 pub(crate) use rule::Listed;
 pub use rule::{Field, Ip, LOCAL, ORIGINAL, Rule, state, status};
 pub use set::{Data, Element, Gives, Set, TYPES_MAX, Type, Value, Verdict, bytes};

@@ -8,10 +8,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::IpNet;
 use nix::errno::Errno;
 
-use super::living::{Living, PortEntry};
+use super::inventory::{Living, PortEntry};
 use super::{Attachment, HostPort, NetworkError, Node, firewall};
 use crate::Protocol;
-use crate::keeper::Found;
+use crate::drift::Found;
 use crate::nft::{
     Base, Batch, Connection, Data, Element, Family, Field, Hook, Ip, Kind, LOCAL, NftError, Rule, Set, Socket, Table,
     Type, Value, Verdict, status,

@@ -16,17 +16,17 @@
 //! Must never run where it could hold up others: the kernel blocks the thread that asks for a change, so each operation has a thread of its own.
 //! Called by the agent (`node`).
 mod claim;
+mod egress;
 mod filter;
 mod firewall;
-mod living;
-mod mend;
+mod inventory;
 mod names;
 mod namespace;
 pub(super) mod netlink;
 mod nodes;
 pub(crate) mod probe;
 mod rate;
-mod way_out;
+mod repair;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -42,15 +42,15 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Semaphore};
 
 pub use self::claim::{Claim, is_alive, is_taken_over};
+pub use self::egress::WayOut;
 pub(crate) use self::names::VXLAN_PORT;
 pub use self::namespace::{PodReach, PodSide, dial};
 pub use self::nodes::NodeRoute;
 pub(crate) use self::nodes::Path;
-pub use self::way_out::WayOut;
 
-use self::living::{Known, Living};
+use self::inventory::{Known, Living};
 use self::netlink::{Link, Netlink, Route, is};
-use super::keeper::Found;
+use super::drift::Found;
 use super::nft::NftError;
 use super::plan::overlap;
 use super::{ClusterNetwork, Protocol, ServicePort};
@@ -358,7 +358,7 @@ impl PodInterfaces {
     /// # Errors
     /// The kernel refuses.
     pub async fn adopt(&self, pods: Vec<Adopted>) -> Result<(), NetworkError> {
-        self.change(async move |node: &Node| mend::adopt(node, pods).await).await
+        self.change(async move |node: &Node| repair::adopt(node, pods).await).await
     }
 
     /// Takes all of that back. Not an error when nothing is there, or the pod's namespace is gone.
@@ -428,7 +428,7 @@ impl PodInterfaces {
     /// Restores what others have removed of all this from the kernel. Whether there was anything.
     pub(crate) async fn mend(&self, found: Found) -> Result<bool, NetworkError> {
         let mut ways = self.ways.clone().lock_owned().await;
-        self.change(async move |node: &Node| mend::mend(node, &mut ways, &found).await).await
+        self.change(async move |node: &Node| repair::mend(node, &mut ways, &found).await).await
     }
 
     /// Takes the calling thread to the network that the pods are connected to. Only for threads that do nothing else.
@@ -545,7 +545,7 @@ fn refuse_taken(
 }
 
 async fn prepare(mut node: Node) -> Result<Node, NetworkError> {
-    mend::switch_on(&node)?;
+    repair::switch_on(&node)?;
     let net = Netlink::open().doing(|| "ask the kernel".into())?;
     let routes = net.routes().await.doing(|| "list the routes".into())?;
     let own = node.ranges_of(node.config.number).filter(|_| !node.config.plugins);
@@ -562,7 +562,7 @@ async fn prepare(mut node: Node) -> Result<Node, NetworkError> {
     *node.living.lock() = Living::found(&node, &routes, &links);
     // First what the kernel may lack: where pods can have no network, nobody would ever remove the routes.
     filter::prepare(&node)?;
-    mend::stand(&node, &net, &routes).await?;
+    repair::stand(&node, &net, &routes).await?;
     let tunnel = names::tunnel(node.range);
     let tunnelled = links.iter().any(|link| link.name == tunnel);
     node.tunnelled = AtomicBool::new(tunnelled || node.config.overlay == Overlay::Vxlan);
@@ -638,7 +638,7 @@ async fn connect(
     for address in node.addresses_of(pod.address) {
         taken(address).await?;
     }
-    mend::open_link(host, link.index, uid).await.doing(doing)?;
+    repair::open_link(host, link.index, uid).await.doing(doing)?;
     let lo = inside.link("lo").await.doing(doing)?.unwrap_or_default();
     let eth0 = inside.link(names::POD_INTERFACE).await.doing(doing)?.unwrap_or_default();
     for link in [lo.index, eth0.index] {
@@ -657,7 +657,7 @@ async fn connect(
         let any = if address.is_ipv4() { Ipv4Net::default().into() } else { Ipv6Net::default().into() };
         let out = Route { via: Some(gateway), ..Route::new(any, Some(eth0.index)) };
         inside.replace_route(out).await.doing(doing)?;
-        match mend::add_pod_route(node, host, address, link.index).await {
+        match repair::add_pod_route(node, host, address, link.index).await {
             Err(error) if is(&error, Errno::EEXIST) => taken(address).await?,
             result => result.doing(doing)?,
         }

@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use self::core::{Direction, Plan, plan, rules};
 pub use self::core::{Objects, is_at};
 use self::shield::Shield;
-use super::keeper::Found;
+use super::drift::Found;
 use super::nft::{
     Base, Batch, Connection, Element, Family, Field, Hook, Ip, Kind, NftError, Rule, Set, Socket, Table, Type, Value,
     Verdict, state,

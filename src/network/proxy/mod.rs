@@ -13,8 +13,8 @@
 //!
 //! Must never end a connection because something changed: a change only decides where new ones go. Made by `node`; ends, with
 //! all its connections, when it is dropped.
+mod addresses;
 pub(super) mod balancer;
-mod places;
 mod tcp;
 pub(super) mod udp;
 
@@ -33,8 +33,8 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use self::addresses::Places;
 use self::balancer::{Balancer, Via};
-use self::places::Places;
 use super::pods::PodReach;
 use super::{Protocol, ServicePort, ServiceTable, ServiceTableError};
 

@@ -15,8 +15,8 @@
 //! What another program has deleted of the tables is made anew, with the next change or when `keeper` finds out.
 //!
 //! Must never flush what it can compare, nor touch the tables of others. Called by the agent's actor of services.
+mod affinity;
 mod core;
-mod memory;
 mod names;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -29,10 +29,10 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use parking_lot::Mutex;
 use phalanx_sys::errors::{Cause, in_one_line};
 
+use self::affinity::Copies;
 use self::core::{Content, MASQUERADE_MARK, Place, REJECT, Ranges, Way, content, number, sets};
-use self::memory::Copies;
 use self::names::Names;
-use super::keeper::Found;
+use super::drift::Found;
 use super::nft::{
     Base, Batch, Connection, Element, Family, Field, Hook, Ip, Kind, LOCAL, NftError, ORIGINAL, Rule, Socket, Table,
     Value, Verdict, state,

@@ -9,7 +9,7 @@ use ipnet::Ipv4Net;
 
 use super::number;
 use crate::Protocol;
-use crate::keeper::Seen;
+use crate::drift::Seen;
 use crate::nft::{Base, Batch, Family, Field, Hook, Ip, Kind, NftError, Rule, Socket, Table, Value};
 
 /// What the names of these tables begin with; the node's range follows.

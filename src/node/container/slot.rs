@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 use super::restarts::{Follows, Restarts};
 use super::run::{Part, Run};
-use crate::base::Base;
 use crate::control_plane::EventType;
+use crate::pod_setup::Base;
 use crate::status::{ContainerView, Termination};
 use crate::sync::own_grace;
 use crate::{Agent, termination};

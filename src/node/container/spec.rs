@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use k8s_openapi::api::core::v1::Container as ContainerV1;
 
 use super::Slot;
-use crate::base::Base;
 use crate::env::{self, SourceKind, Sources};
 use crate::env_files;
+use crate::pod_setup::Base;
 use crate::volumes;
 use phalanx_api::landlock::{self, Landlock};
 use phalanx_api::{typed, typed_text};

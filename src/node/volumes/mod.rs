@@ -16,7 +16,7 @@ mod atomic;
 mod block;
 pub mod csi;
 mod host_path;
-mod left;
+mod leftovers;
 pub mod memory;
 mod mounts;
 mod projection;
@@ -42,7 +42,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub use self::block::capacity_bytes;
-pub use self::left::unmount;
+pub use self::leftovers::unmount;
 pub use self::mounts::{PodVolumes, is_automatic};
 pub use self::refresher::Refresher;
 pub use self::tree::{DiskUse, remove as remove_tree, usage};

@@ -16,13 +16,13 @@ mod client;
 mod config;
 mod container;
 mod copy;
+mod creation_lock;
 mod delegation;
 mod error;
 mod exec;
 mod held;
 mod landlock;
 mod launch;
-mod making;
 mod nfs;
 mod privileges;
 mod root;
@@ -440,7 +440,7 @@ fn end_group(dir: &Path, group: &Cgroup, patience: Duration) -> io::Result<()> {
     let give_up = Instant::now() + patience;
     loop {
         // Asked first: what enters the group afterwards does not exist.
-        let made = making::is_made(dir);
+        let made = creation_lock::is_made(dir);
         group.destroy(patience)?;
         if made {
             return Ok(());
@@ -498,7 +498,7 @@ pub fn remove_leftovers(node: &Path, pods: &Path) -> Vec<PathBuf> {
         .map(|group| Cgroup::at(&group).path().to_owned())
         .collect();
     // What a killed shim was making may enter the pod's group, or make it, until it has ended.
-    for dir in dirs.iter().filter(|dir| living_shim(dir).is_none() && !making::is_made(dir)) {
+    for dir in dirs.iter().filter(|dir| living_shim(dir).is_none() && !creation_lock::is_made(dir)) {
         if let Some(spec) = read_json::<SandboxSpec>(&dir.join(SANDBOX_FILE)).ok().flatten() {
             let _ = end_group(dir, &Cgroup::at(&spec.cgroup), Duration::from_millis(END_MS_MAX));
         }

@@ -31,7 +31,7 @@ use super::exec::refusal_of;
 use super::held::{Follower, Held, Phase, Source, without_waiting};
 use super::launch::{self, CONSOLE_FILE, Launched, RESULT_FILE};
 use super::wire::{self, *};
-use super::{EXECUTABLE, Role, end_group, making, nfs, root, sandbox};
+use super::{EXECUTABLE, Role, creation_lock, end_group, nfs, root, sandbox};
 use crate::container_log::Stream;
 use crate::reap::{self, Child};
 use crate::shim::bound::Bound;
@@ -39,7 +39,7 @@ use crate::shim::{say, signals};
 use crate::{ExitStatus, START_ERROR_EXIT_CODE, SandboxSpec, proc, signal};
 use phalanx_rootless as rootless;
 use phalanx_sys::errors::in_one_line;
-use phalanx_sys::precedence;
+use phalanx_sys::priority;
 
 /// More connections than this at once are closed at once.
 const CLIENTS_MAX: usize = 256;
@@ -52,7 +52,7 @@ const READ_BYTES: usize = 32 * 1024;
 
 /// Holds the pod whose sandbox is in `dir`, until it is told to end. `users`: the lock of those who need what [`rootless`] made.
 pub fn run(dir: &Path, users: Option<&Path>) -> io::Result<()> {
-    precedence::hold_pod();
+    priority::hold_pod();
     let users = users.map(File::open).transpose()?;
     users.as_ref().map_or(Ok(()), File::lock_shared)?;
     let _ = nix::unistd::setsid(); // fails only for a session leader, which is what we want to be
@@ -419,7 +419,7 @@ impl Shim {
                 held.input = Some(input.into());
             }
         }
-        let pid = making::spawn(&mut command, dir)?;
+        let pid = creation_lock::spawn(&mut command, dir)?;
         self.launches.push(Launch { pid, of: Of::Container(dir.to_owned()) });
         self.containers.insert(dir.to_owned(), held);
         Ok(())
@@ -539,7 +539,7 @@ impl Shim {
             let Phase::Ending { since, .. } = &held.phase else { continue };
             let patient = since.elapsed() < LEFTOVERS;
             // Asked first, see `end_group`.
-            let made = making::is_made(dir);
+            let made = creation_lock::is_made(dir);
             if (held.group.kill() || !made) && patient {
                 continue;
             }
@@ -617,7 +617,7 @@ impl Shim {
         let mut files = files.into_iter().map(Stdio::from);
         let mut next = || files.next().unwrap_or_else(Stdio::null);
         command.stdin(next()).stdout(next()).stderr(next());
-        let pid = making::spawn(&mut command, dir)?;
+        let pid = creation_lock::spawn(&mut command, dir)?;
         self.launches.push(Launch { pid, of: Of::Exec(client, result) });
         Ok(())
     }

@@ -38,7 +38,7 @@ use async_trait::async_trait;
 use jiff::Timestamp;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
-use phalanx_sys::{open_files, precedence};
+use phalanx_sys::{open_files, priority};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
@@ -403,7 +403,7 @@ impl Container for ProcessContainer {
             // It came from the agent, which goes first. At once: what it starts has the same.
             let pid = child.id().and_then(|pid| rustix::process::Pid::from_raw(pid as i32));
             pid.into_iter().for_each(open_files::restore_for);
-            pid.into_iter().for_each(precedence::give_up);
+            pid.into_iter().for_each(priority::give_up);
             Ok::<_, io::Error>(child)
         })
         .await;

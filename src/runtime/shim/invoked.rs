@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use phalanx_sys::{open_files, precedence};
+use phalanx_sys::{open_files, priority};
 use rustix::process::getpid;
 
 use super::files::SHIM_ERROR_FILE;
@@ -22,13 +22,13 @@ pub fn run_shim_if_invoked() {
     let mut args = std::env::args_os().skip(1);
     let Some(first) = args.next() else { return };
     if first == shim::SHIM_COMMAND {
-        precedence::give_up(getpid());
+        priority::give_up(getpid());
         signal::hear_all();
         let code = shim::shim_main(args);
         std::process::exit(if code == ExitCode::SUCCESS { 0 } else { 1 });
     }
     if first == exec::EXEC_COMMAND {
-        precedence::give_up(getpid());
+        priority::give_up(getpid());
         signal::hear_all();
         std::process::exit(exec::exec_main(args));
     }

@@ -1,10 +1,10 @@
 //! Pods run beside those that they ask for, and away from those that they, or who runs there, will not have near.
 //!
-//! Pure. One of the rules in [`super`]. Who is where is counted in [`crate::crowd`]. As in Kubernetes, the first of some pods that want to
+//! Pure. One of the rules in [`super`]. Who is where is counted in [`crate::affinity_index`]. As in Kubernetes, the first of some pods that want to
 //! be near each other may go anywhere, and a node without the label that says how near is near is far from everybody.
 
 use super::{Bearing, Event, NodeIndex, Plugin, PodInfo, Say, Snapshot};
-use crate::crowd::Refusal;
+use crate::affinity_index::Refusal;
 
 pub const PLUGIN: Plugin = Plugin {
     name: "InterPodAffinity",

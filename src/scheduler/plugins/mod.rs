@@ -16,7 +16,7 @@
 //! takes away.
 //!
 //! Rules are pure and keep nothing; one that counts what runs does so in the snapshot, as [`spread`] does in its `Groups` and in the
-//! [`crate::crowd`].
+//! [`crate::affinity_index`].
 //! Copy [`node_unschedulable`] for a description, [`node_ports`] for what runs. Called by [`super::core`] only.
 
 pub mod balanced_allocation;

@@ -1,12 +1,12 @@
 //! Pods are spread as their `topologySpreadConstraints` say; without any, those of one owner evenly over nodes, and over zones.
 //!
-//! Pure. One of the rules in [`super`]. What constraints count is in [`crate::crowd`]. [`Groups`] is what takes the place of Kubernetes'
+//! Pure. One of the rules in [`super`]. What constraints count is in [`crate::affinity_index`]. [`Groups`] is what takes the place of Kubernetes'
 //! default constraints: pods by their owner, whether a service selects them or not.
 
 use std::collections::HashMap;
 
 use super::{Bearing, Event, NodeIndex, Plugin, PodInfo, Say, Snapshot};
-use crate::crowd::{Crowd, Even};
+use crate::affinity_index::{Crowd, Even};
 
 pub const PLUGIN: Plugin = Plugin {
     name: "PodTopologySpread",

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::assignments::Assignments;
-use super::memories;
+use super::pod_history;
 use super::session::WRITE_TRIES;
 use phalanx_api::Status;
 use phalanx_controllers::nodes::core::is_away;
@@ -175,8 +175,8 @@ impl NodeDeps {
     /// Remembers the loss of a node, and which of its pods went with it.
     async fn remember(&self, node: &str, pods: &[Arc<Pod>]) {
         if let Ok(node) = self.registry.api::<Node>().get_local(None, node).await {
-            let message = memories::of_node(pods.iter().filter(|pod| !is_finished(pod)).count());
-            self.recorder.remember(&node, memories::LOST, &message, COMPONENT);
+            let message = pod_history::of_node(pods.iter().filter(|pod| !is_finished(pod)).count());
+            self.recorder.remember(&node, pod_history::LOST, &message, COMPONENT);
         }
         remember_loss(&self.registry, &self.recorder, pods).await;
     }

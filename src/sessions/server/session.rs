@@ -22,8 +22,8 @@ use tokio_util::codec::{FramedWrite, LengthDelimitedCodec};
 
 use super::assignments::Assignments;
 use super::certificates::certificates;
-use super::memories;
 use super::node::{Standing, Standings, renew};
+use super::pod_history;
 use super::restriction::{NodeRestriction, keeps_nodes_apart};
 use crate::session::{
     ASSIGNMENT_FRAME_BYTES_MAX, ASSIGNMENTS_PATH, AgentEvent, Frame, Request, SESSION_PATH, SessionCall,
@@ -363,7 +363,7 @@ impl Desk {
                 continue;
             }
             let before = own.get(&report.uid);
-            let news = before.map(|pod| (pod, memories::of_report(pod, &report)));
+            let news = before.map(|pod| (pod, pod_history::of_report(pod, &report)));
             let status = serde_json::to_value(&report.status).map_err(Status::internal)?;
             written.push(StatusReport { namespace: report.namespace, name: report.name, uid: report.uid, status });
             places.push((place, news));
@@ -440,8 +440,8 @@ impl Desk {
             Ok(_) => {
                 let on = self.registry.api::<Node>().get_local(None, node).await;
                 let is_cordoned = on.is_ok_and(|on| on.spec.is_some_and(|spec| spec.unschedulable == Some(true)));
-                if let Some(message) = memories::of_end(&pod, is_cordoned) {
-                    self.recorder.remember(&pod, memories::LEFT, &message, "kubelet");
+                if let Some(message) = pod_history::of_end(&pod, is_cordoned) {
+                    self.recorder.remember(&pod, pod_history::LEFT, &message, "kubelet");
                 }
                 Ok(())
             }
@@ -581,8 +581,8 @@ impl Desk {
             if event.reason == "Killing" && event.message.contains("probe") {
                 let pods = self.assignments.pods(node);
                 if let Some(pod) = pods.iter().find(|pod| pod.metadata.uid.as_ref() == Some(&event.uid)) {
-                    let message = memories::of_probe(pod, &event.message);
-                    self.recorder.remember(&**pod, memories::UNHEALTHY, &message, "kubelet");
+                    let message = pod_history::of_probe(pod, &event.message);
+                    self.recorder.remember(&**pod, pod_history::UNHEALTHY, &message, "kubelet");
                 }
             }
             for _ in 0..event.count.clamp(1, EVENT_REPEATS_MAX) {

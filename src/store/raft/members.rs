@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::{Inner, ReplicatedStore, refused};
 use crate::network::{Admin, Answer, Refusal, Request};
-use crate::tries::Tries;
+use crate::retry::Tries;
 use crate::types::{Peer, log_index};
 use crate::{ServerId, StoreError};
 

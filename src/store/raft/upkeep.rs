@@ -16,7 +16,7 @@ use super::succession::Succession;
 use super::{Inner, witness};
 use crate::disk::Room;
 use crate::interval::{self, LOG_BYTES_MIN};
-use crate::thrift::Thrift;
+use crate::reclaim::Thrift;
 use crate::types::log_index;
 use crate::{ElectionTimings, Leadership};
 

@@ -16,9 +16,9 @@ use serde_json::json;
 use tokio::net::UnixListener;
 
 use super::{Drivers, Registered};
-use crate::base::Base;
 use crate::devices::driver::{fields, text};
 use crate::disk::{Assignments, Layout};
+use crate::pod_setup::Base;
 use crate::volumes::tests::Objects;
 use crate::{Agent, AgentConfig, ControlPlane};
 use phalanx_api::{write_number, write_part};

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::nft::{Deletions, NftError, Socket, Table};
-use super::notices::Notices;
+use super::notifications::Notices;
 use super::pods::PodInterfaces;
 use super::policies::PolicyFilter;
 use super::services::ServiceFilter;

@@ -10,12 +10,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
 
 use super::core::spared_at;
-use crate::edge::{Writer, until};
 use crate::index::Index;
 use crate::ownership::key_of;
 use crate::pods::DISRUPTION_TARGET;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Watches, feed};
+use crate::writer::{Writer, until};
 use phalanx_objects::InformerEvent;
 
 pub struct SparedPods {

@@ -10,7 +10,8 @@ use phalanx_actors::{
     AskError as LocalAskError, Exit, Group, Membership, Message, Receive, Rejected, SendError as LocalSendError,
 };
 
-use super::{Door, here::member_path};
+use super::Door;
+use super::local::member_path;
 use crate::{
     ask::{DEADLINE_MAX, Request},
     endpoint::Node,

@@ -148,7 +148,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::scene::{Scene, digest};
+    use crate::fixture::{Scene, digest};
 
     #[tokio::test]
     async fn containerd_may_run_what_is_known_to_be_good_under_the_digest_that_it_has() {

@@ -11,7 +11,7 @@ mod table;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use phalanx_sys::figures::quoted;
+use phalanx_sys::metrics::quoted;
 use serde_json::Value;
 
 use crate::fields::{items, text};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use metrics::{Counter, Gauge, Histogram};
-use phalanx_sys::figures::Figures;
+use phalanx_sys::metrics::Figures;
 
 /// Of one controller.
 pub struct Passes {

@@ -13,13 +13,13 @@ use super::aggregation::{self, Api};
 use super::audit::Record;
 use super::authorize::asked;
 use super::certificates::Client;
-use super::lasting::Shown;
-use super::past::{self, Past};
+use super::history::{self, Past};
+use super::long_running::Shown;
 use super::proxy::{self, Asked};
 use super::request::{Query, ResourceRequest, Verb};
 use super::routes::Gate;
 use super::user::User;
-use super::{carried, connect, logs, metrics, protobuf, resources, respond, reviews, watch};
+use super::{connect, connect_admission, logs, metrics, protobuf, resources, respond, reviews, watch};
 use phalanx_api::Status;
 use phalanx_objects::Registry;
 
@@ -42,8 +42,8 @@ impl Granted {
     pub async fn of_the_past(self, past: Past) -> Result<Response, Status> {
         let Granted { gate, registry, user, wanted, query, head, .. } = self;
         let _permit = gate.place(&user, &asked(&wanted, &wanted.name)).await?;
-        let since = Box::pin(past::since(&gate, &user, &wanted)).await?;
-        Box::pin(past::serve(&registry, &wanted, past, since, &head.headers, &query)).await
+        let since = Box::pin(history::since(&gate, &user, &wanted)).await?;
+        Box::pin(history::serve(&registry, &wanted, past, since, &head.headers, &query)).await
     }
 
     pub async fn by_others(self, api: &Api) -> Result<Response, Status> {
@@ -73,12 +73,13 @@ impl Granted {
         }
         if wanted.subresource == proxy::SUBRESOURCE {
             let permit = gate.place_or_stream(&user, &wanted, shown, !proxy::is_for_kubelet(&wanted)).await?;
-            Box::pin(carried::proxied(&registry, &wanted, proxy::path_behind(&wanted, head.uri.path()))).await?;
+            Box::pin(connect_admission::proxied(&registry, &wanted, proxy::path_behind(&wanted, head.uri.path())))
+                .await?;
             let asked = Asked { head, body, client, permit };
             return Box::pin(proxy::serve(gate, wanted, asked)).await.map(protobuf::keep);
         }
         let permit = gate.stream(&user, shown).await?;
-        Box::pin(carried::connection(&registry, &wanted, &query)).await?;
+        Box::pin(connect_admission::connection(&registry, &wanted, &query)).await?;
         Box::pin(connect::serve(gate, wanted, &mut head, &query, permit)).await
     }
 

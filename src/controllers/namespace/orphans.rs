@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures::stream::{once, pending};
 use futures::{FutureExt, StreamExt};
 
-use crate::edge::Writer;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
+use crate::writer::Writer;
 
 /// Not at once: when a leader begins, others have been waiting for it, and this has not.
 const LOOK_AFTER: Duration = Duration::from_secs(10);

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::cached::Decoded;
 use super::followed::{Change, Followed};
-use super::kept::Decoded;
 use super::typed::{ApiObject, Model, model};
 use super::{Registry, codec};
 use phalanx_api::Kind;

@@ -6,11 +6,11 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use nix::errno::Errno;
 
-use super::living::Known;
+use super::inventory::Known;
 use super::netlink::{Link, Netlink, Route, Sources, is};
 use super::nodes::{self, Ways};
 use super::{Adopted, BRIDGED, Doing, FORWARDING, FORWARDING_V6, NetworkError, Node, filter, names};
-use crate::keeper::Found;
+use crate::drift::Found;
 
 /// Settings of a pod's interface, as [`open_link`] makes them.
 const OF_LINKS: &str = "/proc/sys/net/ipv4/conf";

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use metrics::{Counter, Histogram};
-use phalanx_sys::figures::Figures;
+use phalanx_sys::metrics::Figures;
 
 use super::Agent;
 use super::container::Part;

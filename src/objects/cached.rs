@@ -17,7 +17,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, RwLock};
 
-use super::ahead::OBJECTS_MAX;
+use super::warm_cache::OBJECTS_MAX;
 use phalanx_store::KeyValue;
 
 /// Of many objects so many stay decoded because somebody has looked at them lately.
