@@ -120,7 +120,7 @@ async fn run() {
         let (mut tells, mut grams) = (drain(&mut controls), drain(&mut datagrams));
         let lost = sent - grams.len();
         assert_eq!((tells.len(), asks.len()), (sent, sent), "no control tell and no ask is lost");
-        let figures = [&mut tells, &mut asks, &mut grams].map(|nanos| Figures::of(nanos));
+        let figures = [&mut tells, &mut asks, &mut grams].map(|nanos| Metrics::of(nanos));
         println!(
             "{name:<26}{:>9.0}  {:>26}  {:>26}  {:>26}  {lost:>4}/{sent}",
             per_second / 1e6,
@@ -155,9 +155,9 @@ async fn run() {
 }
 
 /// Median, 99th percentile and longest, in milliseconds.
-struct Figures(f64, f64, f64);
+struct Metrics(f64, f64, f64);
 
-impl Figures {
+impl Metrics {
     fn of(nanos: &mut [u64]) -> Self {
         nanos.sort_unstable();
         let at = |share: f64| nanos[((nanos.len() - 1) as f64 * share) as usize] as f64 / 1e6;

@@ -9,13 +9,13 @@
 // the binary, the tests and the benchmarks: it keeps its paths and may change inside.
 #[doc(hidden)]
 pub mod cli;
+mod compat;
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use compat::{api, cluster, control, network, registry, scheduler};
 pub use k8s_openapi;
 pub use kube;
-#[doc(hidden)]
-pub use phalanx_api as api;
-#[doc(hidden)]
-pub use phalanx_cluster as cluster;
 #[doc(hidden)]
 pub use phalanx_controllers as controllers;
 #[doc(hidden)]
@@ -24,16 +24,12 @@ pub use phalanx_gateway as gateway;
 #[doc(hidden)]
 pub use phalanx_image as image;
 #[doc(hidden)]
-pub use phalanx_network as network;
-#[doc(hidden)]
 pub use phalanx_node as node;
 #[doc(hidden)]
 pub use phalanx_objects as objects;
 #[cfg(target_os = "linux")]
 #[doc(hidden)]
 pub use phalanx_rootless as rootless;
-#[doc(hidden)]
-pub use phalanx_scheduler as scheduler;
 #[doc(hidden)]
 pub use phalanx_security as security;
 #[doc(hidden)]

@@ -13,6 +13,8 @@ use phalanx::{Cluster, ClusterError, LogOptions, TaskContext, WatchEvent};
 
 #[path = "embedded/helm.rs"]
 mod helm;
+#[path = "embedded/released.rs"]
+mod released;
 #[path = "embedded/types.rs"]
 mod types;
 #[path = "embedded/why.rs"]

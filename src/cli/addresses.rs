@@ -9,9 +9,9 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, getpid};
 
 use super::CliError;
-use crate::cluster::addresses::{API_PORT, Advertised, ApiEndpoint, TRANSPORT_PORT, parse_san};
-use crate::cluster::layout::NodeDir;
 use crate::runtime::proc;
+use phalanx_cluster::addresses::{API_PORT, Advertised, ApiEndpoint, TRANSPORT_PORT, parse_san};
+use phalanx_cluster::layout::NodeDir;
 
 /// The value that takes back what an earlier start was given.
 const NONE: &str = "none";

@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::server::{MemberArgs, ServerPart, run_member};
 use super::{CliError, Global};
-use crate::security::TokenRole;
+use phalanx_security::TokenRole;
 
 /// Runs one agent of a cluster in this process. `--dir` is this node's own directory.
 #[derive(Args, Clone, Debug)]

@@ -19,7 +19,7 @@ use super::replace::Removal;
 use super::takeover::take_over;
 use super::text::{self, query};
 use super::{CliError, Global, last_applied, refusal, replace};
-use crate::api::patch::three_way::{self, LAST_APPLIED};
+use phalanx_api::patch::three_way::{self, LAST_APPLIED};
 
 /// Who owns the fields that are applied, if nobody else is named.
 const FIELD_MANAGER: &str = "phalanx-client-side-apply";

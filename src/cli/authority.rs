@@ -14,8 +14,8 @@ use super::progress::Progress;
 use super::token::servers;
 use super::up::Interrupts;
 use super::{CliError, Global};
-use crate::cluster::admin::{self, AdminError, AdminRequest};
-use crate::cluster::layout::NodeDir;
+use phalanx_cluster::admin::{self, AdminError, AdminRequest};
+use phalanx_cluster::layout::NodeDir;
 
 /// Between two looks at who is not ready yet.
 const LOOK_EVERY: Duration = Duration::from_millis(200);

@@ -8,7 +8,7 @@ use super::discovery::{Resource, Resources, select_each};
 use super::manifest::Filename;
 use super::outcome::{Outcomes, Trial, place};
 use super::{CliError, Global, text};
-use crate::api::patch::three_way;
+use phalanx_api::patch::three_way;
 
 /// Makes an autoscaler for a workload.
 #[derive(Args, Clone, Debug)]
@@ -117,7 +117,7 @@ fn autoscaler(resource: &Resource, object: &Value, args: &AutoscaleArgs) -> Resu
 fn aim(name: &str, target: &str) -> Result<Value, CliError> {
     match target.strip_suffix('%').map(str::parse::<u32>) {
         Some(Ok(percent)) if percent > 0 => Ok(json!({"type": "Utilization", "averageUtilization": percent})),
-        None if crate::api::quantity::Quantity::parse(target).is_ok() => {
+        None if phalanx_api::quantity::Quantity::parse(target).is_ok() => {
             Ok(json!({"type": "AverageValue", "averageValue": target}))
         }
         _ => Err(CliError::new(format!("invalid --{name}: {target}: expected a share such as 80%, or a quantity"))),

@@ -10,11 +10,11 @@ use serde_json::json;
 use super::error::{print, println, warn};
 use super::token::servers;
 use super::{CliError, Global};
-use crate::cluster::admin::{self, AdminRequest};
-use crate::cluster::backup::{self, Begun, Left, Living, Place};
-use crate::cluster::layout::{ClusterDir, NodeDir};
-use crate::cluster::member::MemberError;
-use crate::security::renewal::{Clock, system_clock};
+use phalanx_cluster::admin::{self, AdminRequest};
+use phalanx_cluster::backup::{self, Begun, Left, Living, Place};
+use phalanx_cluster::layout::{ClusterDir, NodeDir};
+use phalanx_cluster::member::MemberError;
+use phalanx_security::renewal::{Clock, system_clock};
 
 /// Keys that are named of those whose fate is not known; of more it is said how many.
 const KEYS_NAMED_MAX: usize = 20;

@@ -34,8 +34,8 @@ use super::failover::{NAMESPACE, PORT, any, clients, leader, workload, write};
 use super::progress::Progress;
 use super::up::Interrupts;
 use super::{CliError, Global, text};
-use crate::cluster::local::{LocalCluster, UpOptions, UpProgress};
-use crate::cluster::processes;
+use phalanx_cluster::launcher::processes;
+use phalanx_cluster::launcher::{LocalCluster, UpOptions, UpProgress};
 
 /// A recovery that takes longer ends the benchmark as failed.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(60);

@@ -5,8 +5,8 @@ use serde_json::json;
 
 use super::error::{println, warn};
 use super::{CliError, Global};
-use crate::cluster::admin::AdminRequest;
-use crate::cluster::local::LocalCluster;
+use phalanx_cluster::admin::AdminRequest;
+use phalanx_cluster::launcher::LocalCluster;
 
 /// Does harm to a cluster made by `up`.
 #[derive(Args, Clone, Debug)]

@@ -46,12 +46,12 @@ pub use self::watch::{BOOKMARKS, Pieces, Watch};
 use super::reach::Warnings;
 use super::text::{query, str_at};
 use super::{CliError, Global, error, past};
-pub use crate::api::patch::{APPLY_PATCH, JSON_PATCH, MERGE_PATCH, STRATEGIC_MERGE_PATCH as STRATEGIC_PATCH};
-use crate::cluster::kubeconfig::{self, Merged};
-use crate::cluster::layout::NodeDir;
-use crate::security::join::MemberRecord;
-use crate::security::renewal::{Life, now_s, system_clock};
-use crate::security::{certificate_life, certificates, ended_advice};
+pub use phalanx_api::patch::{APPLY_PATCH, JSON_PATCH, MERGE_PATCH, STRATEGIC_MERGE_PATCH as STRATEGIC_PATCH};
+use phalanx_cluster::kubeconfig::{self, Merged};
+use phalanx_cluster::layout::NodeDir;
+use phalanx_security::join::MemberRecord;
+use phalanx_security::renewal::{Life, now_s, system_clock};
+use phalanx_security::{certificate_life, certificates, ended_advice};
 
 /// A server that does not accept a connection for this long is taken as gone.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
@@ -727,7 +727,7 @@ contexts: [{name: mine, context: {cluster: here, user: eve}}]
 clusters: [{name: here, cluster: {server: 'https://h:1'}}, {name: there, cluster: {certificate-authority: /nowhere/ca.crt}}]
 users: [{name: eve, user: {client-certificate: /nowhere/eve.crt, client-key: /nowhere/eve.key}}]
 ";
-        let mut config = crate::cluster::kubeconfig::parse(text).expect("a kubeconfig");
+        let mut config = phalanx_cluster::kubeconfig::parse(text).expect("a kubeconfig");
         let missing = |config: &Kubeconfig| look_for_files(config).expect_err("missing").to_string();
         let said = missing(&config);
         assert!(said.starts_with("unable to read client-cert /nowhere/eve.crt for eve: "), "{said}");
@@ -740,11 +740,11 @@ users: [{name: eve, user: {client-certificate: /nowhere/eve.crt, client-key: /no
 
     #[test]
     fn the_life_of_the_present_users_certificate_is_known_before_anybody_is_asked() {
-        let ca = crate::security::Authority::create("c").expect("an authority");
+        let ca = phalanx_security::Authority::create("c").expect("an authority");
         let identity = ca.issue_client("u", &["g".into()]).expect("a client");
         let (cluster, server) = ("c", "https://h:1");
-        let config = crate::security::Kubeconfig { cluster, server, ca_pem: ca.cert_pem(), identity: &identity };
-        let mut config = Kubeconfig::from_yaml(&crate::security::render_kubeconfig(&config)).expect("kubeconfig");
+        let config = phalanx_security::Kubeconfig { cluster, server, ca_pem: ca.cert_pem(), identity: &identity };
+        let mut config = Kubeconfig::from_yaml(&phalanx_security::render_kubeconfig(&config)).expect("kubeconfig");
         assert_eq!((client_life(&config), missing_user(&config)), (identity.life().ok(), None));
         let user = std::mem::replace(&mut config.auth_infos[0].name, "other".to_owned());
         assert_eq!(missing_user(&config).map(|(_, missing)| missing), Some(&*user));

@@ -17,8 +17,8 @@ use super::outcome::{self, Outcomes, Trial};
 use super::progress::Progress;
 use super::text::{self, query, str_at};
 use super::{CliError, Global, Output, raw};
-use crate::api::patch::three_way;
 use made::Made;
+use phalanx_api::patch::three_way;
 
 /// Creates what a manifest says, or an object from flags; fails where it exists.
 #[derive(Args, Clone, Debug)]

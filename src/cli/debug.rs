@@ -21,7 +21,7 @@ use super::run::{once, pairs, print_log, variables};
 use super::session::{self, Wanted};
 use super::text::query;
 use super::{CliError, Global, manifest, outcome, text};
-use crate::api::{generate_name, yaml};
+use phalanx_api::{generate_name, yaml};
 
 /// What of a container is not up to `--custom`, since flags say it, or since it makes no sense here.
 const NOT_CUSTOM: [&str; 5] = ["name", "command", "image", "lifecycle", "volumeDevices"];

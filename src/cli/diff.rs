@@ -18,7 +18,7 @@ use super::outcome::{Outcomes, Trial};
 use super::replace::Removal;
 use super::rollback::{Hidden, everything, objects};
 use super::{CliError, Global, past, prune, text};
-use crate::api::patch::three_way::LAST_APPLIED;
+use phalanx_api::patch::three_way::LAST_APPLIED;
 
 /// Exit code of a diff that failed; 1 says that something differs.
 const EXIT_FAILED: u8 = 2;

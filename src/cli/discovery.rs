@@ -9,8 +9,8 @@ use serde_json::Value;
 use super::CliError;
 use super::client::{ApiClient, Payload};
 use super::text::{self, query};
-use crate::api::LabelSelector;
-use crate::api::kinds::{group_version, in_group, parse_group_version};
+use phalanx_api::LabelSelector;
+use phalanx_api::kinds::{group_version, in_group, parse_group_version};
 
 /// One served resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -9,8 +9,8 @@ use super::error::warn;
 use super::progress::Progress;
 use super::up::Interrupts;
 use super::{CliError, Global, text};
-use crate::cluster::local::{Ended, LocalCluster};
-use crate::node::Ending;
+use phalanx_cluster::launcher::{Ended, LocalCluster};
+use phalanx_node::Ending;
 
 /// As many pods are named while they end; of more it is said how many.
 const PODS_NAMED_MAX: usize = 3;

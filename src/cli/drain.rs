@@ -17,8 +17,8 @@ use super::progress::Progress;
 use super::text::{self, list_at, query, str_at};
 use super::wait::{Wanted, until};
 use super::{CliError, Global};
-use crate::api::kinds::pod_has_ended;
-use crate::api::meta::{self, MIRROR};
+use phalanx_api::kinds::pod_has_ended;
+use phalanx_api::meta::{self, MIRROR};
 
 /// How long to wait after an eviction that a disruption budget refused (kubectl's).
 const RETRY_AFTER: Duration = Duration::from_secs(5);

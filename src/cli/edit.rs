@@ -14,8 +14,8 @@ use super::error::{complain, print, println, warn};
 use super::manifest::{self, Filename};
 use super::outcome::{self, Trial};
 use super::{CliError, Global, text};
-use crate::api::patch::three_way;
-use crate::api::yaml;
+use phalanx_api::patch::three_way;
+use phalanx_api::yaml;
 
 const HELP: &str = "# Please edit the object below. Lines beginning with a '#' will be ignored,
 # and an empty file will abort the edit. If it is invalid, it is opened again, with the reason.

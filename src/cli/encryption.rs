@@ -8,8 +8,8 @@ use serde_json::Value;
 use super::error::{print, println};
 use super::token::servers;
 use super::{CliError, Global, text};
-use crate::cluster::admin::{self, AdminRequest};
-use crate::cluster::status::unreadable;
+use phalanx_cluster::admin::status::unreadable;
+use phalanx_cluster::admin::{self, AdminRequest};
 
 /// Names that are shown of what cannot be read; of more it is said how many.
 const NAMES_MAX: usize = 20;

@@ -9,7 +9,7 @@ use super::manifest::Filename;
 use super::outcome::{Outcomes, Trial, override_with, place, pod_spec_path};
 use super::text::{self, list_at};
 use super::{CliError, Global, run::pairs};
-use crate::api::patch::three_way;
+use phalanx_api::patch::three_way;
 
 /// Makes a Service for a workload, a pod, or another Service.
 #[derive(Args, Clone, Debug)]

@@ -16,7 +16,7 @@ use clap::{Args, ValueEnum};
 
 use super::reach::Reach;
 use super::template::{FORMATS, Template};
-use crate::cluster::layout::{ClusterDir, NodeDir};
+use phalanx_cluster::layout::{ClusterDir, NodeDir};
 
 /// The form of an answer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]

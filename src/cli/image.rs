@@ -13,8 +13,8 @@ use super::columns::align;
 use super::error::{draws, print};
 use super::progress::Progress;
 use super::{CliError, Global, Output, text};
-use crate::cluster::layout::images;
-use crate::image::{
+use phalanx_cluster::layout::images;
+use phalanx_image::{
     Credentials, Image, ImageService, ImageStore, Meter, PullPolicy, PullRequest, Settings, full_name, layout, load,
 };
 

@@ -6,8 +6,8 @@ use phalanx_sys::of_another_user;
 use super::client::elsewhere;
 use super::error::print;
 use super::{CliError, Global};
-use crate::cluster::layout::{ClusterDir, NodeDir};
-use crate::cluster::local::LocalCluster;
+use phalanx_cluster::launcher::LocalCluster;
+use phalanx_cluster::layout::{ClusterDir, NodeDir};
 
 /// Prints how to reach the cluster, for kubectl and other clients.
 #[derive(Args, Clone, Debug)]

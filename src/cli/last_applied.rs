@@ -13,7 +13,7 @@ use super::error::{println, warn};
 use super::manifest::{Filename, Intent};
 use super::outcome::{Outcomes, Trial};
 use super::{CliError, Global, Output, text};
-use crate::api::patch::three_way::{self, LAST_APPLIED};
+use phalanx_api::patch::three_way::{self, LAST_APPLIED};
 
 /// What else there is to do with what was applied.
 #[derive(Subcommand, Clone, Debug)]

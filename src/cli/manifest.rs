@@ -14,7 +14,7 @@ use super::client::ApiClient;
 use super::discovery::{Resource, Resources, Target, selector};
 use super::text::{name, str_at};
 use super::{CliError, Global, fetch, kustomize, refusal};
-use crate::api::yaml::{self, YamlError};
+use phalanx_api::yaml::{self, YamlError};
 
 /// Files that a directory is searched for.
 const EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];

@@ -113,10 +113,10 @@ use tracing_subscriber::Layer as _;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::cluster::containers::DefaultRuntime;
-use crate::cluster::layout::NodeDir;
 pub use error::CliError;
 pub use global::{Global, Output};
+use phalanx_cluster::layout::NodeDir;
+use phalanx_cluster::member::containers::DefaultRuntime;
 
 /// Kubernetes on the outside, Erlang/OTP on the inside, one binary.
 #[derive(Parser, Debug)]
@@ -403,7 +403,7 @@ pub fn main() -> ExitCode {
     if let Some(make) = cli.command.joins_pods() {
         // Before there are threads: the kernel demands that. Nodes say why their pods are not isolated.
         let dir = cli.command.directory(&cli.global);
-        if let Err(why) = crate::rootless::enter(&crate::cluster::layout::pod_host(&dir), make) {
+        if let Err(why) = phalanx_rootless::enter(&phalanx_cluster::layout::pod_host(&dir), make) {
             tracing::info!(why, "this user cannot have a network for pods");
         }
     }

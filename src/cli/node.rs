@@ -6,10 +6,10 @@ use serde_json::json;
 use super::client::ApiClient;
 use super::error::{println, warn};
 use super::{CliError, Global};
-use crate::cluster::admin::{self, AdminRequest};
-use crate::cluster::layout::NodeDir;
-use crate::cluster::local::LocalCluster;
-use crate::cluster::membership::check_name;
+use phalanx_cluster::admin::{self, AdminRequest};
+use phalanx_cluster::launcher::LocalCluster;
+use phalanx_cluster::layout::NodeDir;
+use phalanx_cluster::membership::check_name;
 
 /// Takes nodes out of the cluster for good.
 #[derive(Args, Clone, Debug)]
@@ -75,9 +75,9 @@ pub async fn run(args: NodeArgs, global: &Global) -> Result<(), CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::layout::{FORMAT, NodeFile};
-    use crate::network::ClusterNetwork;
-    use crate::security::join::MemberRecord;
+    use phalanx_cluster::layout::{FORMAT, NodeFile};
+    use phalanx_network::ClusterNetwork;
+    use phalanx_security::join::MemberRecord;
 
     #[tokio::test]
     async fn on_the_machine_of_an_agent_the_kubeconfig_says_who_is_asked() {

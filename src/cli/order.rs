@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::CliError;
 use super::template::field_path;
-use crate::api::quantity::Quantity;
+use phalanx_api::quantity::Quantity;
 
 /// Sorts by the field at a JSONPath; `object` says where an item has its object.
 ///

@@ -14,7 +14,7 @@ use super::patch::Form;
 use super::progress::Progress;
 use super::text::{self, query};
 use super::{CliError, Global, Output, refusal};
-use crate::api::{Kinds, Patch, Status, apply_patch, parse_patch, yaml};
+use phalanx_api::{Kinds, Patch, Status, apply_patch, parse_patch, yaml};
 
 /// Whether it is done, or only said.
 #[derive(Args, Clone, Copy, Debug, Default)]

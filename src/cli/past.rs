@@ -7,10 +7,10 @@ use phalanx_sys::percent;
 use serde_json::{Map, Value, json};
 
 use super::{CliError, text};
-use crate::api::service::{BALANCED, BALANCED_BY, is_headless};
-use crate::controllers::autoscaler::COMPONENT as AUTOSCALER;
-use crate::controllers::serviceaccounts::SECRET_TYPE;
-use crate::scheduler::volumes::MADE;
+use phalanx_api::service::{BALANCED, BALANCED_BY, is_headless};
+use phalanx_controllers::autoscaler::COMPONENT as AUTOSCALER;
+use phalanx_controllers::serviceaccounts::SECRET_TYPE;
+use phalanx_scheduler::volumes::MADE;
 
 const AT: &str = "/phalanx/v1/at/";
 const HISTORY: &str = "/phalanx/v1/history";

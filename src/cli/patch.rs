@@ -8,7 +8,7 @@ use super::discovery::{Resources, select_each};
 use super::manifest::{self, DryRun, Filename};
 use super::outcome::{Outcomes, Trial, patched};
 use super::{CliError, Global, text};
-use crate::api::yaml;
+use phalanx_api::yaml;
 
 /// The form of a patch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]

@@ -17,7 +17,7 @@ use super::progress::Progress;
 use super::text;
 use super::wait::{Wanted, until};
 use super::{CliError, Global, Output};
-use crate::api::patch::three_way::LAST_APPLIED;
+use phalanx_api::patch::three_way::LAST_APPLIED;
 
 /// What may go, in this order.
 const KINDS: [&str; 16] = [

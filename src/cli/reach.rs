@@ -369,7 +369,7 @@ impl Reach {
 mod tests {
     use super::*;
     use crate::cli::line;
-    use crate::cluster::kubeconfig;
+    use phalanx_cluster::kubeconfig;
 
     const FILE: &str = "
 current-context: mine

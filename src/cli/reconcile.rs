@@ -11,9 +11,9 @@ use super::manifest::{Document, DryRun, Filename, Intent, at};
 use super::outcome::{Outcomes, Trial};
 use super::text::{list_at, str_at};
 use super::{CliError, Global};
-use crate::api::rbac::defaults::{AUTO_UPDATE, updated};
-use crate::api::rbac::{GROUP, PolicyRule, missing};
-use crate::api::{Kinds, meta, set_defaults};
+use phalanx_api::rbac::defaults::{AUTO_UPDATE, updated};
+use phalanx_api::rbac::{GROUP, PolicyRule, missing};
+use phalanx_api::{Kinds, meta, set_defaults};
 
 /// How often it is tried anew when somebody else writes at the same time.
 const TRIES: u32 = 3;

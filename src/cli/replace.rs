@@ -14,7 +14,7 @@ use super::outcome::{Outcomes, Trial};
 use super::progress::Progress;
 use super::text::{self, query};
 use super::{CliError, Global, delete, raw};
-use crate::api::patch::three_way;
+use phalanx_api::patch::three_way;
 
 /// How often an object is read again that somebody else changed before it was replaced.
 const TRIES: u32 = 3;

@@ -14,7 +14,7 @@ use super::manifest::DryRun;
 use super::outcome::{self, Outcomes, Trial};
 use super::progress::Progress;
 use super::{CliError, Global, text};
-use crate::api::patch::three_way;
+use phalanx_api::patch::three_way;
 
 /// What happens when a container ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -15,20 +15,20 @@ use super::error::print;
 use super::up::Interrupts;
 use super::votes::{self, ServerCommand};
 use super::{CliError, Global};
-use crate::cluster::addresses::{Advertised, ApiEndpoint, is_of_another_machine};
-use crate::cluster::containers::{CniDirs, Containers, DefaultRuntime};
-use crate::cluster::layout::NodeDir;
-use crate::cluster::member::{Member, MemberConfig, MemberError};
-use crate::cluster::pod_paths::PodPathArgs;
-use crate::cluster::witness::Witness;
-use crate::network::ClusterNetwork;
-use crate::network::ingress::IngressPorts;
-use crate::network::load_balancer::AddressPool;
-use crate::node::eviction::{self, thresholds, thresholds::ThresholdError};
-use crate::security::join::MemberRecord;
-use crate::security::renewal::system_clock;
-use crate::security::{JoinToken, TokenRole};
-use crate::store::ROUND_TRIP_MS_MAX;
+use phalanx_cluster::addresses::{Advertised, ApiEndpoint, is_of_another_machine};
+use phalanx_cluster::layout::NodeDir;
+use phalanx_cluster::member::containers::{CniDirs, Containers, DefaultRuntime};
+use phalanx_cluster::member::pod_paths::PodPathArgs;
+use phalanx_cluster::member::witness::Witness;
+use phalanx_cluster::member::{Member, MemberConfig, MemberError};
+use phalanx_network::ClusterNetwork;
+use phalanx_network::ingress::IngressPorts;
+use phalanx_network::load_balancer::AddressPool;
+use phalanx_node::eviction::{self, thresholds, thresholds::ThresholdError};
+use phalanx_security::join::MemberRecord;
+use phalanx_security::renewal::system_clock;
+use phalanx_security::{JoinToken, TokenRole};
+use phalanx_store::ROUND_TRIP_MS_MAX;
 
 /// Runs one server of a cluster in this process. `--dir` is this node's own directory.
 #[derive(Args, Clone, Debug)]
@@ -444,7 +444,7 @@ mod tests {
     use clap::FromArgMatches;
 
     use super::*;
-    use crate::cluster::layout::{FORMAT, NodeFile};
+    use phalanx_cluster::layout::{FORMAT, NodeFile};
 
     fn named(line: &[&str], dir: &NodeDir) -> Result<String, String> {
         let matches = MemberArgs::augment_args(clap::Command::new("agent")).get_matches_from(line);

@@ -197,7 +197,7 @@ mod tests {
 
     #[test]
     fn the_end_of_a_command_is_its_exit_code_or_why_it_never_ran() {
-        use crate::api::Status;
+        use phalanx_api::Status;
         let of = |status: Status| exit_code(&serde_json::to_value(status).expect("JSON"));
         assert_eq!(of(Status::of_exit_code(0)).expect("ended"), 0);
         assert_eq!(of(Status::of_exit_code(7)).expect("ended"), 7);

@@ -337,7 +337,7 @@ fn quantities(pairs: &[String]) -> Result<Value, CliError> {
     let mut map = Map::new();
     for pair in pairs {
         let quantity = pair.split_once('=').filter(|(name, _)| !name.is_empty());
-        let quantity = quantity.filter(|(_, value)| crate::api::quantity::Quantity::parse(value).is_ok());
+        let quantity = quantity.filter(|(_, value)| phalanx_api::quantity::Quantity::parse(value).is_ok());
         let Some((name, value)) = quantity else {
             return Err(CliError::new(format!("\"{pair}\": expected NAME=QUANTITY, such as cpu=200m or memory=512Mi")));
         };

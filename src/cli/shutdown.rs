@@ -5,10 +5,10 @@ use serde_json::Value;
 
 use super::error::{println, warn};
 use super::{CliError, Global, text};
-use crate::cluster::admin::{self, AdminRequest};
-use crate::cluster::layout::NodeDir;
-use crate::cluster::local::LocalCluster;
-use crate::node::ShutdownGrace;
+use phalanx_cluster::admin::{self, AdminRequest};
+use phalanx_cluster::launcher::LocalCluster;
+use phalanx_cluster::layout::NodeDir;
+use phalanx_node::ShutdownGrace;
 
 /// Ends the pods of this machine in order, before it is switched off: ordinary ones first, then critical ones. They are replaced elsewhere,
 /// and no new ones come until the node starts anew.

@@ -11,10 +11,10 @@ use serde_json::Value;
 use super::error::{print, println};
 use super::tree::Source;
 use super::{CliError, Global};
-use crate::cluster::admin::{self, AdminError, AdminRequest};
-use crate::cluster::layout::NodeDir;
-use crate::cluster::local::LocalCluster;
-use crate::cluster::status::{advice, can_write, is_missed, silent};
+use phalanx_cluster::admin::status::{advice, can_write, is_missed, silent};
+use phalanx_cluster::admin::{self, AdminError, AdminRequest};
+use phalanx_cluster::launcher::LocalCluster;
+use phalanx_cluster::layout::NodeDir;
 
 /// Shows the nodes of the cluster, its leader, and their leases. Fails when a node does not answer.
 #[derive(Args, Clone, Debug)]
@@ -198,9 +198,9 @@ fn render(status: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::layout::{FORMAT, NodeFile};
-    use crate::network::ClusterNetwork;
-    use crate::security::join::MemberRecord;
+    use phalanx_cluster::layout::{FORMAT, NodeFile};
+    use phalanx_network::ClusterNetwork;
+    use phalanx_security::join::MemberRecord;
     use serde_json::json;
 
     #[test]

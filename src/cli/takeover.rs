@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::CliError;
 use super::client::{APPLY_PATCH, ApiClient, JSON, JSON_PATCH, Payload};
 use super::text::{list_at, query, str_at};
-use crate::api::patch::three_way::LAST_APPLIED;
+use phalanx_api::patch::three_way::LAST_APPLIED;
 
 /// Who owns the annotation from then on, so that a client can go back to applying by itself (kubectl's name).
 const KEEPER: &str = "kubectl-last-applied";

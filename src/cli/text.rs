@@ -12,8 +12,8 @@ pub use phalanx_why::text::{
 use serde_json::{Map, Value};
 
 use super::CliError;
-use crate::api::quantity;
-pub use crate::api::quantity::human_duration;
+use phalanx_api::quantity;
+pub use phalanx_api::quantity::human_duration;
 
 /// What kubectl prints for what is not known.
 pub const UNKNOWN: &str = "<unknown>";

@@ -6,11 +6,11 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use super::error::{println, warn};
 use super::{CliError, Global};
-use crate::cluster::admin::{self, AdminRequest};
-use crate::cluster::layout::NodeDir;
-use crate::cluster::local::LocalCluster;
-use crate::security::join::MemberRecord;
-use crate::security::{JoinToken, TOKEN_TTL_HOURS_DEFAULT, TokenRole};
+use phalanx_cluster::admin::{self, AdminRequest};
+use phalanx_cluster::launcher::LocalCluster;
+use phalanx_cluster::layout::NodeDir;
+use phalanx_security::join::MemberRecord;
+use phalanx_security::{JoinToken, TOKEN_TTL_HOURS_DEFAULT, TokenRole};
 
 /// Makes tokens with which machines join the cluster.
 #[derive(Args, Clone, Debug)]

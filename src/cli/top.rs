@@ -12,7 +12,7 @@ use super::error::{print, warn};
 use super::progress::Progress;
 use super::text::{self, UNKNOWN};
 use super::{CliError, Global, Output};
-use crate::api::quantity::Quantity;
+use phalanx_api::quantity::Quantity;
 
 pub(super) const METRICS: &str = "/apis/metrics.k8s.io/v1beta1";
 

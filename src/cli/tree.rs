@@ -16,8 +16,8 @@ use super::error::{draws, print};
 use super::progress::Progress;
 use super::text::{self, human_duration, query};
 use super::{CliError, Global, Output};
-use crate::cluster::admin::AdminRequest;
-use crate::cluster::local::LocalCluster;
+use phalanx_cluster::admin::AdminRequest;
+use phalanx_cluster::launcher::LocalCluster;
 
 /// How often `--watch` looks.
 const WATCH_PERIOD: Duration = Duration::from_secs(1);

@@ -8,12 +8,12 @@ use serde_json::json;
 use super::error::{complain, print, warn};
 use super::server::RangeArgs;
 use super::{CliError, Global, simulate, text, traces};
-use crate::cluster::containers::DefaultRuntime;
-use crate::cluster::layout::{ClusterDir, NodeDir};
-use crate::cluster::local::{LocalCluster, UpOptions, UpProgress};
-use crate::cluster::status::unisolated;
-use crate::network::ingress::IngressPorts;
-use crate::network::load_balancer::AddressPool;
+use phalanx_cluster::admin::status::unisolated;
+use phalanx_cluster::launcher::{LocalCluster, UpOptions, UpProgress};
+use phalanx_cluster::layout::{ClusterDir, NodeDir};
+use phalanx_cluster::member::containers::DefaultRuntime;
+use phalanx_network::ingress::IngressPorts;
+use phalanx_network::load_balancer::AddressPool;
 
 /// Starts a whole cluster of separate processes on this machine.
 #[derive(Args, Clone, Debug)]

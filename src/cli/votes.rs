@@ -6,7 +6,7 @@ use super::error::println;
 use super::node::{self, NodeArgs, NodeCommand};
 use super::token::servers;
 use super::{CliError, Global};
-use crate::cluster::admin::{self, AdminRequest};
+use phalanx_cluster::admin::{self, AdminRequest};
 
 /// What to do with a server that is there. Run it where another server runs.
 #[derive(Subcommand, Clone, Debug)]

@@ -14,7 +14,7 @@ use super::progress::Progress;
 use super::template::field_path;
 use super::text::{self, list_at, query, str_at};
 use super::{CliError, Global};
-use crate::api::custom::JsonPath;
+use phalanx_api::custom::JsonPath;
 
 /// Waits until objects are as wanted.
 #[derive(Args, Clone, Debug)]

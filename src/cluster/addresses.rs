@@ -18,7 +18,6 @@ use phalanx_security::join::MemberRecord;
 use rustls::pki_types::DnsName;
 use serde::{Deserialize, Serialize};
 
-use super::addresses::ports;
 use super::layout::{self, LayoutError, NodeDir};
 use super::member::MemberConfig;
 use super::member::identity::NodeIdentity;

@@ -28,9 +28,8 @@ use super::addresses::ports;
 use super::admin::ANSWER_DEADLINE;
 use super::admin::status::{NodeAnswer, merge};
 use super::api_server::shared_address::Sockets;
-use super::api_server::{logs, streams};
 use super::failover::fencing;
-use super::member::metrics::FiguresRequest;
+use super::member::metrics::MetricsRequest;
 use super::member::server::Server;
 use super::member::{MemberError, Shared};
 use super::membership::removal::Removal;
@@ -447,7 +446,7 @@ impl NodeAccess for View {
     }
 
     async fn figures(&self, node: &str) -> Result<String, Status> {
-        let asked = self.transport.ask(node, MEMBERSHIP_PATH, &FiguresRequest, USAGE_DEADLINE);
+        let asked = self.transport.ask(node, MEMBERSHIP_PATH, &MetricsRequest, USAGE_DEADLINE);
         asked.await.map_err(|error| unreachable(node, &error))
     }
 

@@ -22,9 +22,8 @@ use tokio::net::TcpSocket;
 
 pub use self::leftovers::Ended;
 use super::admin::{self, AdminError, AdminRequest};
-use super::launcher::node_set::{self, Impossible, Turn, starts};
+use super::launcher::node_set::{Impossible, Turn, starts};
 pub use super::launcher::node_set::{NODES_MAX, SERVERS_MAX};
-use super::launcher::processes;
 use super::layout::{ClusterDir, ClusterFile, ClusterNode, FORMAT, LayoutError, NodeDir, NodeFile, make_directory};
 use super::member::containers::DefaultRuntime;
 use super::member::identity;

@@ -33,7 +33,7 @@ use parking_lot::Mutex;
 use phalanx_actors::{ChildSpec, Strategy, SupervisorSpec, System};
 use phalanx_sys::errors::in_one_line;
 use phalanx_sys::files::remove_unfinished;
-use phalanx_sys::metrics::Figures;
+use phalanx_sys::metrics::Metrics;
 use phalanx_transport::Transport;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -49,11 +49,10 @@ use super::api_server::{self, View};
 use super::failover::fencing;
 use super::kubeconfig::contexts;
 use super::layout::{NodeDir, make_directory};
-use super::member::containers::{self, CniDirs, Containers};
-use super::member::identity::{self, NodeIdentity};
+use super::member::containers::{CniDirs, Containers};
+use super::member::identity::NodeIdentity;
 use super::member::roles::{Leadership, Refresh, api_address};
-use super::member::server::{self, Server};
-use super::member::{agent, predecessors, settings};
+use super::member::server::Server;
 use super::membership::check_name;
 use super::membership::enroll::{self, Entry};
 use super::membership::removal::{self, Fate};
@@ -158,7 +157,7 @@ pub struct Shared {
     /// Its lease, and on the leader everybody's.
     pub leases: LeaseEndpoint,
     /// Where its parts count.
-    pub figures: Figures,
+    pub figures: Metrics,
     /// Why pods wait there, where it cannot isolate them any more.
     pub(super) pods_wait: Arc<OnceLock<String>>,
     /// Why pods are plain processes there, where it was to isolate them.
@@ -230,7 +229,7 @@ impl Member {
             Entry::Returns => me.dir.entered()?,
             Entry::Founds | Entry::Joins => me.dir.enter()?,
         }
-        let figures = Figures::default();
+        let figures = Metrics::default();
         let store = match server_id {
             Some(id) => {
                 let settings =

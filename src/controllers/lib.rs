@@ -185,7 +185,7 @@ impl Scope {
         let (registry, recorder) = (self.deps.registry.clone(), self.deps.recorder.clone());
         let watches = self.watches.clone();
         let begin = move || make(Writer::new(registry.clone(), recorder.clone(), component), watches.clone());
-        listening_child(begin, self.deps.fault.clone(), self.deps.registry.figures(), &self.watches.room)
+        listening_child(begin, self.deps.fault.clone(), self.deps.registry.metrics(), &self.watches.room)
     }
 }
 

@@ -23,7 +23,7 @@ use phalanx_actors::{
     Actor, Backoff, ChildError, ChildSpec, Ctx, Exit, Handler, Message, Ref, Reply, Restart, SendError, Shutdown,
     Strategy, SupervisorRef, SupervisorSpec, TimerRef,
 };
-use phalanx_sys::metrics::Figures;
+use phalanx_sys::metrics::Metrics;
 
 use super::backlog::Backlog;
 pub use super::backlog::Urgency;
@@ -155,14 +155,14 @@ pub enum ReconcileError {
 
 /// A kind actor as a child of `controllers`. `make` is run for each of its incarnations.
 pub fn kind_child<R: Reconciler>(make: impl Fn() -> R + Send + Sync + 'static, fault: Option<Fault>) -> ChildSpec {
-    counted_child(make, fault, &Figures::default())
+    counted_child(make, fault, &Metrics::default())
 }
 
 /// The same, with its work counted in `figures`.
 pub fn counted_child<R: Reconciler>(
     make: impl Fn() -> R + Send + Sync + 'static,
     fault: Option<Fault>,
-    figures: &Figures,
+    figures: &Metrics,
 ) -> ChildSpec {
     listening_child(make, fault, figures, &Room::default())
 }
@@ -171,7 +171,7 @@ pub fn counted_child<R: Reconciler>(
 pub(crate) fn listening_child<R: Reconciler>(
     make: impl Fn() -> R + Send + Sync + 'static,
     fault: Option<Fault>,
-    figures: &Figures,
+    figures: &Metrics,
     room: &Room,
 ) -> ChildSpec {
     let (passes, room) = (Passes::of(figures, R::NAME), room.clone());

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use metrics::{Counter, Gauge, Histogram};
-use phalanx_sys::metrics::Figures;
+use phalanx_sys::metrics::Metrics;
 
 /// Of one controller.
 pub struct Passes {
@@ -19,7 +19,7 @@ pub struct Passes {
 }
 
 impl Passes {
-    pub fn of(figures: &Figures, name: &'static str) -> Arc<Passes> {
+    pub fn of(figures: &Metrics, name: &'static str) -> Arc<Passes> {
         figures.record(|| {
             metrics::describe_counter!("workqueue_adds_total", "Objects that a controller was to look at");
             metrics::describe_gauge!("workqueue_depth", "Objects that wait to be looked at");
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn an_object_waits_until_it_is_looked_at_or_given_up() {
-        let figures = Figures::default();
+        let figures = Metrics::default();
         let passes = Passes::of(&figures, "jobs");
         let (looked_at, given_up) = (passes.wait(), passes.wait());
         assert!(figures.says(r#"workqueue_depth{name="jobs"} 2"#));

@@ -284,7 +284,7 @@ fn in_groups(id: u128) -> String {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_sys::metrics::Figures;
+    use phalanx_sys::metrics::Metrics;
 
     use super::*;
 
@@ -375,7 +375,7 @@ mod tests {
 
     #[test]
     fn what_the_log_lacks_is_counted_from_the_start_where_there_is_a_log() {
-        let (dir, figures) = (tempfile::tempdir().unwrap(), Figures::default());
+        let (dir, figures) = (tempfile::tempdir().unwrap(), Metrics::default());
         let file = dir.path().join("policy.yaml");
         let open = || figures.record(|| Audit::open(&file, dir.path())).unwrap();
         assert!(open().is_none() && !figures.text().contains("phalanx_audit"));

@@ -115,7 +115,7 @@ pub use certificates::Certificates;
 pub use identity::Identity;
 pub use kubelets::Kubelets;
 pub use oidc::{AuthenticationError, Issuers};
-pub use process::process_figures;
+pub use process::process_metrics;
 pub use server::{GatewayHandle, StartError};
 
 /// Bytes that arrive in pieces; an error is told as text, as Kubernetes does it in a stream that has begun.
@@ -344,6 +344,12 @@ impl Gateway {
     pub async fn start_with(config: GatewayConfig, clock: Clock, extras: Extras) -> Result<GatewayHandle, StartError> {
         server::start(config, clock, extras).await
     }
+}
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `process_metrics`")]
+pub fn process_figures() -> String {
+    process_metrics()
 }
 
 #[cfg(test)]

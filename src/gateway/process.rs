@@ -26,12 +26,12 @@ pub async fn answer(gate: &Gate, user: &User, path: &str) -> Result<Option<Respo
     }
     gate.authorizer.path(user, "get", path).await?;
     let counted = gate.cluster_view.figures().await;
-    let text = counted.unwrap_or_else(|| gate.registry.figures().text() + &process_figures());
+    let text = counted.unwrap_or_else(|| gate.registry.metrics().text() + &process_metrics());
     Ok(Some(respond::of(200, MEDIA_TYPE, text)))
 }
 
 /// What this process has used, in Prometheus' text format.
-pub fn process_figures() -> String {
+pub fn process_metrics() -> String {
     let pid = std::process::id().cast_signed();
     let stat = proc::stat(pid);
     let cpu_ns = stat.as_ref().map_or(0, |stat| stat.cpu_ticks * proc::NS_PER_TICK);
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn this_process_is_younger_than_its_machine_and_has_files() {
-        let text = process_figures();
+        let text = process_metrics();
         let value = |name: &str| -> f64 {
             let line =
                 text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_else(|| panic!("{name}\n{text}"));

@@ -8,7 +8,7 @@ use std::time::Instant;
 use ::metrics::{Gauge, Label, SharedString};
 use axum::http::{HeaderMap, StatusCode, header};
 use hyper::Method;
-use phalanx_sys::metrics::Figures;
+use phalanx_sys::metrics::Metrics;
 
 use super::request::{Query, ResourceRequest, Verb};
 
@@ -23,13 +23,13 @@ const APPLY: &str = "application/apply-patch";
 
 /// Those of one gateway.
 pub struct Requests {
-    figures: Figures,
+    figures: Metrics,
     reading: Gauge,
     changing: Gauge,
 }
 
 impl Requests {
-    pub fn of(figures: &Figures) -> Requests {
+    pub fn of(figures: &Metrics) -> Requests {
         let of_kind = |kind: &'static str| ::metrics::gauge!(IN_FLIGHT, "request_kind" => kind);
         figures.record(|| {
             ::metrics::describe_counter!(COUNT, "Requests, by what they asked for and the code of the answer");
@@ -65,7 +65,7 @@ impl Requests {
 
 /// One that is being answered. Whose client has gone before the answer is not counted.
 pub struct Counted {
-    figures: Figures,
+    figures: Metrics,
     in_flight: Gauge,
     began: Instant,
     verb: &'static str,
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn requests_are_counted_by_what_they_ask_for() {
-        let (figures, kinds) = (Figures::default(), Kinds::builtin());
+        let (figures, kinds) = (Metrics::default(), Kinds::builtin());
         let requests = Requests::of(&figures);
         let ask = |method: Method, path: &str, query: &str| {
             let (query, headers) = (Query::parse(Some(query)), HeaderMap::new());

@@ -101,7 +101,7 @@ impl Gate {
             audit: None,
             issuers: None,
             authorizer: Authorizer::new(registry.clone()),
-            requests: Requests::of(registry.figures()),
+            requests: Requests::of(registry.metrics()),
             registry,
             node_access,
             cluster_view,

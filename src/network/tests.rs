@@ -1,1 +1,1 @@
-mod namespace;
+pub(crate) mod namespace;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Taint;
-use phalanx_sys::metrics::Figures;
+use phalanx_sys::metrics::Metrics;
 
 use super::addresses::PodNetwork;
 use super::crash_loop::CrashLoopTimes;
@@ -72,7 +72,7 @@ pub struct AgentConfig {
     /// Below it are the seccomp profiles that pods name (`localhostProfile`).
     pub seccomp: PathBuf,
     /// Where the agent counts.
-    pub figures: Figures,
+    pub figures: Metrics,
 }
 
 impl AgentConfig {
@@ -105,7 +105,7 @@ impl AgentConfig {
             not_isolated: None,
             manifests: None,
             seccomp: SECCOMP.into(),
-            figures: Figures::default(),
+            figures: Metrics::default(),
         }
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use metrics::{Counter, Histogram};
-use phalanx_sys::metrics::Figures;
+use phalanx_sys::metrics::Metrics;
 
 use super::Agent;
 use super::container::Part;
@@ -58,7 +58,7 @@ pub(crate) struct Counts {
 }
 
 impl Counts {
-    pub(crate) fn of(figures: &Figures) -> Self {
+    pub(crate) fn of(figures: &Metrics) -> Self {
         let of_type =
             |name: &'static str| [STARTED, ERRORS].map(|counted| metrics::counter!(counted, "container_type" => name));
         figures.record(|| {
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn starts_are_counted_by_what_a_container_is_to_its_pod() {
-        let figures = Figures::default();
+        let figures = Metrics::default();
         let counts = Counts::of(&figures);
         counts.started(Part::Main, 0);
         counts.started(Part::Main, 1);

@@ -175,7 +175,7 @@ impl Recorder {
     /// Starts on the current tokio runtime.
     pub fn start(registry: Registry) -> Recorder {
         let queue = Arc::new(Queue::default());
-        let dropped = registry.figures().record(
+        let dropped = registry.metrics().record(
             || metrics::counter!(description: "Events that were never written", "phalanx_events_dropped_total"),
         );
         let (open, is_open) = watch::channel(());

@@ -36,7 +36,7 @@ use ipnet::{Ipv4Net, Ipv6Net};
 
 use phalanx_api::{FieldValidation, Kinds, Object};
 use phalanx_store::Store;
-use phalanx_sys::metrics::Figures;
+use phalanx_sys::metrics::Metrics;
 
 mod admission;
 mod allocation;
@@ -153,7 +153,7 @@ pub struct Registry {
     /// Writes past them; see [`Registry::unasked`].
     is_unasked: bool,
     /// Where is counted what is done with it.
-    figures: Figures,
+    figures: Metrics,
     /// The priority classes: each new pod asks which one is everybody's.
     classes: Arc<small_cache::AtHand>,
     /// The ServiceCIDRs: each new Service asks from where it gets its address.
@@ -186,7 +186,7 @@ impl Registry {
             consulted: Arc::default(),
             webhooks: None,
             is_unasked: false,
-            figures: Figures::default(),
+            figures: Metrics::default(),
             classes: Arc::default(),
             ranges: Arc::default(),
             places: Arc::default(),
@@ -197,7 +197,7 @@ impl Registry {
 
     /// With the figures of the member that it belongs to.
     #[must_use]
-    pub fn with_figures(self, figures: Figures) -> Registry {
+    pub fn with_metrics(self, figures: Metrics) -> Registry {
         Registry { figures, ..self }
     }
 
@@ -208,8 +208,20 @@ impl Registry {
     }
 
     /// Where everybody who works on its objects counts.
-    pub fn figures(&self) -> &Figures {
+    pub fn metrics(&self) -> &Metrics {
         &self.figures
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `with_metrics`")]
+    pub fn with_figures(self, metrics: Metrics) -> Registry {
+        self.with_metrics(metrics)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `metrics`")]
+    pub fn figures(&self) -> &Metrics {
+        self.metrics()
     }
 
     /// With another range for services' addresses. All servers of a cluster must have the same.

@@ -149,7 +149,7 @@ impl Scheduler {
         let mut snapshot = Snapshot::new();
         snapshot.set_profiles(Profiles::of(deps.profiles.iter().cloned()));
         Scheduler {
-            attempts: Attempts::of(deps.registry.figures()),
+            attempts: Attempts::of(deps.registry.metrics()),
             deps,
             snapshot,
             queue: Queue::new(),

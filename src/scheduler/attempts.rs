@@ -5,7 +5,7 @@
 use std::time::Instant;
 
 use metrics::{Counter, Gauge, Histogram};
-use phalanx_sys::metrics::Figures;
+use phalanx_sys::metrics::Metrics;
 
 use super::actor::SCHEDULER_NAME;
 use super::queue::Queue;
@@ -32,7 +32,7 @@ pub struct Outcome {
 }
 
 impl Attempts {
-    pub fn of(figures: &Figures) -> Attempts {
+    pub fn of(figures: &Metrics) -> Attempts {
         let outcome = |result: &'static str| Outcome {
             count: metrics::counter!("scheduler_schedule_attempts_total", "profile" => SCHEDULER_NAME, "result" => result),
             took: metrics::histogram!(
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn attempts_are_counted_by_their_result_and_nobody_waits_without_a_scheduler() {
-        let figures = Figures::default();
+        let figures = Metrics::default();
         let attempts = Attempts::of(&figures);
         attempts.scheduled.count(Instant::now());
         attempts.preempts(3);

@@ -14,7 +14,7 @@ use futures::future::{BoxFuture, ready};
 use openraft::RaftLogReader;
 use phalanx_sys::errors::Cause;
 use phalanx_sys::files::{Survives, keep_private, replace};
-use phalanx_sys::metrics::Figures;
+use phalanx_sys::metrics::Metrics;
 use phalanx_sys::of_another_user;
 use serde::{Deserialize, Serialize};
 
@@ -89,7 +89,7 @@ pub struct StoreConfig {
     /// What servers have and witnesses have not: these get the log closed with the first.
     pub log_keys: Vec<SecretKey>,
     /// Where it counts.
-    pub figures: Figures,
+    pub figures: Metrics,
 }
 
 impl StoreConfig {
@@ -116,7 +116,7 @@ impl StoreConfig {
             request_deadline: Duration::from_millis(REQUEST_DEADLINE_MS),
             faults: StoreFaults::default(),
             log_keys: Vec::new(),
-            figures: Figures::default(),
+            figures: Metrics::default(),
         }
     }
 

@@ -1,7 +1,7 @@
 //! What a member counts, in Prometheus' text format.
 //!
 //! Everybody records with the crate `metrics`, whose macros ask the current thread for a recorder. So who counts does it within
-//! [`Figures::record`], or binds its counters there once and keeps them: they may then be used from any thread. Members that share a process
+//! [`Metrics::record`], or binds its counters there once and keeps them: they may then be used from any thread. Members that share a process
 //! have figures of their own.
 //!
 //! Never waits for who reads, and holds a bounded number of series: what would be one more is not kept, and that is counted.
@@ -15,7 +15,7 @@ use metrics::{
     Counter, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Label, Metadata, Recorder, SharedString, Unit,
 };
 
-/// The media type of [`Figures::text`].
+/// The media type of [`Metrics::text`].
 pub const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Lines with a value that are kept; a histogram has one for each bucket and three more. The text stays below the 4 MiB that one message between
@@ -32,7 +32,7 @@ const NUMBERS: &[f64] = &[0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 256.0, 1_02
 
 /// The figures of one member. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Figures(Arc<Inner>);
+pub struct Metrics(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
@@ -66,7 +66,7 @@ struct Buckets {
     sum: AtomicU64,
 }
 
-impl Figures {
+impl Metrics {
     /// Has the macros of `metrics` record here while `work` runs, on this thread alone.
     pub fn record<T>(&self, work: impl FnOnce() -> T) -> T {
         metrics::with_local_recorder(self, work)
@@ -104,7 +104,7 @@ impl Figures {
         known.series.retain(|key, _| key.name() != name);
     }
 
-    /// Whether [`Figures::text`] has this line. For tests.
+    /// Whether [`Metrics::text`] has this line. For tests.
     pub fn says(&self, line: &str) -> bool {
         self.text().lines().any(|found| found == line)
     }
@@ -144,13 +144,13 @@ impl Figures {
     }
 }
 
-impl fmt::Debug for Figures {
+impl fmt::Debug for Metrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Figures").finish_non_exhaustive()
+        f.debug_struct("Metrics").finish_non_exhaustive()
     }
 }
 
-impl Recorder for Figures {
+impl Recorder for Metrics {
     fn describe_counter(&self, name: KeyName, _: Option<Unit>, help: SharedString) {
         self.describe(name, help);
     }
@@ -267,13 +267,13 @@ pub fn quoted(value: &str) -> String {
 mod tests {
     use super::*;
 
-    fn lines(figures: &Figures) -> Vec<String> {
+    fn lines(figures: &Metrics) -> Vec<String> {
         figures.text().lines().map(str::to_owned).collect()
     }
 
     #[test]
     fn what_is_recorded_is_written_as_prometheus_reads_it() {
-        let figures = Figures::default();
+        let figures = Metrics::default();
         let bound = figures.record(|| {
             metrics::describe_counter!("asked_total", "Questions\nasked");
             metrics::counter!("asked_total", "who" => "a\"b\\c\nd").increment(2);
@@ -306,7 +306,7 @@ mod tests {
 
     #[test]
     fn members_of_one_process_count_apart_and_nothing_is_counted_outside() {
-        let (one, other) = (Figures::default(), Figures::default());
+        let (one, other) = (Metrics::default(), Metrics::default());
         one.record(|| metrics::counter!("beats_total").increment(1));
         other.record(|| metrics::counter!("beats_total").increment(5));
         metrics::counter!("beats_total").increment(100);
@@ -316,7 +316,7 @@ mod tests {
 
     #[test]
     fn the_number_of_series_is_bounded() {
-        let figures = Figures::default();
+        let figures = Metrics::default();
         figures.record(|| {
             for number in 0..LINES_OF_NAME_MAX + 3 {
                 metrics::counter!("many_total", "number" => number.to_string()).increment(1);
@@ -334,7 +334,7 @@ mod tests {
 
     #[test]
     fn a_name_that_is_forgotten_leaves_room_for_its_next_series() {
-        let figures = Figures::default();
+        let figures = Metrics::default();
         let fill = |of: &'static str| {
             figures.record(|| {
                 for number in 0..LINES_OF_NAME_MAX {

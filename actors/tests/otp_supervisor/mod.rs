@@ -144,7 +144,7 @@ fn the_table_of_rules_names_every_test() {
         include_str!("start.rs"),
         include_str!("stop.rs"),
         include_str!("strategies.rs"),
-        include_str!("../../src/core/supervisor_test.rs"),
+        include_str!("../../src/core/tests/supervisor.rs"),
     ];
     let tests: Vec<&str> = files.iter().flat_map(|file| file.split("test]\n")).filter_map(name).collect();
     assert!(tests.len() > 100, "{}", tests.len());

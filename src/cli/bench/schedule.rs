@@ -26,16 +26,16 @@ use tokio::task::JoinSet;
 
 use super::results::{Used, known, mib, per_second, rounded};
 use super::{directory, remove};
-use crate::api::{Kinds, typed_of};
 use crate::cli::columns::align;
 use crate::cli::error::print;
 use crate::cli::progress::Progress;
 use crate::cli::up::Interrupts;
 use crate::cli::{CliError, Global, text};
-use crate::controllers::{ControlDeps, control_children};
-use crate::objects::{ApiObject, Recorder, Registry, WriteOptions};
-use crate::scheduler::core::Snapshot;
-use crate::store::{Consistency, KeyValue, RangeRequest, ReplicatedStore, Store, Watch, prefix_end, store_of_one};
+use phalanx_api::{Kinds, typed_of};
+use phalanx_controllers::{ControlDeps, control_children};
+use phalanx_objects::{ApiObject, Recorder, Registry, WriteOptions};
+use phalanx_scheduler::core::Snapshot;
+use phalanx_store::{Consistency, KeyValue, RangeRequest, ReplicatedStore, Store, Watch, prefix_end, store_of_one};
 
 /// Objects that are created at a time.
 const WRITERS: u32 = 64;

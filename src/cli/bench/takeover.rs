@@ -19,13 +19,13 @@ use serde_json::{Map, Value, json};
 
 use super::results::{Used, known, mib, rounded};
 use super::schedule::{Bed, ScheduleArgs, control_deps, node};
-use crate::api::typed_of;
 use crate::cli::columns::align;
 use crate::cli::progress::Progress;
 use crate::cli::{CliError, Global, text};
-use crate::controllers::control_children;
-use crate::controllers::watches::{Watches, read_ahead};
-use crate::objects::{DeleteOptions, ListOptions, ReadAhead, TypedEvent, TypedWatch, WatchOptions, WriteOptions};
+use phalanx_api::typed_of;
+use phalanx_controllers::control_children;
+use phalanx_controllers::watches::{Watches, read_ahead};
+use phalanx_objects::{DeleteOptions, ListOptions, ReadAhead, TypedEvent, TypedWatch, WatchOptions, WriteOptions};
 
 const NAMESPACE: &str = "default";
 /// Pods of each application.

@@ -20,11 +20,11 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::api::yaml;
 use crate::cli::CliError;
-use crate::network::ingress::certified;
-use crate::security::certificate_life;
-use crate::security::renewal::{now_s, system_clock};
+use phalanx_api::yaml;
+use phalanx_network::ingress::certified;
+use phalanx_security::certificate_life;
+use phalanx_security::renewal::{now_s, system_clock};
 
 /// The form in which it is asked, where the kubeconfig names none.
 const VERSION: &str = "client.authentication.k8s.io/v1";

@@ -31,9 +31,9 @@ use super::repeat::{Carried, carried};
 use super::waiting::{self, Stand};
 use crate::cli::CliError;
 use crate::cli::text::{int_at, list_at};
-use crate::cluster::layout::NodeDir;
-use crate::cluster::local::LocalCluster;
-use crate::cluster::roles::api_address;
+use phalanx_cluster::launcher::LocalCluster;
+use phalanx_cluster::layout::NodeDir;
+use phalanx_cluster::member::roles::api_address;
 
 /// How long one of several servers may take to answer before the next is asked, too.
 const PATIENCE: Duration = Duration::from_millis(250);

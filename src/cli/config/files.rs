@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 use super::{NEW, entry, find};
-use crate::api::yaml;
 use crate::cli::error::warn;
 use crate::cli::text::{self, list_at, str_at};
 use crate::cli::{CliError, manifest};
-use crate::cluster::kubeconfig;
-use crate::security::write_secret;
+use phalanx_api::yaml;
+use phalanx_cluster::kubeconfig;
+use phalanx_security::write_secret;
 
 const CURRENT: &str = "current-context";
 /// What the lists of a kubeconfig have, each called by its plural.

@@ -18,9 +18,9 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::refusal;
-use crate::api::Status;
 use crate::cli::client::ApiClient;
 use crate::cli::{CliError, Global};
+use phalanx_api::Status;
 
 /// Most that a request may carry: Kubernetes' own limit, and that of our gateway.
 const REQUEST_BYTES_MAX: usize = 3 * 1024 * 1024;

@@ -8,9 +8,9 @@ use std::process::Stdio;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::api::Status;
 use crate::cli::{CliError, Global, own};
-use crate::cluster::local::LocalCluster;
+use phalanx_api::Status;
+use phalanx_cluster::launcher::LocalCluster;
 
 /// What may be done to a machine: the words of `phalanx chaos`.
 const FAULTS: [&str; 6] = ["kill", "stop", "start", "partition", "delay", "heal"];

@@ -38,7 +38,7 @@ use super::client::ApiClient;
 use super::error::{print, println, warn};
 use super::up::Interrupts;
 use super::{CliError, Global, proxy};
-use crate::api::Status;
+use phalanx_api::Status;
 
 /// Where the key is exchanged.
 const SESSION: &str = "session";

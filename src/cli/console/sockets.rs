@@ -17,10 +17,10 @@ use serde_json::{Value, json};
 
 use super::forward::{Server, Way};
 use super::pass::Pass;
-use crate::api::Status;
 use crate::cli::CliError;
 use crate::cli::client::{ACCEPT_TABLE, ApiClient};
 use crate::runtime::attach::Channel;
+use phalanx_api::Status;
 
 /// A command in a container.
 const COMMAND: &str = "v5.channel.k8s.io";

@@ -3,9 +3,9 @@
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::api::rbac::GROUP;
 use crate::cli::CliError;
 use crate::cli::discovery::Resources;
+use phalanx_api::rbac::GROUP;
 
 const API_VERSION: &str = "rbac.authorization.k8s.io/v1";
 

@@ -23,7 +23,7 @@ use crate::cli::failover::write::{first_accepted, is_there};
 use crate::cli::failover::{NAMESPACE, any, clients, leader, workload};
 use crate::cli::up::Interrupts;
 use crate::cli::{CliError, Global, text};
-use crate::cluster::local::{LocalCluster, UpOptions, UpProgress};
+use phalanx_cluster::launcher::{LocalCluster, UpOptions, UpProgress};
 
 /// All pods must be Ready for the first time within this time.
 const START_LIMIT: Duration = Duration::from_secs(60);

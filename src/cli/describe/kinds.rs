@@ -7,11 +7,11 @@ use serde_json::{Map, Value};
 
 use super::page::{Page, controller, head, labels, said, sorted, table, tell};
 use super::pod::{pod_template, source};
-use crate::api::service::SERVICE_NAME;
-use crate::api::table::ListMeta;
-use crate::api::{self, IncludeObject, Kinds};
 use crate::cli::pod::selector_text;
 use crate::cli::text::{self, NONE, int_at, list_at, str_at};
+use phalanx_api::service::SERVICE_NAME;
+use phalanx_api::table::ListMeta;
+use phalanx_api::{IncludeObject, Kinds};
 
 /// So many endpoints are named; of more it is said how many there are.
 const ENDPOINTS_MAX: usize = 3;
@@ -273,7 +273,7 @@ fn with_cells(object: &Value, now: Timestamp) -> Value {
     let mut with = object.clone();
     let kinds = Kinds::builtin();
     if let Some(kind) = kinds.of(object) {
-        let table = api::table(kind, &[object], now, IncludeObject::None, &ListMeta::default());
+        let table = phalanx_api::table(kind, &[object], now, IncludeObject::None, &ListMeta::default());
         let columns = list_at(&table, "/columnDefinitions").iter();
         for (column, cell) in columns.zip(list_at(&table, "/rows/0/cells")) {
             with["get"][str_at(column, "/name").replace(' ', "")] = cell.clone();
@@ -525,7 +525,7 @@ fn grants(page: &mut Page, role: &Value) {
         for resource in list_at(rule, "/resources").iter().filter_map(Value::as_str) {
             let (plural, part) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
             let groups = list_at(rule, "/apiGroups").iter().filter_map(Value::as_str);
-            kinds.extend(groups.map(|group| api::kinds::in_group(plural, group) + part));
+            kinds.extend(groups.map(|group| phalanx_api::kinds::in_group(plural, group) + part));
         }
         if kinds.is_empty() {
             kinds.push(String::new());
@@ -594,8 +594,8 @@ mod tests {
     /// The page holds each of these lines, however wide its columns are.
     fn tells(object: Value, others: &[Vec<Value>], lines: &[&str]) {
         let now = "2026-11-23T02:48:50Z".parse().expect("a time");
-        let (group, _) = api::kinds::parse_group_version(str_at(&object, "/apiVersion"));
-        let kind = api::kinds::in_group(str_at(&object, "/kind"), group);
+        let (group, _) = phalanx_api::kinds::parse_group_version(str_at(&object, "/apiVersion"));
+        let kind = phalanx_api::kinds::in_group(str_at(&object, "/kind"), group);
         let page = page(&kind, &object, others, now).expect("a page");
         let narrow: Vec<String> =
             page.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();

@@ -21,8 +21,8 @@ use super::manifest::Filename;
 use super::progress::Progress;
 use super::text::{self, query};
 use super::{CliError, Global};
-use crate::api::kinds::in_group;
-use crate::api::service::SERVICE_NAME;
+use phalanx_api::kinds::in_group;
+use phalanx_api::service::SERVICE_NAME;
 
 pub use pod::pod_template;
 

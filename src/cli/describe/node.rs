@@ -4,8 +4,8 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::page::{Page, labels, table};
-use crate::api::kinds::pod_has_ended;
 use crate::cli::text::{self, NONE};
+use phalanx_api::kinds::pod_has_ended;
 
 const ROLE_LABEL: &str = "node-role.kubernetes.io/";
 

@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 
 use super::CliError;
 use super::client::ApiClient;
-use crate::cluster::kubeconfig;
-use crate::cluster::local::{LocalCluster, LocalNode};
+use phalanx_cluster::kubeconfig;
+use phalanx_cluster::launcher::{LocalCluster, LocalNode};
 
 /// Namespace of the workload.
 pub const NAMESPACE: &str = "default";

@@ -7,9 +7,9 @@ use jiff::Timestamp;
 
 use crate::cli::columns::align;
 use crate::cli::{CliError, Output, error, text};
-use crate::image::ImageStore;
-use crate::image::scan::report::{Report, cyclonedx_of, parse};
-use crate::image::scan::{Finding, Package, Severity, osv, packages};
+use phalanx_image::ImageStore;
+use phalanx_image::scan::report::{Report, cyclonedx_of, parse};
+use phalanx_image::scan::{Finding, Package, Severity, osv, packages};
 
 /// What to scan, and against what.
 #[derive(Args, Clone, Debug)]

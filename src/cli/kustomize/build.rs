@@ -13,10 +13,10 @@ use super::item::{Item, unique};
 use super::patches::{patch, strategic};
 use super::references::settle;
 use super::replace::replace;
-use crate::api::Kinds;
 use crate::cli::CliError;
 use crate::cli::manifest::{Document, split};
 use crate::cli::text::{self, str_at};
+use phalanx_api::Kinds;
 
 /// Kustomizations within each other; more go in circles.
 const DEPTH_MAX: usize = 64;

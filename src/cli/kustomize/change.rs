@@ -7,10 +7,10 @@ use serde_json::{Map, Value};
 use super::fields::{put, visit};
 use super::file::{FieldSpec, Image, Kustomization, Replicas, Texts};
 use super::item::Item;
-use crate::api::Kinds;
-use crate::api::kinds::parse_group_version;
 use crate::cli::CliError;
 use crate::cli::text::str_at;
+use phalanx_api::Kinds;
+use phalanx_api::kinds::parse_group_version;
 
 /// Any group.
 const ANY: &str = "*";

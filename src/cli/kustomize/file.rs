@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use crate::api::yaml;
 use crate::cli::CliError;
+use phalanx_api::yaml;
 
 /// Labels, annotations.
 pub type Texts = BTreeMap<String, String>;

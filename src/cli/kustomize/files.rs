@@ -5,9 +5,9 @@
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use crate::api::yaml;
 use crate::cli::CliError;
 use crate::cli::manifest::INPUT_BYTES_MAX;
+use phalanx_api::yaml;
 
 /// Names that a directory's kustomization may have.
 const NAMES: [&str; 3] = ["kustomization.yaml", "kustomization.yml", "Kustomization"];

@@ -6,11 +6,11 @@ use regex::Regex;
 use serde_json::Value;
 
 use super::file::Selector;
-use crate::api::kinds::parse_group_version;
-use crate::api::{Kinds, LabelSelector};
 use crate::cli::CliError;
 use crate::cli::manifest::{Document, Place};
 use crate::cli::text::{name, namespace, str_at};
+use phalanx_api::kinds::parse_group_version;
+use phalanx_api::{Kinds, LabelSelector};
 
 /// Namespace and name at some time.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,10 +5,10 @@ use serde_json::{Map, Value};
 use super::file::Patch;
 use super::files::{Folder, is_remote};
 use super::item::{Chooser, Id, Item};
-use crate::api::patch::JSON_PATCH;
-use crate::api::{self, Kind, Kinds, apply_patch, parse_patch, yaml};
 use crate::cli::CliError;
 use crate::cli::text::{name, namespace, str_at};
+use phalanx_api::patch::JSON_PATCH;
+use phalanx_api::{Kind, Kinds, apply_patch, parse_patch, yaml};
 
 /// What stands in a map of a patch that is more than a change of its fields.
 const DIRECTIVE: &str = "$patch";
@@ -129,7 +129,7 @@ fn merge(item: &mut Item, fields: &Map<String, Value>, patch: &Patch, kinds: &Ki
     let another = || kinds.iter().find(|kind| kind.is(item.group(), item.kind()));
     let merged = match kinds.of(&item.object).or_else(another) {
         Some(kind) => {
-            let fields = api::Patch::Strategic(Value::Object(fields.clone()));
+            let fields = phalanx_api::Patch::Strategic(Value::Object(fields.clone()));
             apply_patch(kind, &item.object, &fields).map_err(|status| CliError::new(status.message))?
         }
         // Nobody has said how to merge its lists.

@@ -7,10 +7,10 @@ use serde_json::Value;
 
 use super::fields::visit;
 use super::item::{Id, Item};
-use crate::api::Kinds;
-use crate::api::kinds::parse_group_version;
 use crate::cli::CliError;
 use crate::cli::text::str_at;
+use phalanx_api::Kinds;
+use phalanx_api::kinds::parse_group_version;
 
 const RBAC: &str = "rbac.authorization.k8s.io";
 const NETWORK: &str = "networking.k8s.io";

@@ -5,8 +5,8 @@ use serde_json::{Map, Value};
 use super::file::{FieldOptions, Replacement, Selector, Source, without_nulls};
 use super::files::Folder;
 use super::item::{Chooser, Item};
-use crate::api::yaml;
 use crate::cli::CliError;
+use phalanx_api::yaml;
 
 /// The field that is meant where none is written.
 const USUAL_FIELD: &str = "metadata.name";

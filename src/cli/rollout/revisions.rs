@@ -21,7 +21,7 @@ const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 const TEMPLATE_HASH: &str = "pod-template-hash";
 /// Annotations that belong to one object and are not rolled back with a template (kubectl's list).
 const ANNOTATIONS_TO_SKIP: [&str; 6] = [
-    crate::api::patch::three_way::LAST_APPLIED,
+    phalanx_api::patch::three_way::LAST_APPLIED,
     REVISION,
     "deployment.kubernetes.io/revision-history",
     "deployment.kubernetes.io/desired-replicas",

@@ -27,7 +27,7 @@ use super::progress::Progress;
 use super::text::{self, list_at, query, span_s, str_at};
 use super::up::Interrupts;
 use super::{CliError, Global};
-use crate::api::meta;
+use phalanx_api::meta;
 
 const NODES: &str = "/api/v1/nodes";
 const PODS: &str = "/api/v1/pods";

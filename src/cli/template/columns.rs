@@ -3,9 +3,9 @@
 use serde_json::Value;
 
 use super::go_text;
-use crate::api::custom::JsonPath;
 use crate::cli::columns::align;
 use crate::cli::text::NONE;
+use phalanx_api::custom::JsonPath;
 
 /// A table of the object, or of the items of a `List`.
 pub fn render(spec: &str, object: &Value, headers: bool) -> Result<String, String> {

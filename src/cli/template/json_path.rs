@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::{DEPTH_MAX, text, unquoted};
-use crate::api::custom::JsonPath;
+use phalanx_api::custom::JsonPath;
 
 enum Piece {
     Text(String),

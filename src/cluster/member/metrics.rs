@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use metrics::{counter, gauge, histogram};
 use phalanx_actors::System;
-use phalanx_gateway::process_figures;
+use phalanx_gateway::process_metrics;
 use phalanx_node::Agent;
 use phalanx_sessions::endpoint::{LeaseStatus, LeaseView, NodeEvent};
 use phalanx_sessions::lease::LeaseState;
 use phalanx_store::{Role, Store, StoreStatus};
-use phalanx_sys::metrics::Figures;
+use phalanx_sys::metrics::Metrics;
 use phalanx_transport::{PeerInfo, PeerState, Remote};
 use serde::{Deserialize, Serialize};
 
@@ -27,19 +27,19 @@ const LEASE_AGE: &str = "phalanx_lease_age_max_seconds";
 
 /// Asks a member for all that it counts.
 #[derive(Serialize, Deserialize)]
-pub struct FiguresRequest;
+pub struct MetricsRequest;
 
-impl Remote for FiguresRequest {
-    const NAME: &'static str = "Figures";
+impl Remote for MetricsRequest {
+    const NAME: &'static str = "Metrics";
     /// In Prometheus' text format.
     type Reply = String;
 }
 
-/// Answers [`FiguresRequest`] to servers. Called on every member.
+/// Answers [`MetricsRequest`] to servers. Called on every member.
 pub(crate) fn serve(member: &Shared, system: &System, agent: &Arc<Agent>) {
     let (of, system, agent) = (member.clone(), system.clone(), agent.clone());
     let servers = member.roster.servers();
-    member.transport.serve(MEMBERSHIP_PATH, move |peer, FiguresRequest| {
+    member.transport.serve(MEMBERSHIP_PATH, move |peer, MetricsRequest| {
         let allowed = for_servers(&servers, &peer.node);
         let (of, system, agent) = (of.clone(), system.clone(), agent.clone());
         async move {
@@ -63,11 +63,11 @@ fn text(member: &Shared, system: &System, agent: &Agent) -> String {
             store(&server.store.status(), own.fenced);
         }
     });
-    member.figures.text() + &process_figures()
+    member.figures.text() + &process_metrics()
 }
 
 /// The leader notes that a node is lost, or is there.
-pub(crate) fn note(figures: &Figures, event: &NodeEvent) {
+pub(crate) fn note(figures: &Metrics, event: &NodeEvent) {
     figures.record(|| match event {
         NodeEvent::Lost { silent_ms, .. } => {
             counter!(description: "Nodes that this server declared lost", "phalanx_nodes_lost_total").increment(1);
@@ -82,7 +82,7 @@ pub(crate) fn note(figures: &Figures, event: &NodeEvent) {
 }
 
 /// This server hears of another leader than before.
-pub(crate) fn note_leader(figures: &Figures) {
+pub(crate) fn note_leader(figures: &Metrics) {
     figures.record(|| {
         counter!(description: "Leaders that this server has seen come", "etcd_server_leader_changes_seen_total")
             .increment(1);
@@ -90,7 +90,7 @@ pub(crate) fn note_leader(figures: &Figures) {
 }
 
 /// `all`: those of the leader's table. Elsewhere there are none, and to say so would look as if all nodes were gone.
-fn leases(figures: &Figures, own: &LeaseStatus, all: &[LeaseView]) {
+fn leases(figures: &Metrics, own: &LeaseStatus, all: &[LeaseView]) {
     gauge!(description: "Whether this node holds its lease", "phalanx_lease_held").set(number(!own.fenced));
     counter!(description: "How often it has lapsed", "phalanx_lease_lapses_total").absolute(own.lapses);
     if all.is_empty() {
@@ -160,7 +160,7 @@ fn number(is_so: bool) -> f64 {
 mod tests {
     use super::*;
 
-    fn has(figures: &Figures, lines: &[&str]) {
+    fn has(figures: &Metrics, lines: &[&str]) {
         for line in lines {
             assert!(figures.says(line), "{line}\n{}", figures.text());
         }
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn leases_are_counted_by_their_state_and_only_while_this_server_leads() {
-        let figures = Figures::default();
+        let figures = Metrics::default();
         let lease = |state, age_ms| LeaseView { node: "n".to_owned(), state, age_ms, timeout_ms: 250 };
         let all = [lease(LeaseState::Held, 40), lease(LeaseState::Held, 250), lease(LeaseState::Lost, 9_000)];
         let own = LeaseStatus { leader: None, fenced: false, lapses: 2 };
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_lost_node_is_counted_with_its_silence() {
-        let figures = Figures::default();
+        let figures = Metrics::default();
         note(&figures, &NodeEvent::Lost { node: "n4".to_owned(), incarnation: 1, silent_ms: 460 });
         note(&figures, &NodeEvent::Back { node: "n4".to_owned(), incarnation: 2 });
         has(
@@ -197,7 +197,7 @@ mod tests {
 
     #[test]
     fn the_store_has_the_names_that_dashboards_of_etcd_ask_for() {
-        let figures = Figures::default();
+        let figures = Metrics::default();
         let status = StoreStatus {
             server_id: 1,
             name: "n1".to_owned(),

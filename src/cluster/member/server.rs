@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use phalanx_sys::errors::in_one_line;
-use phalanx_sys::metrics::Figures;
+use phalanx_sys::metrics::Metrics;
 use phalanx_transport::{Remote, Transport};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
@@ -72,7 +72,7 @@ pub struct Server {
     /// Asks API servers of others for metrics.
     metrics: Arc<MetricsReader>,
     /// The member's.
-    pub(crate) figures: Figures,
+    pub(crate) figures: Metrics,
     /// What is wrong with the backups that are to be made; nothing where none are.
     pub(crate) backups: Mutex<Option<String>>,
     /// Why it does not follow its file that says what is encrypted; nothing where it does.
@@ -100,7 +100,7 @@ pub(crate) async fn store_config(
     roster: &Roster,
     transport: &Transport,
     round_trip: Duration,
-    figures: &Figures,
+    figures: &Metrics,
 ) -> StoreConfig {
     let allowed = roster.voters();
     let network = QuicTransport::new(transport.clone(), move |peer| allowed.borrow().iter().any(|s| s == peer));
@@ -142,7 +142,7 @@ impl Server {
         roster: &Arc<Roster>,
         transport: &Transport,
         leases: &LeaseEndpoint,
-        figures: &Figures,
+        figures: &Metrics,
     ) -> Self {
         let (registry, leases) = (Registry::new(Kinds::builtin(), Arc::new(store.clone())), leases.clone());
         // Through the nodes: a server may run no pods itself.
@@ -223,7 +223,7 @@ impl Server {
             .with_services(self.network.services)
             .with_services_v6(self.network.services_v6)
             .with_webhooks(self.webhooks.clone())
-            .with_figures(self.figures.clone())
+            .with_metrics(self.figures.clone())
             .with_runtime(phalanx_runtime::added::runtime().map(|added| added.name()))
     }
 

@@ -17,7 +17,7 @@ use phalanx_security::renewal::{Clock, system_clock};
 use phalanx_sessions::endpoint::LeaseEndpoint;
 use phalanx_sessions::lease::LeaseTimes;
 use phalanx_store as store;
-use phalanx_sys::metrics::Figures;
+use phalanx_sys::metrics::Metrics;
 use phalanx_transport::Transport;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -89,7 +89,7 @@ impl Witness {
             Entry::Returns => me.dir.entered()?,
             Entry::Founds | Entry::Joins => me.dir.enter()?,
         }
-        let figures = Figures::default();
+        let figures = Metrics::default();
         let settings = server::store_config(&me, id, entry, &roster, &transport, config.round_trip, &figures).await;
         let store = settings.start_witness().await;
         let store = store.map_err(|error| MemberError::of_store(error, roster.voters().borrow().len()))?;

@@ -244,7 +244,7 @@ fn who_was_refused_is_looked_at_again_when_there_may_be_room_and_not_each_time()
         let (looks, room) = (watch::Sender::new(0), Room::default());
         let looked = looks.subscribe();
         let make = move || Refused { looks: looks.clone() };
-        let kind = listening_child(make, None, &Figures::default(), &room);
+        let kind = listening_child(make, None, &Metrics::default(), &room);
         sim.system().start(SupervisorSpec::new("controllers", Strategy::OneForOne).child(kind)).await.unwrap();
         // Half a minute lies between two looks by then, and the next one is far.
         sim.advance(Duration::from_secs(75)).await;

@@ -158,7 +158,7 @@ async fn an_old_event_goes_whatever_a_webhook_says() {
     let key = registry.kinds().of(&event).unwrap().storage_key("default", "old");
     cluster.store.txn(Txn::put(key.clone(), event.to_string())).await.unwrap();
     let writer = Writer::new(registry.clone(), Recorder::start(registry), "garbage-collector");
-    Arc::new(garbage::OldEvents::new(writer)).reconcile("all".into()).await.unwrap();
+    Arc::new(crate::garbage::OldEvents::new(writer)).reconcile("all".into()).await.unwrap();
     assert!(cluster.store.get(&key, Consistency::Local).await.unwrap().0.is_none());
     cluster.stop().await;
 }

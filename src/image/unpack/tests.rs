@@ -401,7 +401,7 @@ fn overlayfs_shows_what_the_upper_layer_left_of_the_lower_one() {
 #[test]
 fn files_keep_their_holes() {
     let mut layer = vec![];
-    let packed = &include_bytes!("testdata/sparse.tar.gz")[..];
+    let packed = &include_bytes!("../testdata/sparse.tar.gz")[..];
     flate2::read::GzDecoder::new(packed).read_to_end(&mut layer).expect("gzip");
     let mut whole = vec![0; 2 << 20];
     for (n, letter) in (0..30).zip((b'A'..=b'Z').cycle()) {

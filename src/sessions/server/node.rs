@@ -245,7 +245,7 @@ impl NodeActor {
                     }
                     if loss.marked {
                         let active = pods.iter().filter(|pod| !is_finished(pod)).count();
-                        deps.registry.figures().record(|| {
+                        deps.registry.metrics().record(|| {
                             metrics::counter!(description: "Pods that lost nodes had", "phalanx_failover_pods_total")
                                 .increment(active as u64);
                         });

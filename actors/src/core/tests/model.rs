@@ -7,12 +7,12 @@
 //! fails is made smaller and printed; `ACTORS_MODEL_SCRIPT` takes the printed numbers and runs that case alone. The model itself is held
 //! against Erlang, where that is installed: `ACTORS_MODEL_OTP=300` compares so many scripts.
 
-mod model;
 mod otp;
+mod reference;
 mod script;
 mod world;
 
-use self::model::Model;
+use self::reference::Model;
 use self::script::{Act, Script};
 use self::world::World;
 use crate::exit::Exit;

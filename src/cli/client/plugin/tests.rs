@@ -135,7 +135,7 @@ fn what_a_plugin_is_told_and_what_is_wrong_with_it() {
 
 #[test]
 fn a_certificate_that_can_be_shown_to_nobody_is_the_plugins_fault() {
-    let ca = crate::security::Authority::create("c").expect("an authority");
+    let ca = phalanx_security::Authority::create("c").expect("an authority");
     let [eve, bob] = ["eve", "bob"].map(|user| ca.issue_client(user, &[]).expect("a client"));
     let given = |certificate: &str, key: &str| {
         let answer = json!({"status": {"clientCertificateData": certificate, "clientKeyData": key}});

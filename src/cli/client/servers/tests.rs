@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::cli::client::{ApiClient, JSON};
-use crate::security::join::MemberRecord;
+use phalanx_security::join::MemberRecord;
 
 type Asked = Arc<parking_lot::Mutex<Vec<String>>>;
 

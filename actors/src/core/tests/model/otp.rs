@@ -3,7 +3,7 @@
 //! Only what OTP has, and what takes no time: no dynamic supervisors, backoffs, slow stops; supervisors end only by themselves. There the
 //! model says, as OTP does, that a supervisor that gave up has shut down.
 
-use super::model::Model;
+use super::reference::Model;
 use super::script::{Act, Command, Kind, Node, Outcome, Script, Step, Sup};
 use super::{Shown, What};
 use crate::exit::Exit;

@@ -1,6 +1,6 @@
 //! Scripts: a tree of supervisors and what happens to it, decoded from numbers, so that a smaller number is a simpler script.
 
-use super::model::Model;
+use super::reference::Model;
 use crate::exit::Exit;
 use crate::spec::{AutoShutdown, Backoff, Policy, Restart, Shutdown, Strategy};
 use std::sync::Arc;
