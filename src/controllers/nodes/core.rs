@@ -262,6 +262,14 @@ fn time_added(taint: &Taint) -> Option<Timestamp> {
     taint.time_added.as_ref().map(|time| time.0)
 }
 
+#[doc(hidden)]
+#[deprecated(note = "silence alone no longer removes pods: see `verdict`")]
+pub fn lost_pods(node: &Node, on_node: &[Arc<Pod>], now: Timestamp) -> Evictions {
+    let mut evictions = evictions(node, on_node, |taint| taint.time_added.as_ref().map_or(now, |time| time.0), now);
+    evictions.now.extend(on_node.iter().filter(|pod| pods::is_terminating(pod)).cloned());
+    evictions
+}
+
 /// Which pods the node's NoExecute taints drive away, apart from that of a lost node (see `verdict`). `since` tells from when on a taint counts.
 pub fn evictions(node: &Node, on_node: &[Arc<Pod>], since: impl Fn(&Taint) -> Timestamp, now: Timestamp) -> Evictions {
     let mut evictions = Evictions::default();
