@@ -4,7 +4,7 @@
 //! transport's `hostile.rs` (peers), `src/store/*_test.rs` (disks that fail in the middle of a write).
 
 #[allow(dead_code, reason = "shared with the gateway's tests, which need more of it")]
-#[path = "gateway/fixture.rs"]
+#[path = "gateway/fixture/mod.rs"]
 mod fixture;
 
 use std::net::{SocketAddr, TcpListener, UdpSocket};

@@ -7,11 +7,10 @@ mod fixture;
 mod http;
 mod kinds;
 mod kubectl;
-mod lasting;
+mod long_running;
 mod nodes;
 mod proxies;
 mod roles;
-#[path = "../cli/verbs.rs"]
 mod verbs;
 mod webhooks;
 mod whole;

@@ -6,11 +6,9 @@ mod confinement;
 mod images;
 mod landlock;
 mod machine;
-#[path = "../process_runtime.rs"]
 mod process_runtime;
 mod streams;
 mod survival;
-#[path = "../volumes.rs"]
 mod volumes;
 
 use std::path::{Path, PathBuf};

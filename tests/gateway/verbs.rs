@@ -10,19 +10,12 @@ use tokio::process::Command;
 
 use crate::fixture::{Server, WAIT};
 
-#[path = "console.rs"]
 mod console;
-#[path = "habits.rs"]
 mod habits;
-#[path = "insight.rs"]
 mod insight;
-#[path = "kustomize.rs"]
 mod kustomize;
-#[path = "past.rs"]
 mod past;
-#[path = "reconcile.rs"]
 mod reconcile;
-#[path = "simulated.rs"]
 mod simulated;
 
 const DEPLOYMENT: &str = "

@@ -1,7 +1,6 @@
 //! Pods' interfaces in a real kernel. Each machine and each pod is a network namespace that ends with the test: nothing touches the
 //! machine's own.
 #![cfg(target_os = "linux")]
-#[path = "support/firewalls.rs"]
 mod firewalls;
 
 use std::fs::File;

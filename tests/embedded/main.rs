@@ -11,13 +11,9 @@ use phalanx::runtime::process::shim::SHIM_COMMAND;
 use phalanx::runtime::shim::files::SHIM_ERROR_FILE;
 use phalanx::{Cluster, ClusterError, LogOptions, TaskContext, WatchEvent};
 
-#[path = "embedded/helm.rs"]
 mod helm;
-#[path = "embedded/released.rs"]
 mod released;
-#[path = "embedded/types.rs"]
 mod types;
-#[path = "embedded/why.rs"]
 mod why;
 
 /// Nothing here takes a tenth of it on an idle machine.

@@ -18,20 +18,14 @@ use phalanx::cluster::layout::NodeDir;
 use phalanx::security::{ClientIdentity, Kubeconfig, render_kubeconfig};
 use serde_json::{Value, json};
 
-#[path = "cluster_pods.rs"]
-mod cluster_pods;
-#[path = "formats.rs"]
 mod formats;
-#[path = "images.rs"]
 mod images;
-#[path = "into_containers.rs"]
 mod into_containers;
-#[path = "open_files.rs"]
 mod open_files;
-#[path = "rootless.rs"]
+mod pods;
 mod rootless;
-#[path = "services.rs"]
 mod services;
+#[path = "../support/mod.rs"]
 mod support;
 
 use support::ask::connect;
@@ -179,7 +173,7 @@ fn a_cluster_whose_servers_die_stop_or_hang_goes_on() {
     cluster.must(&["chaos", "start", "n1"]);
     who_waits_since_nobody_leads_is_told_so(&cluster);
     servers_are_restarted_one_after_the_other_and_no_request_fails(&cluster);
-    cluster_pods::no_acknowledged_write_is_lost_when_the_leader_is_killed(&cluster);
+    pods::no_acknowledged_write_is_lost_when_the_leader_is_killed(&cluster);
     cluster.take_pods(3);
     a_frozen_server_holds_up_no_command_and_is_shown_as_such(&cluster);
 }
