@@ -307,13 +307,8 @@ fn ends_alike(client: &Client, cluster: &Cluster) {
 }
 
 #[test]
-fn clients_get_into_containers() {
-    let cluster = with_pod();
-    kubectl_gets_into_containers(&cluster);
-    this_program_gets_into_containers(&cluster);
-}
-
-fn kubectl_gets_into_containers(cluster: &Cluster) {
+fn kubectl_gets_into_containers() {
+    let cluster = &with_pod();
     let Some(kubectl) = Client::kubectl(cluster) else { return };
     let older = Client { program: kubectl.program, flags: kubectl.flags.clone(), env: OLD_PROTOCOLS.to_vec() };
     let echo = echo(cluster);
@@ -343,7 +338,9 @@ fn kubectl_gets_into_containers(cluster: &Cluster) {
     cluster.settled(1);
 }
 
-fn this_program_gets_into_containers(cluster: &Cluster) {
+#[test]
+fn this_program_gets_into_containers() {
+    let cluster = &with_pod();
     let phalanx = Client::phalanx(cluster);
     let echo = echo(cluster);
     std::thread::scope(|scope| {

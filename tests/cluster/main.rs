@@ -1,7 +1,6 @@
 //! Real clusters of processes, real `kill -9`: what `phalanx up` promises.
 //!
-//! One program with all that tries this program from outside: each links the whole of Phalanx. What leaves a cluster as it was shares one with others
-//! that go before and after it: to start and end a cluster takes most tests more of the processor than what they try.
+//! Each test starts its own cluster. They share one test program because each program links all of Phalanx.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Output, Stdio};
@@ -96,15 +95,8 @@ fn a_killed_node_is_lost_a_killed_leader_is_replaced_and_both_return() {
 }
 
 #[test]
-fn a_cluster_whose_machines_are_cut_off_stopped_and_removed_goes_on() {
-    let cluster = Cluster::up(4, 3);
-    a_node_cut_off_is_lost_and_fenced_and_back_when_healed(&cluster);
-    a_leader_cut_off_is_replaced_by_the_majority(&cluster);
-    a_stopped_cluster_resumes_with_its_members(&cluster);
-    machines_that_are_gone_are_removed_and_told_so_when_they_come_back(&cluster);
-}
-
-fn a_node_cut_off_is_lost_and_fenced_and_back_when_healed(cluster: &Cluster) {
+fn a_node_cut_off_is_lost_and_fenced_and_back_when_healed() {
+    let cluster = &Cluster::up(4, 3);
     cluster.all_ready();
     cluster.must(&["chaos", "partition", "n4"]);
     let fenced = |s: &Value| s["nodes"].as_array().is_some_and(|n| n.iter().any(|n| n["fenced"] == true));
@@ -118,7 +110,9 @@ fn a_node_cut_off_is_lost_and_fenced_and_back_when_healed(cluster: &Cluster) {
     cluster.until("nobody fenced", |s| !fenced(s));
 }
 
-fn a_leader_cut_off_is_replaced_by_the_majority(cluster: &Cluster) {
+#[test]
+fn a_leader_cut_off_is_replaced_by_the_majority() {
+    let cluster = &Cluster::up(4, 3);
     let first = cluster.all_ready()["leader"].as_str().expect("a leader").to_owned();
     cluster.must(&["chaos", "partition", &first]);
     cluster.until("a new leader", |s| s["leader"].as_str().is_some_and(|l| l != first) && state(s, &first) == "Lost");
@@ -129,7 +123,9 @@ fn a_leader_cut_off_is_replaced_by_the_majority(cluster: &Cluster) {
     cluster.all_ready();
 }
 
-fn machines_that_are_gone_are_removed_and_told_so_when_they_come_back(cluster: &Cluster) {
+#[test]
+fn machines_that_are_gone_are_removed_and_told_so_when_they_come_back() {
+    let cluster = &Cluster::up(4, 3);
     cluster.all_ready();
     assert!(cluster.refused(&["node", "remove", "n4"]).contains("n4 lives"));
     for (node, role) in [("n4", "agent"), ("n3", "server")] {
@@ -152,7 +148,9 @@ fn machines_that_are_gone_are_removed_and_told_so_when_they_come_back(cluster: &
     cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: after}}");
 }
 
-fn a_stopped_cluster_resumes_with_its_members(cluster: &Cluster) {
+#[test]
+fn a_stopped_cluster_resumes_with_its_members() {
+    let cluster = &Cluster::up(4, 3);
     cluster.all_ready();
     cluster.must(&["config", "set-context", "annas", "--user", "anna"]);
     cluster.must(&["down"]);
@@ -167,18 +165,8 @@ fn a_stopped_cluster_resumes_with_its_members(cluster: &Cluster) {
 }
 
 #[test]
-fn a_cluster_whose_servers_die_stop_or_hang_goes_on() {
-    let cluster = Cluster::up(3, 3);
-    what_waits_at_a_server_that_is_killed_goes_on_at_another_one(&cluster);
-    cluster.must(&["chaos", "start", "n1"]);
-    who_waits_since_nobody_leads_is_told_so(&cluster);
-    servers_are_restarted_one_after_the_other_and_no_request_fails(&cluster);
-    pods::no_acknowledged_write_is_lost_when_the_leader_is_killed(&cluster);
-    cluster.take_pods(3);
-    a_frozen_server_holds_up_no_command_and_is_shown_as_such(&cluster);
-}
-
-fn a_frozen_server_holds_up_no_command_and_is_shown_as_such(cluster: &Cluster) {
+fn a_frozen_server_holds_up_no_command_and_is_shown_as_such() {
+    let cluster = &Cluster::with_nodes(3, 3);
     let frozen = cluster.all_ready()["leader"].as_str().expect("a leader").to_owned();
     cluster.apply(&format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: one, annotations: {{phalanx.dev/exclusive: 'true'}}}}, spec: {{nodeName: {frozen}, \
@@ -225,7 +213,9 @@ fn a_frozen_server_holds_up_no_command_and_is_shown_as_such(cluster: &Cluster) {
     assert_eq!(processes_in(cluster.dir()), Vec::<String>::new());
 }
 
-fn servers_are_restarted_one_after_the_other_and_no_request_fails(cluster: &Cluster) {
+#[test]
+fn servers_are_restarted_one_after_the_other_and_no_request_fails() {
+    let cluster = &Cluster::up(3, 3);
     cluster.all_ready();
     let (kubeconfig, over) = (cluster.dir().join("kubeconfig"), Arc::new(AtomicBool::new(false)));
     let ends = Arc::clone(&over);
@@ -267,7 +257,9 @@ fn servers_are_restarted_one_after_the_other_and_no_request_fails(cluster: &Clus
     assert_eq!(made, asked, "each was made once");
 }
 
-fn what_waits_at_a_server_that_is_killed_goes_on_at_another_one(cluster: &Cluster) {
+#[test]
+fn what_waits_at_a_server_that_is_killed_goes_on_at_another_one() {
+    let cluster = &Cluster::up(3, 3);
     cluster.all_ready();
     let make = |name: &str| {
         let metadata = format!("{{name: {name}, labels: {{seen: here}}}}");
@@ -292,7 +284,9 @@ fn what_waits_at_a_server_that_is_killed_goes_on_at_another_one(cluster: &Cluste
     watches.wait().expect("reaped");
 }
 
-fn who_waits_since_nobody_leads_is_told_so(cluster: &Cluster) {
+#[test]
+fn who_waits_since_nobody_leads_is_told_so() {
+    let cluster = &Cluster::up(3, 3);
     cluster.all_ready();
     for node in ["n2", "n3"] {
         cluster.must(&["chaos", "kill", node]);
@@ -508,13 +502,8 @@ fn a_cluster_that_lost_all_its_servers_is_restored_and_runs_its_pods_again() {
 }
 
 #[test]
-fn a_server_and_a_worker_show_what_they_run_and_the_worker_may_do_little() {
-    let cluster = Cluster::up(2, 1);
-    the_tree_shows_the_actors_of_every_node(&cluster);
-    the_certificate_of_a_worker_opens_no_more_than_its_pods_need(&cluster);
-}
-
-fn the_tree_shows_the_actors_of_every_node(cluster: &Cluster) {
+fn the_tree_shows_the_actors_of_every_node() {
+    let cluster = &Cluster::up(2, 1);
     let paths = |node: usize| -> Vec<String> {
         let tree: Value = serde_json::from_str(&cluster.must(&["tree", "-o", "json"])).expect("JSON");
         let actors = tree["nodes"][node]["actors"].as_array().expect("actors");
@@ -535,13 +524,8 @@ fn the_tree_shows_the_actors_of_every_node(cluster: &Cluster) {
 }
 
 #[test]
-fn strangers_are_refused_and_bad_input_gets_one_clear_line() {
-    let cluster = Cluster::up(1, 1);
-    a_machine_joins_with_a_token_and_a_false_one_is_refused(&cluster);
-    bad_input_gets_one_clear_line(&cluster);
-}
-
-fn a_machine_joins_with_a_token_and_a_false_one_is_refused(cluster: &Cluster) {
+fn a_machine_joins_with_a_token_and_a_false_one_is_refused() {
+    let cluster = &Cluster::up(1, 1);
     let token = cluster.must(&["token", "create"]);
     let dir = cluster.dir().join("nodes").join("late");
     let mut agent = Command::new(PHALANX);
@@ -574,7 +558,9 @@ fn a_machine_joins_with_a_token_and_a_false_one_is_refused(cluster: &Cluster) {
     assert!(status.success(), "it stops in order: {status}");
 }
 
-fn the_certificate_of_a_worker_opens_no_more_than_its_pods_need(cluster: &Cluster) {
+#[test]
+fn the_certificate_of_a_worker_opens_no_more_than_its_pods_need() {
+    let cluster = &Cluster::up(2, 1);
     cluster.all_ready();
     let read = |path: &str| std::fs::read_to_string(cluster.dir().join(path)).expect("a file of the cluster");
     let admin: Value = serde_json::from_str(&read("kubeconfig")).expect("JSON");
@@ -602,7 +588,9 @@ fn the_certificate_of_a_worker_opens_no_more_than_its_pods_need(cluster: &Cluste
     assert!(cluster.must(&["get", "secrets"]).contains("key"));
 }
 
-fn bad_input_gets_one_clear_line(cluster: &Cluster) {
+#[test]
+fn bad_input_gets_one_clear_line() {
+    let cluster = &Cluster::up(1, 1);
     assert!(cluster.refused(&["up"]).contains("is running already"));
     assert!(
         cluster.refused(&["chaos", "kill", "n9"]).contains("there is no node n9 in this cluster; its nodes are n1")

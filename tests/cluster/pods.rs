@@ -87,14 +87,8 @@ fn pods_of_a_killed_node_are_replaced_on_the_others() {
 }
 
 #[test]
-fn a_worker_that_was_gone_has_its_own_pods_alone() {
-    let cluster = Cluster::with_nodes(4, 1);
-    a_node_that_comes_back_keeps_its_pods_unless_they_were_removed(&cluster);
-    cluster.take_pods(4);
-    a_node_cut_off_and_healed_ends_up_with_exactly_its_pods(&cluster);
-}
-
-fn a_node_that_comes_back_keeps_its_pods_unless_they_were_removed(cluster: &Cluster) {
+fn a_node_that_comes_back_keeps_its_pods_unless_they_were_removed() {
+    let cluster = &Cluster::with_nodes(4, 1);
     cluster.apply(&deployment(6));
     let before = cluster.settled(6);
     let victim = an_agent_of(&before, 1);
@@ -126,7 +120,9 @@ fn stand_ins_are_ready(cluster: &Cluster, silent: &str, replicas: usize) {
     });
 }
 
-fn a_node_cut_off_and_healed_ends_up_with_exactly_its_pods(cluster: &Cluster) {
+#[test]
+fn a_node_cut_off_and_healed_ends_up_with_exactly_its_pods() {
+    let cluster = &Cluster::with_nodes(4, 1);
     cluster.apply(&deployment(6));
     let before = cluster.settled(6);
     let victim = an_agent_of(&before, 1);
@@ -144,16 +140,8 @@ fn a_node_cut_off_and_healed_ends_up_with_exactly_its_pods(cluster: &Cluster) {
 }
 
 #[test]
-fn a_worker_has_pods_of_all_sorts() {
-    let cluster = Cluster::with_nodes(2, 1);
-    a_pod_that_fits_nowhere_says_why_and_is_placed_when_it_fits(&cluster);
-    a_killed_agent_process_adopts_its_containers(&cluster);
-    a_static_pod_needs_no_control_plane_and_is_only_shown_by_it(&cluster);
-    cluster.take_pods(2);
-    a_look_at_the_top_shows_what_nodes_and_containers_use(&cluster);
-}
-
-fn a_killed_agent_process_adopts_its_containers(cluster: &Cluster) {
+fn a_killed_agent_process_adopts_its_containers() {
+    let cluster = &Cluster::with_nodes(2, 1);
     // It stays even when the node is declared lost meanwhile: a slow machine may take that long to start the agent.
     cluster.apply(&pod(
         "pinned",
@@ -187,7 +175,9 @@ fn a_killed_agent_process_adopts_its_containers(cluster: &Cluster) {
     cluster.settled(0);
 }
 
-pub fn no_acknowledged_write_is_lost_when_the_leader_is_killed(cluster: &Cluster) {
+#[test]
+fn no_acknowledged_write_is_lost_when_the_leader_is_killed() {
+    let cluster = &Cluster::up(3, 3);
     let leader = text(&cluster.all_ready()["leader"]);
     // Away from the cluster's directory, which would tell of other servers: the address in it must do.
     let elsewhere = tempfile::tempdir().expect("tempdir");
@@ -251,14 +241,8 @@ fn nobody_may_stop(cluster: &Cluster) {
 }
 
 #[test]
-fn a_deployment_is_changed_in_all_ways_and_stopped_with_its_cluster() {
-    let cluster = Cluster::with_nodes(3, 1);
-    a_deployment_is_rolled_out_undone_restarted_scaled_and_read_with_kubectl(&cluster);
-    cluster.take_pods(3);
-    down_stops_every_container_and_up_runs_them_again(&cluster);
-}
-
-fn down_stops_every_container_and_up_runs_them_again(cluster: &Cluster) {
+fn down_stops_every_container_and_up_runs_them_again() {
+    let cluster = &Cluster::with_nodes(3, 1);
     cluster.apply(&deployment(5));
     let before = cluster.settled(5);
     // More pods than may fail by its backoffLimit.
@@ -287,7 +271,9 @@ fn down_stops_every_container_and_up_runs_them_again(cluster: &Cluster) {
     assert_eq!(uids(&after).len(), uids(&before).len());
 }
 
-fn a_pod_that_fits_nowhere_says_why_and_is_placed_when_it_fits(cluster: &Cluster) {
+#[test]
+fn a_pod_that_fits_nowhere_says_why_and_is_placed_when_it_fits() {
+    let cluster = &Cluster::with_nodes(2, 1);
     cluster.apply(&pod("picky", json!({"nodeSelector": {"disk": "ssd"}})));
     let why = "0/2 nodes are available: 2 node(s) didn't match Pod's node affinity/selector. \
                What would help: label one of 2 nodes disk=ssd.";
@@ -337,7 +323,9 @@ impl Kubectl {
     }
 }
 
-fn a_deployment_is_rolled_out_undone_restarted_scaled_and_read_with_kubectl(cluster: &Cluster) {
+#[test]
+fn a_deployment_is_rolled_out_undone_restarted_scaled_and_read_with_kubectl() {
+    let cluster = &Cluster::with_nodes(3, 1);
     let Some(kubectl) = Kubectl::of(cluster) else { return };
     let manifest = cluster.file("web.yaml", &deployment(3));
     kubectl.run(&format!("apply -f {}", manifest.display()));
@@ -374,7 +362,9 @@ fn a_deployment_is_rolled_out_undone_restarted_scaled_and_read_with_kubectl(clus
     cluster.settled(0);
 }
 
-fn a_look_at_the_top_shows_what_nodes_and_containers_use(cluster: &Cluster) {
+#[test]
+fn a_look_at_the_top_shows_what_nodes_and_containers_use() {
+    let cluster = &Cluster::with_nodes(2, 1);
     // One that works as much as it may, and one that sleeps.
     let busy = json!({"nodeSelector": {"kubernetes.io/hostname": "n2"}, "containers": [
         {"name": "busy", "image": "x", "command": ["sh", "-c", "while :; do :; done"]},
@@ -439,7 +429,9 @@ fn a_look_at_the_top_shows_what_nodes_and_containers_use(cluster: &Cluster) {
     assert!(millicores(&left, "n1") > 0 && left.contains("<unknown>"), "{left}");
 }
 
-fn a_static_pod_needs_no_control_plane_and_is_only_shown_by_it(cluster: &Cluster) {
+#[test]
+fn a_static_pod_needs_no_control_plane_and_is_only_shown_by_it() {
+    let cluster = &Cluster::with_nodes(2, 1);
     let file = cluster.dir().join("nodes/n2/manifests/web.yaml");
     let manifest = pod("web", json!({"runtimeClassName": "process"}));
     std::fs::write(&file, manifest.replace("[\"sleep\"", "[\"sh\",\"-c\",\"echo it begins; exec sleep 1000\""))
