@@ -1,0 +1,127 @@
+//! The development tasks of this repository. `.ci/run` runs all of them.
+#![forbid(unsafe_code)]
+
+mod licenses;
+mod package;
+
+use std::env;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+use std::time::Instant;
+
+const USAGE: &str = "Usage: cargo xtask TASK
+
+Tasks:
+  test [FILTER]  Run the tests, with cargo-nextest if it is installed
+  examples       Run the examples and the demo
+  lint           Check formatting, clippy and the licenses of dependencies
+  package        Build and document the packaged crates as a dependent crate would";
+
+const EXAMPLES: [&str; 6] = ["embedded", "task_pods", "operator", "pool", "pipeline", "connections"];
+
+type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+fn main() -> ExitCode {
+    let args: Vec<String> = env::args().skip(1).collect();
+    let result = match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
+        ["test", filters @ ..] => test(filters),
+        ["examples"] => examples(),
+        ["lint"] => lint(),
+        ["package"] => package::check(),
+        _ => {
+            eprintln!("{USAGE}");
+            return ExitCode::from(2);
+        }
+    };
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("error: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn test(filters: &[&str]) -> Result {
+    if output(&mut cargo("nextest --version")).is_err() {
+        return run(workspace("test --no-fail-fast").arg("--").args(filters));
+    }
+    run(workspace("nextest run").args(filters))?;
+    // nextest does not run documentation tests.
+    run(workspace("test --doc").arg("--").args(filters))
+}
+
+fn examples() -> Result {
+    // Reuses the build of the tests. `cargo run` would select other features of the dependencies and compile them again.
+    run(&mut workspace("test --no-run --quiet"))?;
+    let programs = target_dir().join("debug");
+    for example in EXAMPLES {
+        run(&mut Command::new(programs.join("examples").join(example)))?;
+    }
+    run(Command::new(programs.join("phalanx")).arg("demo"))
+}
+
+fn lint() -> Result {
+    run(&mut cargo("fmt --all --check"))?;
+    licenses::check()?;
+    run(workspace("clippy --all-targets").args(["--", "-D", "warnings"]))
+}
+
+/// A cargo command for the whole workspace. The `containerd` feature needs `protoc`, so it is only enabled if no test
+/// may be skipped.
+fn workspace(args: &str) -> Command {
+    let mut command = cargo(args);
+    command.args(["--workspace", "--locked"]);
+    if env::var_os("PHALANX_REQUIRE_ALL").is_some_and(|value| value == "1") {
+        command.args(["--features", "containerd"]);
+    }
+    command
+}
+
+fn cargo(args: &str) -> Command {
+    let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    command.args(args.split(' ')).current_dir(root());
+    // `cargo run` sets these for this program. Some build scripts (ring) run again whenever they change.
+    for (name, _) in env::vars_os() {
+        if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("invariant: this crate is in tools/xtask")
+}
+
+fn target_dir() -> PathBuf {
+    root().join(env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
+}
+
+/// Runs a command and logs how long it took.
+fn run(command: &mut Command) -> Result {
+    let (line, started) = (describe(command), Instant::now());
+    eprintln!("== {line}");
+    let status = command.status().map_err(|error| format!("cannot run `{line}`: {error}"))?;
+    if !status.success() {
+        return Err(format!("`{line}` failed ({status})").into());
+    }
+    eprintln!("== done in {} s", started.elapsed().as_secs());
+    Ok(())
+}
+
+/// Runs a command and returns its standard output.
+fn output(command: &mut Command) -> Result<String> {
+    let line = describe(command);
+    let output = command.stdin(Stdio::null()).output().map_err(|error| format!("cannot run `{line}`: {error}"))?;
+    if !output.status.success() {
+        return Err(format!("`{line}` failed: {}", String::from_utf8_lossy(&output.stderr)).into());
+    }
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+fn describe(command: &Command) -> String {
+    let program = Path::new(command.get_program()).file_name();
+    let words: Vec<_> = program.into_iter().chain(command.get_args()).map(|word| word.to_string_lossy()).collect();
+    words.join(" ")
+}

@@ -1,0 +1,87 @@
+//! Builds the packaged crates from a dependent crate outside the workspace.
+//!
+//! This finds files that are missing from a package, features that only the workspace enables, documentation warnings,
+//! and any difference between the dependencies that the tests use and those that a dependent crate gets.
+
+use std::collections::BTreeSet;
+use std::fmt::Write;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use crate::{Result, cargo, output, root, run, target_dir};
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+const TREE: &str = "tree --package phalanx --edges normal,build --prefix none --format {p}";
+
+/// Crates that only the command line needs.
+const NOT_IN_LIBRARY: [&str; 3] = ["clap", "crossterm", "ratatui"];
+
+pub fn check() -> Result {
+    let dir = target_dir().join("package-check");
+    if dir.exists() {
+        fs::remove_dir_all(&dir)?;
+    }
+    let dependent = dir.join("dependent");
+    fs::create_dir_all(dependent.join("src"))?;
+    let patches = unpack(&dir)?;
+    write_dependent(&dependent, &patches)?;
+    let in_dependent = |args: &str| {
+        let mut command = cargo(args);
+        command.current_dir(&dependent).env("CARGO_TARGET_DIR", target_dir()).env("RUSTDOCFLAGS", "-D warnings");
+        command
+    };
+
+    let ours = packages(cargo(TREE).arg("--locked"))?;
+    let theirs = packages(&mut in_dependent(TREE))?;
+    if ours != theirs {
+        let difference = Vec::from_iter(ours.symmetric_difference(&theirs));
+        return Err(format!("a dependent crate gets other dependencies than the workspace: {difference:?}").into());
+    }
+    let lean = packages(&mut in_dependent("tree --no-default-features --edges normal --prefix none --format {p}"))?;
+    if let Some((name, _)) = lean.iter().find(|(name, _)| NOT_IN_LIBRARY.contains(&name.as_str())) {
+        return Err(format!("`phalanx` depends on {name} even without its default features").into());
+    }
+
+    run(&mut in_dependent("check"))?;
+    let documented = theirs.iter().map(|(name, _)| name).filter(|name| name.starts_with("phalanx"));
+    run(in_dependent("doc --no-deps --lib --keep-going").args(documented.map(|name| format!("--package={name}"))))?;
+    run(&mut in_dependent("check --no-default-features"))
+}
+
+/// Packages the published crates and unpacks them in `dir`. Returns manifest lines that use them in place of a registry.
+fn unpack(dir: &Path) -> Result<String> {
+    run(&mut cargo("package --quiet --locked --no-verify --allow-dirty --workspace --exclude *-sim --exclude xtask"))?;
+    let members = packages(&mut cargo("tree --locked --all-features --edges normal --prefix none --format {p}"))?;
+    let mut patches = String::new();
+    for (name, _) in members.iter().filter(|(name, _)| name.starts_with("phalanx")) {
+        let archive = target_dir().join(format!("package/{name}-{VERSION}.crate"));
+        // -m sets the current time on the files. With the archive's fixed time, cargo would reuse an earlier build.
+        output(Command::new("tar").arg("-xmzf").arg(archive).arg("-C").arg(dir))?;
+        writeln!(patches, "{name} = {{ path = \"../{name}-{VERSION}\" }}")?;
+    }
+    Ok(patches)
+}
+
+fn write_dependent(dir: &Path, patches: &str) -> Result {
+    let manifest = format!(
+        "[package]\nname = \"dependent\"\nedition = \"2024\"\n\n[workspace]\n\n\
+         [features]\ndefault = [\"phalanx/default\"]\n\n\
+         [dependencies]\nphalanx = {{ version = \"{VERSION}\", default-features = false }}\n\n\
+         [patch.crates-io]\n{patches}"
+    );
+    fs::write(dir.join("Cargo.toml"), manifest)?;
+    fs::write(dir.join("src/lib.rs"), "pub use phalanx::Cluster;\n")?;
+    // The same versions, so that a release of some dependency cannot change the result.
+    fs::copy(root().join("Cargo.lock"), dir.join("Cargo.lock"))?;
+    Ok(())
+}
+
+/// Returns the names and versions that a `cargo tree` command lists.
+fn packages(tree: &mut Command) -> Result<BTreeSet<(String, String)>> {
+    let package = |line: &str| {
+        let mut words = line.split(' ').map(str::to_owned);
+        words.next().zip(words.next())
+    };
+    Ok(output(tree)?.lines().filter_map(package).collect())
+}
