@@ -1,4 +1,5 @@
-// Requests to the API that everybody has, with the caller's token. The token stays in tabs of this console; there is no cookie that other sites could use.
+// Requests to the ordinary API with the user's token. The token lives only in this console's tabs, so there is no
+// cookie for other sites to abuse.
 
 const TOKEN = 'phalanx-token';
 const NAMESPACE = 'phalanx-namespace';
@@ -9,10 +10,10 @@ const VISITOR = 'phalanx-visitor';
 const TABS = 'phalanx-console';
 const LEND_MS = 300;
 
-/** An answer that is not a success: a `metav1.Status`, or whatever came in its place. */
+/** An error response: a `metav1.Status`, or any other failed response. */
 export class Refused extends Error {
   constructor(code, status) {
-    super(status?.message || `the server answered ${code}`);
+    super(status?.message || `the server returned status ${code}`);
     this.code = code;
     this.reason = status?.reason ?? '';
     this.causes = status?.details?.causes ?? [];
@@ -23,50 +24,51 @@ export const accept = { json: 'application/json', table: TABLE, yaml: 'applicati
 
 let unknown = () => {};
 
-/** Called when the token does not count (any more). */
+/** Registers a listener that is called when the server rejects the token. */
 export function onUnknown(listener) {
   unknown = listener;
 }
 
-/** How often something is asked for at most, and how much longer each pause between is than the one before it. */
+/** The maximum number of attempts, and the amount by which the delay grows after each. */
 const TRIES_MAX = 4;
 const PAUSE_MS = 100;
 
-/** Who answers here. */
+/** The name of the server, for error messages. */
 const server = () => (location.protocol === 'http:' ? 'phalanx console' : 'the server');
 
 /**
- * What `read` makes of an answer. When a network comes or goes on its machine, as that of each pod does where a cluster runs, a browser aborts what
- * it asks for. So this asks again: only for what may be done twice.
+ * Fetches `path` and returns the result of `read(response)`, retrying on network errors. Browsers abort requests when a
+ * network interface appears or disappears, which happens for every pod on a machine that runs a cluster. Use this only
+ * for idempotent requests.
  */
 export async function reach(path, options, read) {
   for (let tries = 1; ; tries += 1) {
     try {
       return await read(await fetch(path, options));
     } catch (error) {
-      // All others are answers, or come from who wants none any more.
+      // Any other error is a response or a cancellation.
       if (!(error instanceof TypeError)) throw error;
-      if (tries === TRIES_MAX) throw new Error(`${server()} does not answer`, { cause: error });
+      if (tries === TRIES_MAX) throw new Error(`${server()} is not responding`, { cause: error });
     }
     await new Promise((resolve) => setTimeout(resolve, tries * PAUSE_MS));
   }
 }
 
-/** Uses the one-time key that `phalanx console` has put behind the address, if there is one; else what another tab has got for it. */
+/** Signs in with the one-time key that `phalanx console` puts in the URL fragment, or else with another tab's token. */
 export async function begin() {
   const key = /^#key=([0-9a-f]+)$/.exec(location.hash)?.[1];
   if (key) {
     const request = { method: 'POST', body: JSON.stringify({ key, visitor: visitor() }) };
     const session = await reach('/console/session', request, (answer) => (answer.ok ? answer.json() : null));
     if (session) take(session);
-    // Neither the history nor a bookmark shall have it. Until now, who loads the page again needs it.
+    // Keep the key out of the history and bookmarks. Up to this point a reload still needs it.
     history.replaceState(null, '', '#/wall');
   }
-  // Under the name of a server pods may show pages, too, and those shall not ask.
+  // On the API server's origin, pods can serve pages too, and those must not be able to request the token.
   if (location.protocol === 'http:') await borrow();
 }
 
-/** A word that only this tab knows: with it, the key opens once more when the answer was lost. */
+/** A secret of this tab. It lets the tab reuse the one-time key if the response was lost. */
 function visitor() {
   const word = sessionStorage.getItem(VISITOR) ?? crypto.randomUUID();
   sessionStorage.setItem(VISITOR, word);
@@ -81,7 +83,7 @@ function take(session) {
   home = session.namespace;
 }
 
-/** Tabs of one `phalanx console` lend each other its token, so that a link can be opened in a new one. */
+/** Shares the token among the tabs of one `phalanx console`, so that links open in new tabs. */
 async function borrow() {
   let done = () => {};
   tabs ??= new BroadcastChannel(TABS);
@@ -101,7 +103,7 @@ async function borrow() {
   });
 }
 
-/** Shows all namespaces to who may see them, else his own. */
+/** Selects all namespaces if the user may list pods in all of them, else the user's own namespace. */
 export async function settle() {
   if (sessionStorage.getItem(NAMESPACE) !== null) return;
   try {
@@ -112,7 +114,7 @@ export async function settle() {
   }
 }
 
-/** From now on requests carry this token. */
+/** Sets the token for future requests. */
 export function sign(token) {
   if (token) sessionStorage.setItem(TOKEN, token);
   else sessionStorage.removeItem(TOKEN);
@@ -124,7 +126,7 @@ export const hasToken = () => sessionStorage.getItem(TOKEN) !== null;
 export const namespace = () => sessionStorage.getItem(NAMESPACE) ?? '';
 export const chooseNamespace = (name) => sessionStorage.setItem(NAMESPACE, name);
 
-/** The header that says who asks. */
+/** The authorization header. */
 export function credentials() {
   const token = sessionStorage.getItem(TOKEN);
   return token ? { Authorization: `Bearer ${token}` } : {};
@@ -142,7 +144,7 @@ async function ask(method, path, { body, type, as = accept.json, signal } = {}, 
     try {
       status = await answer.json();
     } catch {
-      // No Status: the code says it.
+      // The body is not a Status, so report the status code alone.
     }
     if (answer.status === 401) unknown();
     throw new Refused(answer.status, status);
@@ -152,7 +154,7 @@ async function ask(method, path, { body, type, as = accept.json, signal } = {}, 
     return await told(await fetch(path, request));
   } catch (error) {
     if (!(error instanceof TypeError)) throw error;
-    throw new Error('The connection broke off. Look whether this was done: it is not tried again.', { cause: error });
+    throw new Error('The connection was lost, and the request was not retried. Check whether it took effect.', { cause: error });
   }
 }
 
@@ -162,16 +164,18 @@ export const post = (path, object) => ask('POST', path, { body: object && JSON.s
 export const remove = (path) => ask('DELETE', path, {}, json);
 export const put = (path, body, type, as) => ask('PUT', path, { body, type, as }, (answer) => answer.text());
 
-/** RFC 7386, or RFC 6902 for a list of steps. */
+/** Sends a merge patch (RFC 7386), or a JSON patch (RFC 6902) if `change` is an array. */
 export function patch(path, change) {
   const type = Array.isArray(change) ? 'application/json-patch+json' : 'application/merge-patch+json';
   return ask('PATCH', path, { body: JSON.stringify(change), type }, json);
 }
 
-/** The lines of an answer that goes on, in the batches in which they come. `begun` is called when there is one, where that is known. */
+/**
+ * Yields the lines of a streaming response in batches. Calls `begun` when the response starts, if that can be detected.
+ */
 export async function* lines(path, options) {
   let rest = '';
-  // Over HTTP/1 a browser has six connections to one address, for all its tabs.
+  // Over HTTP/1, a browser allows six connections to one origin across all tabs, so use WebSockets there.
   for await (const text of location.protocol === 'http:' ? messages(path, options) : pieces(path, options)) {
     const parts = (rest + text).split('\n');
     rest = parts.pop();
@@ -195,7 +199,7 @@ async function* pieces(path, { begun = () => {}, ...options }) {
   }
 }
 
-/** The same over a WebSocket of `phalanx console`. */
+/** Like `pieces`, but over a WebSocket to `phalanx console`. */
 async function* messages(path, { signal }) {
   signal.throwIfAborted();
   const stream = socket(path, ANSWER);
@@ -220,7 +224,7 @@ async function* messages(path, { signal }) {
       while (waiting.length > 0) yield waiting.shift();
       signal.throwIfAborted();
       if (refused) throw new Refused(refused.code, refused);
-      if (ended && !opened) throw new Error(`${server()} does not answer`);
+      if (ended && !opened) throw new Error(`${server()} is not responding`);
       if (ended) return;
       await new Promise((resolve) => { wake = resolve; });
     }
@@ -230,7 +234,7 @@ async function* messages(path, { signal }) {
   }
 }
 
-/** A WebSocket, by default of Kubernetes' remote command protocol. */
+/** Opens a WebSocket, by default with Kubernetes' remote command protocol. */
 export function socket(path, protocol = 'v5.channel.k8s.io') {
   const protocols = [protocol];
   const token = sessionStorage.getItem(TOKEN);
@@ -240,7 +244,7 @@ export function socket(path, protocol = 'v5.channel.k8s.io') {
   return new WebSocket(url, protocols);
 }
 
-/** `?a=b&c=d`; what is empty is left out. */
+/** Builds `?a=b&c=d`, omitting empty values. */
 export function query(parameters) {
   const known = Object.entries(parameters).filter(([, value]) => value !== '' && value !== null && value !== undefined && value !== false);
   return known.length === 0 ? '' : `?${new URLSearchParams(known)}`;
@@ -250,7 +254,7 @@ export function query(parameters) {
 
 let kinds = null;
 
-/** All kinds that can be listed: {group, version, plural, kind, namespaced, verbs, subresources}. */
+/** All discovered kinds: {group, version, plural, kind, namespaced, verbs, subresources}. */
 export async function discover(again = false) {
   if (kinds && !again) return kinds;
   const as = 'application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList';
@@ -278,7 +282,7 @@ export async function discover(again = false) {
   return kinds;
 }
 
-/** The kind with this name in a group; asks again when it is new. */
+/** Finds a kind by group and name. Repeats discovery once if it is unknown. */
 export async function kindOf(group, name) {
   const find = (all) => all.find((kind) => kind.group === group && (kind.plural === name || kind.kind === name));
   return find(await discover()) ?? find(await discover(true));

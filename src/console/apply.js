@@ -1,4 +1,4 @@
-// Manifests that are applied. The server reads them, and first says what it would do.
+// The page that applies manifests. The server parses them, and a dry run previews the result.
 
 import { accept, credentials, kindOf, namespace, pageOf, pathOf, reach, Refused } from "./api.js";
 import { act, fill, h } from "./dom.js";
@@ -7,7 +7,7 @@ import { documents } from "./yaml.js";
 const TYPE = 'application/apply-patch+yaml';
 const PARAMETERS = 'fieldManager=console&fieldValidation=Strict';
 
-/** Whether the object is new. Who applies the same twice has applied it once. */
+/** Applies a manifest and returns whether the object was created. Applying is idempotent, so retries are safe. */
 function send(path, body, isTrial) {
   const headers = { Accept: accept.json, 'Content-Type': TYPE, ...credentials() };
   const request = { method: 'PATCH', headers, body, cache: 'no-store' };
@@ -17,7 +17,7 @@ function send(path, body, isTrial) {
   });
 }
 
-/** Applies one document, and says in a line what became of it. */
+/** Applies one document and returns a list item with the result. */
 async function one({ text, apiVersion, kind: name, name: called, namespace: space }, isTrial) {
   const about = `${name || 'An object without a kind'} ${called}`;
   try {
@@ -26,9 +26,9 @@ async function one({ text, apiVersion, kind: name, name: called, namespace: spac
     if (!known) throw new Error(`the cluster serves no ${name || 'object without a kind'} of ${apiVersion || 'no apiVersion'}`);
     if (!called) throw new Error('metadata.name is missing');
     const place = known.namespaced ? space || namespace() || 'default' : '';
-    // The version is that of the text.
+    // Use the manifest's API version, not the preferred one.
     const isNew = await send(pathOf({ ...known, version }, place, called), text, isTrial);
-    const done = isTrial ? (isNew ? 'would be made' : 'would be what is written') : (isNew ? 'is made' : 'is what is written');
+    const done = isTrial ? (isNew ? 'would be created' : 'would be configured') : (isNew ? 'was created' : 'was configured');
     return h('li', null, isTrial && isNew ? about : h('a', { href: pageOf(known, place, called) }, about), ` ${done}.`);
   } catch (error) {
     return h('li', { class: 'trouble' }, `${about}: ${error.message}`);
@@ -43,10 +43,10 @@ export async function apply(place) {
     const all = documents(area.value);
     if (all.length === 0) throw new Error('There is nothing to apply yet.');
     fill(result);
-    // One after the other: the later ones may need the first.
+    // Apply in order, because later objects may depend on earlier ones.
     for (const document of all) result.append(await one(document, isTrial));
   };
   place.append(h('div', { class: 'row' }, h('h1', null, 'Apply'), act('Check', each(true)), act('Apply', each(false), { class: 'main' })),
-    h('p', { class: 'hint' }, 'Manifests as YAML, with --- between them. What is there already becomes what they say.'), area, result);
+    h('p', { class: 'hint' }, 'Manifests as YAML, separated by ---. Existing objects are updated to match.'), area, result);
   area.focus();
 }

@@ -1,4 +1,4 @@
-//! Packs the pages as browsers take them, and writes down for `mod.rs` which there are.
+//! Compresses the console's files with gzip, and generates the list that `lib.rs` includes.
 #![forbid(unsafe_code)]
 
 mod join;
@@ -11,7 +11,7 @@ use std::path::Path;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-/// All of them, the first one first.
+/// All files, with the entry page first.
 const PAGES: [&str; 35] = [
     "index.html",
     "style.css",
@@ -51,11 +51,11 @@ const PAGES: [&str; 35] = [
 ];
 
 fn main() {
-    let folder = env::var_os("OUT_DIR").expect("Cargo says where");
+    let folder = env::var_os("OUT_DIR").expect("Cargo sets OUT_DIR");
     let folder = Path::new(&folder);
     let mut list = String::new();
     for name in PAGES {
-        // All modules lie there one by one.
+        // `all.js` is generated, and its modules are tracked individually.
         if name != join::ALL {
             println!("cargo::rerun-if-changed={name}");
         }
@@ -64,10 +64,10 @@ fn main() {
         let bytes = format!("include_bytes!(concat!(env!(\"OUT_DIR\"), \"/{name}.gz\"))");
         list += &format!("Page {{ name: \"{name}\", packed: {bytes} }},\n");
     }
-    fs::write(folder.join("pages.rs"), format!("&[\n{list}]\n")).expect("room for the list");
+    fs::write(folder.join("pages.rs"), format!("&[\n{list}]\n")).expect("OUT_DIR is writable");
 }
 
-/// Nothing of it says when: the same pages make the same program.
+/// Compresses one file. The output has no timestamp, so builds are reproducible.
 fn pack(name: &str, to: File) -> std::io::Result<()> {
     let mut to = GzEncoder::new(to, Compression::best());
     to.write_all(join::read(Path::new(""), name)?.as_bytes())?;

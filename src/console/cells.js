@@ -1,6 +1,6 @@
 // Rows of Kubernetes' tables. Pure.
 
-/** What is kept of a row: its cells by column, and what its object's metadata says. Managed fields and all else are let go. */
+/** Reduces a row to its cells and the metadata that the console needs. */
 export function rowOf(columns, row) {
   const meta = row.object?.metadata ?? {};
   const owner = (meta.ownerReferences ?? []).find((owner) => owner.controller) ?? null;
@@ -15,27 +15,27 @@ export function rowOf(columns, row) {
   };
 }
 
-/** The place of a column; -1 where there is none. */
+/** The index of a column, or -1. */
 export const columnAt = (columns, name) => columns.findIndex((column) => column.name === name);
 
 const SECONDS = { y: 31_536_000, d: 86_400, h: 3_600, m: 60, s: 1 };
 
-/** Seconds of a duration as the server writes it, such as `2m5s`; NaN for what is none. */
+/** Parses a duration such as `2m5s` into seconds. Returns NaN for other text. */
 export function secondsOf(text) {
   if (!/^(\d+[ydhms])+$/.test(text)) return NaN;
   return [...text.matchAll(/(\d+)([ydhms])/g)].reduce((sum, [, count, unit]) => sum + count * SECONDS[unit], 0);
 }
 
-/** The letters of the hash that a Deployment gives its ReplicaSets. */
+/** Matches the hash suffix that a Deployment gives its ReplicaSets. */
 const HASH = /-[bcdfghjklmnpqrstvwxz2456789]{6,10}$/;
 
-/** What people call a pod: by its workload, if it has one. */
+/** A pod's display name: that of its workload, if it has one. */
 export function callOf({ name, owner }) {
   if (!owner || owner.kind === 'Node') return name;
   return owner.kind === 'ReplicaSet' ? owner.name.replace(HASH, '') : owner.name;
 }
 
-/** How a cell of a table is marked, so that trouble is found without reading: by its column, and the status in the same row. */
+/** The CSS class that highlights a problem in a cell, chosen by its column, its value and the row's status. */
 export function markOf(column, value, status) {
   if (column === 'Type') return value === 'Warning' ? 'trouble' : '';
   if (column === 'Status') return TROUBLE.test(value) || value === 'NotReady' ? 'trouble' : '';
@@ -45,10 +45,10 @@ export function markOf(column, value, status) {
 }
 
 const POD_COLUMNS = ['Ready', 'Status', 'Node', 'Restarts'];
-/** Columns of an answer -> the places of these among them: an answer has thousands of rows. */
+/** Caches the indexes of POD_COLUMNS for each response, which can have thousands of rows. */
 const places = new WeakMap();
 
-/** What the wall needs to know of a pod. */
+/** The fields of a pod that the wall needs. */
 export function podOf(columns, row) {
   if (!places.has(columns)) places.set(columns, POD_COLUMNS.map((name) => columnAt(columns, name)));
   const [count, status, node, restarts] = places.get(columns).map((at) => String(row.cells[at] ?? ''));
@@ -78,14 +78,16 @@ function stateOf(status, ending) {
 
 const words = new Intl.Collator('en', { numeric: true });
 
-/** Numbers by size, ages and all else as people sort them. */
+/** Compares numbers numerically, and everything else in natural order. */
 export function compare(a, b) {
   if (a === b) return 0;
   if (typeof a === 'number' && typeof b === 'number') return a - b;
   return words.compare(String(a), String(b));
 }
 
-/** The first `count` in order. All others are only looked at: to sort 50,000 rows takes longer than anybody waits for a key. */
+/**
+ * The first `count` items in order. Avoids a full sort, which for 50,000 rows is too slow to run on every keystroke.
+ */
 export function firstOf(all, count, order) {
   let first = [];
   let last = null;
@@ -106,7 +108,7 @@ const OPERATORS = {
   DoesNotExist: ({ key }) => `!${key}`,
 };
 
-/** A `metav1.LabelSelector` as lists take it; null for what is none. */
+/** Formats a `metav1.LabelSelector` as a selector string. Returns null for anything else. */
 export function selectorText(selector) {
   if (!selector?.matchLabels && !selector?.matchExpressions) return null;
   const labels = Object.entries(selector.matchLabels ?? {}).map(([key, value]) => `${key}=${value}`);

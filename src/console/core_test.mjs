@@ -1,4 +1,4 @@
-// Tests of the pure modules, by `node core_test.mjs`. `cargo test` runs them where the machine has node.
+// Tests of the pure modules. Run with `node core_test.mjs`. `cargo test` runs them if node is installed.
 import assert from 'node:assert/strict';
 
 import { callOf, columnAt, compare, firstOf, markOf, podOf, rowOf, secondsOf, selectorText } from './cells.js';

@@ -1,25 +1,28 @@
-// The pods of one machine on the wall: an element for each where they are few, and a picture where they are many, since 50,000 elements would take
-// more time than all else. Only what has changed is drawn. Large panels have a canvas; small ones, which are many, have drawings.
+// Draws one machine's pods on the wall. A few pods are one element each. Many pods are one picture, because 50,000
+// elements would be too slow. Only changes are redrawn. Large panels use a canvas. Small panels, which are numerous,
+// use SVG.
 
 import { callOf } from "./cells.js";
 import { fill, h, svg } from "./dom.js";
 
-/** Rows of a picture while its machine has few pods. With more of them, cells shrink. */
+/** The number of rows in a picture with few pods. With more pods, the cells shrink. */
 const ROWS = 6;
-/** The least that a cell takes with the gap beside it, in pixels of the screen. */
+/** The minimum size of a cell including its gap, in device pixels. */
 const PITCH_MIN = 2;
 
-/** What each cell takes in a picture, with the gap beside it, so that `count` of them have room. */
+/** The cell size, including the gap, at which `count` cells fit. */
 export function pitchOf(width, height, count) {
   let pitch = Math.max(PITCH_MIN, Math.floor(height / ROWS));
   while (pitch > PITCH_MIN && Math.floor(width / pitch) * Math.floor(height / pitch) < count) pitch -= 1;
   return pitch;
 }
 
-/** A cell without the gap beside it. */
+/** The cell size without the gap. */
 const sizeIn = (pitch) => pitch - Math.ceil(pitch / 8);
 
-/** States are told apart by their shape, too: rectangles `[x, y, width, height]` within a cell. */
+/**
+ * The shape of a state, as rectangles `[x, y, width, height]` within a cell. States differ in shape as well as color.
+ */
 export function shapeOf(state, size) {
   const third = Math.ceil(size / 3);
   const [edge, far, middle] = [Math.ceil(size / 6), size - third, Math.floor((size - third) / 2)];
@@ -31,7 +34,7 @@ export function shapeOf(state, size) {
   }[state] ?? [[0, 0, size, size]];
 }
 
-/** The same for many cells at once, as SVG has it: state -> the path of all that are in it. `columns`: how many stand side by side. */
+/** Maps each state to one SVG path that draws all its cells, in a grid `columns` wide. */
 export function pathsOf(states, pitch, columns) {
   const size = sizeIn(pitch);
   const paths = new Map();
@@ -44,16 +47,19 @@ export function pathsOf(states, pitch, columns) {
 }
 
 /**
- * How cells look on the whole wall. When anything of it changes there is a new one, and all is drawn anew.
- * `isDense`: by pictures; `isSmall`: on panels so many and small that their pictures are drawings instead of canvases. `samples`: a cell of each
- * state, from which a canvas takes the colours.
+ * The wall's current rendering mode. Any change creates a new instance, which redraws everything.
+ * `isDense`: draw pictures instead of elements. `isSmall`: the panels are small, so use SVG instead of canvases.
+ * `samples`: one cell element for each state, from which canvases read their colors.
  */
 export class Look {
   constructor(isDense, isSmall, samples) {
     Object.assign(this, { isDense, isSmall, samples, size: null, inks: null });
   }
 
-  /** All pictures have one size, in pixels of the screen, so one place is measured: the browser would lay out the page for each. */
+  /**
+   * The size of a picture in device pixels. All pictures have the same size, and each measurement forces a layout, so
+   * it is cached.
+   */
   sizeOf(place) {
     const scale = globalThis.devicePixelRatio ?? 1;
     if (!this.size?.width) this.size = { width: Math.round(place.clientWidth * scale), height: Math.round(place.clientHeight * scale), scale };
@@ -67,12 +73,12 @@ export class Look {
 }
 
 export class Crowd {
-  /** `place`: the element that shows them. */
+  /** `place` is the element to draw into. */
   constructor(place) {
     Object.assign(this, { place, all: [], ready: 0, changed: new Set(), gone: [], look: null, picture: null, isShown: false, pitch: 0, drawn: 0 });
   }
 
-  /** A cell is `{pod}`; here it learns its place and its element. */
+  /** Adds a cell (`{pod}`), and sets its index and element. */
   add(cell) {
     cell.at = this.all.push(cell) - 1;
     cell.element = null;
@@ -88,7 +94,7 @@ export class Crowd {
     cell.pod = pod;
   }
 
-  /** The last one takes its place: all others stay where they are. */
+  /** Moves the last cell into the gap, so that no other cell moves. */
   remove(cell) {
     const last = this.all.pop();
     if (last !== cell) {
@@ -115,7 +121,7 @@ export class Crowd {
       Object.assign(this, { gone: [], changed: new Set(this.all), isShown: false });
       this.picture = look.isDense ? look.isSmall ? svg('svg') : h('canvas', { width: 0, height: 0 }) : null;
       this.place.crowd = look.isDense ? this : null;
-      // A drawing is in the page only while it is near the screen: a thousand empty ones would cost time, too.
+      // An SVG is attached only while it is near the viewport, because even a thousand empty ones are slow.
       fill(this.place, look.isSmall ? null : this.picture);
     }
     this.look = look;
@@ -140,11 +146,11 @@ export class Crowd {
     const { width, height } = this.look.sizeOf(this.place);
     const pitch = pitchOf(width, height, this.all.length);
     if (pitch !== this.pitch || width !== this.picture.width) {
-      // This also empties it.
+      // Setting the size also clears the canvas.
       Object.assign(this.picture, { width, height });
       Object.assign(this, { pitch, drawn: 0, changed: new Set(this.all), isShown: true });
     }
-    // Pictures that a graphics card has to hold would each be a layer of their own.
+    // Prevents GPU acceleration, which would make each canvas a separate layer.
     const context = this.picture.getContext('2d', { willReadFrequently: true });
     const colours = this.look.colours();
     const columns = Math.max(1, Math.floor(width / pitch));
@@ -161,7 +167,10 @@ export class Crowd {
     this.changed.clear();
   }
 
-  /** One path for each state. The browser paints them with the page, while each canvas is a layer, for which every scrolled frame pays. */
+  /**
+   * Draws one path for each state. Paths are painted with the page, whereas each canvas is a layer that slows down
+   * scrolling.
+   */
   drawPaths() {
     if (this.pitch > 0 && this.changed.size === 0 && this.drawn === this.all.length) return;
     const { width, height, scale } = this.look.sizeOf(this.place);
@@ -172,7 +181,7 @@ export class Crowd {
     }
     const pitch = pitchOf(width, height, this.all.length);
     const paths = pathsOf(this.all.map(({ pod }) => pod.state), pitch, Math.max(1, Math.floor(width / pitch)));
-    // Those that stay cost the browser less than new ones.
+    // Updating a path is cheaper than creating one.
     for (const path of [...this.picture.children]) {
       const { state } = path.dataset;
       if (paths.has(state)) path.setAttribute('d', paths.get(state));
@@ -184,7 +193,7 @@ export class Crowd {
     this.changed.clear();
   }
 
-  /** While nobody sees the picture, it takes no memory, and is drawn anew later. */
+  /** Frees the picture's memory while it is off screen. It is redrawn later. */
   rest() {
     if (this.isShown && this.look.isSmall) {
       fill(this.picture);
@@ -194,7 +203,7 @@ export class Crowd {
     this.changed.clear();
   }
 
-  /** The cell of the picture at a point, in the page's pixels. */
+  /** The cell at a point, given in CSS pixels. */
   cellAt(x, y) {
     if (this.pitch === 0) return undefined;
     const { width, scale } = this.look.sizeOf(this.place);

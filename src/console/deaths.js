@@ -1,25 +1,28 @@
-// What has died, as people read and hear it: the running stopwatch, and the list of the last deaths, also of those before the wall was opened.
+// Shows machine failures: the running stopwatch and the list of recent failures, including those from before the wall
+// was opened.
 
 import { duration, fill, h, text } from "./dom.js";
 import { keep, newest, others, recall } from "./past.js";
 
-/** What those that end a machine are called later. */
-export const HOW = { kill: 'killed', stop: 'stopped', partition: 'cut off', lost: 'lost' };
-/** How often the stopwatch looks at all pods when nothing changes. */
-const LOOK_MS = 1_000;
-const COLUMNS = ['Machine', 'How', 'Pods lost', 'Noticed after', 'Replaced after', 'All Ready after', 'Requests failed', 'When'];
+/** The label for each kind of failure. */
+export const HOW = { kill: 'killed', stop: 'stopped', partition: 'partitioned', lost: 'lost' };
+/** How often the stopwatch is updated when no changes arrive. */
+const POLL_MS = 1_000;
+const COLUMNS = ['Machine', 'Cause', 'Pods lost', 'Detected after', 'Replaced after', 'All Ready after', 'Requests failed', 'When'];
 
 /**
- * `figure` and `list`: elements. `paint()` draws what is new, `paintList()` the list alone, `hint(words)` is shown until something dies,
- * `tell(words)` is heard by those who do not see the stopwatch, and `areKnown()` is true when the list has any. `requests`: those to the chosen
- * Service.
+ * Creates the stopwatch and the failure list. `requests` is the probe of the selected Service.
+ *
+ * In the result, `figure` and `list` are elements. `paint()` draws all changes, and `paintList()` only the list.
+ * `hint(words)` sets the text shown until a machine fails. `tell(words)` announces text to screen readers. `areKnown()`
+ * returns whether the list has entries.
  */
 export function deaths(watch, requests, signal) {
   const clock = h('strong', { class: 'clock' }, '0.00 s');
-  const story = h('span', null, 'Nothing has died while this page was open.');
+  const story = h('span', null, 'No machine has failed since this page was opened.');
   const heard = h('span', { class: 'unseen', role: 'status' });
   const past = h('tbody');
-  const list = h('section', { class: 'card', hidden: true }, h('h2', null, 'What has died'),
+  const list = h('section', { class: 'card', hidden: true }, h('h2', null, 'Machine failures'),
     h('div', { class: 'scroll' }, h('table', null,
       h('thead', null, h('tr', null, COLUMNS.map((name) => h('th', { scope: 'col' }, name)))),
       past)));
@@ -29,10 +32,10 @@ export function deaths(watch, requests, signal) {
   let looked = 0;
   let before = { cluster: '', deaths: [] };
 
-  /** Each with the requests that began before all was Ready again. */
+  /** Draws the list. Each failure counts the requests that started before all pods were Ready again. */
   function paintList() {
     const now = watch.runs.map((run) => {
-      // What is kept is read when this page's own clock is gone.
+      // Store wall-clock time, because `performance.now()` is meaningless after this page closes.
       run.when ??= Date.now() - Math.round(performance.now() - run.at);
       return { ...run, ...requests.between(run.at, run.at + (run.ready ?? Infinity)), isOpen: run.ready === null && !run.gaveUp };
     });
@@ -52,7 +55,7 @@ export function deaths(watch, requests, signal) {
   function paint() {
     const last = watch.runs[0];
     if (!last) {
-      // One that was to be killed was not.
+      // The attempt to kill a machine failed, so reset the stopwatch.
       text(clock, '0.00 s');
       clock.classList.toggle('runs', false);
       painted = '';
@@ -67,13 +70,13 @@ export function deaths(watch, requests, signal) {
     clock.classList.toggle('runs', last.ready === null && !last.gaveUp);
     if (last.ready === null) {
       text(story, `${what}.`);
-      text(heard, last.gaveUp ? `${what}. Not all was Ready again within 5 minutes.` : `${what}.`);
+      text(heard, last.gaveUp ? `${what}. Not all pods were Ready again within 5 minutes.` : `${what}.`);
       if (!ticking) tick();
       return;
     }
     text(clock, duration(last.ready));
-    text(story, `${what}. All is Ready again.`);
-    text(heard, `${what}. All was Ready again after ${duration(last.ready)}.`);
+    text(story, `${what}. All pods are Ready again.`);
+    text(heard, `${what}. All pods were Ready again after ${duration(last.ready)}.`);
   }
 
   function tick() {
@@ -81,8 +84,8 @@ export function deaths(watch, requests, signal) {
     ticking = Boolean(run) && !signal.aborted;
     if (!ticking) return;
     const now = performance.now();
-    // Each change looks, too: this is for the moment when nobody waits any more, and pods are many.
-    if (now - looked > LOOK_MS) {
+    // Every change already updates the stopwatch. This only detects the timeout, so it can run rarely.
+    if (now - looked > POLL_MS) {
       looked = now;
       watch.look(now);
     }
@@ -93,7 +96,7 @@ export function deaths(watch, requests, signal) {
 
   recall(signal).then((found) => {
     before = found;
-    // What has died meanwhile is kept, too.
+    // Also store the failures that happened during the request.
     listed = '';
     paintList();
   });

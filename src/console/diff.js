@@ -1,8 +1,8 @@
-// What differs between two texts, line by line. Pure.
+// A line-by-line diff. Pure.
 
 /** Beyond this many comparisons the middle is shown as replaced whole. */
 const COMPARISONS_MAX = 4_000_000;
-/** Lines around a change. */
+/** Lines of context around a change. */
 const AROUND = 3;
 
 /** A list of `[sign, line]`; the sign is ' ', '-' or '+'. */
@@ -18,7 +18,7 @@ export function diff(before, after) {
   return [...same(a.slice(0, start)), ...middle, ...same(a.slice(a.length - end))];
 }
 
-/** By the longest common subsequence. */
+/** Diffs by the longest common subsequence. */
 function between(a, b) {
   if (a.length * b.length > COMPARISONS_MAX) return [...a.map((line) => ['-', line]), ...b.map((line) => ['+', line])];
   const width = b.length + 1;
@@ -48,7 +48,7 @@ function between(a, b) {
   return found;
 }
 
-/** Only the changes and what is around them; `null` stands for what is left out. */
+/** Keeps only the changes and their context. `null` marks omitted lines. */
 export function hunks(lines) {
   const near = new Set();
   lines.forEach(([sign], at) => {

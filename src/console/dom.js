@@ -1,12 +1,14 @@
-// Elements. Text is always text: nothing here can make markup of it, so that a name like <img onerror=...> is shown as it is.
+// DOM helpers. Text is never parsed as markup, so a name like <img onerror=...> is displayed literally.
 
-/** An element. Attributes: functions whose names begin with `on` are listeners; true, false and null are there or not. Children: elements,
-  text, lists. */
+/**
+ * Creates an element. Attributes that start with `on` are listeners. `true` sets an attribute, and `false` or `null`
+ * omits it. Children are elements, text or arrays of them.
+ */
 export function h(tag, attributes, ...children) {
   return made(document.createElement(tag), attributes, children);
 }
 
-/** The same for parts of pictures. */
+/** Like `h`, for SVG elements. */
 export function svg(tag, attributes, ...children) {
   return made(document.createElementNS('http://www.w3.org/2000/svg', tag), attributes, children);
 }
@@ -16,7 +18,7 @@ function made(element, attributes, children) {
     if (name.startsWith('on')) {
       if (typeof value === 'function') element.addEventListener(name.slice(2), value);
     } else if (name === 'href' && !String(value).startsWith('#')) {
-      // Links lead to pages of the console only: what users wrote could be `javascript:`.
+      // Allow only links within the console, because user input could be a `javascript:` URL.
     } else if (name === 'value' || name === 'checked') {
       element[name] = value;
     } else if (value === true) {
@@ -29,13 +31,13 @@ function made(element, attributes, children) {
   return element;
 }
 
-/** Puts these in place of what an element holds. */
+/** Replaces an element's children. */
 export function fill(element, ...children) {
   element.replaceChildren(...flat(children));
   return element;
 }
 
-/** The same where most of them are there already: these are not touched. */
+/** Like `fill`, but does not touch children that are already in place. */
 export function refill(element, children) {
   const wanted = new Set(children);
   for (const child of [...element.children]) if (!wanted.has(child)) child.remove();
@@ -51,12 +53,12 @@ function flat(children) {
     .map((child) => (typeof child === 'object' ? child : String(child)));
 }
 
-/** Sets text only where it differs, so that screen readers and selections are left alone. */
+/** Sets the text only if it differs, so that screen readers and selections are not disturbed. */
 export function text(element, value) {
   if (element.textContent !== String(value)) element.textContent = String(value);
 }
 
-/** Tells people, also those who listen. */
+/** Shows a status message and announces it to screen readers. */
 export function say(message, isTrouble = false) {
   const said = document.getElementById('said');
   said.className = isTrouble ? 'trouble' : '';
@@ -65,12 +67,12 @@ export function say(message, isTrouble = false) {
   say.timer = setTimeout(() => text(said, ''), isTrouble ? 12_000 : 5_000);
 }
 
-/** Does what a button asks for, once at a time, and says how it went. */
+/** Creates a button that runs `work`, ignores clicks while it runs, and shows the result. */
 export function act(label, work, attributes) {
   let isBusy = false;
   const busy = (now) => {
     isBusy = now;
-    // `disabled` would take the focus from who uses the keyboard.
+    // `disabled` would take the focus away from keyboard users.
     button.setAttribute('aria-disabled', String(now));
   };
   const button = h('button', { type: 'button', ...attributes, onclick: async () => {
@@ -88,7 +90,7 @@ export function act(label, work, attributes) {
   return button;
 }
 
-/** Asks before something that cannot be taken back. */
+/** Asks the user to confirm an irreversible action. */
 export function sure(question, yes) {
   return new Promise((resolve) => {
     const dialog = h('dialog', { 'aria-label': question, onclose: () => {
@@ -104,7 +106,7 @@ export function sure(question, yes) {
   });
 }
 
-/** A duration in milliseconds, as people read it. */
+/** Formats a duration given in milliseconds. */
 export function duration(ms) {
   if (ms < 1000) return `${Math.max(0, Math.round(ms))} ms`;
   if (ms < 60_000) return `${(ms / 1000).toFixed(2)} s`;
@@ -117,7 +119,7 @@ export function duration(ms) {
   return parts.slice(first, first + 2).filter(([count]) => count > 0).map(([count, name]) => `${count}${name}`).join(' ');
 }
 
-/** How long ago something was: a time as the API writes it, or in ms. */
+/** Formats the time elapsed since an API timestamp or a time in ms. */
 export function age(time) {
   const ms = Date.now() - (typeof time === 'number' ? time : Date.parse(time));
   return Number.isNaN(ms) ? '' : ms < 1000 ? 'now' : duration(Math.floor(ms / 1000) * 1000).replace('.00', '');

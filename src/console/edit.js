@@ -1,4 +1,4 @@
-// An object as YAML. What is changed is shown as the server would store it, before anything is sent to stay.
+// The YAML view and editor. A dry run shows the changes as the server would store them before they are saved.
 
 import { accept, getText, put } from "./api.js";
 import { diff, hunks } from "./diff.js";
@@ -6,10 +6,13 @@ import { act, fill, h, say } from "./dom.js";
 import { sameButStatus, withoutManagedFields, withVersionOf } from "./yaml.js";
 
 const CHECKED = 'fieldValidation=Strict';
-/** How often an edit is tried on an object whose status changes all the time. */
+/** The number of attempts to save an object whose status keeps changing. */
 const TRIES = 4;
 
-/** The YAML of the object at `path`, which can be edited where `editable`. `apart`: whether its status is written apart, and never by an edit. */
+/**
+ * The YAML view of the object at `path`. `editable` enables the editor. `apart` means that status is a subresource,
+ * which edits never write.
+ */
 export function yaml(path, editable, apart) {
   const shown = h('div');
   const place = h('details', { class: 'card', ontoggle: () => place.open && !shown.firstChild && read() },
@@ -24,7 +27,7 @@ export function yaml(path, editable, apart) {
           await navigator.clipboard.writeText(text);
           return 'Copied.';
         }),
-        h('button', { type: 'button', onclick: read }, 'Read again')), h('pre', { class: 'yaml', tabindex: 0 }, text));
+        h('button', { type: 'button', onclick: read }, 'Reload')), h('pre', { class: 'yaml', tabindex: 0 }, text));
     } catch (error) {
       fail(error);
     }
@@ -38,7 +41,7 @@ export function yaml(path, editable, apart) {
     } });
     area.value = before;
     const result = h('div', { 'aria-live': 'polite' });
-    /** Whether only the cluster has written meanwhile: then the edit is for the object as it is now. */
+    /** If only the status has changed on the server, moves the edit to the current resourceVersion and returns true. */
     const renew = async () => {
       const now = withoutManagedFields(await getText(path, { as: accept.yaml }));
       if (!apart || !sameButStatus(before, now)) return false;
@@ -53,7 +56,7 @@ export function yaml(path, editable, apart) {
         if (error.code === 409 && tries > 1 && await renew().catch(() => false)) return send(parameters, tries - 1);
         save.hidden = true;
         fill(result, h('div', { class: 'trouble', role: 'alert' },
-          h('p', null, error.code === 409 ? 'Somebody else has changed it meanwhile. Copy what you need, and read it again.' : error.message),
+          h('p', null, error.code === 409 ? 'The object has changed since you opened it. Copy your changes, then cancel and edit it again.' : error.message),
           error.causes?.length > 1 && h('ul', null, error.causes.map((cause) => h('li', null, `${cause.field}: ${cause.message}`)))));
         return null;
       }
@@ -72,7 +75,7 @@ export function yaml(path, editable, apart) {
     }, { class: 'main', hidden: true });
     fill(shown, h('div', { class: 'row' }, check, save, h('button', { type: 'button', onclick: read }, 'Cancel')), result, area);
     area.focus();
-    say('Check shows what the server would make of your changes.');
+    say('Press Check to preview your changes as the server would store them.');
   }
 
   return place;
@@ -80,9 +83,9 @@ export function yaml(path, editable, apart) {
 
 const WORDS = { '+': 'added: ', '-': 'removed: ' };
 
-/** Lines of a difference, as `hunks` gives them. */
+/** Renders the result of `hunks`. */
 export function changes(lines) {
-  return h('pre', { class: 'diff', tabindex: 0, 'aria-label': 'What would change' }, lines.map((line) => (line === null
+  return h('pre', { class: 'diff', tabindex: 0, 'aria-label': 'Changes' }, lines.map((line) => (line === null
     ? h('div', { class: 'hint' }, '⋯')
     : h('div', { class: { '+': 'added', '-': 'removed' }[line[0]] }, h('span', { class: 'unseen' }, WORDS[line[0]]), `${line[0]} ${line[1]}`))));
 }

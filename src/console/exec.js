@@ -1,49 +1,53 @@
-// Commands in a container: one whose output is read, or a terminal; and a container for them, where the others have no shell.
+// Runs commands in a container, with plain output or in a terminal. Can add an ephemeral container to a pod that has no
+// shell.
 
 import { get, patch, pathOf, POD, socket } from "./api.js";
 import { act, fill, h } from "./dom.js";
 import { screen } from "./screen.js";
 
-/** Channels of Kubernetes' remote commands. */
+/** Channels of Kubernetes' remote command protocol. */
 const STDIN = 0;
 const STATUS = 3;
 const RESIZE = 4;
 const STREAMS = { 1: 'stdout', 2: 'stderr' };
-/** Output that is kept, in characters. */
+/** The maximum output that is kept, in characters. */
 const KEPT = 200_000;
-/** Most that one message carries, in bytes: a long text is pasted in several. */
+/** The maximum message size in bytes. Long pastes are split. */
 const MESSAGE_BYTES_MAX = 64 * 1024;
-/** The best shell that there is, in a terminal of 256 colours. */
+/** Starts bash if it exists, else sh, with a 256-color terminal type. */
 const SHELL = 'command -v bash >/dev/null && exec bash; exec sh';
 const COLOURS = 'export TERM=xterm-256color; ';
 const DEBUG_IMAGE = 'busybox';
 const START_MS = 120_000;
-const LOOK_MS = 500;
-/** Switches a terminal to lines that end as files have them: nobody else turns them into a terminal's. */
+const POLL_MS = 500;
+/** Makes the terminal treat LF as CR LF. Without a TTY, nothing else does that conversion. */
 const PLAIN_LINES = new TextEncoder().encode('\u001b[20h');
 
-/** How it ended, by its `Status`. */
+/** Describes how a command ended, from its `Status`. */
 function endOf(content) {
   const status = JSON.parse(new TextDecoder().decode(content));
   const code = status.details?.causes?.find((cause) => cause.reason === 'ExitCode')?.message;
-  return status.status === 'Success' ? 'Done.' : code ? `It ended with exit code ${code}.` : status.message;
+  return status.status === 'Success' ? 'Done.' : code ? `The command exited with code ${code}.` : status.message;
 }
 
-/** Why there is no connection: browsers do not say what a WebSocket was refused with, so the same is asked without one. */
+/**
+ * Finds out why a connection failed. Browsers hide the response to a rejected WebSocket, so this repeats the request
+ * over plain HTTP.
+ */
 async function obstacle(path) {
   try {
     await get(path);
   } catch (error) {
     if (!error.message.includes('Upgrade request required')) return error.message;
   }
-  return 'The connection broke off. Does the container have a shell?';
+  return 'The connection failed. Does the container have a shell?';
 }
 
-/** `heard` gets a channel's number and bytes, `ended` a sentence. */
+/** Opens the stream. `heard` receives a channel number and bytes, and `ended` receives a final message. */
 function connect(path, parameters, { opened = () => {}, heard, ended }) {
   const address = `${path}?${new URLSearchParams(parameters)}`;
   const link = socket(address);
-  let [isOpen, end] = [false, 'The connection has ended.'];
+  let [isOpen, end] = [false, 'The connection was closed.'];
   link.binaryType = 'arraybuffer';
   link.onopen = () => {
     isOpen = true;
@@ -58,7 +62,7 @@ function connect(path, parameters, { opened = () => {}, heard, ended }) {
   return link;
 }
 
-/** Sends a text, or an object, on a channel, if somebody still listens. */
+/** Sends text on a channel, if the connection is still open. */
 function tell(link, channel, words) {
   if (link.readyState !== WebSocket.OPEN) return;
   const bytes = new TextEncoder().encode(words);
@@ -71,7 +75,10 @@ function tell(link, channel, words) {
   }
 }
 
-/** Starts a container in a pod that runs, beside `target`, whose processes it sees. Gives it when it runs; null when nobody waits any more. */
+/**
+ * Starts an ephemeral container that shares the process namespace of `target`. Returns it once it is running, or null
+ * if aborted.
+ */
 async function helper(path, image, target, signal) {
   const { spec } = await get(path);
   const all = spec.ephemeralContainers ?? [];
@@ -84,18 +91,18 @@ async function helper(path, image, target, signal) {
     if (signal.aborted) return null;
     const state = status.ephemeralContainerStatuses?.find((one) => one.name === name)?.state;
     if (state?.running) return container;
-    if (state?.terminated) throw new Error(`${name} ended at once: ${state.terminated.message || state.terminated.reason}`);
+    if (state?.terminated) throw new Error(`${name} exited immediately: ${state.terminated.message || state.terminated.reason}`);
     if (/^(Err|Invalid)|Error$|BackOff$/.test(state?.waiting?.reason ?? '')) throw new Error(state.waiting.message || state.waiting.reason);
-    await new Promise((resolve) => setTimeout(resolve, LOOK_MS));
+    await new Promise((resolve) => setTimeout(resolve, POLL_MS));
   }
-  throw new Error(`${name} does not run yet. Its state is above; attach to it when it does.`);
+  throw new Error(`${name} is not running yet. Check its state above, and attach once it is running.`);
 }
 
-/** A place to run commands of a pod's containers. */
+/** The card for running commands in a pod's containers. */
 export function exec(pod, signal) {
   const path = pathOf(POD, pod.metadata.namespace, pod.metadata.name);
   const all = ['containers', 'initContainers', 'ephemeralContainers'].flatMap((list) => pod.spec[list] ?? []);
-  const container = h('select', { 'aria-label': 'Container of the command' }, all.map(({ name }) => h('option', { value: name }, name)));
+  const container = h('select', { 'aria-label': 'Container for the command' }, all.map(({ name }) => h('option', { value: name }, name)));
   container.value = all[0]?.name ?? '';
   const line = h('input', { class: 'command', 'aria-label': 'Command', placeholder: 'ls -l /', autocomplete: 'off', spellcheck: 'false',
     required: true });
@@ -106,12 +113,12 @@ export function exec(pod, signal) {
   let running = null;
   const buttons = [
     h('button', null, 'Run'),
-    h('button', { type: 'button', title: 'A shell, or the command if there is one', onclick: () => open(false) }, 'Open a terminal'),
-    h('button', { type: 'button', title: 'What the container itself reads and writes', onclick: () => open(true) }, 'Attach'),
+    h('button', { type: 'button', title: 'Runs the command in a terminal, or a shell if the command is empty', onclick: () => open(false) }, 'Open a terminal'),
+    h('button', { type: 'button', title: 'Attaches to the main process of the container', onclick: () => open(true) }, 'Attach'),
   ];
   signal.addEventListener('abort', () => running?.close());
 
-  /** There is one at a time; the end of one before it is no news. */
+  /** Only one connection is active at a time. The end of an earlier one is ignored. */
   function use(link) {
     running?.close();
     running = link;
@@ -141,7 +148,7 @@ export function exec(pod, signal) {
         if (!(channel in STREAMS) || size >= KEPT) return;
         size += content.length;
         output.append(h('span', { class: STREAMS[channel] }, decoders[channel].decode(content, { stream: true })));
-        if (size >= KEPT) output.append(h('div', { class: 'hint' }, 'There is more, which is not shown.'));
+        if (size >= KEPT) output.append(h('div', { class: 'hint' }, 'Output truncated.'));
         output.scrollTop = output.scrollHeight;
       },
       ended(end) {
@@ -156,20 +163,20 @@ export function exec(pod, signal) {
   function open(isAttached) {
     const { tty, stdin } = isAttached ? all.find(({ name }) => name === container.value) : { tty: true, stdin: true };
     const command = isAttached ? [] : ['sh', '-c', COLOURS + (line.value || SHELL)];
-    // What reads from no terminal is only listened to.
+    // Without a TTY, only output is attached.
     const streams = tty ? ['tty', 'stdout', stdin && 'stdin'].filter(Boolean) : ['stdout', 'stderr'];
     const parameters = [['container', container.value], ...streams.map((name) => [name, 'true']), ...command.map((word) => ['command', word])];
     const talk = new AbortController();
     const resize = ({ columns, rows }) => tty && tell(link, RESIZE, JSON.stringify({ Width: columns, Height: rows }));
     const shown = screen((words) => tty && stdin && tell(link, STDIN, words), resize, signal);
-    const state = h('p', { class: 'hint', role: 'status' }, isAttached && tty && 'A shell that waits says so after Enter.');
+    const state = h('p', { class: 'hint', role: 'status' }, isAttached && tty && 'If you do not see a prompt, press Enter.');
     fill(output);
     fill(place, shown.element, state);
     if (!tty) shown.write(PLAIN_LINES);
-    // Control-W deletes a word in a shell, and closes the tab of a browser.
+    // Control-W deletes a word in a shell but closes a browser tab, so ask before leaving.
     addEventListener('beforeunload', (event) => event.preventDefault(), { signal: talk.signal });
     const link = connect(`${path}/${isAttached ? 'attach' : 'exec'}`, parameters, {
-      // The program must find the right size when it begins.
+      // Send the size at once, so that the program starts with the right one.
       opened: () => resize(shown.size),
       heard: (channel, content) => channel in STREAMS && shown.write(content),
       ended(end) {
@@ -193,6 +200,6 @@ export function exec(pod, signal) {
   });
   return h('section', { class: 'card' }, h('h2', null, 'Run a command'),
     h('form', { class: 'row', onsubmit: run }, container, line, buttons, stop), output, place,
-    h('details', null, h('summary', null, 'It has no shell?'),
-      h('div', { class: 'row' }, 'A container beside it, for as long as the pod lives:', image, start)));
+    h('details', null, h('summary', null, 'No shell in this container?'),
+      h('div', { class: 'row' }, 'Add a debug container, which stays until the pod is deleted:', image, start)));
 }

@@ -1,15 +1,18 @@
-// What waits for the next frame. However often a thing changes between two frames, it is drawn once.
+// Batches drawing by animation frame. An item is drawn once, however often it changes between two frames.
 
-/** Our part of a frame. A screen shows one each 16 ms, and the browser needs the rest to lay out and to paint. */
+/** The drawing budget for one frame. A frame lasts 16 ms, and the browser needs the rest for layout and painting. */
 const BUDGET_MS = 6;
 
-/** Where the other frames are: `isSeen(thing)` says what is drawn first, `draw(thing)` does it, and `end()` follows in each frame. */
+/**
+ * Items for which `isSeen(thing)` is true are drawn first. `draw(thing)` draws one, and `end()` runs at the end of each
+ * frame.
+ */
 export class Frames {
   constructor(signal, { isSeen, draw, end }) {
     Object.assign(this, { signal, isSeen, draw, end, waiting: new Set(), isAsked: false });
   }
 
-  /** Draws these in the next frame, or as soon after it as there is time. */
+  /** Queues items for the next frame, or for a later one if the budget runs out. */
   soon(...things) {
     for (const thing of things) this.waiting.add(thing);
     if (this.isAsked || this.signal.aborted) return;
@@ -20,11 +23,11 @@ export class Frames {
     });
   }
 
-  /** Draws all that waits, for who has just clicked; or as much as can be done in so many ms. */
+  /** Draws the queued items now: all of them, as after a click, or as many as fit in `budget` ms. */
   now(budget = Infinity) {
     const until = performance.now() + budget;
     const seen = [...this.waiting].filter(this.isSeen);
-    // What is on the screen leaves the queue first, and so do all others in their order.
+    // Visible items go first, then the others in queue order.
     for (const thing of new Set([...seen, ...this.waiting])) {
       this.waiting.delete(thing);
       this.draw(thing);

@@ -1,23 +1,24 @@
-//! Pages as they lie in a directory, and `all.js`, which holds all modules: each request is one more that a browser may abort. `build.rs` packs them
-//! by this, and `phalanx console --assets` reads them anew.
+//! Reads the console's files from a directory, and bundles all modules into `all.js`, because every extra request is
+//! one that a browser may abort. Used by `build.rs`, and at run time by `phalanx console --assets`.
 //!
-//! Must never need a parser: a module imports by lines like `import { a, b } from "./x.js";`, and exports where it declares.
+//! Must never need a parser: modules import with single lines like `import { a, b } from "./x.js";`, and export at the
+//! declaration.
 
 use std::fs;
 use std::io;
 use std::path::Path;
 
-/// All modules. No such file lies there.
+/// The name of the bundle. It does not exist on disk.
 pub const ALL: &str = "all.js";
-/// The module that needs the others.
+/// The entry module.
 const MAIN: &str = "main.js";
-/// What may stand before the name of what is declared.
+/// Keywords that can precede the name in a declaration.
 const DECLARES: [&str; 4] = ["async", "class", "const", "function"];
 
-/// What is in a page of this directory.
+/// Returns the content of the file `name` in `dir`, or the bundle for `all.js`.
 ///
 /// # Errors
-/// When a file cannot be read, which is named.
+/// Returns an error that names the file if it cannot be read.
 pub fn read(dir: &Path, name: &str) -> io::Result<String> {
     if name != ALL {
         return fs::read_to_string(dir.join(name)).map_err(|e| io::Error::new(e.kind(), format!("{name}: {e}")));
@@ -27,7 +28,8 @@ pub fn read(dir: &Path, name: &str) -> io::Result<String> {
     Ok(all)
 }
 
-/// Adds a module, after those that it needs: a function, so that its names are its own, which gives what it exports.
+/// Appends a module after its dependencies. It is wrapped in a function, which keeps its names private and returns its
+/// exports.
 fn add(dir: &Path, name: &str, known: &mut Vec<String>, all: &mut String) -> io::Result<()> {
     if known.iter().any(|known| known == name) {
         return Ok(());
@@ -58,13 +60,13 @@ fn imported(line: &str) -> Option<(&str, &str)> {
     Some((names, from.strip_suffix("\";")?))
 }
 
-/// `lines` of `async function* lines(path) {`.
+/// The declared name, such as `lines` in `async function* lines(path) {`.
 fn name_of(declared: &str) -> Option<&str> {
     let mut words = declared.split(|c: char| c != '_' && !c.is_alphanumeric());
     words.find(|word| !word.is_empty() && !DECLARES.contains(word))
 }
 
-/// What a module is called among all: no module has such names itself.
+/// The variable that holds a module's exports in the bundle. The `$` prefix avoids collisions.
 fn called(name: &str) -> String {
     format!("${}", name.trim_end_matches(".js"))
 }

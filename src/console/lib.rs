@@ -1,30 +1,34 @@
-//! The pages of the console: plain HTML, CSS and JavaScript modules without a framework. `build.rs` packs them as they lie here, and all
-//! modules once more, as one: `all.js` (`join.rs`). That is what browsers ask for.
+//! The web console: plain HTML, CSS and JavaScript modules, without a framework. `build.rs` embeds each file, and also
+//! a bundle of all modules, `all.js` (see `join.rs`), which is what browsers load.
 //!
 //! ```text
 //!   index.html, style.css, icon.svg
-//!   load.js        the first script: asks for `all.js` until it has come
-//!   main.js        which page is shown, who asks, the menu; `main` begins here
-//!     ├── wall.js         machines and their pods, faults on purpose; crowd.js: the pods of one machine; deaths.js: the stopwatch and all deaths;
-//!     │                   past.js: those before it was opened; mesh.js: links; probe.js: requests to a Service; rows.js: where many machines
-//!     │                   stand; frames.js: what has changed is drawn once a frame
-//!     ├── lists.js        kinds, and the objects of one
-//!     ├── object.js       one object: what there is to say and do; rollout.js, logs.js, exec.js, edit.js, versions.js and tasks.js: parts of that
-//!     │                   screen.js: a terminal; terminal.js: its cells, and keys.js: what keys say, both pure
-//!     ├── apply.js        manifests that are applied
+//!   load.js        bootstrap: loads `all.js`, with retries
+//!   main.js        entry point: routing, sign-in, the menu
+//!     ├── wall.js         machines, their pods, and fault injection
+//!     │                   crowd.js: one machine's pods; deaths.js: the stopwatch and failure list;
+//!     │                   past.js: earlier failures; mesh.js: links; probe.js: requests to a Service;
+//!     │                   rows.js: layout for many machines; frames.js: draws changes once a frame
+//!     ├── lists.js        kinds, and the objects of one kind
+//!     ├── object.js       one object; uses rollout.js, logs.js, exec.js, edit.js, versions.js and tasks.js
+//!     │                   screen.js: the terminal; terminal.js: its emulator; keys.js: its key sequences
+//!     ├── apply.js        applies manifests
 //!     ├── tree.js         the supervision tree
-//!     └── usage.js        what a machine used within the last hour, a pod uses now, and its processes
-//!   live.js        a list that follows the cluster; cells.js: what its columns say
-//!   api.js         requests and streams, with the caller's token
-//!   dom.js         elements, whose text is always text
-//!   stopwatch.js, diff.js, yaml.js   pure
-//!   core_test.mjs, terminal_test.mjs by `node`: the pure modules
-//!   pages_test.mjs                   the same for all pages, against a cluster that answers from a table; `tests/console/` tries them in a browser
+//!     └── usage.js        resource usage of nodes and pods, and their processes
+//!   live.js        list and watch; cells.js: interprets table columns
+//!   api.js         requests and streams, with the user's token
+//!   dom.js         creates elements, never parsing text as markup
+//!   stopwatch.js, diff.js, yaml.js   pure helpers
+//!   core_test.mjs, terminal_test.mjs `node` tests of the pure modules
+//!   pages_test.mjs                   `node` tests of all pages against a mock cluster;
+//!                                    `tests/cluster/pods/console/` tests them in a browser
 //! ```
-//! They speak the API that everybody has, with a token in a header: no cookie, so no other site can use what the user may. The gateway serves them at
-//! `/console/`, `phalanx console` does so on the user's own machine, with his rights.
+//! The pages use the ordinary API with a token in a header. There is no cookie, so other sites cannot act with the
+//! user's permissions. The gateway serves the pages at `/console/`. `phalanx console` serves them on the user's
+//! machine, with the user's credentials.
 //!
-//! Pages must never hold anything of a cluster, since anybody may load them; must load nothing from elsewhere; and must never make markup of text.
+//! The pages must never contain cluster data, because they are served without authentication. They must load nothing
+//! from other origins, and must never parse text as markup.
 #![forbid(unsafe_code)]
 
 mod join;
@@ -35,11 +39,12 @@ use flate2::bufread::GzDecoder;
 
 pub use self::join::read;
 
-/// Where they are served.
+/// The URL path at which the pages are served.
 pub const PATH: &str = "/console/";
 
-/// Headers of each answer with a page, by their names in lower case. The policy also forbids to make markup of text, where browsers know how. So it
-/// forbids workers, whose address would be such a text: pages do their work in parts that are shorter than a frame.
+/// The response headers for every page, with lowercase names. The content security policy requires Trusted Types, so
+/// supporting browsers refuse to parse strings as markup. That also rules out web workers, whose URL would be such a
+/// string, so the pages split their work into steps shorter than a frame.
 pub const HEADERS: [(&str, &str); 6] = [
     (
         "content-security-policy",
@@ -50,31 +55,31 @@ pub const HEADERS: [(&str, &str); 6] = [
     ("referrer-policy", "no-referrer"),
     ("cross-origin-opener-policy", "same-origin"),
     ("cross-origin-resource-policy", "same-origin"),
-    // A newer program has newer pages.
+    // An upgrade changes the pages.
     ("cache-control", "no-cache"),
 ];
 
-/// One file.
+/// One embedded file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// Its name in this folder.
+    /// The file name.
     pub name: &'static str,
-    /// What is in it, as gzip: the program has no other copy.
+    /// The gzip-compressed content. The binary has no uncompressed copy.
     pub packed: &'static [u8],
 }
 
-/// All that `build.rs` names, the first one first.
+/// All embedded files, with the entry page first.
 pub const PAGES: &[Page] = include!(concat!(env!("OUT_DIR"), "/pages.rs"));
 
 impl Page {
-    /// What is in it, for who does not read gzip.
+    /// The decompressed content, for clients that do not accept gzip.
     pub fn text(&self) -> String {
         let mut text = String::new();
         GzDecoder::new(self.packed).read_to_string(&mut text).expect("invariant: the build has packed it");
         text
     }
 
-    /// Its `Content-Type`.
+    /// The `Content-Type`.
     pub fn media_type(&self) -> &'static str {
         match self.name.rsplit_once('.') {
             Some((_, "html")) => "text/html; charset=utf-8",
@@ -85,7 +90,7 @@ impl Page {
     }
 }
 
-/// The page at a path; `None` where there is none.
+/// Returns the page at a URL path, if there is one.
 pub fn page(path: &str) -> Option<&'static Page> {
     let name = match path.strip_prefix(PATH) {
         Some("") => PAGES[0].name,
@@ -122,12 +127,12 @@ mod tests {
         for page in PAGES {
             let text = read(Path::new(env!("CARGO_MANIFEST_DIR")), page.name).expect("the page");
             assert!(page.text() == text, "{}", page.name);
-            // RFC 1952: when the file was changed.
+            // RFC 1952: the modification time.
             assert_eq!(page.packed[4..8], [0; 4], "{}", page.name);
         }
     }
 
-    /// Where networks come and go, some of many requests are aborted.
+    /// Each additional request could be aborted by a network change.
     #[test]
     fn one_script_asks_for_all_modules_in_one_answer() {
         assert_eq!(PAGES[0].text().matches("<script").count(), 1);
@@ -173,7 +178,7 @@ mod tests {
             for word in forbidden {
                 assert!(!text.contains(word), "{} has {word}", page.name);
             }
-            // The name of SVG's namespace is no address that anybody asks.
+            // The SVG namespace is an identifier and is never fetched.
             let text = text.replace("http://www.w3.org/2000/svg", "");
             for scheme in ["http://", "https://", "//cdn"] {
                 assert!(!text.contains(scheme), "{} names {scheme}", page.name);
@@ -185,7 +190,7 @@ mod tests {
         }
     }
 
-    /// The modules' own tests, where the machine can run them. Those of the pages get all modules in one, as browsers do.
+    /// Runs the JavaScript tests if node is installed. The page tests load the bundle, as browsers do.
     #[test]
     fn the_modules_do_what_their_tests_say() {
         let all = Path::new(env!("OUT_DIR")).join("all.mjs");

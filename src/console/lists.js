@@ -1,26 +1,30 @@
-// Tables of objects of any kind, which follow the cluster.
+// Live tables of objects of any kind.
 
 import { discover, kindOf, namespace, NODE, pageOf, pathOf } from "./api.js";
 import { columnAt, compare, firstOf, markOf, secondsOf } from "./cells.js";
 import { age, fill, h, refill, text } from "./dom.js";
 import { follow } from "./live.js";
 
-/** Rows that are shown before somebody asks for more. */
+/** The number of rows shown at first, and added by "Show more". */
 const SHOWN = 300;
-/** What the server writes where there is nothing. */
+/** The server's placeholder for an empty cell. */
 const NONE = '<none>';
-/** Changes are drawn together within this time. */
+/** Changes within this interval are drawn together. */
 const DRAW_MS = 80;
-/** Ages are told anew. */
+/** How often ages are refreshed. */
 const AGE_MS = 10_000;
-/** Texts of so many characters stay on one line. */
+/** Text up to this length does not wrap. */
 const SHORT = 20;
 const NARROW = '(max-width: 48rem)';
 const WORKLOADS = [['apps', 'deployments'], ['apps', 'statefulsets'], ['apps', 'daemonsets'], ['batch', 'cronjobs'], ['batch', 'jobs']];
 
 /**
- * A table of a kind. `selector`: parameters of the list, such as `fieldSelector`; `wide`: also the columns that are less needed;
- * `space`: the namespace, empty for all; `linkTo(column, value, row)`: the page that a cell leads to, if any; `by`: the column to sort by at first.
+ * A live table of one kind. Options:
+ * - `selector`: list parameters, such as `fieldSelector`
+ * - `wide`: include the low-priority columns
+ * - `space`: the namespace, or empty for all
+ * - `linkTo(column, value, row)`: the page that a cell links to, if any
+ * - `by`: the initial sort column
  */
 export async function table(place, signal, kind, {
   selector = {}, wide = false, title = kind.kind, space = namespace(), hint = 'None.', level = 'h2', linkTo = linkToNode(kind), by = '',
@@ -29,13 +33,13 @@ export async function table(place, signal, kind, {
   let [sorted, down, limit] = [null, false, SHOWN];
   let timer = null;
   let cost = 0;
-  /** Rows that are shown -> their elements. A row that changes is a new one. */
+  /** Maps the visible rows to their elements. A changed row is a new key. */
   let [lines, layout] = [new Map(), ''];
   const count = h('span', { class: 'count' });
   const trouble = h('p', { class: 'trouble', hidden: true });
   const filter = h('input', { type: 'search', placeholder: 'Filter', 'aria-label': `Filter ${title}`, oninput: () => draw() });
   const head = h('thead');
-  const body = h('tbody', null, h('tr', null, h('td', { class: 'hint' }, 'Being read …')));
+  const body = h('tbody', null, h('tr', null, h('td', { class: 'hint' }, 'Loading …')));
   const more = h('button', { type: 'button', hidden: true, onclick: () => {
     limit += SHOWN;
     draw();
@@ -46,8 +50,8 @@ export async function table(place, signal, kind, {
 
   const isSpaced = kind.namespaced && !space;
 
-  /** `isAnew`: also rows that have not changed, since their ages have. */
-  function draw(isAnew = false) {
+  /** `redrawsAll` also redraws unchanged rows, to refresh their ages. */
+  function draw(redrawsAll = false) {
     clearTimeout(timer);
     timer = null;
     const begun = performance.now();
@@ -55,7 +59,7 @@ export async function table(place, signal, kind, {
     const isWide = wide && !isNarrow;
     let found = [...rows.values()];
     const says = (at) => found.length === 0 || found.some(({ cells }) => cells[at] !== '' && cells[at] !== NONE);
-    // What is less needed is left out where no row has it.
+    // Hide low-priority columns that are empty in every row.
     const shown = columns.map((column, at) => ({ ...column, at })).filter(({ priority, at }) => !priority || (isWide && says(at)));
     const titles = [isSpaced && !isNarrow && { name: 'Namespace', at: -1 }, ...shown].filter(Boolean);
     const value = (row, at) => (at < 0 ? row.namespace : row.cells[at]);
@@ -68,7 +72,7 @@ export async function table(place, signal, kind, {
     }
     const [ageAt, seenAt, statusAt] = ['Age', 'Last Seen', 'Status'].map((name) => columnAt(columns, name));
     if (by && sorted === null && columnAt(columns, by) >= 0) sorted = columnAt(columns, by);
-    /** When it was, for cells that say how long ago; null for others. */
+    /** The timestamp behind a cell that shows an age, or null for other cells. */
     const timeOf = (row, at) => {
       if (at < 0) return null;
       if (at === ageAt) return row.created ? Date.parse(row.created) : null;
@@ -86,7 +90,7 @@ export async function table(place, signal, kind, {
       const href = linkTo(name, words, row);
       return h('td', { class: marks || null }, href ? h('a', { href }, words) : words);
     };
-    // Ages are texts, whose order is that of the times behind them.
+    // Sort ages by their timestamp, not as text.
     const key = (row) => {
       const time = timeOf(row, sorted);
       return time === null ? value(row, sorted) : -time;
@@ -113,7 +117,7 @@ export async function table(place, signal, kind, {
       return cell(row, name, at);
     }));
     const now = `${isNarrow} ${titles.map(({ at }) => at)}`;
-    const known = isAnew || now !== layout ? new Map() : lines;
+    const known = redrawsAll || now !== layout ? new Map() : lines;
     layout = now;
     lines = new Map(first.map((row) => [row, known.get(row) ?? lineOf(row)]));
     refill(body, found.length > 0 ? [...lines.values()]
@@ -135,7 +139,7 @@ export async function table(place, signal, kind, {
     changed: (nowColumns, nowRows, changes) => {
       [columns, rows] = [nowColumns, nowRows];
       if (changes === null) draw();
-      // However long a table is, most of the time is for who reads it.
+      // Redraw a slow table less often, so that the page stays responsive.
       else timer ??= setTimeout(draw, Math.max(DRAW_MS, 5 * cost));
     },
     failed: (error) => {
@@ -145,7 +149,7 @@ export async function table(place, signal, kind, {
   });
 }
 
-/** Pods name their nodes. */
+/** Links a pod's Node column to the node. */
 function linkToNode({ group, kind }) {
   return (column, value) => (kind === 'Pod' && !group && column === 'Node' && value ? pageOf(NODE, '', value) : null);
 }
@@ -160,19 +164,19 @@ export const nodes = one('', 'nodes', { title: 'Nodes', wide: true });
 export const services = one('', 'services', { title: 'Services', wide: true });
 
 export async function events(place, signal) {
-  // Events name what they are about as `pod/web-1`.
+  // Events name their object as `pod/web-1`.
   const byName = new Map((await discover()).map((kind) => [kind.kind.toLowerCase(), kind]).reverse());
   const linkTo = (column, value, { namespace: space }) => {
     const [type, name] = column === 'Object' ? String(value).split('/') : [];
     const kind = name && byName.get(type);
     return kind ? pageOf(kind, kind.namespaced ? space : '', name) : null;
   };
-  await one('', 'events', { title: 'Events', hint: 'Nothing has happened lately.', by: 'Last Seen', linkTo })(place, signal);
+  await one('', 'events', { title: 'Events', hint: 'No recent events.', by: 'Last Seen', linkTo })(place, signal);
 }
 
 export async function workloads(place, signal) {
   const found = await Promise.all(WORKLOADS.map(([group, plural]) => kindOf(group, plural)));
-  // Each is a stream, and a browser has few connections to one address: one kind at a time.
+  // Show one kind at a time: each needs a stream, and browsers limit the connections to one origin.
   const shown = h('div');
   let current = new AbortController();
   signal.addEventListener('abort', () => current.abort());

@@ -1,36 +1,37 @@
-// A list that follows the cluster: all rows at first, then each change as it comes. Streams rest while nobody looks at the page.
+// A live list: lists all rows, then watches for changes. Watches pause while the page is hidden.
 
 import { accept, lines, get, query, Refused } from "./api.js";
 import { rowOf } from "./cells.js";
 
-/** Rows asked for at once: more would be read for longer than a frame lasts. */
+/** The page size. A larger page would take more than one frame to parse. */
 const PAGE_ROWS = 1_000;
-/** The pause before a stream that broke off is tried again. */
+/** The initial delay before a failed watch is retried. */
 const RETRY_MS = 100;
 const RETRY_MS_MAX = 5_000;
-/** How often kinds are read again that cannot be watched. */
+/** The polling interval for kinds that cannot be watched. */
 const AGAIN_MS = 3_000;
-/** How long a page that nobody sees still follows: a browser has few connections to one address. */
+/** How long a hidden page keeps its watches. Browsers limit the connections to one origin. */
 const HIDDEN_MS = 30_000;
 
-/** Resolves when the page is seen. */
+/** Resolves when the page is visible. */
 function seen() {
   return document.hidden
     ? new Promise((resolve) => document.addEventListener('visibilitychange', resolve, { once: true })).then(seen)
     : Promise.resolve();
 }
 
-/** With the time in ms, since some cells say how long ago something was. */
+/** Adds the time of reading, because some cells hold relative times. */
 const readNow = (columns, row) => ({ ...rowOf(columns, row), read: Date.now() });
 
 const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 /**
- * Follows the table at `path` until `signal` is aborted.
+ * Lists and watches the table at `path` until `signal` is aborted.
  *
- * `of(columns, row)`: what is kept of a row, with its `uid`.
- * `changed(columns, rows, changes)`: all rows by uid, and what is new: a list of `{row, gone}`, or null when everything may be.
- * `failed(error)`: null when all is well again. `watches`: false for what can only be asked for again, such as measurements.
+ * - `of(columns, row)` converts a row to the stored value, which must have a `uid`.
+ * - `changed(columns, rows, changes)` receives all rows by uid, and a list of `{row, gone}`, or null after a full list.
+ * - `failed(error)` receives errors, and null after recovery.
+ * - `watches` is false for kinds that can only be polled, such as metrics.
  */
 export async function follow(path, { selector = {}, signal, watches = true, of = readNow, changed, failed = () => {} }) {
   let columns = [];
@@ -52,7 +53,7 @@ export async function follow(path, { selector = {}, signal, watches = true, of =
       at = page.metadata?.resourceVersion ?? '';
       token = page.metadata?.continue ?? '';
     } while (token);
-    // Only now: a list that broke off in the middle is asked for again from its beginning.
+    // Set the version last, so that an interrupted list restarts from the beginning.
     version = at;
     rows = next;
     changed(columns, rows, null);
@@ -60,7 +61,7 @@ export async function follow(path, { selector = {}, signal, watches = true, of =
 
   async function watch(whileSeen) {
     const parameters = { ...selector, watch: 1, allowWatchBookmarks: true, resourceVersion: version, brief: true };
-    // One that breaks off later is no trouble: browsers end it when a network comes or goes.
+    // Reset the backoff once the watch has started: browsers abort watches whenever a network interface changes.
     const begun = () => { wait = RETRY_MS; };
     for await (const batch of lines(path + query(parameters), { as: accept.table, signal: whileSeen, begun })) {
       const changes = [];
@@ -102,11 +103,11 @@ export async function follow(path, { selector = {}, signal, watches = true, of =
     } catch (error) {
       if (signal.aborted) return;
       if (!rest.signal.aborted) {
-        // 410: what has happened since is forgotten, so all is asked for again.
+        // 410: the resource version has expired, so list again.
         if (error.code === 410) version = '';
-        // The first time its server has been killed, most likely, and the next one takes over.
+        // Do not report the first connection error or 503: most likely a server was killed and another is taking over.
         else if ((error.code && error.code !== 503) || wait > RETRY_MS) failed(error);
-        // Who may not, or what is not there, will not be better soon.
+        // Permission and not-found errors will not clear soon.
         await pause([401, 403, 404].includes(error.code) ? RETRY_MS_MAX : wait);
         wait = Math.min(2 * wait, RETRY_MS_MAX);
       }
@@ -119,7 +120,7 @@ export async function follow(path, { selector = {}, signal, watches = true, of =
   }
 }
 
-/** Asks again and again while the page is seen. One question at a time. */
+/** Calls `ask` repeatedly while the page is visible, one call at a time. */
 export async function poll(ms, signal, ask) {
   while (!signal.aborted) {
     await seen();

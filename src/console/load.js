@@ -1,23 +1,23 @@
-// The first script of the page. A browser aborts what it asks for when a network comes or goes on its machine, as that of each pod does where a
-// cluster runs. So all other modules come in one answer, and what has not come is asked for again.
+// The bootstrap script. Browsers abort requests when a network interface appears or disappears, which happens for every
+// pod on a machine that runs a cluster. So all other modules load in one request, and failed loads are retried.
 
-const [LOOKS, MODULES] = ["/console/style.css", "/console/all.js"];
+const [STYLESHEET, MODULES] = ["/console/style.css", "/console/all.js"];
 const PAUSE_MS = 200;
 const PAUSE_MS_MAX = 5_000;
 
-/** Whether the page has its looks: they name this colour. */
+/** Whether the stylesheet has loaded: it defines this color. */
 const isStyled = () => getComputedStyle(document.documentElement).getPropertyValue('--ground') !== '';
 
-/** Each try has an address of its own: a browser remembers modules that have not come. */
+/** Each attempt uses a different URL, because browsers cache failed module loads. */
 async function style(tries) {
   if (isStyled()) return;
   const link = document.querySelector('link[rel="stylesheet"]');
   await new Promise((done) => {
     link.onload = done;
     link.onerror = done;
-    link.href = `${LOOKS}?${tries}`;
+    link.href = `${STYLESHEET}?${tries}`;
   });
-  if (!isStyled()) throw new Error(`${LOOKS} has not come`);
+  if (!isStyled()) throw new Error(`${STYLESHEET} failed to load`);
 }
 
 const begin = (tries) => import(`${MODULES}?${tries}`);
@@ -28,7 +28,7 @@ for (const part of [style, begin]) {
       await part(tries);
       isDone = true;
     } catch (error) {
-      document.getElementById('page').textContent = `The console is not there yet, and is asked for again: ${error.message}`;
+      document.getElementById('page').textContent = `The console failed to load. Retrying: ${error.message}`;
       await new Promise((resolve) => setTimeout(resolve, ms));
       ms = Math.min(2 * ms, PAUSE_MS_MAX);
     }

@@ -1,24 +1,27 @@
-// What a container says: as it comes, that of its run before this one, and a search in it. And what all of a workload say together.
+// Log views: one container's current or previous log, with search, and the combined logs of a workload.
 
 import { get, lines, pathOf, POD, query } from "./api.js";
 import { fill, h, text } from "./dom.js";
 import { poll } from "./live.js";
 
-/** Lines asked for at first, and lines that are kept. */
+/** The number of lines fetched at first, and the number kept. */
 const TAIL_LINES = 1_000;
 const KEPT_LINES = 10_000;
 const RETRY_MS = 1_000;
-/** The same where many are heard together, how many these may be, and how often new ones are looked for. */
+/**
+ * For combined logs: the lines fetched at first, the maximum number of containers, and the interval for finding new
+ * ones.
+ */
 const TAIL_OF_MANY = 50;
-const HEARD_MAX = 30;
-const LOOK_MS = 2_000;
-/** Colours of terminals and what else steers them (ECMA-48): not for people. */
-const STEERING = /\u001b(?:\[[0-?]*[ -/]*[@-~]|\][^\u0007]*\u0007|[@-Z\\-_])/g;
+const STREAMS_MAX = 30;
+const POLL_MS = 2_000;
+/** Matches terminal escape sequences (ECMA-48), which are stripped. */
+const CONTROL_CODES = /\u001b(?:\[[0-?]*[ -/]*[@-~]|\][^\u0007]*\u0007|[@-Z\\-_])/g;
 
-/** The place for lines: a search in them, and an end that is followed until somebody reads further up. */
+/** A searchable log view that follows the end unless the user has scrolled up. */
 function paper(label) {
   const output = h('pre', { class: 'logs', tabindex: 0, 'aria-label': label });
-  const search = h('input', { type: 'search', placeholder: 'Search', 'aria-label': 'Search in the logs', oninput: () => {
+  const search = h('input', { type: 'search', placeholder: 'Search', 'aria-label': 'Search the logs', oninput: () => {
     for (const line of output.children) line.hidden = !matches(line.textContent);
   } });
   const matches = (line) => search.value === '' || line.toLowerCase().includes(search.value.toLowerCase());
@@ -26,18 +29,21 @@ function paper(label) {
   function add(batch) {
     const atEnd = output.scrollTop + output.clientHeight >= output.scrollHeight - 40;
     output.append(...batch.slice(-KEPT_LINES).map((line) => {
-      const clean = line.replace(STEERING, '');
+      const clean = line.replace(CONTROL_CODES, '');
       return h('div', { hidden: !matches(clean) }, clean || ' ');
     }));
     while (output.childElementCount > KEPT_LINES) output.firstElementChild.remove();
-    // Who has scrolled up reads.
+    // Do not scroll if the user is reading earlier lines.
     if (atEnd) output.scrollTop = output.scrollHeight;
   }
 
   return { output, search, add };
 }
 
-/** Hears a log until the signal is aborted, also after the container was started again. `tell`: why there is nothing new; empty when there is. */
+/**
+ * Follows a log, across container restarts, until the signal is aborted. `tell` receives the reason why no lines
+ * arrive, or '' when they do.
+ */
 async function hear(path, { tail = TAIL_LINES, ...parameters }, signal, add, tell) {
   let since = null;
   let hasBegun = false;
@@ -50,14 +56,14 @@ async function hear(path, { tail = TAIL_LINES, ...parameters }, signal, add, tel
         add(batch);
       }
       if (signal.aborted) return;
-      tell(parameters.previous ? 'That was all.' : 'The container has ended, or its node is out of reach. New lines are shown as they come.');
+      tell(parameters.previous ? 'End of the log.' : 'The container has stopped or its node is unreachable. New lines will appear when they arrive.');
       if (parameters.previous) return;
     } catch (error) {
       if (signal.aborted) return;
       tell(error.message);
       if (error.code === 403 || error.code === 404 || (error.code === 400 && parameters.previous)) return;
     }
-    // Of a container that has yet to begin, all is new.
+    // If no line has arrived yet, the next attempt must fetch the tail again.
     if (hasBegun) since = new Date().toISOString();
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
@@ -86,12 +92,15 @@ export function logs(pod, signal) {
 
   begin();
   return h('section', { class: 'card' },
-    h('div', { class: 'row' }, h('h2', null, 'Logs'), container, h('label', null, previous, ' run before this one'),
-      h('label', null, times, ' with times'), search),
+    h('div', { class: 'row' }, h('h2', null, 'Logs'), container, h('label', null, previous, ' previous run'),
+      h('label', null, times, ' timestamps'), search),
     output, state);
 }
 
-/** What all pods with these labels say, each line with its pod. They are heard while it is open. */
+/**
+ * The combined logs of all pods that match the selector, each line prefixed with its pod. Streams only while the card
+ * is open.
+ */
 export function allLogs(namespace, labelSelector, signal) {
   const { output, search, add } = paper('Logs of all pods');
   const state = h('p', { class: 'hint' });
@@ -107,20 +116,20 @@ export function allLogs(namespace, labelSelector, signal) {
     const { signal: ended } = round;
     const heard = new Set();
     fill(output);
-    poll(LOOK_MS, ended, async () => {
+    poll(POLL_MS, ended, async () => {
       const { items } = await get(pathOf(POD, namespace) + query({ labelSelector }), { signal: ended });
       const all = items.filter(({ status }) => status?.phase !== 'Pending').flatMap(({ metadata: { name, uid }, spec }) =>
         spec.containers.map((container, _, { length }) => ({ key: `${uid}/${container.name}`, name, container: container.name, length })));
-      // Those of pods that are gone have ended by themselves.
+      // The streams of deleted pods have already ended.
       for (const key of heard) if (!all.some((one) => one.key === key)) heard.delete(key);
       for (const { key, name, container, length } of all) {
-        if (heard.has(key) || heard.size >= HEARD_MAX) continue;
+        if (heard.has(key) || heard.size >= STREAMS_MAX) continue;
         heard.add(key);
         const who = length > 1 ? `${name}/${container}` : name;
         const say = (batch) => add(batch.map((line) => `${who}  ${line}`));
         hear(`${pathOf(POD, namespace, name)}/log`, { container, follow: true, tail: TAIL_OF_MANY }, ended, say, () => {});
       }
-      text(state, all.some(({ key }) => !heard.has(key)) ? `Only ${HEARD_MAX} containers are heard.` : '');
+      text(state, all.some(({ key }) => !heard.has(key)) ? `Showing logs from only ${STREAMS_MAX} containers.` : '');
     });
   }
 

@@ -1,4 +1,4 @@
-// The frame: which page is shown, who asks, and what all pages share.
+// The application shell: routing, sign-in, and the parts that all pages share.
 
 import { apply } from "./apply.js";
 import { begin, chooseNamespace, credentials, get, hasToken, namespace, onUnknown, reach, settle, sign } from "./api.js";
@@ -9,13 +9,13 @@ import { object } from "./object.js";
 import { tree } from "./tree.js";
 import { wall } from "./wall.js";
 
-/** Each shows itself in an element, until the signal is aborted. */
+/** Each page renders into an element and runs until its signal is aborted. */
 const PAGES = { wall, workloads, pods, nodes, services, events, kinds, apply, tree, list, object };
 const MENU = {
   wall: 'Wall', workloads: 'Workloads', pods: 'Pods', nodes: 'Nodes', services: 'Services', events: 'Events', kinds: 'All kinds',
   apply: 'Apply', tree: 'Supervision',
 };
-const THEMES = { '': 'System colours', light: 'Light', dark: 'Dark' };
+const THEMES = { '': 'System theme', light: 'Light', dark: 'Dark' };
 const HEARTBEAT_MS = 2_000;
 const RETRY_MS = 1_000;
 
@@ -49,13 +49,13 @@ function decoded(part) {
   }
 }
 
-/** For those who come without a key, or whose token has ended. */
+/** Shows the sign-in page, when there is no key or the token has expired. */
 function askForToken() {
   shown.abort();
   fill(at('menu'));
   if (location.protocol === 'http:') {
-    const how = 'Its address opens it once. Run it again, and open the address that it prints.';
-    fill(at('page'), h('section', { class: 'card narrow' }, h('h1', null, 'This console is closed'),
+    const how = 'Its link works only once. Run the command again and open the link that it prints.';
+    fill(at('page'), h('section', { class: 'card narrow' }, h('h1', null, 'Not signed in'),
       h('p', null, h('code', null, 'phalanx console'), ' serves this page. ', how)));
     return;
   }
@@ -66,17 +66,17 @@ function askForToken() {
     await start();
   };
   fill(at('page'), h('form', { class: 'card narrow', onsubmit: enter },
-    h('h1', null, 'Who are you?'),
-    h('label', { for: 'token' }, 'A token that this cluster believes, such as that of a ServiceAccount'),
+    h('h1', null, 'Sign in'),
+    h('label', { for: 'token' }, 'A bearer token for this cluster, such as a ServiceAccount token'),
     token,
-    h('p', { class: 'hint' }, h('code', null, 'kubectl create token NAME'), ' makes one. It stays in this tab. With a kubeconfig, ',
+    h('p', { class: 'hint' }, h('code', null, 'kubectl create token NAME'), ' creates one. The token is stored only in this tab. With a kubeconfig, ',
       h('code', null, 'phalanx console'), ' is easier.'),
-    h('button', null, 'Show the cluster')));
+    h('button', null, 'Sign in')));
   token.focus();
 }
 
 async function tools() {
-  const theme = h('select', { 'aria-label': 'Colours', onchange: () => paint(theme.value) },
+  const theme = h('select', { 'aria-label': 'Theme', onchange: () => paint(theme.value) },
     Object.entries(THEMES).map(([value, title]) => h('option', { value }, title)));
   theme.value = localStorage.getItem('phalanx-theme') ?? '';
   const space = h('select', { 'aria-label': 'Namespace', onchange: () => {
@@ -87,7 +87,7 @@ async function tools() {
   try {
     names = (await get('/api/v1/namespaces')).items.map((item) => item.metadata.name);
   } catch {
-    // Who may not list them keeps his own.
+    // A user who may not list namespaces keeps the current one.
   }
   if (namespace() && !names.includes(namespace())) names.push(namespace());
   fill(space, h('option', { value: '' }, 'All namespaces'), names.map((name) => h('option', { value: name }, name)));
@@ -102,21 +102,24 @@ function paint(theme) {
   tellColours();
 }
 
-/** Pictures do not follow the colours of the page by themselves. */
+/** Notifies canvases, which do not follow theme changes on their own. */
 const tellColours = () => dispatchEvent(new Event('colours'));
 
-/** Says above all pages when the cluster does not answer. It also makes `phalanx console` look for another server. */
+/**
+ * Shows a banner while the cluster does not respond. The request also makes `phalanx console` fail over to another
+ * server.
+ */
 async function heartbeat(signal) {
   await poll(HEARTBEAT_MS, signal, async () => {
     let trouble = '';
     try {
       const options = { cache: 'no-store', signal: AbortSignal.timeout(15_000), headers: credentials() };
       const answer = await reach('/readyz', options, (answer) => answer);
-      if (!answer.ok && answer.status !== 401) trouble = 'The cluster has no leader now: what you see may be old, and nothing can be changed.';
+      if (!answer.ok && answer.status !== 401) trouble = 'The cluster has no leader. The data shown may be stale, and changes are not possible.';
     } catch {
       trouble = location.protocol === 'http:'
-        ? 'phalanx console does not answer. Was it ended?'
-        : 'The server does not answer.';
+        ? 'phalanx console is not responding. Is it still running?'
+        : 'The server is not responding.';
     }
     at('banner').hidden = trouble === '';
     text(at('banner'), trouble);
@@ -145,7 +148,7 @@ async function start() {
   show();
 }
 
-/** Begins as soon as that works: whoever sees an empty page knows nothing. */
+/** Retries startup until it succeeds, and shows the error instead of an empty page. */
 async function arrive() {
   for (;;) {
     try {
@@ -153,7 +156,7 @@ async function arrive() {
       await start();
       return;
     } catch (error) {
-      fill(at('page'), h('p', { class: 'trouble', role: 'alert' }, `The console cannot begin yet, and tries again: ${error.message}`));
+      fill(at('page'), h('p', { class: 'trouble', role: 'alert' }, `The console failed to start. Retrying: ${error.message}`));
     }
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
@@ -162,14 +165,14 @@ async function arrive() {
 onUnknown(() => {
   if (!hasToken()) return;
   sign('');
-  say('This token does not count, or does no more.', true);
+  say('The token is invalid or has expired.', true);
   running?.abort();
   askForToken();
 });
 addEventListener('hashchange', () => {
-  // A new address of `phalanx console`, opened in a tab that had an old one.
+  // A new `phalanx console` URL was opened in a tab that had an old one.
   if (location.hash.startsWith('#key=')) arrive();
-  // Other addresses are places of the page that is shown.
+  // Other fragments are anchors within the current page.
   else if (location.hash.startsWith('#/') && running && !running.signal.aborted) show();
 });
 matchMedia('(prefers-color-scheme: dark)').addEventListener('change', tellColours);

@@ -1,17 +1,17 @@
-// The links between machines as a picture: the machines in a ring, and a line for each two.
+// Draws the links between machines: the machines in a ring, with a line for each pair.
 
 import { fill, svg } from "./dom.js";
 
-/** Where the ring lies, in units of the picture. */
+/** The picture's size and the ring's radii, in SVG units. */
 const [WIDTH, HEIGHT, ACROSS, UP] = [240, 150, 84, 52];
-/** From this time on a link is slow. */
+/** The round-trip time at which a link counts as slow. */
 const SLOW_MS = 20;
-/** Up to so many machines have names in the picture. */
+/** Machines are labeled only up to this count. */
 const NAMED_MAX = 12;
 
 /**
- * What is known of each two machines: `[a, b, state, ms]`, by their places; ms there and back. `machines`: `{name, lives, links}`, with `links` as a
- * machine tells of them.
+ * Returns `[a, b, state, ms]` for each pair of machines, where `a` and `b` are indexes and `ms` is the round-trip time.
+ * Each machine is `{name, lives, links}`, with `links` as that machine reports them.
  */
 export function between(machines) {
   const found = [];
@@ -28,7 +28,7 @@ export function between(machines) {
   return found;
 }
 
-/** The same in words. */
+/** Summarizes the links as text. */
 export function inWords(links) {
   const live = links.filter(([, , state]) => state !== 'gone');
   const down = live.filter(([, , state]) => state === 'down').length;
@@ -37,7 +37,7 @@ export function inWords(links) {
   return live.length === 1 ? `1 link, ${slowest} ms` : `${live.length} links, up to ${slowest} ms`;
 }
 
-/** `element`: the picture. `paint(machines, links, leader)` draws it anew where something has changed. */
+/** Returns the SVG `element`, and `paint(machines, links, leader)`, which redraws it if anything changed. */
 export function mesh() {
   const element = svg('svg', { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, class: 'mesh', 'aria-hidden': 'true' });
   let painted = '';
@@ -51,7 +51,7 @@ export function mesh() {
         const angle = (2 * Math.PI * at) / machines.length - Math.PI / 2;
         return { x: WIDTH / 2 + ACROSS * Math.cos(angle), y: HEIGHT / 2 + UP * Math.sin(angle) };
       });
-      // What is broken lies above what is well.
+      // Draw unhealthy links on top.
       const drawn = [...links].sort(([, , one], [, , other]) => (one === 'up' ? 0 : 1) - (other === 'up' ? 0 : 1));
       fill(element,
         drawn.map(([a, b, state]) => svg('line', { x1: places[a].x, y1: places[a].y, x2: places[b].x, y2: places[b].y, 'data-state': state })),

@@ -1,4 +1,4 @@
-// One object: what there is to say of it, and to do with it.
+// The page of one object: its details and actions.
 
 import { get, kindOf, NODE, pageOf, patch, pathOf, POD, query, remove } from "./api.js";
 import { selectorText } from "./cells.js";
@@ -14,13 +14,13 @@ import { processes, usage, uses } from "./usage.js";
 import { versions } from "./versions.js";
 
 const REFRESH_MS = 1_500;
-/** How often a machine is asked for what it uses. */
+/** How often resource usage is fetched. */
 const USED_MS = 10_000;
 const EVENTS_SHOWN = 100;
 const PAST_SHOWN = 5;
-/** Pods of a Service whose programs are told. */
+/** The maximum number of a Service's pods whose commands are shown. */
 const PROGRAMS_MAX = 500;
-/** Machines that are asked for the processes behind a Service. */
+/** The maximum number of machines queried for the processes behind a Service. */
 const MACHINES_MAX = 20;
 
 export async function object(place, signal, group, plural, space, name) {
@@ -31,10 +31,10 @@ export async function object(place, signal, group, plural, space, name) {
   let known = await get(path, { signal });
 
   const [facts, behind, happened, states] = [1, 2, 3, 4].map(() => h('div', { class: 'stack' }));
-  const obstacle = h('h2', null, 'What stands in its way');
+  const obstacle = h('h2', null, 'Problems');
   const answer = h('div');
   const why = h('section', { class: 'card why', hidden: true }, obstacle, answer);
-  const gone = h('p', { class: 'trouble', role: 'alert', hidden: true }, 'This object does not exist any more.');
+  const gone = h('p', { class: 'trouble', role: 'alert', hidden: true }, 'This object no longer exists.');
   fill(place, h('div', { class: 'row' }, h('h1', null, h('small', null, `${kind.kind} ${namespace && `${namespace}/`}`), name),
     ...actions(kind, path, () => known)), gone, why, facts);
   if (kind.kind === 'Pod' && !kind.group) place.append(logs(known, signal), exec(known, signal));
@@ -47,7 +47,7 @@ export async function object(place, signal, group, plural, space, name) {
 
   let last = '';
   const draw = async () => {
-    // What has not changed is left alone, so that a selection stays.
+    // Skip the redraw if nothing changed, so that a text selection survives.
     const now = JSON.stringify(known.status ?? null) + known.metadata.resourceVersion;
     if (now === last) return;
     last = now;
@@ -80,7 +80,7 @@ export async function object(place, signal, group, plural, space, name) {
 
 const lines = (all) => all.length > 0 && h('ul', { class: 'evidence' }, all.map((line) => h('li', null, line)));
 
-// ---- what can be done --------------------------------------------------------------------------------------------------------------
+// ---- actions ----
 
 function actions(kind, path, known) {
   const is = (group, ...names) => kind.group === group && names.includes(kind.kind);
@@ -89,16 +89,16 @@ function actions(kind, path, known) {
     const count = h('input', { type: 'number', min: 0, max: 100_000, value: known().spec?.replicas ?? 0, 'aria-label': 'Replicas' });
     found.push(h('span', { class: 'scale' }, count, act('Scale', async () => {
       const replicas = count.valueAsNumber;
-      if (!Number.isInteger(replicas) || replicas < 0) throw new Error('Replicas are a whole number, 0 or more.');
+      if (!Number.isInteger(replicas) || replicas < 0) throw new Error('Replicas must be a whole number, 0 or more.');
       await patch(`${path}/scale`, { spec: { replicas } });
-      return `It will have ${replicas} replicas.`;
+      return `Scaled to ${replicas} replicas.`;
     })));
   }
   if (canRollOut(kind)) {
     found.push(act('Restart', async () => {
       const at = { 'kubectl.kubernetes.io/restartedAt': new Date().toISOString() };
       await patch(path, { spec: { template: { metadata: { annotations: at } } } });
-      return 'Its pods are replaced, step by step.';
+      return 'Rolling restart started.';
     }));
   }
   if (canRollOut(kind)) found.push(act('Undo rollout', () => undo(path, known())));
@@ -106,35 +106,35 @@ function actions(kind, path, known) {
     found.push(act('Pause / resume', async () => {
       const paused = !known().spec?.paused;
       await patch(path, { spec: { paused: paused || null } });
-      return paused ? 'Changes start no rollout until it is resumed.' : 'It rolls out again.';
-    }, { title: 'Lets changes gather, or rolls them out' }));
+      return paused ? 'Paused. Changes are not rolled out until you resume.' : 'Resumed.';
+    }, { title: 'Pauses or resumes rollouts' }));
   }
   if (is('', 'Node')) {
     found.push(act('Cordon / uncordon', async () => {
       const unschedulable = !known().spec?.unschedulable;
       await patch(path, { spec: { unschedulable: unschedulable || null } });
-      return unschedulable ? 'It gets no new pods.' : 'It gets new pods again.';
-    }, { title: 'Keeps new pods away, or lets them in again' }));
-    found.push(act('Drain', () => drain(known().metadata.name), { title: 'Has all pods leave it' }));
+      return unschedulable ? 'Cordoned. No new pods are scheduled on this node.' : 'Uncordoned.';
+    }, { title: 'Stops or resumes scheduling pods on this node' }));
+    found.push(act('Drain', () => drain(known().metadata.name), { title: 'Cordons the node and evicts its pods' }));
   }
   if (is('batch', 'CronJob')) {
     found.push(act('Run now', () => runNow(known())), act('Suspend / resume', async () => {
       const suspend = !known().spec?.suspend;
       await patch(path, { spec: { suspend } });
-      return suspend ? 'It starts no jobs until it is resumed.' : 'It starts jobs again.';
+      return suspend ? 'Suspended. No jobs start until you resume.' : 'Resumed.';
     }));
   }
   if (kind.verbs.includes('delete')) {
     found.push(act('Delete', async () => {
-      if (!await sure(`Delete ${kind.kind} ${known().metadata.name}? What belongs to it goes with it.`, 'Delete')) return null;
+      if (!await sure(`Delete ${kind.kind} ${known().metadata.name}? Its dependents will be deleted too.`, 'Delete')) return null;
       await remove(`${path}?propagationPolicy=Background`);
-      return 'It is being deleted.';
+      return 'Deletion started.';
     }, { class: 'danger' }));
   }
   return found;
 }
 
-// ---- what there is to say ------------------------------------------------------------------------------------------------------------
+// ---- details ----
 
 function summary(kind, known) {
   const { metadata, spec = {}, status = {} } = known;
@@ -142,18 +142,18 @@ function summary(kind, known) {
   const pairs = (map) => Object.entries(map ?? {}).map(([key, value]) => h('code', { class: 'pair' }, value === '' ? key : `${key}=${value}`));
   const rows = [
     metadata.deletionTimestamp && ['Being deleted',
-      [`for ${age(metadata.deletionTimestamp)}`, metadata.finalizers?.length > 0 && `; waits for ${metadata.finalizers.join(', ')}`]],
+      [`for ${age(metadata.deletionTimestamp)}`, metadata.finalizers?.length > 0 && `; waiting for ${metadata.finalizers.join(', ')}`]],
     ['Age', h('span', { title: metadata.creationTimestamp }, age(metadata.creationTimestamp))],
-    owner && ['Belongs to', ownerLink(owner, metadata.namespace)],
+    owner && ['Owner', ownerLink(owner, metadata.namespace)],
     kind.kind === 'Pod' && spec.nodeName && ['Node', h('a', { href: pageOf(NODE, '', spec.nodeName) }, spec.nodeName)],
     kind.kind === 'Pod' && ['State', [status.phase, status.reason && `: ${status.reason}`, status.message && `: ${status.message}`]],
-    spec.unschedulable && ['New pods', 'none: it is cordoned'],
-    kind.kind === 'Service' && !kind.group && ['Name for pods', h('code', null, `${metadata.name}.${metadata.namespace}.svc`)],
+    spec.unschedulable && ['Scheduling', 'disabled (cordoned)'],
+    kind.kind === 'Service' && !kind.group && ['DNS name', h('code', null, `${metadata.name}.${metadata.namespace}.svc`)],
     (status.podIP || spec.clusterIP) && ['Address', status.podIP || spec.clusterIP],
     kind.kind === 'Service' && spec.ports && ['Ports', spec.ports.map(portOf).join(', ')],
     Array.isArray(spec.template?.spec?.containers) && ['Images', spec.template.spec.containers.map(({ image }) => image).join(', ')],
     metadata.labels && ['Labels', pairs(metadata.labels)],
-    kind.kind === 'Service' && ['Leads to', spec.selector ? pairs(spec.selector) : 'no pods of its own choice'],
+    kind.kind === 'Service' && ['Selector', spec.selector ? pairs(spec.selector) : 'none'],
   ].filter(Boolean);
   const parts = [h('section', { class: 'card' }, h('dl', null, rows.map(([name, value]) => [h('dt', null, name), h('dd', null, value)])))];
   if (canRollOut(kind)) parts.unshift(rollout(kind, known));
@@ -186,7 +186,7 @@ function containers(pod) {
   };
   const statuses = ['initContainerStatuses', 'containerStatuses', 'ephemeralContainerStatuses'].flatMap((list) => pod.status?.[list] ?? []);
   const all = ['initContainers', 'containers', 'ephemeralContainers'].flatMap((list) => pod.spec[list] ?? []);
-  return rowsOf('Containers', ['Name', 'Ready', 'State', 'Restarts', 'Run before', 'Image'], all.map((container) => {
+  return rowsOf('Containers', ['Name', 'Ready', 'State', 'Restarts', 'Last state', 'Image'], all.map((container) => {
     const status = statuses.find((status) => status.name === container.name);
     const before = status?.lastState?.terminated;
     return [container.name, status?.ready ? 'yes' : 'no', stateOf(status?.state), status?.restartCount ?? 0,
@@ -194,13 +194,13 @@ function containers(pod) {
   }));
 }
 
-const conditions = (all) => rowsOf('Conditions', ['Type', 'Is', 'Since', 'Why'], all.map((one) =>
+const conditions = (all) => rowsOf('Conditions', ['Type', 'Status', 'Since', 'Reason'], all.map((one) =>
   [one.type, one.status, one.lastTransitionTime ? age(one.lastTransitionTime) : '', [one.reason, one.message && `: ${one.message}`]]));
 
 async function eventsOf(kind, { metadata }, signal) {
   const place = metadata.namespace ? `/namespaces/${encodeURIComponent(metadata.namespace)}` : '';
   const fields = [`involvedObject.kind=${kind.kind}`, `involvedObject.name=${metadata.name}`];
-  // Events of a node carry its name as uid, or the uid, by who wrote them.
+  // A node's events carry either its name or its UID as `uid`, depending on the writer.
   if (kind.kind !== 'Node') fields.push(`involvedObject.uid=${metadata.uid}`);
   // A limit would cut off the newest.
   const { items } = await get(`/api/v1${place}/events${query({ fieldSelector: fields.join() })}`, { signal });
@@ -208,16 +208,18 @@ async function eventsOf(kind, { metadata }, signal) {
   const time = (event) => event.series?.lastObservedTime ?? event.lastTimestamp ?? event.eventTime ?? event.metadata.creationTimestamp;
   const count = (event) => Math.max(event.series?.count ?? 0, event.count ?? 0);
   items.sort((a, b) => Date.parse(time(b)) - Date.parse(time(a)));
-  return rowsOf('Events', ['When', 'What', 'Said'], items.slice(0, EVENTS_SHOWN).map((event) => [
+  return rowsOf('Events', ['Last seen', 'Reason', 'Message'], items.slice(0, EVENTS_SHOWN).map((event) => [
     [age(time(event)), count(event) > 1 && `, ${count(event)} times`],
       h('span', { class: event.type === 'Warning' && 'trouble' }, event.reason), event.message]));
 }
 
-// ---- what has to do with it ------------------------------------------------------------------------------------------------------------
+// ---- related objects ----
 
 const commandOf = ({ command = [], args = [], image }) => h('code', null, [...command, ...args].join(' ') || image);
 
-/** What listens on these ports of a pod: its container, the command or image, and the process, where `pidOf` knows it. */
+/**
+ * Describes what listens on these ports of a pod: the container, its command or image, and the PID if `pidOf` knows it.
+ */
 function programOf(pod, ports, node, pidOf) {
   const all = pod?.spec.containers ?? [];
   const listens = all.find((container) => container.ports?.some(({ containerPort }) => ports.some(({ port }) => port === containerPort)));
@@ -227,18 +229,18 @@ function programOf(pod, ports, node, pidOf) {
   return [`${container.name}: `, commandOf(container), pid && `, process ${pid} on ${node}`];
 }
 
-/** The process of each container of a pod that runs. */
+/** Lists the PID of each running container of a pod. */
 async function processesOf({ name, namespace }, signal) {
   const { spec } = await get(pathOf(POD, namespace, name), { signal });
   const known = spec.nodeName ? await processes(spec.nodeName, signal) : new Map();
   const all = ['initContainers', 'containers', 'ephemeralContainers'].flatMap((list) => spec[list] ?? []);
   const running = all.map((container) => [container, known.get(`${namespace}/${name}/${container.name}`)]).filter(([, pid]) => pid);
-  if (running.length === 0) return h('p', { class: 'hint' }, 'None is known: none runs, its runtime does not tell, or you may not ask the machine.');
+  if (running.length === 0) return h('p', { class: 'hint' }, 'No processes found: none is running, the runtime does not report them, or you lack permission to query the node.');
   return h('ul', null, running.map(([container, pid]) =>
     h('li', null, `${container.name}: process ${pid} on ${spec.nodeName}: `, commandOf(container))));
 }
 
-/** A card that says again and again what something uses. */
+/** Adds a card that periodically shows the result of `ask`. */
 function using(place, signal, words, ask) {
   const [used, title] = [h('section', { class: 'card' }), h('h2', null, words)];
   place.append(used);
@@ -247,20 +249,20 @@ function using(place, signal, words, ask) {
     try {
       fill(used, title, await ask());
     } catch (error) {
-      fill(used, title, h('p', { class: 'hint' }, `It does not say: ${error.message}`));
+      fill(used, title, h('p', { class: 'hint' }, `Not available: ${error.message}`));
     }
   });
 }
 
-/** The pods of a node or a workload, who stands behind a Service, or what a pod uses. */
+/** Shows the pods of a node or workload, the endpoints of a Service, or a pod's resource usage. */
 async function related(kind, known, place, signal) {
   const { metadata, spec = {} } = known;
   if (kind.kind === 'Node' && !kind.group) {
-    using(place, signal, 'What it used within the last hour', () => usage(metadata.name, known.status?.capacity, signal));
-    await table(place, signal, POD, { selector: { fieldSelector: `spec.nodeName=${metadata.name}` }, title: 'Pods on it', space: '' });
+    using(place, signal, 'Usage in the last hour', () => usage(metadata.name, known.status?.capacity, signal));
+    await table(place, signal, POD, { selector: { fieldSelector: `spec.nodeName=${metadata.name}` }, title: 'Pods on this node', space: '' });
   } else if (kind.kind === 'Pod' && !kind.group) {
-    using(place, signal, 'Its processes', () => processesOf(metadata, signal));
-    await using(place, signal, 'What it uses now', () => uses(metadata, signal));
+    using(place, signal, 'Processes', () => processesOf(metadata, signal));
+    await using(place, signal, 'Current usage', () => uses(metadata, signal));
   } else if (kind.kind === 'Service' && !kind.group) {
     const [pods, pids] = [new Map(), new Map()];
     let askedAt = 0;
@@ -286,8 +288,8 @@ async function related(kind, known, place, signal) {
         end.conditions?.ready === false ? 'no' : 'yes', end.nodeName ? h('a', { href: pageOf(NODE, '', end.nodeName) }, end.nodeName) : '',
         programOf(pods.get(end.targetRef?.name), slice.ports ?? [], end.nodeName,
           (name) => pids.get(end.nodeName)?.get(`${metadata.namespace}/${end.targetRef?.name}/${name}`))]));
-      fill(place, rows.length > 0 ? rowsOf('Who stands behind it', ['Pod', 'Address', 'Ports', 'Ready', 'Node', 'Program'], rows)
-        : h('p', { class: 'card trouble' }, 'Nobody stands behind it: no pod that it selects has an address.'));
+      fill(place, rows.length > 0 ? rowsOf('Endpoints', ['Pod', 'Address', 'Ports', 'Ready', 'Node', 'Program'], rows)
+        : h('p', { class: 'card trouble' }, 'No endpoints: no selected pod has an IP address.'));
     });
   } else if (selectorText(spec.selector) !== null && metadata.namespace) {
     const labelSelector = selectorText(spec.selector);

@@ -1,24 +1,24 @@
-// Every page against a cluster that answers from a table, by `node pages_test.mjs`. `cargo test` runs it where the machine has node.
+// Tests every page against a mock cluster. Run with `node pages_test.mjs`. `cargo test` runs it if node is installed.
 import assert from 'node:assert/strict';
 
 import { browser, painted, until } from './test_dom.mjs';
 
-/** What somebody may call his things. */
+/** A name that contains markup. */
 const EVIL = '<img src=x onerror=alert(1)>';
 const asked = [];
 const streams = {};
 let dead = false;
-/** What the wall said when the kill was asked for. */
+/** The wall's text at the moment of the kill request. */
 let atKill = '';
 let broken = false;
 let edited = 0;
 let crashed = '';
-/** Who has shown the key. */
+/** The tabs that have presented the key. */
 const visitors = [];
-/** Addresses whose first answer has broken off. */
+/** URLs whose first response has been aborted. */
 const lost = [];
 let patched = null;
-/** What a terminal has sent, by its channel. */
+/** The messages that the terminal has sent, by channel. */
 const typed = [];
 let helped = null;
 let evicted = '';
@@ -92,7 +92,7 @@ const OBJECTS = {
 };
 const YAML = 'kind: ConfigMap\nmetadata:\n  managedFields:\n  - manager: x\n  name: a\ndata:\n  a: "1"\n';
 
-/** A shell that says what it is told, and ends by the word `exit`. */
+/** A mock shell that echoes its input and ends on `exit`. */
 function shell([channel, ...content], say, close) {
   const words = new TextDecoder().decode(Uint8Array.from(content));
   typed.push([channel, words]);
@@ -103,7 +103,7 @@ function shell([channel, ...content], say, close) {
   close();
 }
 
-/** The first answer at an address, as a browser gives it when a network comes or goes meanwhile; then null. */
+/** Returns an aborted response, as after a network change, the first time for each URL, and null afterwards. */
 function breaksOff(path) {
   if (lost.includes(path)) return null;
   lost.push(path);
@@ -128,7 +128,7 @@ function cluster(method, url, body, headers) {
     const nodes = [node('n1', 'Ready', 1), dead ? node('n2', 'Lost', null) : node('n2', 'Ready', 2)];
     return { leader: 'n1', faults: ['kill', 'start', 'crash'], nodes, advice: dead ? ['start n2 again'] : [] };
   }
-  // It serves for as long as n2 does.
+  // The Service responds while n2 is alive.
   if (path.endsWith('/services/web:80/proxy/')) return new Response('', { status: dead ? 503 : 200 });
   if (path === '/phalanx/v1/why/api/v1/namespaces/shop/pods/web-1') {
     return { obstacles: [{ says: `${EVIL} is in its way.`, evidence: [`event E: ${EVIL}`] }], well: null,
@@ -161,7 +161,7 @@ function cluster(method, url, body, headers) {
     const [at, message] = ['2026-01-01T00:00:00Z', 'It was lost with 7 pods: nobody heard of it any more'];
     return { items: [{ reason: 'NodeLost', involvedObject: { kind: 'Node', name: EVIL }, message, firstTimestamp: at, lastTimestamp: at }] };
   }
-  // What its machine says of a node, it says of its name.
+  // A node's own events use its name as the UID.
   if (path.endsWith('/events') && parameters.includes('uid-n1')) return { items: [] };
   if (path.endsWith('/events') && !headers.Accept.includes('Table')) return { items: [{ metadata: meta('e'), type: 'Warning',
     reason: 'BackOff', message: EVIL, count: 2 }] };
@@ -274,7 +274,7 @@ const tests = {
     await service.dispatch('change');
     await press('Kill n2');
     assert.equal(said.textContent, 'n2 killed');
-    assert.ok(atKill.includes('1/2pods Ready') && atKill.includes('killed, not noticed yet'), atKill);
+    assert.ok(atKill.includes('1/2pods Ready') && atKill.includes('killed, not detected yet'), atKill);
     await has('n2 was killed with 1 pod.');
     await has('0 of 1 links, none to n2');
     await has('start n2 again');
@@ -286,10 +286,10 @@ const tests = {
     tell('DELETED', podRow(EVIL, 'n2'));
     await has('1/2pods Ready');
     tell('MODIFIED', podRow('web-3', 'n1'));
-    await has('All is Ready again.');
+    await has('All pods are Ready again.');
     await has('n2killed1');
     await until('its requests', () => /n2killed1.*[1-9] of [1-9]/.test(page.textContent), () => page.textContent);
-    assert.match(heard.textContent, /^n2 was killed with 1 pod\. All was Ready again after \d/);
+    assert.match(heard.textContent, /^n2 was killed with 1 pod\. All pods were Ready again after \d/);
     await press('Start n2');
   },
 
@@ -301,8 +301,8 @@ const tests = {
     assert.deepEqual(page.querySelectorAll('img'), []);
     dead = false;
     await has('Choose “Break things”');
-    assert.ok(!page.textContent.includes('Nothing has died'), 'the list tells of two deaths');
-    // That page asks for nothing, and so sees nobody die again.
+    assert.ok(!page.textContent.includes('No machine has failed'), 'the list tells of two deaths');
+    // That page makes no requests, so it does not observe the failure again.
     go('#/apply');
     dead = true;
   },
@@ -319,7 +319,7 @@ const tests = {
     const watches = (...kinds) => kinds.every((kind) => Object.hasOwn(streams[`/api/v1/${kind}`] ?? {}, 'push'));
     for (const path of Object.keys(streams)) delete streams[path];
     go('#/pods');
-    // Or that page's watch could come after it was left, and be taken for the next one's.
+    // Otherwise the old page's watch could arrive late and be mistaken for the new page's.
     await until('a watch of pods alone', () => watches('pods'));
     for (const path of Object.keys(streams)) delete streams[path];
     go('#/wall');
@@ -399,7 +399,7 @@ const tests = {
     await terminal.dispatch('keydown', { target: keyboard, key: 'c', ctrlKey: true });
     assert.deepEqual([typed.at(-1), page.querySelectorAll('img')], [[0, '\u0003'], []]);
     await keyboard.dispatch('paste', { clipboardData: { getData: () => 'exit\n' } });
-    await has('It ended with exit code 7.');
+    await has('The command exited with code 7.');
     await until('words for who listens', () => heard.textContent.includes('exit'), () => heard.textContent);
     assert.ok(!button('Open a terminal').disabled);
   },
@@ -416,7 +416,7 @@ const tests = {
     for (const [hash, words] of [
       ['#/workloads', 'thing'], ['#/nodes', 'n2'], ['#/services', 'thing'], ['#/kinds', 'ConfigMap'],
         ['#/list/apps/replicasets', 'thing'],
-      ['#/object/core/nodes/-/n1', 'Processor: 1.50 of 2.00 cores, at most 1.75'],
+      ['#/object/core/nodes/-/n1', 'CPU: 1.50 of 2.00 cores, peak 1.75'],
       ['#/object/core/nodes/-/n1', 'BackOff'], ['#/object/core/services/shop/web', 'http 8080/TCP'],
       ['#/object/core/services/shop/web', `n1c: serve ${EVIL}`],
       ['#/object/core/services/shop/web', `serve ${EVIL}, process 4711 on n1`], ['#/object/core/pods/shop/web-1', 'c: process 4711 on n1: '],
@@ -462,11 +462,11 @@ const tests = {
   async 'a rollout is undone to the revision before the last'() {
     go('#/object/apps/deployments/shop/web');
     await press('Undo rollout');
-    assert.equal(said.textContent, 'Back to revision 2.');
+    assert.equal(said.textContent, 'Rolled back to revision 2.');
     go('#/object/apps/statefulsets/shop/db');
     await has('StatefulSet');
     await press('Undo rollout');
-    assert.equal(said.textContent, 'Back to revision 1.');
+    assert.equal(said.textContent, 'Rolled back to revision 1.');
     assert.deepEqual(patched, [{ op: 'test', path: '/metadata/generation', value: 4 },
       { op: 'replace', path: '/spec/template', value: { spec: { containers: [{ name: 'c', image: 'db:1' }] } } }]);
   },
@@ -477,8 +477,8 @@ const tests = {
     const details = page.querySelectorAll('details').at(-2);
     details.open = true;
     await details.dispatch('toggle');
-    await press('Back to 1');
-    assert.equal(said.textContent, 'Back to revision 1.');
+    await press('Roll back to 1');
+    assert.equal(said.textContent, 'Rolled back to revision 1.');
     assert.equal(patched[1].value.spec.containers[0].image, 'web:1');
   },
 
@@ -488,7 +488,7 @@ const tests = {
     const details = page.querySelectorAll('details').at(-1);
     details.open = true;
     await details.dispatch('toggle');
-    await has(`ago, by ${EVIL}. The way back: phalanx rollback -n shop configmaps/a --to 3`);
+    await has(`ago, by ${EVIL}. To roll back: phalanx rollback -n shop configmaps/a --to 3`);
     assert.deepEqual(details.querySelectorAll('div').filter((line) => line.className === 'added').map((line) => line.textContent),
       ['added: +     "a": "2"']);
   },
@@ -512,9 +512,9 @@ const tests = {
     area.value = 'apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: a\n---\napiVersion: apps/v1\nkind: Deployment\n'
       + 'metadata:\n  name: web # bad\n  namespace: shop\n---\nkind: Nothing\n';
     await press('Check');
-    await has(`ConfigMap a would be made.Deployment web: ${EVIL} is badNothing : the cluster serves no Nothing of no apiVersion`);
+    await has(`ConfigMap a would be created.Deployment web: ${EVIL} is badNothing : the cluster serves no Nothing of no apiVersion`);
     await press('Apply');
-    await has('ConfigMap a is made.');
+    await has('ConfigMap a was created.');
     assert.deepEqual(applied, ['/api/v1/namespaces/default/configmaps/a true', '/api/v1/namespaces/default/configmaps/a false']);
   },
 
@@ -575,5 +575,5 @@ for (const [name, test] of Object.entries(tests)) {
   }
 }
 console.log(`${Object.keys(tests).length} tests`);
-// Pages follow the cluster until their tab is closed.
+// Pages keep watching until their tab is closed.
 process.exit(0);

@@ -1,34 +1,38 @@
-// What died before the wall was opened: to the millisecond as this browser has measured it, else as the cluster remembers it.
+// Failures from before the wall was opened: with millisecond timings if this browser measured them, else from the
+// cluster's history.
 
 import { get, query } from "./api.js";
 
 const STORE = 'phalanx-deaths';
-/** Deaths that are shown, and kept of each cluster. */
+/** The number of failures shown, and stored for each cluster. */
 export const KEPT = 20;
-/** Clusters whose deaths are kept: those that were looked at last. */
+/** Failures are stored for this many of the most recently used clusters. */
 const CLUSTERS_MAX = 8;
-/** Two pages see the same death at most so far apart: one has caused it, and the other has waited until it was noticed. */
+/** Two records this close are the same failure: one page caused it, and another saw it once it was detected. */
 const SAME_MS = 3_000;
-/** The same where the cluster remembers it, in whole seconds and by another clock. */
+/** The same tolerance for the cluster's records, which have whole seconds and use another clock. */
 const SAME_THERE_MS = 10_000;
 const NAME_CHARS_MAX = 253;
-/** What lost nodes are remembered by, and how many that are asked for at once. */
+/** The query for the history events of lost nodes. */
 const LOST = { labelSelector: 'phalanx.dev/history', fieldSelector: 'involvedObject.kind=Node,reason=NodeLost', limit: 1_000 };
 
-const figure = (value) => (Number.isFinite(value) && value >= 0 ? value : null);
+const numberOf = (value) => (Number.isFinite(value) && value >= 0 ? value : null);
 
-/** Only what is shown, whatever else somebody has put there: `when` in ms since 1970, times in ms since then, null where nobody knows. */
+/**
+ * Sanitizes a stored record. `when` is in ms since 1970, the other times are in ms since `when`, and unknown values are
+ * null.
+ */
 function deathOf(given) {
-  const figures = ['when', 'lost', 'noticed', 'replaced', 'ready', 'all', 'failed'].map((name) => [name, figure(given?.[name])]);
+  const stats = ['when', 'lost', 'noticed', 'replaced', 'ready', 'all', 'failed'].map((name) => [name, numberOf(given?.[name])]);
   return { machine: String(given?.machine ?? '').slice(0, NAME_CHARS_MAX), how: String(given?.how ?? '').slice(0, NAME_CHARS_MAX),
-    gaveUp: given?.gaveUp === true, ...Object.fromEntries(figures) };
+    gaveUp: given?.gaveUp === true, ...Object.fromEntries(stats) };
 }
 
-/** Those that are not among the known ones, each of which accounts for one. */
+/** The failures that are not in `known`. Each known failure matches at most one. */
 export function others(deaths, known) {
   const left = [...known];
   return deaths.filter(({ machine, when, noticed }) => {
-    // Who has measured it knows when it was noticed.
+    // Only records that a browser measured have a detection time.
     const apart = noticed === null ? SAME_THERE_MS : SAME_MS;
     const at = left.findIndex((death) => death.machine === machine && Math.abs(death.when - when) < apart);
     if (at >= 0) left.splice(at, 1);
@@ -36,10 +40,12 @@ export function others(deaths, known) {
   });
 }
 
-/** The newest of them, the newest first. */
+/** The most recent failures, newest first. */
 export const newest = (deaths) => [...deaths].sort((a, b) => b.when - a.when).slice(0, KEPT);
 
-/** The deaths that remembered Events tell of. A node that was lost several times has one Event, with the first and the last time. */
+/**
+ * Extracts failures from history events. A node that was lost repeatedly has one event, with the first and last time.
+ */
 export function remembered(events) {
   return events.filter(({ involvedObject, reason }) => involvedObject?.kind === 'Node' && reason === 'NodeLost')
     .flatMap(({ involvedObject, message, firstTimestamp, lastTimestamp }) => {
@@ -50,13 +56,13 @@ export function remembered(events) {
     .filter(({ when }) => when !== null);
 }
 
-/** cluster -> its deaths, those last that were written last. */
+/** The stored `[cluster, failures]` pairs, the most recently written last. */
 function stored() {
   try {
     const all = JSON.parse(localStorage.getItem(STORE));
     return Array.isArray(all) ? all.filter((one) => Array.isArray(one) && Array.isArray(one[1])) : [];
   } catch {
-    // Somebody else has written there, or nobody may.
+    // The stored value is invalid, or storage is disabled.
     return [];
   }
 }
@@ -64,9 +70,9 @@ function stored() {
 const storedOf = (cluster) => (stored().find(([name]) => name === cluster)?.[1] ?? []).slice(0, KEPT).map(deathOf)
   .filter(({ machine, when }) => machine && when !== null);
 
-/** Keeps what this page has measured, beside what others have. Without the cluster's name nobody would know whose it is. */
+/** Merges this page's measurements into local storage. Does nothing if the cluster's identity is unknown. */
 export function keep(cluster, deaths) {
-  // What nobody has noticed yet may still be taken back.
+  // A failure that has not been detected yet may still be retracted.
   const noticed = deaths.filter((death) => death.noticed !== null).map(deathOf);
   if (!cluster || noticed.length === 0) return;
   const all = newest([...noticed, ...others(storedOf(cluster), noticed)]);
@@ -74,11 +80,14 @@ export function keep(cluster, deaths) {
   try {
     localStorage.setItem(STORE, JSON.stringify([...rest, [cluster, all]]));
   } catch {
-    // It is full, or forbidden: the cluster still remembers who was lost.
+    // Storage is full or disabled. The cluster's history still records the lost nodes.
   }
 }
 
-/** The cluster's name, and what is known of its past. Who may not ask has what his browser knows, or nothing. */
+/**
+ * Returns the cluster's UID and its known failures. Without the permissions, returns only this browser's records, or
+ * none.
+ */
 export async function recall(signal) {
   const asked = ['/api/v1/namespaces/kube-system', `/api/v1/namespaces/default/events${query(LOST)}`];
   const [home, events] = await Promise.all(asked.map((path) => get(path, { signal }).catch(() => null)));

@@ -1,28 +1,28 @@
-// Requests to a chosen Service, ten a second: how many are answered, and how many fail while machines die.
+// Sends ten requests a second to the selected Service, to show how many fail during a machine failure.
 
 import { credentials, discover, get, namespace, pathOf, reach } from "./api.js";
 import { fill, h, text } from "./dom.js";
 
 const PERIOD_MS = 100;
-/** Requests that may be under way: a browser has few connections to one address. */
+/** The maximum number of requests in flight. Browsers limit the connections to one origin. */
 const UNDER_WAY_MAX = 2;
 const DEADLINE_MS = 2_000;
 const SECOND_MS = 1_000;
-/** Requests that are remembered: ten minutes of them. */
+/** The number of requests recorded: ten minutes' worth. */
 const KEPT = 6_000;
 
 /**
- * `element`: a choice of Services, and the figures of the one that is chosen. `between(from, to)`: how many requests began then, and how many of
- * these failed. Ends with the signal.
+ * Returns `element`, the Service selector with its statistics, and `between(from, to)`, which counts the requests
+ * started in that interval and how many of them failed. Stops when the signal is aborted.
  */
 export function probe(signal) {
   const asked = [];
-  // They change ten times a second: who listens reads them when he wants to.
-  const figures = h('output', { 'aria-live': 'off' });
-  const choice = h('select', { 'aria-label': 'Service that is asked all the time',
-    title: 'Ten requests a second: see how many fail while machines die', onpointerenter: refresh,
+  // The numbers change ten times a second, so screen readers must not announce them.
+  const stats = h('output', { 'aria-live': 'off' });
+  const choice = h('select', { 'aria-label': 'Service to probe',
+    title: 'Sends ten requests a second, to show how many fail when a machine goes down', onpointerenter: refresh,
     onfocus: refresh, onchange: begin },
-    h('option', { value: '' }, 'Ask a Service: none'));
+    h('option', { value: '' }, 'Probe a Service: none'));
   let round = new AbortController();
   let offered = '';
 
@@ -33,16 +33,16 @@ export function probe(signal) {
     const options = items.flatMap(({ metadata, spec }) => (spec.ports ?? []).filter((port) => (port.protocol ?? 'TCP') === 'TCP')
       .map((port) => [`${pathOf(service, metadata.namespace)}/${metadata.name}:${port.port}/proxy/`,
         `${metadata.namespace}/${metadata.name}:${port.port}`]));
-    // A list that is open is left alone when nothing is new.
+    // Do not disturb an open dropdown if nothing changed.
     if (offered === options.join()) return;
     offered = options.join();
     const kept = choice.value;
-    fill(choice, h('option', { value: '' }, 'Ask a Service: none'), options.map(([value, title]) => h('option', { value }, title)));
+    fill(choice, h('option', { value: '' }, 'Probe a Service: none'), options.map(([value, title]) => h('option', { value }, title)));
     choice.value = kept;
   }
 
   function refresh() {
-    // Who may not list Services has none to choose.
+    // A user who may not list Services gets an empty list.
     offer().catch(() => {});
   }
 
@@ -51,7 +51,7 @@ export function probe(signal) {
     round = new AbortController();
     const { signal: ended } = round;
     const path = choice.value;
-    text(figures, '');
+    text(stats, '');
     if (!path) return;
     const answers = [];
     let [underWay, failed, all] = [0, 0, 0];
@@ -62,8 +62,8 @@ export function probe(signal) {
       }
       const now = performance.now();
       while (answers[0] < now - SECOND_MS) answers.shift();
-      text(figures, ` ${answers.length} answers a second, ${failed} of ${all} failed`);
-      figures.className = failed > 0 ? 'trouble' : '';
+      text(stats, ` ${answers.length} responses a second, ${failed} of ${all} failed`);
+      stats.className = failed > 0 ? 'trouble' : '';
       if (underWay >= UNDER_WAY_MAX || document.hidden) return;
       underWay += 1;
       all += 1;
@@ -76,7 +76,7 @@ export function probe(signal) {
       };
       try {
         const options = { headers: credentials(), cache: 'no-store', signal: AbortSignal.timeout(DEADLINE_MS) };
-        // What the browser itself has aborted says nothing of the Service.
+        // Retry requests that the browser aborted: they are not failures of the Service.
         const status = await reach(path, options, async (answer) => {
           await answer.arrayBuffer();
           return answer.status;
@@ -93,7 +93,7 @@ export function probe(signal) {
 
   refresh();
   return {
-    element: h('span', { class: 'probe' }, choice, figures),
+    element: h('span', { class: 'probe' }, choice, stats),
     between(from, to) {
       const then = asked.filter(({ at }) => at >= from && at <= to);
       return { all: then.length, failed: then.filter(({ isLost }) => isLost).length };

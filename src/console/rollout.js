@@ -1,4 +1,4 @@
-// Rollouts of workloads: how far they are, and the way back.
+// Workload rollouts: progress and rollback.
 
 import { get, patch, query } from "./api.js";
 import { selectorText } from "./cells.js";
@@ -9,14 +9,14 @@ const HASH = 'pod-template-hash';
 
 export const canRollOut = (kind) => kind.group === 'apps' && ['Deployment', 'StatefulSet', 'DaemonSet'].includes(kind.kind);
 
-/** How many pods are wanted, of the newest template, and Ready. */
+/** Shows how many pods are desired, up to date and Ready. */
 export function rollout(kind, { metadata, spec = {}, status = {} }) {
   const wanted = (kind.kind === 'DaemonSet' ? status.desiredNumberScheduled : spec.replicas) ?? 0;
   const updated = (kind.kind === 'DaemonSet' ? status.updatedNumberScheduled : status.updatedReplicas) ?? 0;
   const ready = (kind.kind === 'DaemonSet' ? status.numberReady : status.readyReplicas) ?? 0;
   const seen = (status.observedGeneration ?? 0) >= (metadata.generation ?? 0);
   const done = seen && updated >= wanted && ready >= wanted;
-  const headline = spec.paused ? 'Paused' : done ? 'All is rolled out' : seen && updated >= wanted ? 'Waiting until all are Ready' : 'Rolling out';
+  const headline = spec.paused ? 'Paused' : done ? 'Rollout complete' : seen && updated >= wanted ? 'Waiting for pods to be Ready' : 'Rolling out';
   const bar = (title, count) => h('label', null, `${title} ${count} of ${wanted} `,
     h('progress', { max: Math.max(wanted, 1), value: wanted === 0 ? 1 : Math.min(count, wanted) }));
   const stuck = status.conditions?.find((one) => one.type === 'Progressing' && one.status === 'False');
@@ -25,7 +25,7 @@ export function rollout(kind, { metadata, spec = {}, status = {} }) {
     bar('Up to date', updated), bar('Ready', ready), stuck && h('span', { class: 'trouble' }, stuck.message));
 }
 
-/** The template that a ReplicaSet or a ControllerRevision keeps, as the workload had it. */
+/** The workload's original template, from a ReplicaSet or ControllerRevision. */
 function templateOf(keeper) {
   const template = structuredClone(keeper.spec?.template ?? keeper.data.spec.template);
   delete template.$patch;
@@ -35,7 +35,7 @@ function templateOf(keeper) {
 
 const numberOf = (keeper) => Number(keeper.revision ?? keeper.metadata.annotations?.[REVISION] ?? 0);
 
-/** What keeps the revisions of a workload, the newest first: ReplicaSets for a Deployment, ControllerRevisions for others. */
+/** A workload's revisions, newest first: ReplicaSets for a Deployment, ControllerRevisions otherwise. */
 async function keepersOf(path, workload) {
   const keepers = path.replace(/\/([^/]+)\/[^/]+$/, (_, plural) => (plural === 'deployments' ? '/replicasets' : '/controllerrevisions'));
   const { items } = await get(keepers + query({ labelSelector: selectorText(workload.spec.selector) }));
@@ -45,22 +45,23 @@ async function keepersOf(path, workload) {
 
 async function goBack(path, workload, keeper) {
   if (workload.spec.paused) throw new Error('This Deployment is paused: resume it first.');
-  // Fails when somebody has changed the workload since it was looked at. Its version changes with each pod of a rollout, too.
+  // Fail if the spec has changed since it was read. Test the generation, because resourceVersion also changes with each
+  // pod of a rollout.
   await patch(path, [
     { op: 'test', path: '/metadata/generation', value: workload.metadata.generation },
     { op: 'replace', path: '/spec/template', value: templateOf(keeper) },
   ]);
-  return `Back to revision ${numberOf(keeper)}.`;
+  return `Rolled back to revision ${numberOf(keeper)}.`;
 }
 
-/** Goes back to the revision before this one. */
+/** Rolls back to the previous revision. */
 export async function undo(path, workload) {
   const own = await keepersOf(path, workload);
-  if (own.length < 2) throw new Error('There is no earlier revision to go back to.');
+  if (own.length < 2) throw new Error('There is no earlier revision to roll back to.');
   return goBack(path, workload, own[1]);
 }
 
-/** All revisions, with their images and a way back to each. `known`: the workload as it is now. */
+/** Lists all revisions with their images and a rollback button. `known()` returns the current workload. */
 export function revisions(path, known) {
   const shown = h('ul');
   const place = h('details', { class: 'card', ontoggle: () => place.open && read() },
@@ -71,7 +72,7 @@ export function revisions(path, known) {
       const images = (keeper) => templateOf(keeper).spec.containers.map(({ image }) => image).join(', ');
       fill(shown, (await keepersOf(path, known())).map((keeper, at) => h('li', null,
         `${numberOf(keeper)}, ${age(keeper.metadata.creationTimestamp)} ago: ${images(keeper)} `,
-        at > 0 && act(`Back to ${numberOf(keeper)}`, async () => {
+        at > 0 && act(`Roll back to ${numberOf(keeper)}`, async () => {
           const done = await goBack(path, known(), keeper);
           read();
           return done;

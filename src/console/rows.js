@@ -1,16 +1,16 @@
-// The machines of a wall in rows, where they are many. A browser leaves out rows that are far from the screen, and lays out each for itself. In one
-// list of a thousand panels, whatever changes would cost more than a frame has time for.
+// Groups the wall's machines into rows when there are many. The browser skips rows far from the viewport and lays out
+// each row separately. In a single list of a thousand panels, any change would take longer than a frame.
 
 import { h, refill } from "./dom.js";
 
-/** The least width of a small panel with the gap beside it, in letters of the page (`rem`). */
+/** The minimum width of a small panel including its gap, in `rem`. */
 const PANEL_REM = 8.8;
 
 export class Rows {
-  /** `board`: the element that holds them. `changed(panels)` hears whose `row.isNear` may be another now. */
+  /** `board` is the container. `changed(panels)` receives the panels whose `row.isNear` may have changed. */
   constructor(board, changed) {
     Object.assign(this, { board, changed, all: [], columns: 0 });
-    // What comes next when people scroll is drawn before they see it.
+    // The margin draws rows before they scroll into view.
     this.near = new IntersectionObserver((entries) => {
       for (const { target: { row }, isIntersecting } of entries) {
         row.isNear = isIntersecting;
@@ -19,7 +19,10 @@ export class Rows {
     }, { rootMargin: '50%' });
   }
 
-  /** Puts panels, which are `{element}`, into rows across so many pixels, or all into one where they are few. Most are there already. */
+  /**
+   * Arranges panels (`{element}`) in rows `width` pixels wide, or in one row if there are few. Reuses the existing
+   * rows.
+   */
   lay(panels, isMany, width) {
     const letter = () => Number.parseFloat(getComputedStyle(document.documentElement).fontSize) || 16;
     const columns = isMany ? Math.max(1, Math.floor(width / (PANEL_REM * letter()))) : Infinity;
@@ -34,7 +37,7 @@ export class Rows {
     }
     wanted.forEach((panels, at) => {
       const row = this.all[at] ?? this.begin();
-      // A row of few machines is no box that could be observed.
+      // With few machines, the row has no box of its own to observe.
       if (row.isMany !== isMany) {
         if (isMany) this.near.observe(row.element);
         else this.near.unobserve(row.element);
@@ -46,7 +49,7 @@ export class Rows {
       for (const panel of moved) panel.row = row;
       this.changed(moved);
     });
-    // What is moved lets go of the keyboard.
+    // Moving an element removes its focus, so restore it.
     if (held !== document.activeElement && this.board.contains(held)) held.focus({ preventScroll: true });
   }
 

@@ -1,25 +1,26 @@
-// A terminal in the page: draws the cells of terminal.js, and listens to the keyboard. What a program writes is always text.
+// The terminal widget: draws the cells of terminal.js and handles keyboard input. Program output is never parsed as
+// markup.
 
 import { act, fill, h } from "./dom.js";
 import { pasted, saidBy } from "./keys.js";
 import { news, piecesOf, Terminal } from "./terminal.js";
 
-/** Until it is known how much there is room for. */
+/** The size until the available space has been measured. */
 const COLUMNS = 80;
 const ROWS = 24;
-/** Letters whose width is measured. */
+/** Sample text for measuring the character width. */
 const RULER = '0'.repeat(20);
-/** Who listens hears the last lines, once a program has written nothing for so long. */
+/** Screen readers get the last lines once the program has been quiet for QUIET_MS. */
 const HEARD_LINES = 12;
 const QUIET_MS = 400;
-/** Lines by which a wheel moves a pager. */
+/** The number of lines that one wheel step scrolls in a pager. */
 const WHEEL_LINES = 3;
-const LEAVES = 'Escape, then Tab leaves the terminal. Control-C copies what is selected, and interrupts else; Control-V pastes.';
+const LEAVES = 'Press Escape, then Tab to leave the terminal. Control-C copies the selection, or interrupts if there is none. Control-V pastes.';
 const INK = 'var(--terminal-ink)';
 const GROUND = 'var(--terminal)';
 const STEPS = [0, 95, 135, 175, 215, 255];
 
-/** A colour of xterm's 256, or one of a program's own. The first 16 are the page's. */
+/** The CSS color for an xterm palette index or an RGB value. The first 16 come from the stylesheet. */
 export function colourOf(colour) {
   if (typeof colour !== 'number') return colour;
   if (colour < 16) return `var(--colour-${colour})`;
@@ -36,31 +37,34 @@ function drawn({ text, style, isWide, isCursor }) {
   if (looks.length === 0 && fg === null && bg === null && !isTurned && !hidden) return text;
   const span = h('span', { class: looks.length > 0 && looks.join(' ') }, text);
   const [ink, ground] = isTurned ? [bg ?? GROUND, fg ?? INK] : [fg, bg];
-  // The page's policy forbids the attribute, not this.
+  // The content security policy forbids the `style` attribute, but not this property.
   if (ink !== null) span.style.color = colourOf(ink);
   if (ground !== null) span.style.backgroundColor = colourOf(ground);
   if (hidden) span.style.color = 'transparent';
   return span;
 }
 
-/** `send` gets what is typed, `sized` is called with each new size: `{columns, rows}`. Ends with the signal. */
+/**
+ * Creates a terminal. `send` receives the input, and `sized` each new `{columns, rows}`. Stops when the signal is
+ * aborted.
+ */
 export function screen(send, sized, signal) {
   const terminal = new Terminal(COLUMNS, ROWS, send);
   const past = h('div');
   const now = h('div');
   const ruler = h('span', { class: 'ruler', 'aria-hidden': 'true' }, RULER);
   const heard = h('div', { class: 'unseen', role: 'log', 'aria-live': 'polite' });
-  // Letters come from a field, as for input methods, the keyboards of telephones and screen readers they must.
+  // Input goes through a textarea, which input methods, phone keyboards and screen readers require.
   const keyboard = h('textarea', { class: 'keyboard', 'aria-label': 'Terminal', 'aria-description': LEAVES, autocapitalize: 'off',
     autocomplete: 'off', autocorrect: 'off', spellcheck: 'false', oninput: type, oncompositionend: type, onpaste: paste });
-  const view = h('div', { class: 'terminal', tabindex: -1, role: 'group', 'aria-label': 'Screen of the terminal', onkeydown: press,
+  const view = h('div', { class: 'terminal', tabindex: -1, role: 'group', 'aria-label': 'Terminal screen', onkeydown: press,
     onmouseup: () => isSelected() || focus(), oncopy: () => setTimeout(focus), onwheel: wheel }, past, now, ruler, keyboard);
   const typesByAlt = /Mac|iP/.test(globalThis.navigator?.platform ?? '');
   let [frame, quiet, isLeaving, told, typed, first] = [0, 0, false, [], '', 0];
 
   const isSelected = () => String(document.getSelection() ?? '') !== '';
   const focus = () => {
-    // The next Control-C is for the program.
+    // Clear the selection, so that the next Control-C reaches the program.
     document.getSelection()?.removeAllRanges();
     keyboard.focus({ preventScroll: true });
   };
@@ -82,7 +86,7 @@ export function screen(send, sized, signal) {
       view.scrollTop += (key === 'PageUp' ? -1 : 1) * view.clientHeight;
       return;
     }
-    // After a selection, what is typed is for the program again.
+    // After a selection, typing goes to the program again.
     if (event.target !== keyboard) focus();
     const words = saidBy(event, terminal, typesByAlt);
     if (words === null) return;
@@ -102,7 +106,7 @@ export function screen(send, sized, signal) {
     enter(pasted(event.clipboardData.getData('text/plain'), terminal.pastes));
   }
 
-  /** A program that has the screen to itself has no past to show: it moves instead. */
+  /** The alternate screen has no scrollback, so the wheel sends arrow keys instead. */
   function wheel(event) {
     if (!terminal.isAlternate || event.deltaY === 0) return;
     event.preventDefault();
@@ -110,7 +114,7 @@ export function screen(send, sized, signal) {
     send(saidBy({ key }, terminal).repeat(WHEEL_LINES));
   }
 
-  /** Draws what has changed, at most once for each picture. */
+  /** Draws the changes, at most once a frame. */
   function draw() {
     frame ||= requestAnimationFrame(() => {
       frame = 0;
@@ -136,7 +140,7 @@ export function screen(send, sized, signal) {
 
   function tell() {
     const lines = terminal.heard(HEARD_LINES);
-    // Who types has heard that.
+    // Do not announce the echo of what the user typed.
     const fresh = news(told, lines).filter((line) => line.trim() !== typed.trim());
     [told, typed] = [lines, ''];
     if (fresh.length > 0) fill(heard, fresh.map((line) => h('div', null, line)));

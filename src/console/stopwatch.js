@@ -1,27 +1,28 @@
-// The stopwatch of the wall: begins when a machine dies, and stops when as many pods are Ready on the others as there were. Pure: times are given.
+// The wall's stopwatch: starts when a machine fails, and stops when as many pods are Ready on the other machines as
+// before. Pure: the caller supplies the time.
 
-/** How many ends are kept. */
+/** The number of runs kept. */
 const KEPT = 20;
-/** After this time nobody waits any more: the cluster has no room, or somebody has changed what he wants. */
+/** The stopwatch gives up after this time: the cluster lacks capacity, or a workload was changed. */
 const GIVE_UP_MS = 300_000;
-/** How long after its pods have vanished a machine may be seen dead: pods and nodes are watched apart. */
+/** Pods and nodes are watched separately, so a machine's failure may be seen up to this long after its pods vanish. */
 const SEEN_LATE_MS = 3_000;
-/** Whose pods are not replaced elsewhere. */
+/** Owners whose pods are not replaced on another machine. */
 const BOUND = ['DaemonSet', 'Node', 'Job'];
 
-/** Whether somebody still waits for a pod to run. */
+/** Whether the pod is expected to run. */
 export const isWanted = ({ state }) => state !== 'done' && state !== 'ending';
 
-/** Counts pods that are wanted, by their machines: what a look costs does not grow with them. */
+/** Counts the wanted pods for each machine, so that a check does not take longer with more pods. */
 export class Tally {
   constructor() {
     this.all = 0;
     this.ready = 0;
-    /** Machine -> the same there; '' for pods without one. */
+    /** The same counts for each machine. The key '' holds unscheduled pods. */
     this.on = new Map();
   }
 
-  /** `by`: 1 for a pod that comes, -1 for one that goes. */
+  /** `by` is 1 to add the pod and -1 to remove it. */
   add(pod, by) {
     if (!isWanted(pod)) return;
     let there = this.on.get(pod.node);
@@ -34,7 +35,7 @@ export class Tally {
     if (there.all === 0) this.on.delete(pod.node);
   }
 
-  /** Those on machines that live; `what`: `all` or `ready`. */
+  /** The count on live machines. `what` is `all` or `ready`. */
   alive(what, dead) {
     let count = this[what];
     for (const machine of ['', ...dead]) count -= this.on.get(machine)?.[what] ?? 0;
@@ -46,16 +47,16 @@ export class Stopwatch {
   constructor() {
     this.pods = new Map();
     this.tally = new Tally();
-    /** uid of an owner -> the tally of its pods. */
+    /** The tally of each owner's pods, by the owner's UID. */
     this.owned = new Map();
     this.dead = new Set();
-    /** Machine -> pods that vanished from it though nobody had asked them to end: {at, lost, wanted}, as of a run. */
+    /** For each machine, the pods that vanished without terminating first: {at, lost, wanted}, as in a run. */
     this.falls = new Map();
-    /** The newest first: {machine, how, at, lost, wanted, noticed, replaced, ready, gaveUp}; times in ms since `at`. */
+    /** Newest first: {machine, how, at, lost, wanted, noticed, replaced, ready, gaveUp}. Times are in ms since `at`. */
     this.runs = [];
   }
 
-  /** A pod as it is now. `look` then tells what follows from all that came at once. */
+  /** Records a pod's current state. Call `look` after each batch of changes. */
   pod(pod, gone = false, at = 0) {
     const old = this.pods.get(pod.uid);
     if (old && gone) this.vanishes(old, at);
@@ -77,7 +78,7 @@ export class Stopwatch {
     if (own.all === 0) this.owned.delete(pod.owner.uid);
   }
 
-  /** The cluster may give up the pods of a dead machine before it says that it is dead. */
+  /** Records a vanished pod. The cluster may delete a failed machine's pods before it marks the machine as lost. */
   vanishes(pod, at) {
     if (!pod.node || !isWanted(pod) || this.dead.has(pod.node)) return;
     let fall = this.falls.get(pod.node);
@@ -88,7 +89,7 @@ export class Stopwatch {
     this.lose(pod, fall);
   }
 
-  /** Counts a pod among those of a death, and what its owner had until then. */
+  /** Counts a pod as lost, and records its owner's counts from before the failure. */
   lose(pod, death) {
     death.lost += 1;
     if (!pod.owner || BOUND.includes(pod.owner.kind) || death.wanted.has(pod.owner.uid)) return;
@@ -96,7 +97,7 @@ export class Stopwatch {
     death.wanted.set(pod.owner.uid, { all, ready });
   }
 
-  /** All pods anew, after a list. */
+  /** Replaces all pods after a full list. */
   reset(pods, at) {
     this.pods.clear();
     this.owned.clear();
@@ -105,7 +106,7 @@ export class Stopwatch {
     this.look(at);
   }
 
-  /** A machine is killed at this moment: by a click, or because it is seen dead. */
+  /** Starts a run, because the user killed a machine or its failure was observed. */
   died(machine, how, at) {
     if (this.dead.has(machine)) return null;
     this.dead.add(machine);
@@ -119,26 +120,26 @@ export class Stopwatch {
     return run;
   }
 
-  /** The cluster says whether a machine lives. */
+  /** Records whether the cluster considers a machine alive. */
   machine(name, lives, at) {
     const run = this.runs.find((run) => run.machine === name && run.noticed === null);
     if (!lives) {
       const seen = run ?? this.died(name, 'lost', at);
       if (seen && seen.noticed === null) seen.noticed = at - seen.at;
     } else if (!run) {
-      // Before it was noticed, the cluster still says what was.
+      // While a failure is still undetected, the cluster's "alive" is stale and is ignored.
       this.dead.delete(name);
     }
     this.look(at);
   }
 
-  /** A machine that was said to be killed was not. */
+  /** Cancels the run of a machine that was not killed after all. */
   spared(name) {
     this.dead.delete(name);
     this.runs = this.runs.filter((run) => run.machine !== name || run.noticed !== null);
   }
 
-  /** What is running. */
+  /** The unfinished runs. */
   open() {
     return this.runs.filter((run) => run.ready === null && !run.gaveUp);
   }
@@ -147,7 +148,7 @@ export class Stopwatch {
     for (const run of this.open()) {
       const whole = (what) => [...run.wanted].every(([owner, wanted]) =>
         (this.owned.get(owner)?.alive(what, this.dead) ?? 0) >= wanted[what]);
-      // Pods that nobody has missed yet are whole only in the books.
+      // With no pods to replace, the run lasts until the failure is detected.
       if (run.noticed === null && run.wanted.size === 0) continue;
       if (run.replaced === null && whole('all')) run.replaced = at - run.at;
       if (run.replaced !== null && whole('ready')) {

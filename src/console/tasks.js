@@ -1,24 +1,24 @@
-// What takes more than one request: a node that is emptied, and a CronJob that is started by hand.
+// Actions that take more than a simple request: draining a node, and running a CronJob manually.
 
 import { get, NODE, patch, pathOf, POD, post, query } from "./api.js";
 import { say, sure } from "./dom.js";
 
-/** How long pods are waited for that may not go yet, or do not end. */
-const PATIENCE_MS = 300_000;
+/** How long a drain waits for pods that cannot be evicted yet or do not terminate. */
+const DRAIN_TIMEOUT_MS = 300_000;
 const RETRY_MS = 500;
-/** Written by the node itself: nobody else can end such a pod. */
+/** Marks a mirror pod, which only its node can stop. */
 const MIRROR = 'kubernetes.io/config.mirror';
 
 const controller = ({ metadata }) => metadata.ownerReferences?.find((owner) => owner.controller);
 const isToLeave = (pod) => controller(pod)?.kind !== 'DaemonSet' && !pod.metadata.annotations?.[MIRROR]
   && !['Succeeded', 'Failed'].includes(pod.status?.phase);
 
-/** Keeps new pods away from a node, and has all others leave it, as budgets allow. It goes on when another page is shown. */
+/** Cordons a node and evicts its pods, respecting disruption budgets. Continues if the user opens another page. */
 export async function drain(node) {
   const pods = async () => (await get(pathOf(POD, '') + query({ fieldSelector: `spec.nodeName=${node}` }))).items.filter(isToLeave);
   const lost = (await pods()).filter((pod) => !controller(pod)).map(({ metadata }) => metadata.name);
-  const warning = lost.length > 0 ? ` Nobody replaces ${lost.join(', ')}.` : '';
-  if (!await sure(`Have all pods leave ${node}?${warning}`, 'Drain')) return null;
+  const warning = lost.length > 0 ? ` These pods have no controller and will not be replaced: ${lost.join(', ')}.` : '';
+  if (!await sure(`Evict all pods from ${node}?${warning}`, 'Drain')) return null;
   await patch(pathOf(NODE, '', node), { spec: { unschedulable: true } });
   const begun = performance.now();
   for (;;) {
@@ -30,18 +30,18 @@ export async function drain(node) {
       try {
         await post(`${pathOf(POD, namespace, name)}/eviction`, { apiVersion: 'policy/v1', kind: 'Eviction', metadata: { name, namespace } });
       } catch (error) {
-        // It is gone, or its budget lets nobody go now.
+        // 404: the pod is already gone. 429: its budget allows no eviction now.
         if (![404, 429].includes(error.code)) throw error;
-        if (error.code === 429) held = ` ${name} may not go yet: ${error.message}`;
+        if (error.code === 429) held = ` ${name} cannot be evicted yet: ${error.message}`;
       }
     }
-    if (performance.now() - begun > PATIENCE_MS) throw new Error(`${left.length} pods are still on ${node}.${held}`);
+    if (performance.now() - begun > DRAIN_TIMEOUT_MS) throw new Error(`${left.length} pods are still on ${node}.${held}`);
     say(`${left.length} pods are leaving ${node}.${held}`);
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
 }
 
-/** Makes a Job as a CronJob would now. */
+/** Creates a Job from a CronJob's template. */
 export async function runNow({ metadata: { name, namespace, uid }, spec: { jobTemplate } }) {
   const { labels, annotations } = jobTemplate.metadata ?? {};
   const owner = { apiVersion: 'batch/v1', kind: 'CronJob', name, uid, controller: true };
@@ -50,5 +50,5 @@ export async function runNow({ metadata: { name, namespace, uid }, spec: { jobTe
     metadata: { generateName: `${name}-manual-`, labels, annotations: { ...annotations, 'cronjob.kubernetes.io/instantiate': 'manual' },
       ownerReferences: [owner] },
   });
-  return `Job ${made.metadata.name} begins.`;
+  return `Job ${made.metadata.name} created.`;
 }

@@ -1,36 +1,40 @@
-// A terminal without a screen: what a program writes in, a grid of cells out. Pure: screen.js draws it, keys.js says what keys mean.
+// A headless terminal emulator: program output goes in, and a grid of cells comes out. Pure: screen.js draws the grid,
+// and keys.js translates keys.
 //
-// It understands what xterm does as far as shells, editors, pagers and monitors ask for it (ECMA-48 and DEC's VT220). What it answers to their
-// questions must never hold anything that was written: else a file that is shown could type commands.
+// Implements the parts of xterm (ECMA-48 and DEC VT220) that shells, editors, pagers and monitors use. Replies to
+// queries must never contain text that the program wrote, or displaying a file could inject commands.
 
-/** Lines that have left the screen and are kept. */
+/** The number of scrollback lines. */
 export const PAST_LINES_MAX = 2_000;
-/** The longest line and the highest screen, in cells. */
+/** The maximum width and height, in cells. */
 const SIDE_MAX = 1_000;
-/** What is kept of a control sequence, and of marks over one letter, in characters. */
+/** The maximum length of a control sequence, and of the combining marks on one character. */
 const SEQUENCE_MAX = 256;
 const CELL_MAX = 16;
 const TAB_WIDTH = 8;
 
-/** Letters and marks without a width of their own. */
+/** Zero-width characters and combining marks. */
 const JOINS = /^[\p{Mn}\p{Me}\p{Cf}]$/u;
 const EMOJI = /^\p{Emoji_Presentation}$/u;
-/** First and last of what is as wide as two letters: scripts of East Asia (Unicode's UAX 11). */
+/** Ranges of double-width East Asian characters (Unicode UAX 11). */
 const WIDE = [[0x1100, 0x115f], [0x2e80, 0x303e], [0x3041, 0xa4cf], [0xa960, 0xa97c], [0xac00, 0xd7a3], [0xf900, 0xfaff], [0xfe30, 0xfe6f],
   [0xff00, 0xff60], [0xffe0, 0xffe6], [0x20000, 0x3fffd]];
-/** DEC's lines and signs, in place of ` to ~. */
+/** The DEC line-drawing characters, which replace ` to ~. */
 const DRAWN = [...'◆▒␉␌␍␊°±␤␋┘┐┌└┼⎺⎻─⎼⎽├┤┴┬│≤≥π≠£·'];
 
-/** The look of a cell. Colours: null for the terminal's own, 0 to 255, or `#rrggbb`. One look is one object, and never changes. */
+/**
+ * A cell's style. Colors are null for the default, 0 to 255, or `#rrggbb`. Styles are immutable and shared between
+ * cells.
+ */
 export const PLAIN = Object.freeze({
   fg: null, bg: null, bold: false, dim: false, italic: false, underline: false, inverse: false, hidden: false, strike: false,
 });
-/** What turns each of them on, and off. */
+/** The codes that turn each attribute on and off. */
 const LOOKS = { 1: { bold: true }, 2: { dim: true }, 3: { italic: true }, 4: { underline: true }, 7: { inverse: true }, 8: { hidden: true },
   9: { strike: true }, 21: { underline: true }, 22: { bold: false, dim: false }, 23: { italic: false }, 24: { underline: false },
   27: { inverse: false }, 28: { hidden: false }, 29: { strike: false }, 39: { fg: null }, 49: { bg: null } };
 
-/** How many cells a letter takes: 0 for what joins the one before. */
+/** A character's width in cells: 0 for a combining character. */
 export function widthOf(char) {
   const code = char.codePointAt(0);
   if (code < 0x300) return 1;
@@ -38,10 +42,13 @@ export function widthOf(char) {
   return WIDE.some(([first, last]) => code >= first && code <= last) || EMOJI.test(char) ? 2 : 1;
 }
 
-/** A line: letters and looks by column. A wide letter has an empty text behind it. Its version grows with each change. */
+/**
+ * A line: characters and styles by column. A wide character is followed by an empty string. The version grows with each
+ * change.
+ */
 const blank = (columns, style = PLAIN) => ({ text: Array(columns).fill(' '), styles: Array(columns).fill(style), version: 0 });
 
-/** Makes a column the beginning of a letter: half of a wide one cannot stay. */
+/** Ensures that a character starts at this column, by erasing a wide character that spans it. */
 function part(line, x) {
   if (line.text[x] !== '') return;
   line.text[x - 1] = ' ';
@@ -60,7 +67,7 @@ function stretch(line, columns) {
 
 export const textOf = (line) => line.text.join('').trimEnd();
 
-/** A line in pieces of one look, without blanks at its end: `{text, style, isWide, isCursor}`. */
+/** Splits a line into runs of one style, without trailing blanks: `{text, style, isWide, isCursor}`. */
 export function piecesOf(line, cursor = -1) {
   const pieces = [];
   for (const [x, text] of line.text.entries()) {
@@ -80,7 +87,7 @@ export function piecesOf(line, cursor = -1) {
   return pieces;
 }
 
-/** What is new at the end of a text that grows and moves up, of which `before` and `now` are the last lines. */
+/** The lines added to a scrolling text, given its last lines `before` and `now`. */
 export function news(before, now) {
   for (let from = 0; from < before.length; from += 1) {
     const old = before.slice(from);
@@ -93,12 +100,12 @@ export function news(before, now) {
 }
 
 export class Terminal {
-  /** `answer` gets what it says to the program by itself. */
+  /** `answer` receives the terminal's replies to the program's queries. */
   constructor(columns, rows, answer = () => {}) {
     [this.columns, this.rows] = [columns, rows];
     this.answer = answer;
     this.decoder = new TextDecoder('utf-8', { ignoreBOM: true });
-    /** Lines that have left the screen, and how many of them are forgotten. */
+    /** The scrollback, and the number of lines dropped from it. */
     this.past = [];
     this.forgotten = 0;
     this.reset();
@@ -106,7 +113,7 @@ export class Terminal {
 
   reset() {
     this.lines = Array.from({ length: this.rows }, () => blank(this.columns));
-    /** The lines of the ordinary screen, while a program has the other one. */
+    /** The normal screen's lines, saved while the alternate screen is active. */
     this.below = null;
     this.saved = [null, null];
     this.tabs = new Set(Array.from({ length: SIDE_MAX / TAB_WIDTH }, (_, at) => at * TAB_WIDTH));
@@ -115,7 +122,7 @@ export class Terminal {
     Object.assign(this, { x: 0, y: 0, newline: false, pastes: false });
   }
 
-  /** What a program leaves behind without breaking the text. */
+  /** Resets the modes without changing the text. */
   soften() {
     Object.assign(this, { style: PLAIN, top: 0, bottom: this.rows - 1, isFull: false, origin: false, wraps: true, inserts: false,
       showsCursor: true, applicationKeys: false, sets: ['B', 'B'], set: 0 });
@@ -125,14 +132,14 @@ export class Terminal {
     return this.below !== null;
   }
 
-  /** All that is there to read, in lines. */
+  /** All text, as lines. */
   read() {
     const all = [...this.past, ...this.lines].map(textOf);
     while (all.at(-1) === '') all.pop();
     return all;
   }
 
-  /** What who listens has to know of: the last lines, or that of the cursor while a program has the screen to itself. */
+  /** The lines for screen readers: the last ones, or the cursor's line on the alternate screen. */
   heard(count) {
     return this.below ? [textOf(this.lines[this.y])] : this.read().slice(-count);
   }
@@ -168,7 +175,7 @@ export class Terminal {
     this.forgotten += 1;
   }
 
-  // ---- what comes ------------------------------------------------------------------------------------------------------------------
+  // ---- parsing ----
 
   write(bytes) {
     for (const char of this.decoder.decode(bytes, { stream: true })) this.take(char);
@@ -181,12 +188,12 @@ export class Terminal {
     } else if (code === 0x18 || code === 0x1a) {
       this.state = 'text';
     } else if (this.state === 'words') {
-      // Titles, colours of the palette, and the like: of no use here. A bell ends them, or an escape sequence.
+      // Ignore titles, palette changes and similar strings. BEL or an escape sequence ends them.
       if (code === 7) this.state = 'text';
     } else if (code < 0x20) {
       this.control(code);
     } else if (code >= 0x7f && code < 0xa0) {
-      // In UTF-8 nobody means these.
+      // Ignore C1 controls, which are never intended in UTF-8.
     } else if (this.state === 'text') {
       this.print(char);
     } else if (this.state === 'escape') {
@@ -251,7 +258,7 @@ export class Terminal {
     this.x = Math.min(x + width, this.columns - 1);
   }
 
-  /** Adds a mark to the letter before the cursor. */
+  /** Adds a combining mark to the character before the cursor. */
   join(mark) {
     const line = this.lines[this.y];
     let x = this.isFull ? this.x : this.x - 1;
@@ -261,7 +268,7 @@ export class Terminal {
     line.version += 1;
   }
 
-  // ---- the cursor ------------------------------------------------------------------------------------------------------------------
+  // ---- cursor ----
 
   go(x, y) {
     this.x = Math.min(Math.max(x, 0), this.columns - 1);
@@ -269,13 +276,13 @@ export class Terminal {
     this.isFull = false;
   }
 
-  /** By the program's own count, which begins at the region if it says so. */
+  /** Moves to the program's coordinates, which in origin mode are relative to the scroll region. */
   goTo(x, y) {
     if (this.origin) this.go(x, Math.min(y + this.top, this.bottom));
     else this.go(x, y);
   }
 
-  /** Up or down, but not out of the region. */
+  /** Moves up or down within the scroll region. */
   climb(by) {
     const [first, last] = [this.y >= this.top ? this.top : 0, this.y <= this.bottom ? this.bottom : this.rows - 1];
     this.go(this.x, Math.min(Math.max(this.y + by, first), last));
@@ -309,18 +316,18 @@ export class Terminal {
     const saved = this.saved[this.below ? 1 : 0] ?? { x: 0, y: 0, style: PLAIN, origin: false, isFull: false, set: 0, sets: ['B', 'B'] };
     this.go(saved.x, saved.y);
     const { style, origin, set, sets } = saved;
-    // It was full at the end of the line of then.
+    // A pending wrap applied to the old width.
     Object.assign(this, { style, origin, set, sets: [...sets], isFull: saved.isFull && this.x === this.columns - 1 });
   }
 
-  // ---- the cells -------------------------------------------------------------------------------------------------------------------
+  // ---- cells ----
 
-  /** A blank has the colour behind the text, and nothing else of its look. */
+  /** A blank keeps only the current background color. */
   get bare() {
     return this.style.bg === null ? PLAIN : { ...PLAIN, bg: this.style.bg };
   }
 
-  /** Moves the lines of the region up, or down, from `top` on. What leaves the screen at its upper end is kept. */
+  /** Scrolls the region up or down, starting at `top`. Lines that leave the top of the screen go to the scrollback. */
   scroll(by, top = this.top, isKept = top === 0 && !this.below) {
     const style = this.bare;
     for (let left = Math.min(Math.abs(by), this.bottom - top + 1); left > 0; left -= 1) {
@@ -330,7 +337,7 @@ export class Terminal {
     }
   }
 
-  /** Whole lines, from the first to before the last. */
+  /** Erases a range of whole lines, excluding its end. */
   erase(first, last, text = ' ') {
     for (let y = first; y < last; y += 1) this.wipe(y, 0, this.columns, text);
   }
@@ -344,7 +351,7 @@ export class Terminal {
     line.version += 1;
   }
 
-  /** Moves the rest of the line to the right, or to the left, from a column on. */
+  /** Shifts the rest of the line right or left, starting at a column. */
   shift(x, by) {
     const line = this.lines[this.y];
     const count = Math.min(Math.abs(by), this.columns - x);
@@ -357,14 +364,14 @@ export class Terminal {
     line.version += 1;
   }
 
-  /** Gives a program a screen of its own, or takes it away. */
+  /** Enters or leaves the alternate screen. */
   change(toOther) {
     if (toOther === this.isAlternate) return;
     if (toOther) [this.below, this.lines] = [this.lines, Array.from({ length: this.rows }, () => blank(this.columns))];
     else [this.lines, this.below] = [this.below, null];
   }
 
-  // ---- control sequences -----------------------------------------------------------------------------------------------------------
+  // ---- control sequences ----
 
   command(end) {
     const [, mark, given, between] = /^([<=>?]?)([\d:;]*)([ -/]*)$/.exec(this.sequence) ?? [];
@@ -421,7 +428,7 @@ export class Terminal {
     }
   }
 
-  /** Takes lines out at the cursor, or puts them in. */
+  /** Deletes or inserts lines at the cursor. */
   rowsAt(by) {
     if (this.y < this.top || this.y > this.bottom) return;
     this.scroll(by, this.y, false);
@@ -448,7 +455,7 @@ export class Terminal {
     if (numbers.includes(20)) this.newline = on;
   }
 
-  /** DEC's and xterm's own. The mouse stays with the reader, who copies with it. */
+  /** DEC and xterm private modes. Mouse reporting is not supported, so that the user can select text. */
   mode(mode, on) {
     if (mode === 1) this.applicationKeys = on;
     else if (mode === 7) this.wraps = on;
@@ -474,7 +481,7 @@ export class Terminal {
       else if (name === 4 && more[0] === 0) style = { ...style, underline: false };
       else if (name in LOOKS) style = { ...style, ...LOOKS[name] };
       else if (name === 38 || name === 48 || name === 58) {
-        // `38:2::1:2:3` names a space of colours, `38;2;1;2;3` does not.
+        // `38:2::1:2:3` includes a color space, and `38;2;1;2;3` does not.
         const kind = more.length > 0 ? more.shift() : Number(parts.shift());
         const count = { 2: 3, 5: 1 }[kind] ?? 0;
         const values = (more.length > 0 ? more.slice(-count) : parts.splice(0, count)).map((value) => Math.min(Number(value) || 0, 255));

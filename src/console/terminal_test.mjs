@@ -1,4 +1,4 @@
-// Tests of the terminal's pure modules, by `node terminal_test.mjs`. `cargo test` runs them where the machine has node.
+// Tests of the terminal's pure modules. Run with `node terminal_test.mjs`. `cargo test` runs them if node is installed.
 import assert from 'node:assert/strict';
 
 import { pasted, saidBy } from './keys.js';
@@ -6,7 +6,7 @@ import { colourOf } from './screen.js';
 import { news, PAST_LINES_MAX, piecesOf, PLAIN, Terminal, textOf } from './terminal.js';
 
 const bytes = (text) => new TextEncoder().encode(text);
-/** A terminal of 10 by 4 that was told this; ^ is Escape. */
+/** A 10 by 4 terminal that has received this output. ^ stands for Escape. */
 function told(...texts) {
   const said = [];
   const terminal = new Terminal(10, 4, (words) => said.push(words));

@@ -1,4 +1,4 @@
-// As much of a browser as the pages need to be tried by `node`: elements without looks, and a cluster that answers from a table.
+// A minimal browser for running the pages under `node`: elements without layout, and a mock cluster.
 
 class Node {
   constructor() {
@@ -150,10 +150,10 @@ class Element extends Node {
 }
 
 let rectangles = 0;
-/** How many rectangles have been drawn into pictures so far. */
+/** The number of rectangles drawn on canvases so far. */
 export const painted = () => rectangles;
 
-/** Tells of each element that it is there. */
+/** An observer that reports every element as visible. */
 class Observer {
   constructor(tell) {
     this.tell = tell;
@@ -196,7 +196,10 @@ const storage = () => {
     removeItem: (name) => kept.delete(name) };
 };
 
-/** The WebSockets of `phalanx console`: what `answer` gives to a GET, in messages; or somebody who `hears` messages, and may answer them. */
+/**
+ * Mock WebSockets of `phalanx console`. They stream the result of `answer` for a GET, or pass messages to its `hears`
+ * callback.
+ */
 const socketsOf = (answer) => class {
   static OPEN = 1;
 
@@ -228,8 +231,8 @@ const socketsOf = (answer) => class {
 };
 
 /**
- * Makes this program a browser at `hash`. `answer(method, path, body, headers)` is the cluster: it gives a value, a text, a `Response`,
- * or an empty list for a stream, whose `push` then tells a line.
+ * Installs the mock browser at `hash`. `answer(method, path, body, headers)` plays the cluster. It returns a value, a
+ * string, a `Response`, or an empty array for a stream, whose `push` then sends a line.
  */
 export function browser(hash, answer) {
   const ids = Object.fromEntries(['menu', 'tools', 'banner', 'page', 'said'].map((id) => [id, new Element(id)]));
@@ -267,7 +270,7 @@ export function browser(hash, answer) {
   } };
 }
 
-/** Waits until something is so; fails with what is there instead. */
+/** Waits for a condition. On timeout, fails with the actual state. */
 export async function until(what, is, instead = () => '') {
   for (let rounds = 0; rounds < 4_000; rounds += 1) {
     if (is()) return;

@@ -1,15 +1,16 @@
-// The live supervision tree of the whole cluster: every actor of every machine, with its restarts, its queue and how it ended last.
+// The live supervision tree of the whole cluster: every actor on every machine, with its restarts, queue length and
+// last exit.
 
 import { get } from "./api.js";
 import { duration, fill, h, text } from "./dom.js";
 import { poll } from "./live.js";
 
 const REFRESH_MS = 2_000;
-/** For so many times as long as an answer took nobody asks again: of 1,000 machines it has all their actors. */
+/** After a response, wait this many times its duration. With 1,000 machines the response is very large. */
 const REST = 5;
-const COLUMNS = ['Actor', 'State', 'Up for', 'Restarts', 'Waiting', 'Handled', 'Last exit'];
+const COLUMNS = ['Actor', 'State', 'Uptime', 'Restarts', 'Queued', 'Handled', 'Last exit'];
 
-/** An exit in words: a name, or a name with what it has to say. */
+/** Formats an exit reason: its name, and its details if it has any. */
 export function exitOf(exit) {
   if (!exit) return '';
   if (typeof exit === 'string') return exit;
@@ -20,7 +21,7 @@ export function exitOf(exit) {
 
 const stateOf = (state) => (typeof state === 'string' ? state.toLowerCase() : `restarting in ${duration(Object.values(state)[0].in_ms)}`);
 
-/** Each below its supervisor. */
+/** Sorts actors so that each follows its supervisor. */
 export function inOrder(actors) {
   const key = new Map(actors.map((actor) => [actor, actor.path.replaceAll('/', '\u0001')]));
   return [...actors].sort((a, b) => (key.get(a) < key.get(b) ? -1 : 1));
@@ -32,8 +33,8 @@ export async function tree(place, signal) {
   const troubled = h('input', { type: 'checkbox', onchange: () => draw() });
   const board = h('div', { class: 'stack' });
   fill(place, h('div', { class: 'row' }, h('h1', null, 'Supervision'), filter,
-    h('label', null, troubled, ' only what was restarted, waits or does not run')),
-  h('p', { class: 'hint' }, 'Each part of each machine is an actor. When one fails, the one above it starts it again.'), board);
+    h('label', null, troubled, ' only actors that restarted, have queued messages or are not running')),
+  h('p', { class: 'hint' }, 'The components of each machine are actors. When an actor fails, its supervisor restarts it.'), board);
 
   const isTroubled = (actor) => actor.restarts > 0 || actor.queue_len > 0 || actor.state !== 'Running';
 
@@ -43,13 +44,13 @@ export async function tree(place, signal) {
       const restarts = machine.actors.reduce((sum, actor) => sum + actor.restarts, 0);
       text(machine.count, machine.error ?? `${machine.actors.length} actors, ${restarts} restarts`);
       machine.count.className = machine.error ? 'trouble' : 'count';
-      // What nobody sees is not drawn.
+      // Do not draw collapsed machines.
       if (!machine.details.open) continue;
       const whole = filter.value !== '' || troubled.checked;
       fill(machine.body, found.map((actor) => {
         const parts = actor.path.split('/');
         const name = h('th', { scope: 'row', title: actor.type_name }, whole ? actor.path : parts.at(-1));
-        // The policy forbids styles in markup, not those that the page's own code sets.
+        // The content security policy forbids styles in markup, but not those set from a script.
         if (!whole) name.style.paddingInlineStart = `${parts.length}em`;
         return h('tr', { class: isTroubled(actor) && 'noted' }, name,
           [stateOf(actor.state), actor.uptime_ms ? duration(actor.uptime_ms) : '', actor.restarts,

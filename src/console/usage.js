@@ -1,4 +1,4 @@
-// What a machine used within the last hour, as it tells of it itself.
+// Resource usage and processes, as reported by the nodes.
 
 import { get } from "./api.js";
 import { duration, h } from "./dom.js";
@@ -6,17 +6,17 @@ import { duration, h } from "./dom.js";
 const GIB = 1024 ** 3;
 const MIB = 1024 ** 2;
 
-/** Two pictures of a machine's last hour, as far as it is known; `capacity` is that of its node. */
+/** Charts a node's CPU and memory usage over the last hour, relative to its `capacity`. */
 export async function usage(name, capacity = {}, signal) {
   const { past = [], usage: now } = await get(`/apis/metrics.k8s.io/v1beta1/nodes/${encodeURIComponent(name)}?past=true`, { signal });
   const all = [...past.map((moment) => moment.usage), now];
   const since = past.length > 0 ? Date.now() - Date.parse(past[0].timestamp) : 0;
   return h('div', { class: 'row usage' },
-    picture('Processor', 'cores', all.map(({ cpu }) => cores(cpu)), cores(capacity.cpu), since),
+    picture('CPU', 'cores', all.map(({ cpu }) => cores(cpu)), cores(capacity.cpu), since),
     picture('Memory', 'GiB', all.map(({ memory }) => bytes(memory) / GIB), bytes(capacity.memory) / GIB, since));
 }
 
-/** What the containers of a pod use now. */
+/** Lists the current usage of a pod's containers. */
 export async function uses({ name, namespace }, signal) {
   const place = `namespaces/${encodeURIComponent(namespace)}/pods/${encodeURIComponent(name)}`;
   const { containers } = await get(`/apis/metrics.k8s.io/v1beta1/${place}`, { signal });
@@ -24,7 +24,10 @@ export async function uses({ name, namespace }, signal) {
     h('li', null, `${name}: ${cores(cpu).toFixed(3)} cores, ${(bytes(memory) / MIB).toFixed(1)} MiB`)));
 }
 
-/** The numbers of the processes on a machine, by `NAMESPACE/POD/CONTAINER`. None where it does not say, or not to this user. */
+/**
+ * The PIDs on a node, by `NAMESPACE/POD/CONTAINER`. Empty if the node does not report them or the user may not read
+ * them.
+ */
 export async function processes(node, signal) {
   const { pods = [] } = await get(`/api/v1/nodes/${encodeURIComponent(node)}/proxy/stats/summary`, { signal }).catch(() => ({}));
   return new Map(pods.flatMap(({ podRef, containers = [] }) => containers.filter(({ pid }) => pid)
@@ -33,7 +36,7 @@ export async function processes(node, signal) {
 
 function picture(title, unit, values, most, since) {
   const top = Number.isFinite(most) ? most : Math.max(...values);
-  const words = `${title}: ${values.at(-1).toFixed(2)} of ${top.toFixed(2)} ${unit}, at most ${Math.max(...values).toFixed(2)}`;
+  const words = `${title}: ${values.at(-1).toFixed(2)} of ${top.toFixed(2)} ${unit}, peak ${Math.max(...values).toFixed(2)}`;
   return h('figure', null,
     h('div', { class: 'chart', 'aria-hidden': 'true' }, values.map((value) => {
       const bar = h('i');
@@ -44,7 +47,7 @@ function picture(title, unit, values, most, since) {
     h('figcaption', null, words));
 }
 
-/** Quantities as the API has them. */
+/** Parses a Kubernetes quantity. */
 function quantity(text, units) {
   const [, number, unit] = /^([0-9.]+)([A-Za-z]*)$/.exec(text ?? '') ?? [];
   return Number(number ?? NaN) * (units[unit] ?? 1);

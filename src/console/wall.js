@@ -1,4 +1,5 @@
-// The wall: every machine a panel, every pod a cell in it, and a stopwatch that runs from a death until all is Ready again.
+// The wall: a panel for each machine, a cell for each pod, and a stopwatch that runs from a failure until all pods are
+// Ready again.
 
 import { get, namespace, NODE, pageOf, pathOf, POD, post } from "./api.js";
 import { columnAt, podOf, rowOf } from "./cells.js";
@@ -12,38 +13,38 @@ import { probe } from "./probe.js";
 import { Rows } from "./rows.js";
 import { isWanted, Stopwatch } from "./stopwatch.js";
 
-/** How often machines are asked for their leases. */
+/** How often the machines' leases are polled. */
 const STATUS_MS = 500;
-/** The same where a server gathers them, and more for each machine. */
+/** The polling interval when a server collects the status: a base, plus an amount for each machine. */
 const GATHERED_MS = 1_500;
 const GATHERED_MS_EACH = 10;
-/** From so many machines on, panels are small. */
+/** From this number of machines, panels are small. */
 const MANY = 48;
-/** Up to so many pods each cell is an element; then, and on small panels, pictures show them. */
+/** Up to this number of pods, each cell is an element. Above it, and on small panels, cells are drawn as pictures. */
 const ELEMENTS_MAX = 600;
-/** Up to so many pods each cell has a name. */
+/** Up to this number of pods, cells are labeled. */
 const NAMED_MAX = 150;
-/** Pods without a machine that are named. */
+/** The maximum number of unscheduled pods listed by name. */
 const QUEUED_NAMED_MAX = 50;
-/** Cells that fly at once. */
+/** The maximum number of cells animated at once. */
 const FLYING_MAX = 100;
 const FLIGHT_MS = 450;
-/** The least between two changes of the figures: nobody reads faster, and each lays out the whole page. */
-const FIGURES_MS = 100;
+/** The minimum interval between updates of the summary numbers. Each update lays out the whole page. */
+const SUMMARY_MS = 100;
 const FAULTS = {
-  kill: ['Kill', 'as a power cut does'],
-  stop: ['Stop', 'in order'],
-  partition: ['Cut off', 'from all other machines'],
-  delay: ['Slow down', 'by 100 ms on all that it sends'],
-  heal: ['Heal', 'ends cut-off and delay'],
+  kill: ['Kill', 'Simulates a power failure'],
+  stop: ['Stop', 'Shuts the machine down gracefully'],
+  partition: ['Partition', 'Disconnects it from all other machines'],
+  delay: ['Slow down', 'Delays its outgoing traffic by 100 ms'],
+  heal: ['Heal', 'Removes the partition and the delay'],
   start: ['Start', ''],
-  crash: ['Kill a container', 'of one of its pods, as a crash does'],
+  crash: ['Kill a container', 'Simulates a crash in one of its pods'],
 };
-/** What is said of a machine that is not Ready. */
-const WORDS = { lost: 'lost', stopped: 'stopped', unknown: 'not known yet' };
-const STATES = { ready: 'Ready', waiting: 'starting', ending: 'ending', failed: 'failing', done: 'done' };
+/** Labels for a machine that is not Ready. */
+const WORDS = { lost: 'lost', stopped: 'stopped', unknown: 'unknown' };
+const STATES = { ready: 'Ready', waiting: 'starting', ending: 'terminating', failed: 'failing', done: 'done' };
 
-/** Where a key leads from a place in rows of `columns`; null where it leads nowhere. */
+/** The index that a key moves to in a grid `columns()` wide, or null if it does not move. */
 export function neighbour(key, at, length, columns) {
   const to = {
     ArrowLeft: () => at - 1, ArrowRight: () => at + 1, ArrowUp: () => at - columns(), ArrowDown: () => at + columns(), Home: () => 0,
@@ -52,15 +53,15 @@ export function neighbour(key, at, length, columns) {
   return at >= 0 && to >= 0 && to < length && to !== at ? to : null;
 }
 
-/** What people should know of a machine, as `phalanx status` has it. */
+/** A warning about a machine, the same as in `phalanx status`. */
 function noteOf(node) {
-  if (node.cutOff) return 'cut off';
-  if (node.fenced && node.state === 'Ready') return 'lease lapsed';
+  if (node.cutOff) return 'partitioned';
+  if (node.fenced && node.state === 'Ready') return 'lease expired';
   if (node.readOnly) return 'read-only';
-  return node.answers === false ? 'does not answer' : '';
+  return node.answers === false ? 'not responding' : '';
 }
 
-/** A machine's connections to the others, as it tells of them. */
+/** Summarizes a machine's links to the others. */
 export function linksOf(links) {
   if (!links || links.up + links.down === 0) return '';
   const count = `${links.up} of ${links.up + links.down} links`;
@@ -72,22 +73,22 @@ export function linksOf(links) {
 export async function wall(place, signal) {
   const watch = new Stopwatch();
   const machines = new Map();
-  /** The same by their names. */
+  /** The panels, sorted by name. */
   const order = [];
   const names = new Intl.Collator('en', { numeric: true });
-  /** uid of a pod -> its cell: {pod, panel}, and what its crowd knows of it. */
+  /** Each pod's cell, by UID: {pod, panel}, plus the fields that `Crowd` adds. */
   const cells = new Map();
-  /** uid of a pod that waits for a machine -> {pod, link}. */
+  /** Unscheduled pods, by UID: {pod, link}. */
   const queued = new Map();
-  /** uid of a pod whose containers were killed -> when, and how often they had been restarted before. */
+  /** Pods whose containers the user killed, by UID: the time, and the restart count before. */
   const hit = new Map();
   let faults = [];
   let armed = false;
   let leader = '';
   let hasLeases = false;
 
-  const figures = Object.fromEntries(['ready', 'machines', 'leader'].map((name) => [name, h('strong', null, '–')]));
-  figures.links = h('span');
+  const stats = Object.fromEntries(['ready', 'machines', 'leader'].map((name) => [name, h('strong', null, '–')]));
+  stats.links = h('span');
   const board = h('div', { class: 'machines', role: 'list', 'aria-label': 'Machines' });
   const arm = h('label', { class: 'arm', hidden: true },
     h('input', { type: 'checkbox', onchange: (event) => {
@@ -96,39 +97,39 @@ export async function wall(place, signal) {
       killLeader.hidden = !armed;
       aim.hidden = !armed || !faults.includes('crash');
     } }), ' Break things');
-  const aim = h('span', { class: 'hint', hidden: true }, 'Click a pod, and its containers are killed.');
+  const aim = h('span', { class: 'hint', hidden: true }, 'Click a pod to kill its containers.');
   const advice = h('p', { class: 'trouble advice', role: 'status', hidden: true });
   const links = mesh();
   const requests = probe(signal);
   const ends = deaths(watch, requests, signal);
   const queue = { count: h('span', { class: 'count' }), names: h('p', { class: 'names' }), rest: h('span', { class: 'hint' }) };
   queue.element = h('section', { class: 'card', hidden: true }, h('h2', null, 'Waiting for a node ', queue.count), queue.names);
-  const killLeader = act('Kill the leader', () => harm(leader, 'kill'), { class: 'danger', hidden: true });
-  const ring = h('div', { class: 'ring', hidden: true }, links.element, figures.links);
+  const killLeader = act('Kill the leader', () => injectFault(leader, 'kill'), { class: 'danger', hidden: true });
+  const ring = h('div', { class: 'ring', hidden: true }, links.element, stats.links);
   const samples = Object.keys(STATES).map((state) => h('i', { class: 'cell', 'data-state': state }));
   fill(place,
     h('h1', { class: 'unseen' }, 'The wall'),
     h('section', { class: 'figures', 'aria-label': 'The cluster' },
-      h('div', null, figures.ready, h('span', null, 'pods Ready')),
-      h('div', null, figures.machines, h('span', null, 'machines up')),
-      h('div', null, figures.leader, h('span', null, 'leads')),
+      h('div', null, stats.ready, h('span', null, 'pods Ready')),
+      h('div', null, stats.machines, h('span', null, 'machines up')),
+      h('div', null, stats.leader, h('span', null, 'leader')),
       ring,
       ends.figure),
-    // Nothing in this row may wrap when its text grows: a click would hit something else.
+    // Nothing in this row may wrap when its text grows, or a click could hit the wrong control.
     h('div', { class: 'row' }, arm, killLeader, requests.element, aim),
     board,
-    // Below the machines: it comes and goes, and must not move what people click.
+    // Placed below the machines, so that showing or hiding it does not move the controls.
     queue.element,
     advice,
     h('p', { class: 'legend', 'aria-hidden': 'true' },
       Object.values(STATES).map((title, at) => [samples[at], title])),
     ends.list);
 
-  // ---- what is drawn, and when ----
+  // ---- drawing ----
 
   let look = new Look(false, false, samples);
-  let nextFigures = 0;
-  // Whatever comes only changes what is known. Elements and pictures follow once a frame.
+  let nextSummary = 0;
+  // Incoming changes only update the model. The DOM is updated once a frame.
   const frames = new Frames(signal, {
     isSeen: (panel) => panel.row?.isNear,
     draw(panel) {
@@ -136,14 +137,14 @@ export async function wall(place, signal) {
       paintMachine(panel);
     },
     end() {
-      if (performance.now() < nextFigures) frames.soon();
-      else paintFigures();
+      if (performance.now() < nextSummary) frames.soon();
+      else paintSummary();
       ends.paint();
       fly();
     },
   });
   const rows = new Rows(board, (panels) => frames.soon(...panels));
-  /** False while machines have come or gone, and their rows do not know. */
+  /** False if machines were added or removed since the rows were laid out. */
   let areLaid = true;
   let width = board.clientWidth;
   const breadth = new ResizeObserver(([{ contentRect }]) => {
@@ -151,24 +152,24 @@ export async function wall(place, signal) {
     width = contentRect.width;
     areLaid = false;
     arrange();
-    drawAnew();
+    redraw();
   });
   breadth.observe(board);
-  addEventListener('colours', drawAnew, { signal });
+  addEventListener('colours', redraw, { signal });
   signal.addEventListener('abort', () => {
     rows.end();
     breadth.disconnect();
   });
 
-  function drawAnew() {
+  function redraw() {
     look = new Look(look.isDense, look.isSmall, samples);
     frames.soon(...order);
   }
 
-  /** Chooses how so many machines and pods are shown. */
+  /** Chooses the rendering mode for the current number of machines and pods. */
   function arrange() {
     const isMany = machines.size >= MANY;
-    // What has become a picture stays one for a while, though a few pods go.
+    // Hysteresis: do not switch back to elements when only a few pods go away.
     const isDense = isMany || cells.size > (look.isDense ? ELEMENTS_MAX / 2 : ELEMENTS_MAX);
     board.classList.toggle('many', isMany);
     board.classList.toggle('dense', isDense);
@@ -207,27 +208,27 @@ export async function wall(place, signal) {
   }
 
   function paintMachine(panel) {
-    // What was killed by a click is so before the cluster has noticed.
+    // Show a machine that the user killed as failed before the cluster detects it.
     const isHit = panel.state === 'ready' && watch.dead.has(panel.name);
     const [count, isReady] = [panel.crowd.all.length, panel.state === 'ready' && !isHit];
     const how = isHit && watch.runs.find((run) => run.machine === panel.name)?.how;
-    const parts = [isHit ? `${HOW[how] ?? HOW.lost}, not noticed yet` : WORDS[panel.state]];
+    const parts = [isHit ? `${HOW[how] ?? HOW.lost}, not detected yet` : WORDS[panel.state]];
     if (isReady && Number.isFinite(panel.lease)) parts.push(`lease ${panel.lease} ms`);
     if (!isHit) parts.push(panel.note);
     if (panel.slowed) parts.push(`slowed by ${panel.slowed} ms`);
     const shown = isHit ? 'lost' : panel.state;
     if (panel.element.dataset.state !== shown) panel.element.dataset.state = shown;
-    const lost = `${count} ${count === 1 ? 'pod' : 'pods'} out of reach`;
+    const lost = `${count} ${count === 1 ? 'pod' : 'pods'} unreachable`;
     const pods = count === 0 ? 'no pods' : isReady ? `${panel.crowd.ready} of ${count} pods Ready` : lost;
     const state = parts.filter(Boolean).join(' · ');
-    // Where panels are small, they tell of trouble alone. Else all have as many lines, so that they keep their height.
+    // Small panels show links only if some are down. Large panels always do, so that their height is stable.
     const links = machines.size < MANY || panel.links?.down > 0 ? linksOf(panel.links) : '';
     text(panel.facts, [...(isReady ? [pods, state] : [state, pods]), links].filter(Boolean).join('\n'));
     if (panel.badge.hidden !== (panel.name !== leader)) panel.badge.hidden = !panel.badge.hidden;
   }
 
   function paintButtons(panel) {
-    // Nothing can be done from here to a machine that joined from elsewhere.
+    // Faults cannot be injected into a machine that joined from another host.
     const known = panel.isElsewhere ? [] : faults;
     const wanted = Object.keys(FAULTS).filter((fault) => known.includes(fault) && (fault === 'start') === (panel.runs === false));
     if (panel.offered === wanted.join()) return;
@@ -236,28 +237,28 @@ export async function wall(place, signal) {
     fill(panel.buttons, wanted.map((fault) => {
       const [title, how] = FAULTS[fault];
       const isOfPod = fault === 'crash';
-      return act(title, () => (isOfPod ? crash(anyOf(panel)) : harm(panel.name, fault)), {
+      return act(title, () => (isOfPod ? crash(anyOf(panel)) : injectFault(panel.name, fault)), {
         title: how, class: fault === 'kill' && 'danger', 'aria-label': `${title} ${isOfPod ? 'on ' : ''}${panel.name}`,
       });
     }));
-    // Who has killed it by a key can start it by the next.
+    // Keep the focus, so that a keyboard user who killed the machine can start it again.
     if (isHeld) panel.buttons.firstElementChild?.focus();
   }
 
-  async function harm(name, fault) {
-    if (!name) throw new Error('no machine leads at the moment');
-    if (fault === 'stop' && !await sure(`Stop ${name} and all that it runs?`, 'Stop it')) return null;
-    // One that was dead already is so whatever becomes of this.
+  async function injectFault(name, fault) {
+    if (!name) throw new Error('there is no leader at the moment');
+    if (fault === 'stop' && !await sure(`Stop ${name} and everything that runs on it?`, 'Stop it')) return null;
+    // If the machine was already dead, `run` is null and an error below does not revive it.
     const run = fault in HOW && watch.died(name, fault, performance.now());
     const paint = () => {
       if (machines.has(name)) frames.soon(machines.get(name));
-      nextFigures = 0;
+      nextSummary = 0;
       frames.now();
     };
     paint();
     try {
       const { done } = await post(`/console/machines/${encodeURIComponent(name)}/${fault}`);
-      // Cut off for so short a time that nobody missed it.
+      // The partition was healed before the cluster detected it.
       if (fault === 'heal' && machines.get(name)?.lives) watch.spared(name);
       return done;
     } catch (error) {
@@ -268,19 +269,19 @@ export async function wall(place, signal) {
     }
   }
 
-  /** One of a machine's pods that are Ready. */
+  /** A random Ready pod on the machine. */
   function anyOf(panel) {
     const ready = panel.crowd.all.filter(({ pod }) => pod.state === 'ready');
     return ready[Math.floor(Math.random() * ready.length)]?.pod;
   }
 
-  /** Kills the containers of a pod, and tells how soon it is Ready again. */
+  /** Kills a pod's containers. `recovered` then reports how soon the pod is Ready again. */
   async function crash(pod) {
-    if (!pod) throw new Error('no pod is Ready there');
+    if (!pod) throw new Error('this machine has no Ready pod');
     hit.set(pod.uid, { at: performance.now(), restarts: pod.restarts });
     try {
       const { done } = await post(`/console/pods/${encodeURIComponent(pod.namespace)}/${encodeURIComponent(pod.name)}/crash`);
-      // It may be Ready again before this is told.
+      // The pod may have recovered before the response arrives.
       return hit.has(pod.uid) ? done : null;
     } catch (error) {
       hit.delete(pod.uid);
@@ -295,7 +296,7 @@ export async function wall(place, signal) {
     say(`${pod.name} was Ready again ${duration(performance.now() - before.at)} after its container was killed.`);
   }
 
-  /** What the machines say of themselves: here if they are here, else as a server gathers it. */
+  /** The status comes from `phalanx console` for local machines, else from a server that collects it. */
   let source = '/console/machines';
   let next = 0;
   async function ask() {
@@ -305,11 +306,11 @@ export async function wall(place, signal) {
       status = await get(source, { signal });
     } catch (error) {
       if (error.code === 404 && source === '/console/machines') source = '/phalanx/v1/status';
-      // Who may not know will not later.
+      // Stop polling if the user lacks permission.
       else if (error.code === 403) next = Infinity;
       throw error;
     }
-    // A server asks every machine for it.
+    // The server queries every machine for this, so poll less often.
     if (source !== '/console/machines') next = performance.now() + GATHERED_MS + machines.size * GATHERED_MS_EACH;
     hasLeases = true;
     faults = status.faults ?? [];
@@ -318,13 +319,13 @@ export async function wall(place, signal) {
     text(advice, told.join('\n'));
     advice.hidden = told.length === 0;
     const away = status.elsewhere ?? [];
-    // Where nobody leads, nobody calls them lost.
+    // List them here, because without a leader nothing marks them as lost.
     const gone = [...(status.nodes ?? []), ...away].filter(({ state }) => state === 'Lost' || state === 'Stopped');
     if (gone.length > 0) ends.hint(`Not up: ${gone.map(({ name }) => name).join(', ')}.`);
-    else if (faults.length > 0) ends.hint(`${ends.areKnown() ? '' : 'Nothing has died yet. '}Choose “Break things”, and kill a machine.`);
-    else ends.hint('Nothing has died while this page was open.');
+    else if (faults.length > 0) ends.hint(`${ends.areKnown() ? '' : 'No machine has failed yet. '}Choose “Break things”, and kill a machine.`);
+    else ends.hint('No machine has failed since this page was opened.');
     leader = status.leader ?? '';
-    text(figures.leader, leader || 'nobody');
+    text(stats.leader, leader || 'none');
     for (const node of [...(status.nodes ?? []), ...away]) {
       const panel = machine(node.name);
       panel.isElsewhere = away.includes(node);
@@ -332,7 +333,7 @@ export async function wall(place, signal) {
       panel.runs = node.state === 'Stopped' || (source === '/console/machines' && node.pid === null) ? false : undefined;
       panel.note = noteOf(node);
       [panel.slowed, panel.links] = [node.delayMs, node.links];
-      // An answer that was on its way when a node was lost does not bring it back.
+      // One response that was in flight when the node was lost must not revive it.
       panel.times = node.state === 'Ready' ? (panel.times ?? 0) + 1 : 0;
       if (node.state === 'Lost' || (node.state === 'Ready' && (panel.lives !== false || panel.times > 1))) alive(panel, node.state === 'Ready');
       else if (node.state === 'Stopped') panel.state = 'stopped';
@@ -341,14 +342,14 @@ export async function wall(place, signal) {
     }
     arrange();
     paintLinks();
-    // Requests fail for a while after they were asked.
+    // Requests can fail some time after they were sent, so refresh the counts.
     ends.paintList();
   }
 
   function alive(panel, lives) {
     panel.state = lives ? 'ready' : 'lost';
     if (panel.lives === lives) return;
-    // What was dead before this page was opened is no news.
+    // Do not time a failure that happened before this page was opened.
     if (panel.lives !== null || lives) watch.machine(panel.name, lives, performance.now());
     else watch.dead.add(panel.name);
     if (panel.lives === false) ends.tell(`${panel.name} is up again.`);
@@ -357,7 +358,7 @@ export async function wall(place, signal) {
 
   // ---- pods ----
 
-  /** Cells that have just come, and may fly in the next frame. */
+  /** New cells to animate in the next frame. */
   let flying = [];
 
   function put(pod, gone, flies) {
@@ -386,13 +387,13 @@ export async function wall(place, signal) {
     else if (hit.size > 0) recovered(pod);
   }
 
-  /** From the machines whose deaths they make good. */
+  /** Animates replacement pods from the failed machine to their new one. */
   function fly() {
     const come = flying;
     flying = [];
     const runs = come.length > 0 ? watch.open() : [];
     if (runs.length === 0 || look.isDense || matchMedia('(prefers-reduced-motion: reduce)').matches) return;
-    // All places are read before anything moves: else the page would be laid out for each cell.
+    // Read all positions before animating, to avoid one layout for each cell.
     const flights = come.map(({ pod, element }) => {
       const from = machines.get(runs.find((run) => run.wanted.has(pod.owner?.uid))?.machine);
       return from && element?.animate && [element, from.cells.getBoundingClientRect(), element.getBoundingClientRect()];
@@ -435,25 +436,26 @@ export async function wall(place, signal) {
       const panel = machine(row.name);
       frames.soon(panel);
       const lives = /^Ready\b/.test(String(row.cells[status]));
-      // A lost node is written down in several steps, and its lease says first that it is back.
+      // A lost node's status is written in several steps, and its lease shows a recovery first, so prefer the lease for
+      // that.
       if (!lives || !hasLeases || panel.lives === null) alive(panel, lives);
     }
     arrange();
     frames.soon();
   }
 
-  // ---- figures ----
+  // ---- summary ----
 
-  function paintFigures() {
-    nextFigures = performance.now() + FIGURES_MS;
-    text(figures.ready, `${watch.tally.alive('ready', watch.dead)}/${watch.tally.all}`);
-    figures.ready.classList.toggle('long', watch.tally.all >= 1_000);
-    text(figures.machines, `${order.filter(isUp).length}/${order.length}`);
-    figures.machines.classList.toggle('long', order.length >= 1_000);
+  function paintSummary() {
+    nextSummary = performance.now() + SUMMARY_MS;
+    text(stats.ready, `${watch.tally.alive('ready', watch.dead)}/${watch.tally.all}`);
+    stats.ready.classList.toggle('long', watch.tally.all >= 1_000);
+    text(stats.machines, `${order.filter(isUp).length}/${order.length}`);
+    stats.machines.classList.toggle('long', order.length >= 1_000);
     paintQueue();
   }
 
-  /** Those that no machine has. */
+  /** Draws the list of unscheduled pods. */
   function paintQueue() {
     if (queued.size === 0 && queue.element.hidden) return;
     const all = [...queued.values()];
@@ -473,12 +475,12 @@ export async function wall(place, signal) {
     const all = order.map((panel) => ({ name: panel.name, lives: isUp(panel), links: panel.links }));
     const known = between(all);
     links.paint(all, known, leader);
-    text(figures.links, inWords(known));
+    text(stats.links, inWords(known));
   }
 
-  // Arrows lead from machine to machine: nobody shall press a key a thousand times.
+  // Arrow keys move between machines, because tabbing through a thousand is impractical.
   board.addEventListener('keydown', (event) => {
-    // With another key beside it, it is the browser's.
+    // Leave combinations with modifier keys to the browser.
     if (event.altKey || event.ctrlKey || event.metaKey || event.shiftKey) return;
     const at = order.findIndex((panel) => panel.element.contains(event.target));
     const next = neighbour(event.key, at, order.length, () =>
@@ -490,7 +492,7 @@ export async function wall(place, signal) {
   const podAt = ({ target, offsetX, offsetY }) => (target.cell ?? target.crowd?.cellAt(offsetX, offsetY))?.pod;
   board.addEventListener('pointermove', (event) => {
     const [{ target }, pod] = [event, podAt(event)];
-    // Small panels cut off what is long.
+    // Small panels truncate long text, so show it in a tooltip.
     if (!pod && !target.crowd && !target.matches('.many .facts, .many h2 a')) return;
     const title = pod ? `${pod.namespace}/${pod.name}` : target.textContent;
     if (target.title !== title) target.title = title;

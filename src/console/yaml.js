@@ -1,6 +1,6 @@
-// YAML as servers write it. Pure. It is read by the server alone: pages only cut out what is in a person's way.
+// Text-level helpers for YAML as the server writes it. Pure. Only the server really parses YAML.
 
-/** Without `metadata.managedFields`, which a server keeps when it is left out. */
+/** Removes `metadata.managedFields`. The server keeps that field if an update omits it. */
 export function withoutManagedFields(text) {
   const kept = [];
   let top = '';
@@ -20,14 +20,14 @@ export function withoutManagedFields(text) {
   return cut.endsWith('\n') || !text.endsWith('\n') ? cut : `${cut}\n`;
 }
 
-/** Where `metadata.resourceVersion` stands among the lines; -1 where it does not. */
+/** The index of the `metadata.resourceVersion` line, or -1. */
 function versionAt(lines) {
   const from = lines.findIndex((line) => line.startsWith('metadata:')) + 1;
   for (let at = from; from > 0 && /^ /.test(lines[at] ?? ''); at += 1) if (/^ {2}resourceVersion:/.test(lines[at])) return at;
   return -1;
 }
 
-/** Whether two states of an object differ in nothing but its status and version, which change while people write. */
+/** Whether two versions of an object differ only in status and resourceVersion, which can change during an edit. */
 export function sameButStatus(a, b) {
   const [first, second] = [a, b].map((text) => {
     const lines = text.split('\n');
@@ -41,7 +41,7 @@ export function sameButStatus(a, b) {
   return first === second;
 }
 
-/** The text with the version of another state. */
+/** Copies the resourceVersion of `other` into `text`. */
 export function withVersionOf(text, other) {
   const [lines, others] = [text.split('\n'), other.split('\n')];
   const [at, from] = [versionAt(lines), versionAt(others)];
@@ -49,10 +49,10 @@ export function withVersionOf(text, other) {
   return lines.join('\n');
 }
 
-/** A value as it stands behind its key: without quotes, and without what is said of it. */
+/** A scalar value without its quotes and trailing comment. */
 const plain = (value = '') => value.replace(/(^|\s+)#.*$/, '').trim().replace(/^(["'])(.*)\1$/, '$2');
 
-/** The documents of a text, each with what says where it belongs. Those in braces are not understood. */
+/** Splits text into documents, each with its apiVersion, kind, name and namespace. Flow style is not supported. */
 export function documents(text) {
   const all = text.split(/^---(?:[ \t].*)?$/m).filter((part) => /^\s*[^\s#]/m.test(part));
   return all.map((part) => {

@@ -95,7 +95,7 @@ fn a_machine_dies_by_a_click(browser: &mut Browser) {
     browser.picture("wall-broken");
     browser.until(
         "its pods on others",
-        "shows('All is Ready again.') && shows('12/12pods Ready') && !machine('n4').querySelector('.cell')",
+        "shows('All pods are Ready again.') && shows('12/12pods Ready') && !machine('n4').querySelector('.cell')",
     );
     let death = browser.evaluate("death()");
     let death: Vec<String> = serde_json::from_value(death).expect("words");
