@@ -632,7 +632,7 @@ fn a_full_disk_makes_the_cluster_read_only_until_there_is_room() {
     cluster.refuses("token create", &words);
     cluster.must(&["scale", "sts/web", "--replicas", "1"]);
     let why = cluster.must(&["why", "sts/web"]);
-    assert!(why.contains("It gets no new pods: the disks of the servers take nothing new."), "{why}");
+    assert!(why.contains("It cannot create new pods: the servers' disks are full."), "{why}");
     cluster.must(&["delete", "sts", "web"]);
     assert_eq!(cluster.must(&["get", "cm", "first", "-o", "name"]), "configmap/first\n", "reads go on");
     // Leases are not the disk's business: nobody is lost.

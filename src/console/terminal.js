@@ -316,7 +316,7 @@ export class Terminal {
     const saved = this.saved[this.below ? 1 : 0] ?? { x: 0, y: 0, style: PLAIN, origin: false, isFull: false, set: 0, sets: ['B', 'B'] };
     this.go(saved.x, saved.y);
     const { style, origin, set, sets } = saved;
-    // A pending wrap applied to the old width.
+    // The saved pending wrap applies only if the cursor is still in the last column.
     Object.assign(this, { style, origin, set, sets: [...sets], isFull: saved.isFull && this.x === this.columns - 1 });
   }
 

@@ -1,13 +1,13 @@
-//! Why an autoscaler does nothing.
+//! Explains why a HorizontalPodAutoscaler is not scaling.
 //!
-//! Pure. Reasons and messages are those of Kubernetes' controller, in the conditions of `autoscaling/v2`.
+//! Pure. Reads the reasons and messages that Kubernetes' controller writes to the `autoscaling/v2` conditions.
 
 use serde_json::Value;
 
 use crate::facts::{Finding, condition, stated, written};
 use crate::text::{because, int_at, str_at};
 
-/// What stands before the cause in messages.
+/// Prefixes that precede the cause in a condition's message.
 const PREFIXES: [&str; 4] = [
     "the HPA controller was unable to get the target's current scale: ",
     "the HPA controller was unable to update the target scale: ",
@@ -30,13 +30,13 @@ pub fn findings(object: &Value) -> Vec<Finding> {
     if let Some(inactive) = lacks("ScalingActive") {
         let why = cause(inactive);
         found.push(match str_at(inactive, "/reason") {
-            "ScalingDisabled" => Finding::new(format!("It does nothing, for {target} is to have no pods."))
+            "ScalingDisabled" => Finding::new(format!("It is inactive because {target} is scaled to zero."))
                 .helped_by(format!("`phalanx scale {target} --replicas 1`")),
             _ => {
-                let finding = Finding::new(because(&format!("It does not know how many pods {target} needs"), why));
+                let finding = Finding::new(because(&format!("It cannot compute how many pods {target} needs"), why));
                 match why.contains("missing request for") {
-                    true => finding.helped_by("have the containers request what it measures"),
-                    false => finding.helped_by("see that its metrics are served, and that the pods run"),
+                    true => finding.helped_by("set container requests for the measured resource"),
+                    false => finding.helped_by("check that its metrics are available and that the pods are running"),
                 }
             }
         });
@@ -44,13 +44,13 @@ pub fn findings(object: &Value) -> Vec<Finding> {
     if let Some(limited) = condition(object, "ScalingLimited").filter(|limited| limited["reason"] == "TooManyReplicas")
     {
         let most = int_at(object, "/spec/maxReplicas");
-        let finding = Finding::new(format!("It would have more pods than its maxReplicas of {most} allows."));
+        let finding = Finding::new(format!("It needs more pods than its maxReplicas of {most} allows."));
         found.push(finding.helped_by("raise maxReplicas").by([written(limited)]));
     }
     found
 }
 
-/// The cause alone.
+/// The condition's message without its prefixes.
 fn cause(condition: &Value) -> &str {
     let mut why = str_at(condition, "/message");
     while let Some(rest) = PREFIXES.iter().find_map(|prefix| why.strip_prefix(prefix)) {

@@ -1,6 +1,6 @@
-//! What stands in the way of a pod's containers: images, crashes, probes.
+//! Explains problems with a pod's containers: image pulls, crashes and probes.
 //!
-//! Pure. Reasons and events are the kubelet's.
+//! Pure. Reads the same reasons and events that the kubelet writes.
 
 use phalanx_api::kinds::{CUT_OFF, KILLED_WITH, NODE_STOPPED};
 use phalanx_api::quantity::{age, human_duration};
@@ -10,31 +10,31 @@ use crate::events;
 use crate::facts::{Facts, Finding};
 use crate::text::{self, because, int_at, list_at, parse_time, str_at};
 
-/// Exit codes of a process that was asked to end, and of one that was killed.
+/// Exit codes after SIGTERM and after SIGKILL.
 const TERMINATED: i64 = 143;
 const KILLED: i64 = 137;
-/// How much later than it happened an event may be written down, in seconds.
+/// The longest expected delay before an event is recorded, in seconds.
 const EVENT_LATE_S: i64 = 5;
-/// Exit codes above it are those of processes that a signal has ended.
+/// A process terminated by signal N has the exit code 128 + N.
 const BY_SIGNAL: i64 = 128;
-/// Signals that end programs, and what each mostly means.
+/// Fatal signals and their usual meaning.
 const SIGNALS: [(i64, &str); 13] = [
-    (1, "SIGHUP: whoever had started it went away"),
-    (2, "SIGINT: somebody interrupted it"),
-    (3, "SIGQUIT: somebody asked it to end"),
-    (4, "SIGILL: it ran what is no instruction of this processor"),
-    (6, "SIGABRT: it has given up by itself"),
-    (7, "SIGBUS: it used memory that is not there"),
-    (8, "SIGFPE: it divided by zero, or the like"),
-    (11, "SIGSEGV: it used memory that is not its own"),
-    (13, "SIGPIPE: whom it wrote to was gone"),
-    (15, "SIGTERM: somebody asked it to end"),
-    (24, "SIGXCPU: it used the processor for longer than it may"),
-    (25, "SIGXFSZ: it wrote a larger file than it may"),
-    (31, "SIGSYS: it made a system call that it may not make"),
+    (1, "SIGHUP: hangup"),
+    (2, "SIGINT: interrupted"),
+    (3, "SIGQUIT: quit requested"),
+    (4, "SIGILL: illegal CPU instruction"),
+    (6, "SIGABRT: aborted"),
+    (7, "SIGBUS: bus error"),
+    (8, "SIGFPE: arithmetic error, such as division by zero"),
+    (11, "SIGSEGV: segmentation fault"),
+    (13, "SIGPIPE: broken pipe"),
+    (15, "SIGTERM: termination requested"),
+    (24, "SIGXCPU: CPU time limit exceeded"),
+    (25, "SIGXFSZ: file size limit exceeded"),
+    (31, "SIGSYS: forbidden system call"),
 ];
 
-/// The containers of a pod whose last words tell more than their state does, and whether those are of the run before this one.
+/// The containers whose logs are worth reading, each with whether to read the log of the previous run.
 pub fn speakers(pod: &Value) -> Vec<(&str, bool)> {
     let speaks = |status: &Value, is_init: bool| match state(status) {
         State::Ended(ended) => failed(ended).then_some(false),
@@ -51,14 +51,14 @@ pub fn speakers(pod: &Value) -> Vec<(&str, bool)> {
     all
 }
 
-/// Whether a run ended by itself, and not well. One that never began has said nothing.
+/// Whether the container ran and failed on its own. A container that never started has no log.
 fn failed(ended: &Value) -> bool {
     int_at(ended, "/exitCode") != 0 && !["StartError", NODE_STOPPED].contains(&str_at(ended, "/reason"))
 }
 
-/// What a container does.
+/// A container's state.
 enum State<'a> {
-    /// Its reason and message.
+    /// Waiting, with the reason and message.
     Waits(&'a str, &'a str),
     Ended(&'a Value),
     Runs,
@@ -77,7 +77,7 @@ fn times(count: i64) -> String {
     if count == 1 { "once".to_owned() } else { format!("{count} times") }
 }
 
-/// What each container says for itself. One that must end before the others begin is all that matters until then.
+/// The findings for each container. While an init container has a finding, the regular containers are ignored.
 pub fn findings(pod: &Value, facts: &Facts) -> Vec<Finding> {
     let of = |statuses: &str, specs: &str, is_init: bool| -> Vec<Finding> {
         let each = list_at(pod, statuses).iter();
@@ -92,7 +92,7 @@ pub fn findings(pod: &Value, facts: &Facts) -> Vec<Finding> {
     if first.is_empty() { of("/status/containerStatuses", "/spec/containers", false) } else { first }
 }
 
-/// Why a container of a pod that runs was started again the last time, and how often that was. `None` where none was.
+/// The restart count and the cause of the last restart, for the first container that has restarted.
 pub fn restarted(pod: &Value, facts: &Facts) -> Option<(i64, Finding)> {
     let mut statuses = list_at(pod, "/status/containerStatuses").iter();
     let status = statuses.find(|of| int_at(of, "/restartCount") > 0 && of["lastState"]["terminated"].is_object())?;
@@ -108,7 +108,6 @@ struct Container<'a> {
     spec: &'a Value,
     status: &'a Value,
     name: &'a str,
-    /// One of those that begin before the others.
     is_init: bool,
 }
 
@@ -119,21 +118,21 @@ impl Container<'_> {
             State::Waits(reason, message) => self.waits(reason, message),
             State::Ended(ended) if int_at(ended, "/exitCode") != 0 => Some(self.ended(ended)),
             State::Ended(_) => None,
-            State::Runs if self.status["started"] == false && self.spec["startupProbe"].is_object() => {
-                Some(self.probe("Startup", &format!("Container {name} runs and has not started up")))
-            }
+            State::Runs if self.status["started"] == false && self.spec["startupProbe"].is_object() => Some(
+                self.probe("Startup", &format!("Container {name} is running but has not passed its startup probe")),
+            ),
             State::Runs if self.is_init && self.spec["restartPolicy"] != "Always" => {
-                let finding = Finding::new(format!("The others wait until its container {name} has ended."));
+                let finding = Finding::new(format!("It is waiting for init container {name} to finish."));
                 Some(finding.saying(self.last_words()))
             }
             State::Runs if self.status["ready"] == false && self.spec["readinessProbe"].is_object() => {
-                Some(self.probe("Readiness", &format!("Container {name} runs and is not ready")))
+                Some(self.probe("Readiness", &format!("Container {name} is running but not ready")))
             }
             State::Runs => None,
         }
     }
 
-    /// Probes say why they fail in events alone.
+    /// Explains a failing probe. The cause is recorded only in events.
     fn probe(&self, kind: &str, what: &str) -> Finding {
         let failed = self.event(&["Unhealthy"], |message| message.starts_with(kind));
         let why = failed.map_or("", |failed| str_at(failed, "/message"));
@@ -144,7 +143,7 @@ impl Container<'_> {
             .find(|(how, _)| asks[*how].is_object())
             .map_or_else(String::new, |(how, what)| format!(" ({how} {})", text::scalar(&asks[*how][*what])));
         Finding::new(because(what, why))
-            .helped_by(format!("have it answer its {field}{asked}, or correct the probe"))
+            .helped_by(format!("make the container pass its {field}{asked}, or correct the probe"))
             .by(self.told(failed))
     }
 
@@ -156,31 +155,32 @@ impl Container<'_> {
         };
         let why = if message.is_empty() { reason } else { message };
         let about_image = || {
-            let what = format!("Container {name} cannot have its image {image}");
+            let what = format!("Container {name} cannot get its image {image}");
             Finding::new(because(&what, said_of(image, why)))
         };
         Some(match reason {
-            // What keeps it there is known of the pod.
+            // These states are explained at the pod level.
             "" | "ContainerCreating" | "PodInitializing" => return None,
             "CrashLoopBackOff" => {
                 let last = &self.status["lastState"]["terminated"];
                 if !last.is_object() {
-                    return Some(Finding::new(because(&format!("Container {name} ends again and again"), why)));
+                    return Some(Finding::new(because(&format!("Container {name} keeps crashing"), why)));
                 }
                 let mut finding = self.ended(last);
                 finding.obstacle.push_str(&match int_at(self.status, "/restartCount") {
-                    0 => " It is to be started again.".to_owned(),
-                    count => format!(" It has been restarted {}, and waits longer each time.", times(count)),
+                    0 => " It will be restarted.".to_owned(),
+                    count => format!(" It has been restarted {}, with increasing back-off.", times(count)),
                 });
                 finding
             }
             "ErrImagePull" | "ImagePullBackOff" | "RegistryUnavailable" => about_image().helped_by(pull_help(message)),
-            "ErrImageNeverPull" => about_image()
-                .helped_by("bring it onto the node (`phalanx image load`), or allow to pull it (imagePullPolicy)"),
-            "InvalidImageName" => about_image().helped_by("correct the image's name"),
+            "ErrImageNeverPull" => about_image().helped_by(
+                "load the image on the node (`phalanx image load`), or change imagePullPolicy to allow pulling",
+            ),
+            "InvalidImageName" => about_image().helped_by("correct the image name"),
             "SignatureValidationFailed" => about_image().helped_by("sign the image with a key that the node trusts"),
             "CreateContainerConfigError" => {
-                let finding = Finding::new(because(&format!("Container {name} cannot be made"), why));
+                let finding = Finding::new(because(&format!("Container {name} cannot be created"), why));
                 match config_help(message) {
                     Some(help) => finding.helped_by(help),
                     None => finding,
@@ -190,14 +190,14 @@ impl Container<'_> {
         })
     }
 
-    /// How it ended, what it said last, and what that mostly means.
+    /// Explains a termination: how the container exited, its last output, and the likely fix.
     fn ended(&self, ended: &Value) -> Finding {
         let name = self.name;
         let (code, reason) = (int_at(ended, "/exitCode"), str_at(ended, "/reason"));
         let message = str_at(ended, "/message");
         if matches!(reason, "StartError" | "ContainerCannotRun") {
             return Finding::new(because(&format!("Container {name} cannot start"), message))
-                .helped_by("correct its command, or what it is to run with");
+                .helped_by("correct its command or its runtime settings");
         }
         let killing = self.event(&["Killing"], |message| message.contains("probe"));
         let probed = killing.filter(|killing| is_about(killing, ended));
@@ -205,33 +205,34 @@ impl Container<'_> {
         let hooked = hooked.filter(|killing| is_about(killing, ended));
         let failed = probed.and_then(|_| self.event(&["Unhealthy"], |message| !message.starts_with("Readiness")));
         let signal = SIGNALS.iter().find(|(signal, _)| code == BY_SIGNAL + signal);
-        // Then the message is its node's.
+        // In these cases the message comes from the node, not from the container.
         let is_cut_off = reason == NODE_STOPPED && message == CUT_OFF;
         let is_killed_with = KILLED_WITH.contains(&message);
         let (how, help) = match code {
             _ if reason == "OOMKilled" => {
                 let limit = text::scalar(&self.spec["resources"]["limits"]["memory"]);
                 let limit = if limit == text::NONE { String::new() } else { format!(" of {limit}") };
-                let help = "raise its memory limit, or have it use less";
-                (format!("was killed since it wanted more memory than its limit{limit}"), help)
+                let help = "raise its memory limit, or reduce its memory usage";
+                (format!("was killed because it exceeded its memory limit{limit}"), help)
             }
             _ if is_cut_off => (format!("was stopped: {CUT_OFF}"), ""),
             _ if reason == NODE_STOPPED => ("was stopped with its node".to_owned(), ""),
             _ if is_killed_with => (format!("was {message}"), ""),
             _ if probed.is_some() => {
-                let why = because("was ended since a probe failed", failed.map_or("", |of| str_at(of, "/message")));
-                (why.trim_end_matches('.').to_owned(), "have it answer the probe, or correct the probe")
+                let why = because("was stopped because a probe failed", failed.map_or("", |of| str_at(of, "/message")));
+                (why.trim_end_matches('.').to_owned(), "make the container pass the probe, or correct the probe")
             }
-            _ if hooked.is_some() => {
-                ("was ended since its postStart hook failed".to_owned(), "correct what that hook runs")
-            }
-            0 => ("ended with exit code 0, though it is to run for ever".to_owned(), "have it go on, or use a Job"),
-            126 => ("ended with exit code 126: its command may not be executed".to_owned(), "correct its command"),
-            127 => ("ended with exit code 127: its command was not found".to_owned(), "correct its command"),
+            _ if hooked.is_some() => ("was stopped because its postStart hook failed".to_owned(), "correct the hook"),
+            0 => (
+                "exited with code 0, but is expected to keep running".to_owned(),
+                "keep the process running, or use a Job",
+            ),
+            126 => ("exited with code 126: its command is not executable".to_owned(), "correct its command"),
+            127 => ("exited with code 127: its command was not found".to_owned(), "correct its command"),
             KILLED => ("was killed (exit code 137)".to_owned(), ""),
             code => match signal {
-                Some((_, meaning)) => (format!("ended with exit code {code} ({meaning})"), ""),
-                None => (format!("ended with exit code {code}"), ""),
+                Some((_, meaning)) => (format!("exited with code {code} ({meaning})"), ""),
+                None => (format!("exited with code {code}"), ""),
             },
         };
         let words = self.last_words().or_else(|| (!is_cut_off && !is_killed_with).then(|| message.to_owned()));
@@ -241,7 +242,7 @@ impl Container<'_> {
         if help.is_empty() { finding } else { finding.helped_by(help) }
     }
 
-    /// An end as evidence: `container c ended 2m ago after 5s: exit code 137, signal 9, OOMKilled`.
+    /// Formats a termination as evidence: `container c ended 2m ago after 5s: exit code 137, signal 9, OOMKilled`.
     fn end(&self, ended: &Value) -> String {
         let (began, over) = (parse_time(&ended["startedAt"]), parse_time(&ended["finishedAt"]));
         let when = over.map_or_else(String::new, |over| format!(" {} ago", age(Some(over), self.facts.now)));
@@ -264,7 +265,7 @@ impl Container<'_> {
         event.map(|event| events::told(event, self.facts.now))
     }
 
-    /// The newest event of these reasons about the container whose message is such a one.
+    /// The container's newest event that has one of `reasons` and whose message satisfies the predicate.
     fn event(&self, reasons: &[&str], says: impl Fn(&str) -> bool) -> Option<&Value> {
         let own = format!("{{{}}}", self.name);
         let about = self.facts.events_of(self.pod).filter(|event| {
@@ -275,37 +276,39 @@ impl Container<'_> {
     }
 }
 
-/// Whether a container was told to end by this event, and has ended so. Each program chooses its own exit code for that; most have one of three.
+/// Whether the `Killing` event caused this termination. A program can exit with any code when it is stopped, but most
+/// use 0, 137 or 143.
 fn is_about(killing: &Value, ended: &Value) -> bool {
     let is_usual = matches!(int_at(ended, "/exitCode"), 0 | KILLED | TERMINATED);
     let second = |time: &Value| parse_time(time).map(|time| time.as_second());
     let times = (second(&ended["startedAt"]), second(&events::last_seen(killing)), second(&ended["finishedAt"]));
     let (Some(began), Some(told), Some(over)) = times else { return is_usual };
-    // One that ends by itself soon after it was started again did not end for what was told to the run before.
+    // If a container crashes soon after a restart, do not blame the event that stopped its previous run.
     if is_usual { (began..=over + EVENT_LATE_S).contains(&told) } else { began < told && told <= over + 1 }
 }
 
-/// What would help where a container cannot run as it is written, by what its node said.
+/// Advice for a `CreateContainerConfigError`, chosen by the node's message.
 fn config_help(message: &str) -> Option<&'static str> {
     let known = [
-        ("not found", "create what it names, or mark that as optional"),
+        ("not found", "create the missing object, or mark the reference as optional"),
         ("couldn't find key", "add that key, or mark it as optional"),
-        ("runAsNonRoot", "name another user than root by its number in runAsUser, or take an image that has one"),
-        ("breaks non-root policy", "name another user than root in runAsUser, or leave runAsNonRoot out"),
-        ("mounts no volumes", "leave the volume out, or run the pod from an image, on a node that can"),
-        ("must specify at least one command", "give it a command: without images nothing else says what to run"),
+        ("runAsNonRoot", "set runAsUser to a non-root UID, or use an image with a numeric non-root user"),
+        ("breaks non-root policy", "set runAsUser to a non-root UID, or remove runAsNonRoot"),
+        ("mounts no volumes", "remove the volume, or run the pod on a node that supports images"),
+        ("must specify at least one command", "set a command, because a node without images has no default"),
     ];
     known.iter().find(|(mark, _)| message.contains(*mark)).map(|(_, help)| *help)
 }
 
-/// Why an image could not be pulled, as a reason and a message, by what is said until the next try:
+/// Extracts the reason and message of the last failed pull from a back-off message such as
 /// `Back-off pulling image "web:1": ErrImagePull: not found`.
 fn last_try(message: &str) -> Option<(&str, &str)> {
     let (_, failed) = message.strip_prefix("Back-off pulling image ")?.split_once("\": ")?;
     failed.split_once(": ")
 }
 
-/// What is wrong with an image, for whoever has just read its name. That of a volume keeps its own.
+/// Strips the image name from a pull error, because the finding already names it. Errors about another image (that of
+/// an image volume) are kept whole.
 fn said_of<'a>(image: &str, why: &'a str) -> &'a str {
     let unsigned = format!("image pull failed for {image} because the signature validation failed: ");
     let why = why.strip_prefix(&unsigned).unwrap_or(why);
@@ -313,25 +316,25 @@ fn said_of<'a>(image: &str, why: &'a str) -> &'a str {
     pulled.filter(|(name, _)| usual(name) == usual(image)).map_or(why, |(_, why)| why)
 }
 
-/// The name of an image without what is meant where it is left out: `web` for `docker.io/library/web:latest`.
+/// The short form of an image name: `web` for `docker.io/library/web:latest`.
 fn usual(image: &str) -> &str {
     let image = image.strip_prefix("docker.io/").unwrap_or(image);
     let image = image.strip_prefix("library/").unwrap_or(image);
     image.strip_suffix(":latest").unwrap_or(image)
 }
 
-/// What would help where an image cannot be pulled, by what its registry said.
+/// Advice for a failed pull, chosen by the registry's error.
 fn pull_help(message: &str) -> &'static str {
     let message = message.to_lowercase();
     let says = |words: &[&str]| words.iter().any(|word| message.contains(word));
     if says(&["refused", "timed out", "timeout", "unreachable", "dns", "resolve", "lookup address"]) {
-        return "see that the node reaches that registry, or load the image there (`phalanx image load`) and set \
+        return "check that the node can reach the registry, or load the image there (`phalanx image load`) and set \
                 imagePullPolicy: IfNotPresent";
     }
-    // Some registries deny what they do not have.
+    // Some registries deny access to images that do not exist.
     let is_denied = says(&["unauthorized", "denied", "forbidden", "401", "403"]);
     match says(&["not found", "manifest unknown", "name unknown", "no such"]) && !is_denied {
-        true => "correct its name or tag",
-        false => "correct its name or tag, or name a Secret with the registry's password in imagePullSecrets",
+        true => "correct the image name or tag",
+        false => "correct the image name or tag, or add the registry's credentials to imagePullSecrets",
     }
 }

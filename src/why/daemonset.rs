@@ -1,6 +1,6 @@
-//! Why a DaemonSet has no pods: there is no node that it is for.
+//! Explains why a DaemonSet matches no node.
 //!
-//! Pure. Its controller has counted the nodes; what they lack is told here, as far as their labels and taints show it.
+//! Pure. The controller only counts the matching nodes. This module finds the cause in the nodes' labels and taints.
 
 use std::collections::BTreeSet;
 
@@ -10,17 +10,17 @@ use serde_json::{Value, json};
 use crate::facts::{Facts, Finding};
 use crate::text::{self, list_at, listed, str_at};
 
-/// The taints that all pods of DaemonSets tolerate, by their keys.
+/// Keys of the taints that all DaemonSet pods tolerate.
 const TOLERATED: [&str; 4] = [
     "node.kubernetes.io/disk-pressure",
     "node.kubernetes.io/memory-pressure",
     "node.kubernetes.io/pid-pressure",
     "node.kubernetes.io/unschedulable",
 ];
-/// What a template requires of nodes beside its nodeSelector.
+/// JSON pointer to the required node affinity in a pod spec.
 const REQUIRED: &str = "/affinity/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution/nodeSelectorTerms";
 
-/// Whether its controller has found no node for it as it is now.
+/// Whether the controller has found no node for the DaemonSet's current spec.
 pub fn is_nowhere(object: &Value) -> bool {
     let status = &object["status"];
     object["kind"] == "DaemonSet"
@@ -28,14 +28,14 @@ pub fn is_nowhere(object: &Value) -> bool {
         && status["observedGeneration"] == object["metadata"]["generation"]
 }
 
-/// Of one that has no pods.
+/// The finding for a DaemonSet that matches no node.
 pub fn nowhere(object: &Value, facts: &Facts) -> Option<Finding> {
-    let unseen = || Finding::new("It runs nowhere: there is no node that it is for.");
+    let unseen = || Finding::new("It has no pods: no node matches it.");
     let nodes = facts.others("Node").unwrap_or_default();
     is_nowhere(object).then(|| lacking(&object["spec"]["template"]["spec"], nodes).unwrap_or_else(unseen))
 }
 
-/// What keeps such a pod from each of these nodes; `None` where that is not plain to see.
+/// Explains why the pod matches none of `nodes`. Returns `None` if the cause is not obvious.
 fn lacking(pod: &Value, nodes: &[Value]) -> Option<Finding> {
     if nodes.is_empty() || !str_at(pod, "/nodeName").is_empty() {
         return None;
@@ -43,17 +43,17 @@ fn lacking(pod: &Value, nodes: &[Value]) -> Option<Finding> {
     let labels = LabelSelector::from_object(&json!({"matchLabels": pod["nodeSelector"]})).ok()?;
     let mut selected: Vec<&Value> = nodes.iter().filter(|node| labels.matches(meta::labels(node))).collect();
     if selected.is_empty() {
-        let finding = Finding::new(format!("It runs nowhere: no node has the labels {labels}."));
-        return Some(finding.helped_by("correct its nodeSelector, or the labels of the nodes"));
+        let finding = Finding::new(format!("It has no pods: no node has the labels {labels}."));
+        return Some(finding.helped_by("correct its nodeSelector or the node labels"));
     }
-    // Nodes are also asked for by their names, and by numbers in their labels.
+    // Terms that match node names or compare numbers are not evaluated here.
     let read = |term: &Value| LabelSelector::from_object(term).ok().filter(|_| term["matchFields"].is_null());
     let terms: Vec<LabelSelector> = list_at(pod, REQUIRED).iter().map(read).collect::<Option<_>>()?;
     selected.retain(|node| terms.is_empty() || terms.iter().any(|term| term.matches(meta::labels(node))));
     let Some(first) = selected.first() else {
         let which = if labels.is_empty() { String::new() } else { format!(" with the labels {labels}") };
-        let finding = Finding::new(format!("It runs nowhere: no node{which} meets its nodeAffinity."));
-        return Some(finding.helped_by("correct that, or the labels of the nodes"));
+        let finding = Finding::new(format!("It has no pods: no node{which} matches its nodeAffinity."));
+        return Some(finding.helped_by("correct its nodeAffinity or the node labels"));
     };
     let taints: Vec<Vec<String>> = selected.iter().map(|node| refusing(pod, node)).collect();
     if taints.iter().any(Vec::is_empty) {
@@ -62,11 +62,11 @@ fn lacking(pod: &Value, nodes: &[Value]) -> Option<Finding> {
     let taints: BTreeSet<String> = taints.into_iter().flatten().collect();
     let taints = listed(&taints.into_iter().collect::<Vec<_>>());
     let why = format!("each node that it selects has a taint that it does not tolerate ({taints})");
-    let help = format!("tolerate that, or look at `phalanx why node/{}`", text::name(first));
-    Some(Finding::new(format!("It runs nowhere: {why}.")).helped_by(help))
+    let help = format!("add a toleration, or run `phalanx why node/{}`", text::name(first));
+    Some(Finding::new(format!("It has no pods: {why}.")).helped_by(help))
 }
 
-/// The taints by which a node refuses such a pod.
+/// The node's taints that the pod does not tolerate.
 fn refusing(pod: &Value, node: &Value) -> Vec<String> {
     let tolerates = |taint: &Value| {
         list_at(pod, "/tolerations").iter().any(|own| {
@@ -106,12 +106,12 @@ mod tests {
             json!({"nodeSelector": {"gpu": "yes"}, "affinity": {"nodeAffinity": required}})
         };
         let told = |pod: Value, nodes: &[Value]| lacking(&pod, nodes).map(|finding| finding.obstacle);
-        let says = |why: &str| Some(format!("It runs nowhere: {why}."));
+        let says = |why: &str| Some(format!("It has no pods: {why}."));
 
         let labels = json!({"nodeSelector": {"gpu": "yes", "zone": "a"}});
         assert_eq!(told(labels.clone(), &tainted), says("no node has the labels gpu=yes,zone=a"));
         assert_eq!(told(labels, &[]), None);
-        assert_eq!(told(needs("In"), &tainted), says("no node with the labels gpu=yes meets its nodeAffinity"));
+        assert_eq!(told(needs("In"), &tainted), says("no node with the labels gpu=yes matches its nodeAffinity"));
         let refused = "each node that it selects has a taint that it does not tolerate";
         assert_eq!(told(needs("NotIn"), &tainted), says(&format!("{refused} (dedicated=db and old)")));
         assert_eq!(told(needs("Gt"), &tainted), None, "numbers are not compared here");

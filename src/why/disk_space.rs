@@ -1,5 +1,5 @@
-//! Whether an object lacks pods or jobs because the disks of the servers take nothing new. Whoever makes these can write no event about that either,
-//! since an event is new, too; so the cluster itself is asked.
+//! Detects that pods or jobs are missing because the servers' disks are full. Controllers cannot create events in that
+//! state either, so this module reads the cluster status instead.
 //!
 //! Pure.
 
@@ -10,7 +10,7 @@ use crate::facts::{Facts, Finding, condition};
 use crate::text::{int_at, list_at, listed, str_at};
 use crate::{pod, schedule};
 
-/// Whether it has fewer than it wants, and none of those that it has says why.
+/// Whether the object has fewer pods or jobs than desired, and the existing pods do not explain why.
 pub fn lacks_some(object: &Value, pods: &[Value], now: Timestamp) -> bool {
     if object["kind"] == "CronJob" {
         return schedule::is_late(object, now);
@@ -19,7 +19,7 @@ pub fn lacks_some(object: &Value, pods: &[Value], now: Timestamp) -> bool {
     pods.iter().copied().all(pod::is_well) && pods.len() < wanted(object)
 }
 
-/// How many pods it is to have at least, as far as it says.
+/// The minimum number of pods that the object should have.
 pub fn wanted(object: &Value) -> usize {
     let is_over = || ["Complete", "Failed"].iter().any(|end| condition(object, end).is_some());
     let wanted = match str_at(object, "/kind") {
@@ -33,7 +33,7 @@ pub fn wanted(object: &Value) -> usize {
     usize::try_from(wanted).unwrap_or(0)
 }
 
-/// What stands in its way, where that is so: the leader has no room for anything new, or too few servers can write at all.
+/// Returns a finding if the leader's disk is too full for new objects, or too few servers can write at all.
 pub fn finding(facts: &Facts) -> Option<Finding> {
     let servers = facts.others("Server")?.first()?;
     let full: Vec<&str> = match int_at(servers, "/spare") < 0 {
@@ -44,8 +44,8 @@ pub fn finding(facts: &Facts) -> Option<Finding> {
         return None;
     }
     let what = if facts.object["kind"] == "CronJob" { "jobs" } else { "pods" };
-    let finding = Finding::new(format!("It gets no new {what}: the disks of the servers take nothing new."));
-    Some(finding.helped_by(format!("make room on the disk of {}; `phalanx status` says more", listed(&full))))
+    let finding = Finding::new(format!("It cannot create new {what}: the servers' disks are full."));
+    Some(finding.helped_by(format!("free disk space on {}; see `phalanx status` for details", listed(&full))))
 }
 
 #[cfg(test)]
@@ -88,7 +88,7 @@ mod tests {
             let facts = Facts { others: [("Server", vec![servers])].into(), ..Facts::default() };
             finding(&facts).and_then(|finding| finding.help)
         };
-        let help = |names: &str| Some(format!("make room on the disk of {names}; `phalanx status` says more"));
+        let help = |names: &str| Some(format!("free disk space on {names}; see `phalanx status` for details"));
         assert_eq!(told(json!({"spare": -1, "stuck": ["n1", "n2"], "full": null})), help("n1 and n2"));
         assert_eq!(told(json!({"spare": 0, "stuck": ["n3"], "full": "n1"})), help("n1"));
         for well in [json!({"spare": -1, "stuck": []}), json!({"spare": 1, "stuck": ["n3"], "full": null}), Value::Null]

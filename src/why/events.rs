@@ -1,4 +1,4 @@
-//! Events: their order, and what one says.
+//! Sorts and formats events.
 //!
 //! Pure.
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::text::{int_at, name, one_line, parse_time, str_at};
 
-/// When it was seen last: the series', the event's own, its creation, whichever is set.
+/// When the event was last seen: the series' time, else the event's own, else its creation time.
 pub fn last_seen(event: &Value) -> Value {
     ["/series/lastObservedTime", "/lastTimestamp", "/eventTime", "/metadata/creationTimestamp"]
         .iter()
@@ -17,13 +17,13 @@ pub fn last_seen(event: &Value) -> Value {
         .unwrap_or_default()
 }
 
-/// Oldest first. Those of one second are in the order of their names' ends, which say the time more exactly.
+/// Sorts oldest first. Events within one second are ordered by their name suffix, which encodes a more precise time.
 pub fn sort(events: &mut [Value]) {
     let made = |e: &Value| name(e).rsplit('.').next().unwrap_or_default().to_owned();
     events.sort_by_key(|e| (parse_time(&last_seen(e)), made(e)));
 }
 
-/// As evidence: `event Unhealthy, 3 times, 28s ago: Readiness probe failed`.
+/// Formats an event as evidence: `event Unhealthy, 3 times, 28s ago: Readiness probe failed`.
 pub fn told(event: &Value, now: Timestamp) -> String {
     let count = int_at(event, "/series/count").max(int_at(event, "/count"));
     let times = if count > 1 { format!(", {count} times") } else { String::new() };

@@ -1,7 +1,7 @@
-//! What stands in the way of an object: who knows about its kind is asked, and so is who knows about its pods.
+//! Collects the findings for an object from the module for its kind, and the findings for its pods.
 //!
-//! Pure. Most objects say themselves what they lack, in a condition or an event; here it is known which of these to believe, and whom to ask for
-//! the rest. Must never say that something is missing which merely was not seen.
+//! Pure. Most objects report their problems in a condition or an event. This module decides which of those apply and
+//! where to find the rest. It must never report something as missing only because the user could not read it.
 
 use phalanx_api::meta;
 use serde_json::Value;
@@ -12,12 +12,12 @@ use crate::{
     autoscaler, disk_space, ending, history, ingress, limits, node, pod, schedule, service, storage, webhook, workload,
 };
 
-/// All that stands in the way, the object's own obstacles first. Nothing, where all is well.
+/// Returns all findings, the object's own first. The result is empty for a healthy object.
 pub fn explain(facts: &Facts) -> Vec<Told> {
     let object = &facts.object;
     let mut all: Vec<Told> = Vec::new();
     let mut tell = |of: &Value, finding: Finding| {
-        // Pods of one template mostly lack the same, each in its own words.
+        // Pods of one template usually have the same problem, so equal findings are merged.
         let alike = |told: &&mut Told| told.finding.obstacle == finding.obstacle && told.finding.help == finding.help;
         match all.iter_mut().find(alike) {
             Some(told) => told.objects.push(named(of)),
@@ -41,7 +41,8 @@ pub fn explain(facts: &Facts) -> Vec<Told> {
     all
 }
 
-/// The pods that tell how it is. Those of before a rollout do not while they are ending, once it has enough others that are well.
+/// The pods that determine the object's health. Terminating pods from before a rollout are ignored once enough other
+/// pods are healthy.
 fn counting(facts: &Facts) -> Vec<&Value> {
     let (object, mut pods) = (&facts.object, pod::but_replaced(&facts.pods));
     let is_theirs = matches!(str_at(object, "/kind"), "Node" | "PersistentVolumeClaim");
@@ -52,7 +53,7 @@ fn counting(facts: &Facts) -> Vec<&Value> {
     pods
 }
 
-/// What its own kind knows.
+/// The findings specific to the object's kind.
 fn own(facts: &Facts) -> Vec<Finding> {
     let object = &facts.object;
     let kind = str_at(object, "/kind");
@@ -81,13 +82,12 @@ fn own(facts: &Facts) -> Vec<Finding> {
     }
 }
 
-/// What to say of an object in whose way nothing stands.
+/// The summary for an object without findings.
 pub fn well(facts: &Facts) -> String {
     let object = &facts.object;
     let kind = str_at(object, "/kind");
-    // What nobody could see may still stand there.
-    let nothing =
-        if facts.unseen.is_empty() { "Nothing stands in its way" } else { "Nothing is known to stand in its way" };
+    // Resources that the user could not read may still hide a problem.
+    let nothing = if facts.unseen.is_empty() { "No problems found" } else { "No known problems" };
     let more = match kind {
         "Pod" => return pod::well(facts, nothing),
         "CronJob" => schedule::well(object, facts.now),
@@ -96,13 +96,13 @@ pub fn well(facts: &Facts) -> String {
     };
     let more = more.map_or_else(String::new, |more| format!(" {more}"));
     match counting(facts).len() {
-        0 => format!("Nothing is known to stand in its way.{more}"),
+        0 => format!("No known problems.{more}"),
         pods if matches!(kind, "Node" | "PersistentVolumeClaim") => {
             let use_it = if pods == 1 { "uses it" } else { "use it" };
             format!("{nothing}; {} {use_it}.{more}", counted(pods, "pod"))
         }
-        1 => format!("{nothing}; its pod is well.{more}"),
-        pods => format!("{nothing}; all of its {pods} pods are well.{more}"),
+        1 => format!("{nothing}; its pod is healthy.{more}"),
+        pods => format!("{nothing}; all {pods} pods are healthy.{more}"),
     }
 }
 

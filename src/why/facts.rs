@@ -1,6 +1,6 @@
-//! What is known of an object, and what is made of it.
+//! The input (`Facts`) and the output (`Finding`) of a diagnosis.
 //!
-//! Pure. What nobody could see is not taken for missing: see [`Facts::others`].
+//! Pure. A resource that could not be read is not treated as missing: see [`Facts::others`].
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -10,29 +10,29 @@ use serde_json::{Value, json};
 
 use crate::text::{self, list_at, str_at};
 
-/// What is known of an object. Lists are empty where nothing is there, or where the user may not see it.
+/// Everything gathered about an object. A list is empty if there are no such objects or the user may not read them.
 #[derive(Debug, Default)]
 pub struct Facts {
-    /// With its kind, as all objects here.
+    /// The object being explained. Like all objects here, it includes its `kind`.
     pub object: Value,
-    /// It does not exist any more: `object` has its name alone.
+    /// The object does not exist, and `object` holds only its name.
     pub is_gone: bool,
-    /// About the object, its pods, and the claims that these wait for, oldest first.
+    /// Events about the object, its pods and their pending claims, oldest first.
     pub events: Vec<Value>,
-    /// A workload's and a Service's own, a node's guests, or the users of a claim.
+    /// The pods of a workload or Service, the pods on a node, or the pods that use a claim.
     pub pods: Vec<Value>,
     pub nodes: Vec<Value>,
-    /// Whether `nodes` has each node of a pod in trouble that there is.
+    /// Whether `nodes` includes every existing node that an unhealthy pod is assigned to.
     pub knows_nodes: bool,
     /// The PodDisruptionBudgets of the pods' namespaces.
     pub budgets: Vec<Value>,
-    /// By kind. One that is missing here was not looked for, or may not be seen.
+    /// Related objects by kind. A kind is absent if it was not requested or the user may not read it.
     pub others: BTreeMap<&'static str, Vec<Value>>,
-    /// The last words of containers, by pod and container.
+    /// The last log output, by pod and container name.
     pub logs: HashMap<(String, String), String>,
-    /// What is remembered of the object, oldest first; see `past`.
+    /// The object's history events, oldest first.
     pub past: Vec<Value>,
-    /// What the user may not see, a line each.
+    /// One line for each kind of resource that the user may not read.
     pub unseen: Vec<String>,
     pub now: Timestamp,
 }
@@ -42,7 +42,7 @@ impl Facts {
         let name = text::name(about);
         self.events.iter().filter(move |event| {
             let whom = &event["involvedObject"];
-            // Nodes write their name as their uid.
+            // Nodes use their name as the UID in their events.
             let is_this = ["", str_at(about, "/metadata/uid"), name].contains(&str_at(whom, "/uid"));
             whom["kind"] == about["kind"] && whom["name"] == name && is_this
         })
@@ -59,22 +59,22 @@ impl Facts {
             .filter(move |budget| text::namespace(budget) == namespace && disruption::is_for(budget, pod))
     }
 
-    /// All of a kind that have to do with the object. `None`: nobody knows, so nothing may be said to be missing.
+    /// The related objects of a kind. `None` means unknown, so the caller must not report any as missing.
     pub fn others(&self, kind: &str) -> Option<&[Value]> {
         self.others.get(kind).map(Vec::as_slice)
     }
 }
 
-/// One thing that stands in the way.
+/// One problem.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Whole sentences.
+    /// The problem, in complete sentences.
     pub obstacle: String,
-    /// What a container said last.
+    /// The container's last log output.
     pub words: Option<String>,
-    /// What would help, without a full stop; `None` where only time does, or nobody knows.
+    /// The suggested fix, without a final period. `None` if the problem resolves itself or no fix is known.
     pub help: Option<String>,
-    /// What the cluster has written down of it, a line each.
+    /// The supporting conditions and events, one line each.
     pub evidence: Vec<String>,
 }
 
@@ -91,10 +91,10 @@ impl Finding {
         Finding { help: Some(help.into()), ..self }
     }
 
-    /// All of it but the evidence.
+    /// Formats the finding without its evidence.
     pub fn says(&self) -> String {
         let Finding { obstacle, words, help, .. } = self;
-        let words = words.as_ref().map_or_else(String::new, |words| format!(" It said last: {words:?}."));
+        let words = words.as_ref().map_or_else(String::new, |words| format!(" Last log output: {words:?}."));
         let help = help.as_ref().map_or_else(String::new, |help| format!(" What would help: {help}."));
         format!("{obstacle}{words}{help}")
     }
@@ -105,16 +105,16 @@ impl Finding {
     }
 }
 
-/// What stands in the way of one object or of several.
+/// A finding and the objects that it applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Told {
-    /// `pod/web-1`.
+    /// Object names such as `pod/web-1`.
     pub objects: Vec<String>,
     pub finding: Finding,
 }
 
 impl Told {
-    /// A line for people.
+    /// Formats the finding as one human-readable line.
     pub fn line(&self) -> String {
         format!("{}: {}", self.who(), self.finding.says())
     }
@@ -126,7 +126,8 @@ impl Told {
         }
     }
 
-    /// `own`: whose page this is read on, and whose name stands above it.
+    /// Returns the finding as JSON. `own` names the object being explained: a finding about that object alone omits the
+    /// name from its `says` field.
     pub fn json(&self, own: &str) -> Value {
         let Finding { obstacle, words, help, evidence } = &self.finding;
         let says = if self.objects == [own] { self.finding.says() } else { self.line() };
@@ -137,27 +138,27 @@ impl Told {
     }
 }
 
-/// `pod/web-1`.
+/// Formats an object as `kind/name`, for example `pod/web-1`.
 pub fn named(object: &Value) -> String {
     format!("{}/{}", str_at(object, "/kind").to_lowercase(), text::name(object))
 }
 
-/// Whether a node, or a pod, says so.
+/// Whether a node or pod has the condition `Ready=True`.
 pub fn is_ready(object: &Value) -> bool {
     condition(object, "Ready").is_some()
 }
 
-/// A condition that holds.
+/// The condition of this type, if its status is `True`.
 pub fn condition<'a>(object: &'a Value, kind: &str) -> Option<&'a Value> {
     stated(object, kind).filter(|condition| condition["status"] == "True")
 }
 
-/// A condition, whether it holds or not.
+/// The condition of this type, whatever its status.
 pub fn stated<'a>(object: &'a Value, kind: &str) -> Option<&'a Value> {
     list_at(object, "/status/conditions").iter().find(|condition| condition["type"] == kind)
 }
 
-/// A condition as evidence: `condition Ready=Unknown (NodeStatusUnknown): Node stopped renewing its lease.`
+/// Formats a condition as evidence: `condition Ready=Unknown (NodeStatusUnknown): Node stopped renewing its lease.`
 pub fn written(condition: &Value) -> String {
     let (reason, message) = (str_at(condition, "/reason"), str_at(condition, "/message"));
     let reason = if reason.is_empty() { String::new() } else { format!(" ({reason})") };

@@ -1,7 +1,7 @@
-//! Asks a cluster for all that helps to understand an object, with the rights of whoever wants to know.
+//! Fetches everything needed to explain an object, with the caller's permissions.
 //!
-//! Must never change anything, and never call an object well whose pods it could not see: what else a user may not read is left out, and that
-//! is said.
+//! Must never modify anything, and never report an object as healthy if its pods could not be read. Other resources
+//! that the user may not read are skipped and listed in `Facts::unseen`.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -15,37 +15,37 @@ use crate::facts::Facts;
 use crate::text::{self, query, selector_text, str_at};
 use crate::{container, daemonset, disk_space, events, history, ingress, placement, pod, service, storage, workload};
 
-/// How the cluster and its servers stand, as `phalanx status` shows it.
+/// The API path of the cluster status that `phalanx status` shows.
 pub const STATUS_PATH: &str = "/phalanx/v1/status";
-/// Pods whose logs are read: those of one template mostly say the same.
+/// The maximum number of pods whose logs are read. Pods of one template usually log the same.
 const SPEAKING_PODS_MAX: usize = 3;
-/// What is read of a log, in lines, and what is shown of them.
+/// How many log lines are fetched, and how much of them is shown.
 const LOG_LINES: &str = "10";
 const WORDS_LINES: usize = 3;
 const WORDS_CHARS_MAX: usize = 300;
-/// Services of a configuration of webhooks that are looked for.
+/// The maximum number of Services fetched for one webhook configuration.
 const HOOKS_MAX: usize = 10;
 
-/// The way to the API: that of a client, or of a server which asks itself.
+/// Read access to the API, implemented by the CLI's client and, in process, by the API server.
 #[async_trait]
 pub trait Api: Sync {
-    /// Says what a person can do with it.
+    /// An error whose message is shown to the user.
     type Error: Display + Send;
 
-    /// An answer in JSON.
+    /// Fetches `path` as JSON.
     async fn get(&self, path: &str) -> Result<Value, Self::Error>;
 
-    /// An answer that is plain text.
+    /// Fetches `path` as plain text.
     async fn text(&self, path: &str) -> Result<String, Self::Error>;
 
-    /// The HTTP status of a refusal; `None` where nobody has answered.
+    /// The HTTP status code of an error, or `None` if there was no response.
     fn code(error: &Self::Error) -> Option<u16>;
 }
 
-/// What is known of the object that has this path.
+/// Gathers the facts about the object at `path`.
 ///
 /// # Errors
-/// What the API says where the object does not exist, or it or its pods may not be read.
+/// Returns the API's error if the object does not exist, or if the user may not read it or its pods.
 pub async fn ask<A: Api>(api: &A, path: &str) -> Result<Facts, A::Error> {
     let mut seen = Seen { api, unseen: Vec::new() };
     let mut facts = match api.get(path).await {
@@ -66,7 +66,7 @@ pub async fn ask<A: Api>(api: &A, path: &str) -> Result<Facts, A::Error> {
     Ok(facts)
 }
 
-/// The end of a log, in one line; `None` where it says nothing.
+/// The end of a log as one line, or `None` if the log is empty.
 fn last_words(log: &str) -> Option<String> {
     let lines: Vec<&str> = log.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let words = lines[lines.len().saturating_sub(WORDS_LINES)..].join(" / ");
@@ -75,7 +75,7 @@ fn last_words(log: &str) -> Option<String> {
     (!words.is_empty()).then_some(words)
 }
 
-/// What this user sees of the cluster.
+/// The user's view of the cluster.
 struct Seen<'a, A> {
     api: &'a A,
     unseen: Vec<String>,
@@ -93,7 +93,7 @@ impl<A: Api> Seen<'_, A> {
         if object["kind"] != "Pod"
             && let Some(first) = troubled.first()
         {
-            // One question for all of them.
+            // One request covers all pods.
             events.extend(self.events(first, "").await?);
         }
         events::sort(&mut events);
@@ -140,7 +140,7 @@ impl<A: Api> Seen<'_, A> {
         };
         let unbound = claims.iter().flatten().find(|claim| str_at(claim, "/status/phase") == "Pending");
         if let Some(claim) = unbound {
-            // Why it has no volume. One question for all of them.
+            // A claim's events explain why it has no volume. One request covers all claims.
             events.extend(self.events(claim, "").await?);
             events::sort(&mut events);
         }
@@ -154,7 +154,7 @@ impl<A: Api> Seen<'_, A> {
         facts.past = self.past(&object).await?;
         self.others(&object, &mut facts).await?;
         let mut facts = Facts { object, events, nodes, knows_nodes, budgets, ..facts };
-        // Few may ask how the servers are, and whoever is refused pods hears why.
+        // Few users may read the server status, and it is not needed if a rejection already explains the missing pods.
         let is_refused = facts.object["kind"] != "CronJob" && workload::refusal(&facts.object, &facts).is_some();
         if !is_refused && disk_space::lacks_some(&facts.object, &facts.pods, facts.now) {
             let status = self.answer(STATUS_PATH, "Server").await?;
@@ -163,7 +163,7 @@ impl<A: Api> Seen<'_, A> {
         Ok(facts)
     }
 
-    /// What only some kinds have to do with.
+    /// Fetches the related objects that only some kinds need.
     async fn others(&mut self, object: &Value, facts: &mut Facts) -> Result<(), A::Error> {
         let within = within(text::namespace(object));
         let is_selecting = selector_text(&object["spec"]["selector"]).is_some();
@@ -188,14 +188,14 @@ impl<A: Api> Seen<'_, A> {
         Ok(())
     }
 
-    /// Who may serve it, the Services to which it may lead, and who stands behind them.
+    /// Fetches an Ingress's candidate classes, backend Services and their EndpointSlices.
     async fn behind_ingress(&mut self, object: &Value, facts: &mut Facts) -> Result<(), A::Error> {
         let within = within(text::namespace(object));
         let mut wanted = vec![
             ("Service", format!("/api/v1{within}/services")),
             ("EndpointSlice", format!("/apis/discovery.k8s.io/v1{within}/endpointslices")),
         ];
-        // Few may see classes, and only one that nobody serves has to do with them.
+        // Few users may read IngressClasses, and they matter only while the Ingress has no address.
         if !ingress::has_address(object) {
             wanted.push(("IngressClass", "/apis/networking.k8s.io/v1/ingressclasses".to_owned()));
         }
@@ -207,7 +207,8 @@ impl<A: Api> Seen<'_, A> {
         Ok(())
     }
 
-    /// Its volume, and the nodes that may have it on their disks. Few may see volumes, and where a pod that uses it is well, all is there.
+    /// Fetches a claim's volume and the nodes that may hold its data. Few users may read volumes, so this is skipped if
+    /// a healthy pod uses the claim.
     async fn behind_claim(&mut self, object: &Value, facts: &mut Facts) -> Result<(), A::Error> {
         if str_at(object, "/status/phase") != "Bound" || facts.pods.iter().any(pod::is_well) {
             return Ok(());
@@ -225,7 +226,7 @@ impl<A: Api> Seen<'_, A> {
         Ok(())
     }
 
-    /// The Services of webhooks, and who stands behind them.
+    /// Fetches the Services of webhooks and their EndpointSlices.
     async fn behind_hooks(&mut self, object: &Value, facts: &mut Facts) -> Result<(), A::Error> {
         let hooks = text::list_at(object, "/webhooks").iter().map(|hook| &hook["clientConfig"]["service"]);
         let named: BTreeSet<(&str, &str)> = hooks
@@ -249,7 +250,7 @@ impl<A: Api> Seen<'_, A> {
         Ok(())
     }
 
-    /// A pod that is not there, if the cluster remembers it, or is to have it.
+    /// Facts about a pod that does not exist, if it appears in the history or a StatefulSet has yet to create it.
     async fn gone(&mut self, path: &str) -> Option<Facts> {
         let (namespace, name) = path.strip_prefix("/api/v1/namespaces/")?.split_once("/pods/")?;
         let (namespace, name) = (percent::decode(namespace), percent::decode(name));
@@ -263,7 +264,7 @@ impl<A: Api> Seen<'_, A> {
         (!facts.past.is_empty() || workload::to_come(&facts).is_some()).then_some(facts)
     }
 
-    /// The StatefulSet that gives its pods such a name, and those that it has.
+    /// The StatefulSet that would own a pod of this name, and its existing pods.
     async fn set_of(&mut self, namespace: &str, pod: &str) -> Option<(Value, Vec<Value>)> {
         let (set, _) = pod.rsplit_once('-').filter(|(_, number)| number.parse::<u32>().is_ok())?;
         let path = format!("/apis/apps/v1{}/statefulsets/{}", within(namespace), percent::encode(set));
@@ -272,13 +273,13 @@ impl<A: Api> Seen<'_, A> {
         Some((set, pods))
     }
 
-    /// A Service that there is not, if somebody who asks for it may mean another.
+    /// Facts about a Service that does not exist, if the user may have meant another one.
     async fn misnamed(&self, path: &str) -> Option<Facts> {
         let (namespace, name) = path.strip_prefix("/api/v1/namespaces/")?.split_once("/services/")?;
         let (namespace, name) = (percent::decode(namespace), percent::decode(name));
         let mut list = self.api.get("/api/v1/services").await;
         if list.is_err() {
-            // Not everybody may see those of others.
+            // The user may lack access to other namespaces.
             list = self.api.get(&format!("/api/v1{}/services", within(&namespace))).await;
         }
         let others = [("Service", items(&list.ok()?, "Service"))].into();
@@ -293,7 +294,8 @@ impl<A: Api> Seen<'_, A> {
         Ok(history::of(object, self.list(&path, "Event").await?))
     }
 
-    /// Those that the object has, or that use it. Without them nothing true could be said of it.
+    /// The pods that belong to the object or use it. Errors are returned, because no diagnosis is reliable without the
+    /// pods.
     async fn pods(&self, object: &Value) -> Result<Vec<Value>, A::Error> {
         let within = within(text::namespace(object));
         let of = match str_at(object, "/kind") {
@@ -313,7 +315,7 @@ impl<A: Api> Seen<'_, A> {
         Ok(pods)
     }
 
-    /// Those about an object, or, without a name, about all of its kind and namespace.
+    /// The events about an object. With an empty `name`, the events about all objects of its kind in its namespace.
     async fn events(&mut self, about: &Value, name: &str) -> Result<Vec<Value>, A::Error> {
         let mut fields = format!("involvedObject.kind={}", str_at(about, "/kind"));
         if !name.is_empty() {
@@ -323,23 +325,23 @@ impl<A: Api> Seen<'_, A> {
         self.list(&format!("/api/v1{within}/events{}", query(&[("fieldSelector", &fields)])), "Event").await
     }
 
-    /// What makes an answer better. Nothing is made of its absence.
+    /// Lists optional objects. Callers must not draw conclusions from an empty result.
     async fn list(&mut self, path: &str, kind: &str) -> Result<Vec<Value>, A::Error> {
         Ok(self.seen(path, kind).await?.unwrap_or_default())
     }
 
-    /// All of a kind; `None` where this user may not see them, or the cluster has no such kind.
+    /// Lists objects. Returns `None` if the user may not read them or the cluster does not serve the kind.
     async fn seen(&mut self, path: &str, kind: &str) -> Result<Option<Vec<Value>>, A::Error> {
         Ok(self.answer(path, kind).await?.map(|list| items(&list, kind)))
     }
 
-    /// What is said there of a kind; `None` likewise.
+    /// Fetches `path`. Returns `None` if the user may not read it or the cluster does not serve the kind.
     async fn answer(&mut self, path: &str, kind: &str) -> Result<Option<Value>, A::Error> {
         match self.api.get(path).await {
             Ok(answer) => Ok(Some(answer)),
             Err(error) => match A::code(&error) {
                 Some(403) => {
-                    let line = format!("{} are not considered: {error}", several(kind));
+                    let line = format!("{} were not checked: {error}", several(kind));
                     if !self.unseen.contains(&line) {
                         self.unseen.push(line);
                     }
@@ -351,21 +353,21 @@ impl<A: Api> Seen<'_, A> {
         }
     }
 
-    /// `is_before`: those of the run before this one.
+    /// Fetches a container's last log output, from its previous run if `is_before` is set.
     async fn words(&self, pod: &Value, container: &str, is_before: bool) -> Result<Option<String>, A::Error> {
         let within = within(text::namespace(pod));
         let previous = if is_before { "true" } else { "" };
         let of = query(&[("container", container), ("tailLines", LOG_LINES), ("previous", previous)]);
         match self.api.text(&format!("/api/v1{within}/pods/{}/log{of}", percent::encode(text::name(pod)))).await {
             Ok(log) => Ok(last_words(&log)),
-            // Logs go with their pods and nodes, and not everybody may read them.
+            // Logs disappear with their pod or node, and the user may lack permission to read them.
             Err(error) if A::code(&error).is_some() => Ok(None),
             Err(error) => Err(error),
         }
     }
 }
 
-/// More than one of a kind: `NetworkPolicies`.
+/// The plural of a kind: `NetworkPolicies`.
 fn several(kind: &str) -> String {
     match kind.strip_suffix('y') {
         Some(stem) => format!("{stem}ies"),
@@ -374,18 +376,18 @@ fn several(kind: &str) -> String {
     }
 }
 
-/// The path of the slices of a Service.
+/// The API path of a Service's EndpointSlices.
 fn slices(namespace: &str, service: &str) -> String {
     let label = query(&[("labelSelector", &format!("kubernetes.io/service-name={service}"))]);
     format!("/apis/discovery.k8s.io/v1{}/endpointslices{label}", within(namespace))
 }
 
-/// The part of a path that says the namespace; nothing for all.
+/// The namespace segment of an API path. Empty for all namespaces.
 fn within(namespace: &str) -> String {
     if namespace.is_empty() { String::new() } else { format!("/namespaces/{}", percent::encode(namespace)) }
 }
 
-/// Items of a list, each with its kind.
+/// The items of a list, with `kind` set on each.
 fn items(list: &Value, kind: &str) -> Vec<Value> {
     let mut items = text::list_at(list, "/items").to_vec();
     for item in items.iter_mut().filter_map(Value::as_object_mut) {
@@ -401,7 +403,7 @@ mod tests {
 
     use super::*;
 
-    /// Somebody who may see one object and pods, and nothing else.
+    /// A user who may read only one object and pods.
     struct Own(Value);
 
     #[async_trait]
@@ -433,13 +435,13 @@ mod tests {
             let own = Own(json!({"kind": "StatefulSet", "metadata": metadata, "spec": spec, "status": status}));
             let asked = pin!(ask(&own, "/own")).poll(&mut Context::from_waker(Waker::noop()));
             let Poll::Ready(Ok(facts)) = asked else { panic!("it is there") };
-            facts.unseen.iter().any(|line| line.starts_with("Servers are not considered"))
+            facts.unseen.iter().any(|line| line.starts_with("Servers were not checked"))
         };
         assert!(asks(json!([])));
         assert!(!asks(json!([{"type": "ReplicaFailure", "status": "True", "message": "exceeded quota: few"}])));
     }
 
-    /// A cluster in which the first of three pods is not ready, and the others are not there.
+    /// A cluster in which the first of three pods is not ready and the others do not exist.
     struct Ordered;
 
     #[async_trait]
@@ -477,7 +479,7 @@ mod tests {
             let Poll::Ready(answer) = asked else { panic!("nobody has to be waited for") };
             answer.map(|facts| crate::explain(&facts).remove(0).finding.obstacle)
         };
-        let later = "It waits for its turn: statefulset/db begins its next pod when pod/db-0 is ready.";
+        let later = "It has not been created yet: statefulset/db starts its next pod when pod/db-0 is ready.";
         assert_eq!(why("db-2").as_deref(), Ok(later));
         assert_eq!(["db-0", "db-3", "web-1", "db"].map(|pod| why(pod).err()), [Some(404); 4]);
     }

@@ -1,6 +1,7 @@
-//! What happened to an object before: what the cluster remembers of it, though the pods, nodes and leaders of that time are gone.
+//! An object's history: events that outlive the pods, nodes and leaders involved.
 //!
-//! Pure. Events that are remembered have the label [`HISTORY`], and are about whoever answers for a pod; `related` says which pod it was.
+//! Pure. History events have the label [`HISTORY`]. Their `involvedObject` is the pod's owner, and `related` names the
+//! pod.
 
 use jiff::Timestamp;
 use phalanx_api::quantity::age;
@@ -11,12 +12,12 @@ use crate::events;
 use crate::facts::{Facts, Finding};
 use crate::text::{self, counted, parse_time, sentence, str_at};
 
-/// Reasons of what pods survive.
+/// Reasons of events that do not end a pod.
 const SURVIVED: [&str; 2] = ["ContainerRestarted", "ContainerUnhealthy"];
-/// Lines that are shown; programs get all.
+/// The number of history lines in text output. JSON output has all of them.
 const SHOWN_MAX: usize = 5;
 
-/// Those about an object, or about a pod of this name; oldest first.
+/// Selects the events that involve the object or name it as `related`, oldest first.
 pub fn of(object: &Value, mut remembered: Vec<Value>) -> Vec<Value> {
     let is_it = |whom: &Value| whom["kind"] == object["kind"] && whom["name"] == text::name(object);
     remembered.retain(|event| is_it(&event["involvedObject"]) || is_it(&event["related"]));
@@ -24,7 +25,7 @@ pub fn of(object: &Value, mut remembered: Vec<Value>) -> Vec<Value> {
     remembered
 }
 
-/// The newest, a line each.
+/// Formats the newest events, one line each.
 pub fn lines(past: &[Value], now: Timestamp) -> Vec<String> {
     let left_out = past.len().saturating_sub(SHOWN_MAX);
     let line = |event: &Value| {
@@ -33,20 +34,20 @@ pub fn lines(past: &[Value], now: Timestamp) -> Vec<String> {
     };
     let older = (left_out > 0).then(|| {
         let are = if left_out == 1 { "is" } else { "are" };
-        format!("{} {are} in `-o yaml`", counted(left_out, "older one"))
+        format!("{} {are} in `-o yaml`", counted(left_out, "older event"))
     });
     older.into_iter().chain(past[left_out..].iter().map(line)).collect()
 }
 
-/// Of an object that does not exist any more: the last that happened to it, unless it went on after that.
+/// The finding for an object that no longer exists. Includes its last event, unless the object survived that event.
 pub fn gone(facts: &Facts) -> Finding {
     let last = facts.past.last().filter(|last| !SURVIVED.contains(&str_at(last, "/reason")));
     let last = last.map(|last| sentence(str_at(last, "/message"))).filter(|last| !last.is_empty());
     let last = last.map_or_else(String::new, |last| format!(" {last}"));
-    Finding::new(format!("It does not exist any more.{last}"))
+    Finding::new(format!("It no longer exists.{last}"))
 }
 
-/// For programs.
+/// The history as JSON.
 pub fn json(past: &[Value]) -> Value {
     let each = past
         .iter()
@@ -73,8 +74,8 @@ mod tests {
             let last = json!({"reason": reason, "message": "Pod a left"});
             gone(&Facts { past: vec![last], ..Facts::default() }).obstacle
         };
-        assert_eq!(said("PodLeft"), "It does not exist any more. Pod a left.");
-        assert_eq!(said("ContainerRestarted"), "It does not exist any more.");
+        assert_eq!(said("PodLeft"), "It no longer exists. Pod a left.");
+        assert_eq!(said("ContainerRestarted"), "It no longer exists.");
     }
 
     #[test]
@@ -87,8 +88,8 @@ mod tests {
         assert_eq!(said(&named("Pod", "db-0")), ["5h ago: db-0 left"]);
         assert!(said(&named("Deployment", "db-0")).is_empty());
         let many: Vec<Value> = (0..8).map(|second| event(second, "web", "web-1")).collect();
-        assert_eq!((lines(&many, now).len(), &*lines(&many, now)[0]), (6, "3 older ones are in `-o yaml`"));
-        assert_eq!(lines(&many[..6], now)[0], "1 older one is in `-o yaml`");
+        assert_eq!((lines(&many, now).len(), &*lines(&many, now)[0]), (6, "3 older events are in `-o yaml`"));
+        assert_eq!(lines(&many[..6], now)[0], "1 older event is in `-o yaml`");
         assert_eq!(
             json(&many[..1]),
             json!([{"at": "2026-01-01T03:00:00Z", "reason": "PodLeft", "message": "web-1 left"}])

@@ -1,8 +1,8 @@
-//! Why an Ingress leads nowhere: nobody serves it, it lacks a certificate, or a Service that it names is not there, has no such port, or has nobody
-//! behind it.
+//! Explains why an Ingress does not work: no controller serves it, its certificate is missing, or a backend Service
+//! does not exist, lacks the port, or has no ready endpoints.
 //!
-//! Pure. What its controller has found is in events, each of which counts until that controller says that it is over, or the Ingress itself says
-//! otherwise.
+//! Pure. The controller reports problems in events. Each applies until the controller reports it resolved or the
+//! Ingress's status contradicts it.
 
 use serde_json::Value;
 
@@ -11,28 +11,24 @@ use crate::facts::{Facts, Finding};
 use crate::text::{because, list_at, listed, name, namespace, scalar, str_at};
 use crate::webhook;
 
-/// How an Ingress named its class before there was `spec.ingressClassName`.
+/// The annotation that named the class before `spec.ingressClassName` existed.
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
-/// The cluster's own controller, which runs wherever there is a leader.
+/// The built-in controller, which runs on the leader.
 const OWN_CONTROLLER: &str = "phalanx.dev/ingress";
-/// What it writes down when no node answers.
+/// The event reason when no node serves the Ingress.
 const NOT_SERVED: &str = "NotServed";
 
-/// What the cluster's own controller writes down when something is wrong and when that is over, what it means, and what would help.
+/// The built-in controller's events: the reason for a problem, the reason for its resolution, the finding, and the
+/// advice.
 const COMPLAINTS: [(&str, &str, &str, &str); 3] = [
-    (
-        NOT_SERVED,
-        "Served",
-        "Nobody answers its clients",
-        "free these ports there, or choose others (`--ingress-ports`)",
-    ),
+    (NOT_SERVED, "Served", "No node serves it", "free these ports on the nodes, or choose others (`--ingress-ports`)"),
     (
         "BadCertificate",
         "GoodCertificate",
-        "It lacks a certificate",
-        "put its certificate and key into that Secret, or name another",
+        "It has no usable certificate",
+        "put the certificate and key in that Secret, or use another Secret",
     ),
-    ("BadAnnotation", "GoodAnnotation", "Some of it has no effect", "correct that, or leave it out"),
+    ("BadAnnotation", "GoodAnnotation", "An annotation has no effect", "correct or remove the annotation"),
 ];
 
 pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
@@ -42,55 +38,54 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     let paths = rules.flat_map(|rule| list_at(rule, "/http/paths").iter().map(move |path| (rule, path)));
     found.extend(paths.filter_map(|(rule, path)| {
         let from = format!("{}{}", str_at(rule, "/host"), str_at(path, "/path"));
-        finding(&format!("What it has at {from}"), &path["backend"]["service"], facts)
+        finding(&format!("Its route {from}"), &path["backend"]["service"], facts)
     }));
-    found.extend(finding("All else of it", &object["spec"]["defaultBackend"]["service"], facts));
+    found.extend(finding("Its default backend", &object["spec"]["defaultBackend"]["service"], facts));
     found
 }
 
-/// Whether a controller has said where it answers: that one serves it, whatever its class.
+/// Whether a controller has published an address. If so, the Ingress is served, whatever its class.
 pub fn has_address(object: &Value) -> bool {
     !list_at(object, "/status/loadBalancer/ingress").is_empty()
 }
 
-/// There is no controller that looks after it, as far as one can tell.
+/// Returns a finding if no controller appears to serve the Ingress.
 fn unserved(object: &Value, facts: &Facts) -> Option<Finding> {
-    // Without them nobody knows.
+    // Without the classes, nothing can be concluded.
     let classes = facts.others("IngressClass")?;
     if has_address(object) {
         return None;
     }
     let known: Vec<&str> = classes.iter().map(name).collect();
-    let others = if known.is_empty() { String::new() } else { format!(": there is {}", listed(&known)) };
+    let others = if known.is_empty() { String::new() } else { format!(" (available: {})", listed(&known)) };
     let old = object["metadata"]["annotations"][CLASS_ANNOTATION].as_str().unwrap_or_default();
     let class = object["spec"]["ingressClassName"].as_str().unwrap_or(old);
     if class.is_empty() {
-        let finding = Finding::new("Nobody is known to serve it: it names no IngressClass.");
-        return Some(finding.helped_by(format!("name one in ingressClassName{others}")));
+        let finding = Finding::new("No known controller serves it: it specifies no IngressClass.");
+        return Some(finding.helped_by(format!("set ingressClassName{others}")));
     }
     let Some(class) = classes.iter().find(|known| name(known) == class) else {
-        let finding = Finding::new(format!("Nobody is known to serve it: there is no IngressClass {class}."));
-        return Some(
-            finding.helped_by(format!("create that IngressClass with its controller, or name another{others}")),
-        );
+        let finding = Finding::new(format!("No known controller serves it: there is no IngressClass {class}."));
+        return Some(finding.helped_by(format!("create that IngressClass and its controller, or use another{others}")));
     };
     if COMPLAINTS.iter().any(|complaint| complained(object, facts, complaint).is_some()) {
         return None;
     }
     let (class, controller) = (name(class), str_at(class, "/spec/controller"));
     let finding = Finding::new(format!(
-        "It has no address yet: {controller}, which serves the IngressClass {class}, has not said where it answers."
+        "It has no address yet: {controller}, which serves the IngressClass {class}, has not published one."
     ));
     Some(finding.helped_by(match controller {
-        OWN_CONTROLLER => "have a ready node serve Ingresses (`--ingress-ports`)",
-        _ => "see that this controller runs, or name another IngressClass",
+        OWN_CONTROLLER => "enable Ingress on a ready node (`--ingress-ports`)",
+        _ => "check that this controller is running, or use another IngressClass",
     }))
 }
 
-/// What its controller has found wrong, and has not called over since.
+/// Returns a finding if the controller has reported this problem and not its resolution.
 fn complained(object: &Value, facts: &Facts, complaint: &(&str, &str, &str, &str)) -> Option<Finding> {
     let (wrong, over, what, help) = *complaint;
-    // Addresses are taken back before anybody complains. So this is from before, and who wrote it may not have come to calling it over.
+    // The controller removes the addresses before it reports this problem. With an address present, the event is stale,
+    // even if no resolution was recorded.
     if wrong == NOT_SERVED && has_address(object) {
         return None;
     }
@@ -101,11 +96,11 @@ fn complained(object: &Value, facts: &Facts, complaint: &(&str, &str, &str, &str
 }
 
 fn finding(what: &str, backend: &Value, facts: &Facts) -> Option<Finding> {
-    // Without them nobody knows.
+    // Without the Services, nothing can be concluded.
     let services = facts.others("Service")?;
     let wanted = backend["name"].as_str()?;
     let Some(service) = services.iter().find(|service| name(service) == wanted) else {
-        let finding = Finding::new(format!("{what} leads nowhere: there is no Service {wanted}."));
+        let finding = Finding::new(format!("{what} does not work: there is no Service {wanted}."));
         return Some(finding.helped_by("create that Service, or correct the name"));
     };
     let port = &backend["port"];
@@ -119,22 +114,23 @@ fn finding(what: &str, backend: &Value, facts: &Facts) -> Option<Finding> {
     }
     let port = scalar(if port["number"].is_null() { &port["name"] } else { &port["number"] });
     let known: Vec<String> = ports.iter().map(|own| scalar(&own["port"])).collect();
-    let finding = Finding::new(format!("{what} leads nowhere: the Service {wanted} has no port {port}."));
+    let finding = Finding::new(format!("{what} does not work: the Service {wanted} has no port {port}."));
     Some(match known.is_empty() {
         true => finding,
         false => finding.helped_by(format!("correct the port; that Service has {}", listed(&known))),
     })
 }
 
-/// The Service is there, and nobody behind it is ready.
+/// Returns a finding if the Service exists but has no ready endpoints.
 fn unanswered(what: &str, service: &Value, facts: &Facts) -> Option<Finding> {
     let slices = facts.others("EndpointSlice")?;
     let (within, service_name) = (namespace(service), name(service));
     if service["spec"]["type"] == "ExternalName" || slices.iter().any(|of| webhook::serves(of, within, service_name)) {
         return None;
     }
-    let finding = Finding::new(format!("{what} leads nowhere: nobody is ready behind the Service {service_name}."));
-    Some(finding.helped_by(format!("look at `phalanx why service/{service_name}`")))
+    let finding =
+        Finding::new(format!("{what} does not work: there are no ready endpoints for the Service {service_name}."));
+    Some(finding.helped_by(format!("run `phalanx why service/{service_name}`")))
 }
 
 #[cfg(test)]
@@ -167,7 +163,7 @@ mod tests {
             "{other}"
         );
         let none = said(&facts("", json!([]), &[]));
-        let expected = "Nobody is known to serve it: it names no IngressClass. What would help: name one in ingressClassName: there is phalanx and other.";
+        let expected = "No known controller serves it: it specifies no IngressClass. What would help: set ingressClassName: there is phalanx and other.";
         assert_eq!(none, expected);
         assert_eq!(said(&facts("gone", json!([{"ip": "192.0.2.1"}]), &[])), "");
     }
@@ -175,12 +171,12 @@ mod tests {
     #[test]
     fn a_complaint_counts_until_it_is_over() {
         let wrong = said(&facts("phalanx", json!([]), &["GoodCertificate", "BadCertificate"]));
-        assert!(wrong.starts_with("It lacks a certificate: m.") && !wrong.contains('\n'), "{wrong}");
+        assert!(wrong.starts_with("It has no usable certificate: m.") && !wrong.contains('\n'), "{wrong}");
         let address = json!([{"ip": "192.0.2.1"}]);
         assert_eq!(said(&facts("phalanx", address.clone(), &["BadCertificate", "GoodCertificate"])), "");
 
         let unserved = said(&facts("phalanx", json!([]), &["Served", "NotServed"]));
-        assert!(unserved.starts_with("Nobody answers its clients: m."), "{unserved}");
+        assert!(unserved.starts_with("No node serves it: m."), "{unserved}");
         assert_eq!(said(&facts("phalanx", address, &["NotServed"])), "", "it says itself where it is served by now");
     }
 }

@@ -1,12 +1,15 @@
-//! Why an object of a cluster is as it is: what stands in its way, what would help, and how one knows.
+//! Diagnoses a cluster object: what is wrong, how to fix it, and the evidence.
 //!
 //! ```text
-//!   Api ──gather──▶ Facts (the object, its pods, events, nodes, policies, ends of logs, its past) ──explain──▶ Told ──▶ lines, JSON
+//!   Api ──gather──▶ Facts (the object, its pods, events, nodes, policies, log tails, history) ──explain──▶ Told ──▶
+//!   lines, JSON
 //!                                                          │
-//!          pod: placement, container      workload, daemonset, schedule, autoscaler   service, ingress, webhook   storage, node, limits, room, ending
+//!          pod: placement, container      workload, daemonset, schedule, autoscaler   service, ingress, webhook
+//!          storage, node, limits, disk_space, ending
 //! ```
-//! All but `gather` is pure: no request and no clock. `phalanx why` gathers over HTTPS, and the gateway asks itself for the console, each with the
-//! rights of whoever wants to know. Must never say that something is missing which merely was not seen, and never change anything.
+//! Everything except `gather` is pure: it makes no requests and reads no clock. `phalanx why` gathers over HTTPS, and
+//! the gateway gathers in process for the console. Both use the caller's permissions. This crate must never modify
+//! anything, and never report something as missing only because the caller could not read it.
 #![forbid(unsafe_code)]
 
 mod autoscaler;
@@ -37,7 +40,7 @@ pub use gather::{Api, STATUS_PATH, ask};
 pub use placement::tied_to;
 use serde_json::{Value, json};
 
-/// For people: each obstacle in a line, with its evidence below, and then what is remembered of the object.
+/// Formats the diagnosis as text: one line for each finding with its evidence below it, then the object's history.
 pub fn lines(facts: &Facts) -> Vec<String> {
     let mut lines = Vec::new();
     for told in explain(facts) {
@@ -51,7 +54,7 @@ pub fn lines(facts: &Facts) -> Vec<String> {
     lines
 }
 
-/// For programs.
+/// Formats the diagnosis as JSON.
 pub fn json(facts: &Facts) -> Value {
     let (own, told) = (named(&facts.object), explain(facts));
     let obstacles: Vec<Value> = told.iter().map(|told| told.json(&own)).collect();

@@ -1,4 +1,4 @@
-//! What is full or at its least: quotas, and budgets for disruptions.
+//! Explains exhausted ResourceQuotas and PodDisruptionBudgets.
 //!
 //! Pure.
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::facts::{Finding, stated, written};
 use crate::text::{counted, int_at, listed, scalar};
 
-/// Of a ResourceQuota that has no room for more.
+/// Returns a finding if the ResourceQuota is exhausted.
 pub fn quota(object: &Value) -> Option<Finding> {
     let (hard, used) = (object["status"]["hard"].as_object()?, &object["status"]["used"]);
     let is_full = |resource: &str, most: &Value| {
@@ -22,11 +22,11 @@ pub fn quota(object: &Value) -> Option<Finding> {
     if full.is_empty() {
         return None;
     }
-    let finding = Finding::new(format!("It is full ({}): what needs more is refused.", listed(&full)));
+    let finding = Finding::new(format!("It is exhausted ({}): requests for more are rejected.", listed(&full)));
     Some(finding.helped_by("raise it, or delete what is no longer needed"))
 }
 
-/// Of a PodDisruptionBudget that lets no pod go.
+/// Returns a finding if the PodDisruptionBudget allows no disruptions.
 pub fn budget(object: &Value) -> Option<Finding> {
     let status = |field: &str| int_at(object, &format!("/status/{field}"));
     let (healthy, desired, expected) = (status("currentHealthy"), status("desiredHealthy"), status("expectedPods"));
@@ -35,7 +35,8 @@ pub fn budget(object: &Value) -> Option<Finding> {
     }
     let pods = counted(desired, "healthy pod");
     let there = if healthy == 1 { "there is 1".to_owned() } else { format!("there are {healthy}") };
-    let finding = Finding::new(format!("It lets no pod go, so that drains wait: it wants {pods}, and {there}."));
-    let finding = finding.helped_by("add replicas, or lower what it asks for");
+    let finding =
+        Finding::new(format!("It allows no evictions, which blocks drains: it requires {pods}, and {there}."));
+    let finding = finding.helped_by("add replicas, or relax the budget");
     Some(finding.by(stated(object, "DisruptionAllowed").map(written)))
 }

@@ -1,6 +1,7 @@
-//! Why a pod has no node: the scheduler's count of reasons as a plain sentence, with its own words as evidence.
+//! Explains why a pod is unscheduled. Turns the scheduler's message into a sentence, and keeps the original as
+//! evidence.
 //!
-//! Pure. Reasons that are not known here stay in the words of who gave them.
+//! Pure. Unknown reasons are passed through unchanged.
 
 use serde_json::Value;
 
@@ -9,103 +10,99 @@ use crate::pod::claims;
 use crate::text::{self, because, list_at, str_at};
 use crate::{node, storage};
 
-/// What begins the advice of the scheduler, or of a node, behind its reasons.
+/// Separates the reasons from the advice in a message from the scheduler or a node.
 pub const ADVICE: &str = " What would help: ";
-/// What begins, behind its reasons, the only node that may take the pod, and what is in the way there.
+/// In a scheduler message, introduces the only node that the pod can run on, and why it does not fit there.
 const TIE: &str = " It is tied to ";
-/// What it says where a volume has to be there before the pod has a node.
+/// The scheduler's reason when a claim must be bound before the pod can be scheduled.
 const UNBOUND: &str = "unbound immediate PersistentVolumeClaims";
-/// The taint of nodes that say in a condition why pods have no network there.
+/// The taint of nodes without a pod network. Their `NetworkUnavailable` condition has the cause.
 const NO_NETWORK: &str = "node.kubernetes.io/network-unavailable";
-/// What it says of nodes that are lost,
+/// The scheduler's reason for lost nodes.
 const LOST: &str = "node(s) had untolerated taint {node.kubernetes.io/unreachable: }";
-/// and of them and others.
+/// The scheduler's reason for nodes that are not ready, including lost ones.
 const NOT_READY: &str = "node(s) were not ready";
-/// Why nodes refuse, as the scheduler says it of each, and what one node does, and several do.
+/// Each scheduler reason, with our phrase for one node and for several.
 const REFUSALS: [(&str, &str, &str); 15] = [
-    ("Too many pods", "has as many pods as it may", "have as many pods as they may"),
+    ("Too many pods", "has reached its pod limit", "have reached their pod limit"),
     ("node(s) were unschedulable", "is cordoned", "are cordoned"),
     (NOT_READY, "is not ready", "are not ready"),
     (
         "node(s) didn't match Pod's node affinity/selector",
-        "lacks the labels that the pod asks for",
-        "lack the labels that the pod asks for",
+        "lacks the labels that the pod requires",
+        "lack the labels that the pod requires",
     ),
     (
         "node(s) didn't match PersistentVolume's node affinity",
-        "does not reach the pod's volume",
-        "do not reach the pod's volume",
+        "cannot access the pod's volume",
+        "cannot access the pod's volume",
     ),
     (
         "node(s) didn't find available persistent volumes to bind",
-        "has no volume left for the pod's claims",
-        "have no volume left for the pod's claims",
+        "has no available volume for the pod's claims",
+        "have no available volume for the pod's claims",
     ),
-    (
-        "node(s) exceed max volume count",
-        "has as many volumes as its driver can have there",
-        "have as many volumes as their driver can have there",
-    ),
+    ("node(s) exceed max volume count", "has reached its volume limit", "have reached their volume limit"),
     ("cannot allocate all claims", "lacks free devices that the pod claims", "lack free devices that the pod claims"),
     (
         "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode",
-        "would do, but another pod has a claim of this one for itself",
-        "would do, but another pod has a claim of this one for itself",
+        "would fit, but another pod is using a ReadWriteOncePod claim",
+        "would fit, but another pod is using a ReadWriteOncePod claim",
     ),
     (
         "node(s) didn't have free ports for the requested pod ports",
-        "has given the pod's host port to another",
-        "have given the pod's host port to another",
+        "has a conflicting host port in use",
+        "have a conflicting host port in use",
     ),
     (
         "node(s) didn't match pod affinity rules",
-        "has none of the pods that this one is to be near",
-        "have none of the pods that this one is to be near",
+        "has no pods that match the pod's affinity",
+        "have no pods that match the pod's affinity",
     ),
     (
         "node(s) didn't match pod anti-affinity rules",
-        "has a pod that this one is to keep away from",
-        "have a pod that this one is to keep away from",
+        "has a pod that matches the pod's anti-affinity",
+        "have a pod that matches the pod's anti-affinity",
     ),
     (
         "node(s) didn't satisfy existing pods anti-affinity rules",
-        "has a pod that keeps this one away",
-        "have a pod that keeps this one away",
+        "has a pod whose anti-affinity excludes this one",
+        "have a pod whose anti-affinity excludes this one",
     ),
     (
         "node(s) didn't match pod topology spread constraints",
-        "has its share of such pods",
-        "have their share of such pods",
+        "would violate the topology spread constraints",
+        "would violate the topology spread constraints",
     ),
     (
         "node(s) didn't match pod topology spread constraints (missing required label)",
-        "lacks the label by which such pods are spread",
-        "lack the label by which such pods are spread",
+        "lacks the topology label of the spread constraints",
+        "lack the topology label of the spread constraints",
     ),
 ];
 
-/// Whether nodes keep a pod away that know themselves why.
+/// Whether the pod is unscheduled because nodes have no pod network.
 pub fn lacks_network(pod: &Value) -> bool {
     stated(pod, "PodScheduled").is_some_and(|said| str_at(said, "/message").contains(NO_NETWORK))
 }
 
-/// The only node that may take a pod, if the scheduler has found that in vain.
+/// The name of the only node that the pod can run on, if the scheduler could not place it there.
 pub fn tied_to(pod: &Value) -> Option<&str> {
     let (_, tie) = str_at(stated(pod, "PodScheduled")?, "/message").split_once(TIE)?;
     tie.split([':', ',']).next()
 }
 
-/// Of a pod without a node.
+/// The finding for an unscheduled pod.
 pub fn finding(pod: &Value, facts: &Facts) -> Finding {
     let gates: Vec<&str> = list_at(pod, "/spec/schedulingGates").iter().map(|gate| str_at(gate, "/name")).collect();
     if !gates.is_empty() {
-        return Finding::new(format!("It may not be given a node yet: {} holds it back.", gates.join(", ")))
-            .helped_by("whoever set these scheduling gates removes them");
+        return Finding::new(format!("It cannot be scheduled yet: it is gated by {}.", gates.join(", ")))
+            .helped_by("the controller that set these scheduling gates must remove them");
     }
     let said = stated(pod, "PodScheduled").filter(|condition| condition["status"] == "False");
     let message = said.map(|condition| str_at(condition, "/message")).unwrap_or_default();
     let unbound = unbound(pod, facts);
-    // What the scheduler said of a claim that was missing, or on its way out, stays written until it has found a node.
+    // A message about a missing or terminating claim stays until the pod is scheduled, so it may be stale.
     let is_past = |claim: &&Value| {
         !claim["metadata"]["deletionTimestamp"].is_string()
             && message.contains(&format!("persistentvolumeclaim {:?} ", text::name(claim)))
@@ -114,16 +111,16 @@ pub fn finding(pod: &Value, facts: &Facts) -> Finding {
     if message.is_empty()
         && let Some(claim) = unbound.first().map(|claim| text::name(claim))
     {
-        // The scheduler has found a node, and says nothing until the volume is there.
-        return Finding::new(format!("It begins when its claim {claim} has its volume, which is still to be made."))
-            .helped_by(format!("look at `phalanx why pvc/{claim}`"));
+        // The scheduler has chosen a node and reports nothing until the volume exists.
+        return Finding::new(format!("It will start when the volume for its claim {claim} has been provisioned."))
+            .helped_by(format!("run `phalanx why pvc/{claim}`"));
     }
     if message.is_empty() {
         return match str_at(pod, "/spec/schedulerName") {
-            "" | "default-scheduler" => Finding::new("The scheduler has not looked at it yet."),
-            other => Finding::new(format!("It waits for the scheduler {other}, which has said nothing of it."))
+            "" | "default-scheduler" => Finding::new("The scheduler has not processed it yet."),
+            other => Finding::new(format!("It is waiting for the scheduler {other}, which has not processed it."))
                 .helped_by(format!(
-                    "start {other}, name it in the ConfigMap kube-system/scheduler-profiles, or leave schedulerName out"
+                    "start {other}, add it to the ConfigMap kube-system/scheduler-profiles, or remove schedulerName"
                 )),
         };
     }
@@ -137,17 +134,17 @@ pub fn finding(pod: &Value, facts: &Facts) -> Finding {
     let mut finding = Finding::new(plain).by(said.map(written));
     let nominated = str_at(pod, "/status/nominatedNodeName");
     if !nominated.is_empty() {
-        finding.obstacle.push_str(&format!(" Room is being made for it on {nominated}."));
+        finding.obstacle.push_str(&format!(" Pods are being preempted for it on {nominated}."));
     }
     let idle = facts.nodes.iter().find_map(|node| Some((node, condition(node, "NetworkUnavailable")?)));
     if let Some((node, why)) = idle.filter(|_| reasons.contains(NO_NETWORK)) {
-        let says = because(&format!(" {} says", text::name(node)), str_at(why, "/message"));
+        let says = because(&format!(" {} reports", text::name(node)), str_at(why, "/message"));
         finding.obstacle.push_str(&says);
         finding.evidence.push(written(why));
     }
     match advice.trim_end_matches('.') {
         "" if reasons.contains("persistentvolumeclaim ") && reasons.contains(" not found") => {
-            finding.helped_by("create that claim, or name one that exists")
+            finding.helped_by("create that claim, or use an existing one")
         }
         "" => match lost(reasons) {
             Some(name) => finding.helped_by(node::return_of(name, facts.node(name))),
@@ -157,12 +154,12 @@ pub fn finding(pod: &Value, facts: &Facts) -> Finding {
     }
 }
 
-/// The lost node for which a pod waits.
+/// The lost node that the pod is waiting for.
 pub fn waits_for(pod: &Value) -> Option<&str> {
     lost(str_at(stated(pod, "PodScheduled")?, "/message"))
 }
 
-/// The only node that may take a pod, if all that is in the way there is that it is lost.
+/// The only node that the pod can run on, if the sole problem is that this node is lost.
 fn lost(reasons: &str) -> Option<&str> {
     let (_, tie) = reasons.split_once(TIE)?;
     let (name, refusals) = tie.trim_end_matches('.').split_once(": ")?;
@@ -179,9 +176,9 @@ fn unbound<'a>(pod: &Value, facts: &'a Facts) -> Vec<&'a Value> {
     claims(pod).filter_map(named).filter(|claim| str_at(claim, "/status/phase") == "Pending").collect()
 }
 
-/// Its claim says why it has no volume: `It has no volume yet: ...`.
+/// Rewrites the claim's finding (`It has no volume yet: ...`) as a finding about the pod.
 fn without_volume(pod: &Value, facts: &Facts) -> Option<Finding> {
-    // One that waits for its first pod holds nobody up.
+    // A claim that waits for its first consumer does not block scheduling.
     let is_late =
         |claim: &Value| facts.events_of(claim).last().is_some_and(|last| last["reason"] == "WaitForFirstConsumer");
     let claim = unbound(pod, facts).into_iter().find(|claim| !is_late(claim))?;
@@ -191,9 +188,10 @@ fn without_volume(pod: &Value, facts: &Facts) -> Option<Finding> {
     Some(finding)
 }
 
-/// `0/3 nodes are available: 2 Insufficient cpu, 1 Too many pods.` for people. `None` for other words.
+/// Rephrases a message such as `0/3 nodes are available: 2 Insufficient cpu, 1 Too many pods.` Returns `None` for other
+/// formats.
 fn plain(reasons: &str) -> Option<String> {
-    // Then the other nodes are none of its business.
+    // If the pod is tied to one node, the other nodes are irrelevant.
     if let Some((_, tie)) = reasons.split_once(TIE) {
         let Some((node, refusals)) = tie.trim_end_matches('.').split_once(": ") else {
             return Some(format!("It is tied to {tie}"));
@@ -201,23 +199,23 @@ fn plain(reasons: &str) -> Option<String> {
         let why: Vec<String> = refusals.split("; ").map(|reason| does(reason, true)).collect();
         return Some(format!("It is tied to {node}, which {}.", why.join(", and ")));
     }
-    // Others' schedulers add what came of making room.
+    // Other schedulers append the result of preemption.
     let reasons = reasons.split(" preemption: ").next().unwrap_or(reasons).trim();
     let (nodes, refusals) = reasons.strip_prefix("0/")?.split_once(" nodes are available: ")?;
     let nodes: usize = nodes.parse().ok()?;
     let refusals = refusals.trim_end_matches('.');
     let Some(refusals) = counts(refusals) else {
-        return Some(because("It can have no node yet", refusals));
+        return Some(because("It cannot be scheduled yet", refusals));
     };
     if nodes == 1 {
         let why: Vec<String> = refusals.iter().map(|(_, reason)| does(reason, true)).collect();
-        return Some(format!("The only node cannot take it: it {}.", why.join(", and it ")));
+        return Some(format!("The only node cannot run it: it {}.", why.join(", and it ")));
     }
     let why: Vec<String> = refusals.iter().map(|(count, why)| format!("{count} {}", does(why, *count == 1))).collect();
-    Some(format!("None of the {nodes} nodes can take it: {}.", why.join(", ")))
+    Some(format!("None of the {nodes} nodes can run it: {}.", why.join(", ")))
 }
 
-/// Reasons, each with the number of nodes that have it. `None` where there are no numbers.
+/// Parses the reasons and their node counts. Returns `None` if there are no counts.
 fn counts(text: &str) -> Option<Vec<(usize, String)>> {
     let mut all: Vec<(usize, String)> = Vec::new();
     for piece in text.split(", ") {
@@ -225,7 +223,7 @@ fn counts(text: &str) -> Option<Vec<(usize, String)>> {
         if let Some((count, reason)) = counted {
             all.push((count, reason.to_owned()));
         } else {
-            // A reason may have a comma itself.
+            // A reason may itself contain a comma.
             let (_, reason) = all.last_mut()?;
             reason.push_str(", ");
             reason.push_str(piece);
@@ -234,7 +232,7 @@ fn counts(text: &str) -> Option<Vec<(usize, String)>> {
     Some(all)
 }
 
-/// What a node does that refuses, or several do.
+/// Our phrase for a scheduler reason, in the singular or the plural.
 fn does(reason: &str, is_one: bool) -> String {
     if let Some(resource) = reason.strip_prefix("Insufficient ") {
         return format!("{} free {resource}", if is_one { "lacks" } else { "lack" });
@@ -248,7 +246,7 @@ fn does(reason: &str, is_one: bool) -> String {
         let between = if value.is_empty() { "" } else { "=" };
         let has = if is_one { "has" } else { "have" };
         if key == NO_NETWORK {
-            return format!("{has} no network for pods");
+            return format!("{has} no pod network");
         }
         return format!("{has} the taint {key}{between}{value}, which the pod does not tolerate");
     }
@@ -256,7 +254,7 @@ fn does(reason: &str, is_one: bool) -> String {
         Some((_, one, many)) => (*if is_one { one } else { many }).to_owned(),
         None => match reason.strip_prefix("node(s) ") {
             Some(did) => did.to_owned(),
-            None => format!("{} it ({reason})", if is_one { "refuses" } else { "refuse" }),
+            None => format!("{} it ({reason})", if is_one { "rejects" } else { "reject" }),
         },
     }
 }
@@ -270,16 +268,16 @@ mod tests {
         for (reasons, expected) in [
             (
                 "0/3 nodes are available: 1 node(s) had untolerated taint {dedicated: db}, 2 Insufficient memory.",
-                "None of the 3 nodes can take it: 1 has the taint dedicated=db, which the pod does not tolerate, 2 lack free memory.",
+                "None of the 3 nodes can run it: 1 has the taint dedicated=db, which the pod does not tolerate, 2 lack free memory.",
             ),
             (
                 "0/1 nodes are available: 1 Insufficient cpu, 1 Too many pods.",
-                "The only node cannot take it: it lacks free cpu, and it has as many pods as it may.",
+                "The only node cannot run it: it lacks free cpu, and it has reached its pod limit.",
             ),
             (
                 "0/2 nodes are available: 1 node(s) had untolerated taint {node.kubernetes.io/unreachable: }, 1 odd, very odd. \
                  preemption: 0/2 nodes are available: 2 No preemption victims found.",
-                "None of the 2 nodes can take it: 1 is lost, 1 refuses it (odd, very odd).",
+                "None of the 2 nodes can run it: 1 is lost, 1 rejects it (odd, very odd).",
             ),
             (
                 "0/2 nodes are available: 2 node(s) didn't match Pod's node affinity/selector. It is tied to n9, which is not there.",
@@ -287,7 +285,7 @@ mod tests {
             ),
             (
                 "0/2 nodes are available: persistentvolumeclaim \"data\" not found.",
-                "It can have no node yet: persistentvolumeclaim \"data\" not found.",
+                "It cannot be scheduled yet: persistentvolumeclaim \"data\" not found.",
             ),
         ] {
             assert_eq!(plain(reasons).as_deref(), Some(expected));

@@ -1,6 +1,6 @@
-//! What stands in the way of one pod.
+//! Explains the problems of one pod.
 //!
-//! Pure. Reasons are those that Kubernetes' scheduler and kubelet write into a pod's status, and their events.
+//! Pure. Reads the same status reasons and events that Kubernetes' scheduler and kubelet write.
 
 use std::collections::HashMap;
 
@@ -15,7 +15,7 @@ use crate::facts::{Facts, Finding, condition, is_ready, stated, written};
 use crate::text::{self, because, counted, int_at, list_at, str_at};
 use crate::{container, ending, events, node, placement};
 
-/// Whether all is well with it: it serves, or has done what it was for.
+/// Whether the pod is healthy: running and ready, or succeeded, and not being deleted.
 pub fn is_well(pod: &Value) -> bool {
     match str_at(pod, "/status/phase") {
         _ if pod["metadata"]["deletionTimestamp"].is_string() => false,
@@ -25,8 +25,8 @@ pub fn is_well(pod: &Value) -> bool {
     }
 }
 
-/// All but those that are history: they failed, and their ReplicaSet has made another one since, which is well. A Job counts its failures, so its
-/// pods stay.
+/// Filters out failed pods that their ReplicaSet has since replaced with a healthy one. A Job's failed pods are kept,
+/// because the Job counts them.
 pub fn but_replaced(pods: &[Value]) -> Vec<&Value> {
     let mut newest = HashMap::new();
     for pod in pods.iter().filter(|pod| is_well(pod)) {
@@ -43,28 +43,28 @@ pub fn but_replaced(pods: &[Value]) -> Vec<&Value> {
     pods.iter().filter(|pod| !is_replaced(pod)).collect()
 }
 
-/// What replaces it when it has failed, by its uid.
+/// The UID of the ReplicaSet or ReplicationController that controls the pod.
 fn replica_set(pod: &Value) -> Option<&str> {
     let maker = meta::controller(pod)?;
     matches!(str_at(maker, "/kind"), "ReplicaSet" | "ReplicationController").then(|| str_at(maker, "/uid"))
 }
 
-/// Whether it is to end, and still has time for that.
+/// Whether the pod is terminating and still within its grace period.
 pub fn is_ending(pod: &Value, now: Timestamp) -> bool {
     text::parse_time(&pod["metadata"]["deletionTimestamp"]).is_some_and(|until| now.as_second() <= until.as_second())
 }
 
-/// Whether nothing of it runs any more, for good.
+/// Whether the pod is in a terminal phase.
 pub fn is_over(pod: &Value) -> bool {
     pod_has_ended(str_at(pod, "/status/phase"))
 }
 
-/// Whether it needs a claim, and may still run.
+/// Whether the pod uses the claim and is not in a terminal phase.
 pub fn uses(pod: &Value, claim: &str) -> bool {
     claims(pod).any(|name| name == claim) && !is_over(pod)
 }
 
-/// The claims that its volumes name, and those that are made for it alone.
+/// The names of the pod's claims, including those of its ephemeral volumes.
 pub fn claims(pod: &Value) -> impl Iterator<Item = String> {
     list_at(pod, "/spec/volumes").iter().filter_map(move |volume| match volume["ephemeral"].is_object() {
         true => Some(format!("{}-{}", text::name(pod), str_at(volume, "/name"))),
@@ -72,22 +72,23 @@ pub fn claims(pod: &Value) -> impl Iterator<Item = String> {
     })
 }
 
-/// What to say of one in whose way nothing stands. `nothing`: how sure that is.
+/// The summary for a pod without findings. `nothing` is the opening phrase, which depends on whether everything could
+/// be read.
 pub fn well(facts: &Facts, nothing: &str) -> String {
     let pod = &facts.object;
     if is_over(pod) {
-        return "It has done its work, and ended.".to_owned();
+        return "It has completed.".to_owned();
     }
     match container::restarted(pod, facts) {
-        None => format!("{nothing}; it runs."),
+        None => format!("{nothing}; it is running."),
         Some((times, why)) => {
             let times = counted(times, "restart");
-            format!("It runs now, after {times}. {}", why.says())
+            format!("It is running after {times}. {}", why.says())
         }
     }
 }
 
-/// What stands in the way, worst first.
+/// The pod's findings, most severe first.
 pub fn findings(pod: &Value, facts: &Facts) -> Vec<Finding> {
     if pod["metadata"]["deletionTimestamp"].is_string() {
         return vec![leaves(pod, facts)];
@@ -111,7 +112,7 @@ pub fn findings(pod: &Value, facts: &Facts) -> Vec<Finding> {
     found
 }
 
-/// It is to end, and has not yet.
+/// The finding for a terminating pod.
 fn leaves(pod: &Value, facts: &Facts) -> Finding {
     let runs = |status: &Value| !status["state"]["terminated"].is_object();
     let is_over = is_over(pod)
@@ -122,7 +123,7 @@ fn leaves(pod: &Value, facts: &Facts) -> Finding {
     }
     let kept = facts.events_of(pod).filter(|event| event["reason"] == "FailedUnMount").last();
     if is_over && let Some(event) = kept {
-        let why = because("It has ended, and waits for drivers", str_at(event, "/message"));
+        let why = because("It has terminated and is waiting for volume drivers", str_at(event, "/message"));
         return Finding::new(why).by([events::told(event, facts.now)]);
     }
     let node = str_at(pod, "/spec/nodeName");
@@ -130,14 +131,14 @@ fn leaves(pod: &Value, facts: &Facts) -> Finding {
         .map_or(0, |until| facts.now.as_second() - until.as_second());
     if late_s <= 0 {
         let left = human_duration(-late_s);
-        return Finding::new(format!("It is ending, and has {left} left to do so."));
+        return Finding::new(format!("It is terminating, with {left} of its grace period left."));
     }
     let late = human_duration(late_s);
     match facts.node(node).is_some_and(|node| !is_ready(node)) {
-        true => Finding::new(format!("It should have ended {late} ago, and its node {node} does not answer."))
+        true => Finding::new(format!("It should have terminated {late} ago, but its node {node} is not responding."))
             .helped_by(format!("{}; or {}", node::return_of(node, facts.node(node)), node::proof_of_death(node))),
-        false => Finding::new(format!("It should have ended {late} ago, and {node} has not said that it has."))
-            .helped_by(format!("look at `phalanx describe node {node}`")),
+        false => Finding::new(format!("It should have terminated {late} ago, but {node} has not confirmed it."))
+            .helped_by(format!("run `phalanx describe node {node}`")),
     }
 }
 
@@ -145,7 +146,7 @@ fn failed(pod: &Value, facts: &Facts) -> Vec<Finding> {
     let (reason, message) = (str_at(pod, "/status/reason"), str_at(pod, "/status/message"));
     if !reason.is_empty() || !message.is_empty() {
         let why = if message.is_empty() { reason } else { message };
-        let finding = Finding::new(because("It has failed for good", why));
+        let finding = Finding::new(because("It has failed permanently", why));
         return vec![match reason {
             "Evicted" => finding.helped_by(eviction_help(message)),
             "DeadlineExceeded" => finding.helped_by("raise its activeDeadlineSeconds"),
@@ -154,24 +155,24 @@ fn failed(pod: &Value, facts: &Facts) -> Vec<Finding> {
     }
     let mut found = container::findings(pod, facts);
     if found.is_empty() {
-        found.push(Finding::new("It has failed for good."));
+        found.push(Finding::new("It has failed permanently."));
     }
     found
 }
 
-/// What would help a pod that had to go, by what its node said.
+/// Advice for an evicted pod, chosen by the node's message.
 fn eviction_help(message: &str) -> &'static str {
-    let less = "raise its limit of ephemeral-storage, or have it write less";
+    let less = "raise its ephemeral-storage limit, or write less data";
     let known = [
-        ("EmptyDir volume", "raise the sizeLimit of that volume, or have less written there"),
+        ("EmptyDir volume", "raise the sizeLimit of that volume, or write less data to it"),
         ("ephemeral storage limit", less),
         ("ephemeral local storage usage", less),
     ];
     let found = known.iter().find(|(mark, _)| message.contains(*mark));
-    found.map_or("have its containers request what they use, or free that on the node", |(_, help)| *help)
+    found.map_or("set container requests to match actual usage, or free that resource on the node", |(_, help)| *help)
 }
 
-/// Whether it must never run twice, as the controllers see it (`phalanx_pods::must_run_once`).
+/// Whether the pod must never run twice. Mirrors `phalanx_pods::must_run_once`.
 fn must_run_once(pod: &Value) -> bool {
     is_stateful(pod) || fencing(pod) != Fencing::Off
 }
@@ -180,12 +181,14 @@ fn lost_node(pod: &Value, facts: &Facts) -> Option<Finding> {
     let name = str_at(pod, "/spec/nodeName");
     if facts.knows_nodes && facts.node(name).is_none() {
         if must_run_once(pod) {
-            let stays = format!("There is no node {name}. The pod stays, for its machine may live on and run it.");
-            let delete = format!("`phalanx delete pod {} --force`, once nothing of it runs there", text::name(pod));
+            let stays =
+                format!("There is no node {name}. The pod is kept because the machine may still be running it.");
+            let delete =
+                format!("`phalanx delete pod {} --force`, once you are sure that it has stopped", text::name(pod));
             return Some(Finding::new(stays).helped_by(delete));
         }
-        let finding = Finding::new(format!("There is no node {name}: the pod is removed soon."));
-        // Who made it makes another.
+        let finding = Finding::new(format!("There is no node {name}: the pod will be deleted soon."));
+        // A controller recreates its pods, so only a bare pod needs advice.
         return Some(match meta::controller(pod) {
             None => finding.helped_by("create it again with another nodeName, or without one"),
             Some(_) => finding,
@@ -202,7 +205,7 @@ fn lost_node(pod: &Value, facts: &Facts) -> Option<Finding> {
     Some(finding.by(ready.map(written)))
 }
 
-/// What becomes of a pod whose node is silent, and what would move it sooner.
+/// Explains what happens to a pod on an unreachable node, and how to move it sooner.
 fn on_silent_node(pod: &Value, silent: &str, facts: &Facts) -> Finding {
     let node = str_at(pod, "/spec/nodeName");
     let stays = |what: &str| Finding::new(format!("{silent} {what}"));
@@ -211,77 +214,79 @@ fn on_silent_node(pod: &Value, silent: &str, facts: &Facts) -> Finding {
         return Finding::new(silent).helped_by(node::return_of(node, facts.node(node)));
     }
     if meta::annotation(pod, meta::DISPLACED).is_some() {
-        return stays("It may still run there, so it stays, and an extra replica stands in for it.");
+        return stays("It may still be running there, so it is kept and an extra replica runs in its place.");
     }
     match fencing(pod) {
-        Fencing::Off if is_stateful(pod) => {
-            stays("It may still run there, so it is not started elsewhere.").helped_by(format!(
-                "{}. With the annotation {}: \"10s\" in its template, later pods move by themselves",
+        Fencing::Off if is_stateful(pod) => stays("It may still be running there, so it is not started elsewhere.")
+            .helped_by(format!(
+                "{}. With the annotation {}: \"10s\" in its template, future pods fail over automatically",
                 node::proof_of_death(node),
                 meta::EXCLUSIVE
-            ))
-        }
+            )),
         Fencing::Off => {
-            stays("It may still run there, so it stays until it is evicted, by default after five minutes.")
+            stays("It may still be running there, so it is kept until it is evicted, by default after five minutes.")
                 .helped_by(node::proof_of_death(node))
         }
-        _ => stays("It is fenced: it is replaced when its lease and its tolerations have ended."),
+        _ => stays("It is fenced: it will be replaced when its lease and tolerations expire."),
     }
 }
 
-/// Its node gives it no more than it has.
+/// Returns a finding if an in-place resize is pending.
 fn resize(pod: &Value) -> Option<Finding> {
     let pending = condition(pod, "PodResizePending")?;
-    let why = because("It runs with what it had before", str_at(pending, "/message"));
+    let why = because("Its resize is pending", str_at(pending, "/message"));
     let finding = Finding::new(why).by([written(pending)]);
     Some(match str_at(pending, "/reason") {
-        "Infeasible" => finding.helped_by("ask for less, or replace the pod, so that it may go to another node"),
-        _ => finding.helped_by("free that on its node"),
+        "Infeasible" => finding.helped_by("request less, or recreate the pod so that it can move to another node"),
+        _ => finding.helped_by("free that resource on its node"),
     })
 }
 
-/// It has a node, and no container says what it lacks: volumes, a network, a condition of somebody else's.
+/// The finding for a scheduled pod whose containers report no problem. The cause is a volume, the network or a
+/// readiness gate.
 fn begins(pod: &Value, facts: &Facts) -> Finding {
     let gates = list_at(pod, "/spec/readinessGates").iter().map(|gate| str_at(gate, "/conditionType"));
     let missing: Vec<&str> = gates.filter(|kind| condition(pod, kind).is_none()).collect();
     if condition(pod, "ContainersReady").is_some() && !missing.is_empty() {
         return Finding::new(format!(
-            "Its containers are ready, and it waits for the condition {}.",
+            "Its containers are ready, but it is waiting for the condition {}.",
             missing.join(", ")
         ))
-        .helped_by("see that whoever its readiness gates name runs");
+        .helped_by("check that the controllers for its readiness gates are running");
     }
     let node = str_at(pod, "/spec/nodeName");
-    // Why it had no node before is over.
+    // Scheduling failures no longer apply.
     let counts = |event: &&Value| event["type"] == "Warning" && event["reason"] != "FailedScheduling";
     let last = facts.events_of(pod).filter(counts).last();
     match last {
         Some(event) => {
             let message = str_at(event, "/message");
             let (reasons, advice) = match message.split_once(placement::ADVICE) {
-                // Without a kubelet's words before them.
+                // Drop the kubelet-style prefix.
                 Some((reasons, advice)) => (reasons.split_once(" : ").map_or(reasons, |(_, own)| own), advice),
                 None => (message, ""),
             };
-            let why = because(&format!("It cannot begin on {node}"), reasons);
+            let why = because(&format!("It cannot start on {node}"), reasons);
             let finding = Finding::new(why).by([events::told(event, facts.now)]);
             match str_at(event, "/reason") {
                 _ if !advice.is_empty() => finding.helped_by(advice),
                 "FailedMount" if message.ends_with("but is specified in volumeMounts") => {
-                    finding.helped_by("name it in volumeDevices, or claim a volume with the volumeMode Filesystem")
+                    finding.helped_by("list it in volumeDevices, or claim a volume with the volumeMode Filesystem")
                 }
                 "FailedMount" if message.ends_with("but is specified in volumeDevices") => {
-                    finding.helped_by("name it in volumeMounts, or claim a volume with the volumeMode Block")
+                    finding.helped_by("list it in volumeMounts, or claim a volume with the volumeMode Block")
                 }
-                "FailedMount" => finding.helped_by("create what its volumes name, or see that their storage answers"),
+                "FailedMount" => finding.helped_by(
+                    "create the objects that its volumes reference, or check that their storage is reachable",
+                ),
                 _ => finding,
             }
         }
-        None => Finding::new(format!("It is just beginning on {node}.")),
+        None => Finding::new(format!("It is starting on {node}.")),
     }
 }
 
-/// It is well, and its node waits for it to go.
+/// Returns a finding if a PodDisruptionBudget keeps the pod on a cordoned node.
 pub fn held_on_node(pod: &Value, facts: &Facts) -> Option<Finding> {
     let name = str_at(pod, "/spec/nodeName");
     facts.node(name).filter(|node| node["spec"]["unschedulable"] == true)?;
@@ -291,9 +296,9 @@ pub fn held_on_node(pod: &Value, facts: &Facts) -> Option<Finding> {
     let there = if healthy == 1 { "there is 1".to_owned() } else { format!("there are {healthy}") };
     Some(
         Finding::new(format!(
-            "It cannot leave the cordoned node {name}: the PodDisruptionBudget {budget} wants {pods}, and {there}."
+            "It cannot be evicted from the cordoned node {name}: the PodDisruptionBudget {budget} requires {pods}, and {there}."
         ))
-        .helped_by(format!("add replicas, or lower what {budget} asks for")),
+        .helped_by(format!("add replicas, or relax the budget {budget}")),
     )
 }
 

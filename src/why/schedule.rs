@@ -1,4 +1,4 @@
-//! Why a CronJob starts no job, and when it does next.
+//! Explains why a CronJob starts no jobs, and when it starts the next one.
 //!
 //! Pure.
 
@@ -16,14 +16,14 @@ use crate::workload::suspended;
 
 pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     if object["spec"]["suspend"] == true {
-        return vec![suspended("It is suspended, and starts no jobs.", &named(object))];
+        return vec![suspended("It is suspended and starts no jobs.", &named(object))];
     }
     let (schedule, zone) = match times(object, jiff::tz::db()) {
         Ok(times) => times,
         Err(finding) => return vec![finding],
     };
     if schedule.next(facts.now, &zone).is_none() {
-        let never = format!("It starts no jobs: the time {:?} never comes.", str_at(object, "/spec/schedule"));
+        let never = format!("It starts no jobs: the schedule {:?} never matches.", str_at(object, "/spec/schedule"));
         return vec![Finding::new(never).helped_by("correct its schedule")];
     }
     let mut found = Vec::new();
@@ -35,16 +35,16 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     {
         let name = str_at(running, "/name");
         let finding = Finding::new(format!(
-            "Its next job waits until job/{name} has ended: two may not run at once (concurrencyPolicy Forbid)."
+            "Its next job waits until job/{name} has finished: concurrent jobs are not allowed (concurrencyPolicy Forbid)."
         ));
-        found.push(finding.helped_by(format!("see why job/{name} takes so long, or allow both")));
+        found.push(finding.helped_by(format!("check why job/{name} is taking so long, or allow concurrent jobs")));
     }
     found.extend(disk_space::finding(facts));
     found.extend(last_failure(object, facts));
     found
 }
 
-/// Whether the time of a job has come, and none runs.
+/// Whether a job is due and none is running.
 pub fn is_late(object: &Value, now: Timestamp) -> bool {
     let Ok((schedule, zone)) = times(object, jiff::tz::db()) else { return false };
     let last = parse_time(&object["status"]["lastScheduleTime"]);
@@ -53,14 +53,14 @@ pub fn is_late(object: &Value, now: Timestamp) -> bool {
     is_due && object["spec"]["suspend"] != true && list_at(object, "/status/active").is_empty()
 }
 
-/// When it starts its next job.
+/// A sentence that reports when the next job starts.
 pub fn well(object: &Value, now: Timestamp) -> Option<String> {
     let (schedule, zone) = times(object, jiff::tz::db()).ok()?;
     let next = schedule.next(now, &zone)?;
     Some(format!("Its next job starts in {}.", human_duration(next.as_second() - now.as_second())))
 }
 
-/// Its schedule, and in which zone that is meant: UTC, where none is named.
+/// Parses the schedule and its time zone, which defaults to UTC.
 fn times(object: &Value, zones: &TimeZoneDatabase) -> Result<(Schedule, TimeZone), Finding> {
     let starts_none = |why: String| {
         let finding = Finding::new(format!("It starts no jobs: {}", sentence(&why)));
@@ -70,20 +70,21 @@ fn times(object: &Value, zones: &TimeZoneDatabase) -> Result<(Schedule, TimeZone
         "" => TimeZone::UTC,
         name => time_zone(zones, name).map_err(|why| match why {
             ZoneError::Unknown => starts_none(format!("there is no time zone {name:?}")),
-            // Its server may stand elsewhere, and have it.
+            // The server may run on another machine that has the data.
             ZoneError::NoData => {
-                let what = "When it starts jobs cannot be told: this machine lacks the time zone data.";
-                Finding::new(what).helped_by("install the package tzdata, on servers too: without it they start none")
+                let what = "Its schedule cannot be evaluated: this machine has no time zone data.";
+                Finding::new(what)
+                    .helped_by("install the tzdata package here and on the servers, which need it to start these jobs")
             }
         })?,
     };
     let schedule = str_at(object, "/spec/schedule");
     let parsed = Schedule::parse(schedule);
-    let parsed = parsed.map_err(|why| starts_none(format!("its schedule {schedule:?} cannot be read: {why}")))?;
+    let parsed = parsed.map_err(|why| starts_none(format!("its schedule {schedule:?} is invalid: {why}")))?;
     Ok((parsed, zone))
 }
 
-/// The newest of its jobs has failed.
+/// Returns a finding if the newest job failed.
 fn last_failure(object: &Value, facts: &Facts) -> Option<Finding> {
     let uid = str_at(object, "/metadata/uid");
     let is_own = |job: &&Value| meta::controller(job).is_some_and(|owner| owner["uid"] == uid);
@@ -94,7 +95,7 @@ fn last_failure(object: &Value, facts: &Facts) -> Option<Finding> {
     let job = named(newest);
     Some(
         Finding::new(because(&format!("Its last job, {job}, has failed"), str_at(failed, "/message")))
-            .helped_by(format!("`phalanx why {job}` says more"))
+            .helped_by(format!("run `phalanx why {job}`"))
             .by([written(failed)]),
     )
 }
@@ -113,6 +114,9 @@ mod tests {
         };
         assert_eq!(says("Etc/UTC"), None);
         let said = says("Europe/Berlin").expect("it cannot tell");
-        assert!(said.contains("this machine lacks") && said.contains("tzdata") && !said.contains("timeZone"), "{said}");
+        assert!(
+            said.contains("this machine has no") && said.contains("tzdata") && !said.contains("timeZone"),
+            "{said}"
+        );
     }
 }

@@ -1,7 +1,7 @@
-//! Why a Service is not reached: it is called by a wrong name, nobody stands behind it, it names a wrong port, or a policy lets nobody in.
+//! Explains why a Service is unreachable: a misspelled name, no ready endpoints, a wrong port, or a NetworkPolicy.
 //!
-//! Pure. Policies are Kubernetes' NetworkPolicies: who is selected by any that is about incoming connections takes those alone that one of
-//! them allows.
+//! Pure. As in Kubernetes, a pod selected by any ingress NetworkPolicy accepts only connections that one of those
+//! policies allows.
 
 use phalanx_api::{LabelSelector, meta};
 use serde_json::Value;
@@ -10,10 +10,10 @@ use crate::events;
 use crate::facts::{Facts, Finding, is_ready};
 use crate::text::{self, because, int_at, list_at, listed, scalar, str_at};
 
-/// Of so many letters of a name somebody may get one wrong.
+/// Name suggestions tolerate one typo for this many letters.
 const LETTERS_PER_MISTAKE: usize = 3;
 
-/// Of a Service that there is not: which one may be meant. `None` where none is called like it.
+/// For a Service that does not exist, suggests one with the same or a similar name, if there is any.
 pub fn absent(facts: &Facts) -> Option<Finding> {
     let (name, namespace) = (text::name(&facts.object), text::namespace(&facts.object));
     let all = facts.others("Service").filter(|_| facts.object["kind"] == "Service")?;
@@ -21,19 +21,19 @@ pub fn absent(facts: &Facts) -> Option<Finding> {
     let same = all.iter().filter(|service| text::name(service) == name);
     let elsewhere: Vec<&str> = same.map(text::namespace).collect();
     if let Some(first) = elsewhere.first() {
-        let finding = Finding::new(format!("{missing}, but in {}.", listed(&elsewhere)));
-        return Some(finding.helped_by(format!("call it {name}.{first}, or create it in {namespace}")));
+        let finding = Finding::new(format!("{missing}, but there is one in {}.", listed(&elsewhere)));
+        return Some(finding.helped_by(format!("use the name {name}.{first}, or create it in {namespace}")));
     }
     let beside = all.iter().filter(|service| text::namespace(service) == namespace).map(text::name);
     let (mistakes, meant) = beside.map(|other| (mistakes(name, other), other)).min()?;
     let is_meant = mistakes * LETTERS_PER_MISTAKE <= name.chars().count().max(meant.chars().count());
-    is_meant.then(|| Finding::new(format!("{missing}.")).helped_by(format!("call it {meant}, or create it")))
+    is_meant.then(|| Finding::new(format!("{missing}.")).helped_by(format!("use the name {meant}, or create it")))
 }
 
-/// How many letters are to be changed, added, taken away or swapped with the next to make one text of the other.
+/// The edit distance between two strings, counting substitutions, insertions, deletions and adjacent transpositions.
 fn mistakes(one: &str, other: &str) -> usize {
     let other: Vec<char> = other.chars().collect();
-    // The answer for the letters of `one` so far and each beginning of `other`, and the same a letter earlier.
+    // The distances from the current prefix of `one` to each prefix of `other`, and the same for the previous prefix.
     let mut row: Vec<usize> = (0..=other.len()).collect();
     let (mut row_before, mut letter_before) = (Vec::<usize>::new(), None);
     for (at, letter) in one.chars().enumerate() {
@@ -61,11 +61,11 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     if selector.is_empty() {
         found.extend(unselected(facts));
     } else if facts.pods.is_empty() {
-        let finding = Finding::new(format!("It leads nowhere: no pod has the labels {selector}."));
-        found.push(finding.helped_by("correct its selector, or the labels of the pods"));
+        let finding = Finding::new(format!("It has no ready endpoints: no pod has the labels {selector}."));
+        found.push(finding.helped_by("correct its selector or the pod labels"));
     } else {
         found.extend(unready(object, facts));
-        // Whoever asks for one without an address of its own goes to the pods, and to any port.
+        // Clients of a headless Service connect directly to the pods, on any port.
         let is_headless = object["spec"]["clusterIP"] == "None";
         for port in list_at(object, "/spec/ports").iter().filter(|_| !is_headless) {
             found.extend(misnamed(port, facts).or_else(|| closed(port, facts)));
@@ -75,7 +75,7 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     found
 }
 
-/// Whom it is for, where policies say so.
+/// A sentence that names the NetworkPolicies restricting access, if there are any.
 pub fn well(facts: &Facts) -> Option<String> {
     let policies = isolating(facts);
     let lets_all =
@@ -83,16 +83,16 @@ pub fn well(facts: &Facts) -> Option<String> {
     if policies.is_empty() || policies.iter().any(lets_all) {
         return None;
     }
-    Some(format!("Only those reach it whom {} in.", letting(&policies)))
+    Some(format!("It accepts only connections that {}.", letting(&policies)))
 }
 
-/// It has no selector, and nobody has written down who stands behind it.
+/// Returns a finding if a Service without a selector has no endpoints.
 fn unselected(facts: &Facts) -> Option<Finding> {
     let slices = facts.others("EndpointSlice")?;
     let is_empty = slices.iter().all(|slice| list_at(slice, "/endpoints").is_empty());
     is_empty.then(|| {
-        Finding::new("It leads nowhere: it selects no pods, and no EndpointSlice says who else is behind it.")
-            .helped_by("give it a selector, or write an EndpointSlice for it")
+        Finding::new("It has no ready endpoints: it has no selector, and no EndpointSlice lists any.")
+            .helped_by("add a selector, or create an EndpointSlice for it")
     })
 }
 
@@ -101,12 +101,12 @@ fn unready(object: &Value, facts: &Facts) -> Option<Finding> {
         return None;
     }
     Some(Finding::new(match facts.pods.len() {
-        1 => "It leads nowhere: its only pod is not ready.".to_owned(),
-        pods => format!("It leads nowhere: none of its {pods} pods is ready."),
+        1 => "It has no ready endpoints: its only pod is not ready.".to_owned(),
+        pods => format!("It has no ready endpoints: none of its {pods} pods is ready."),
     }))
 }
 
-/// The ports that the containers of a pod name.
+/// The ports that a pod's containers declare.
 fn ports_of(pod: &Value) -> impl Iterator<Item = &Value> {
     let stays = list_at(pod, "/spec/initContainers").iter().filter(|container| container["restartPolicy"] == "Always");
     list_at(pod, "/spec/containers").iter().chain(stays).flat_map(|container| list_at(container, "/ports"))
@@ -116,20 +116,20 @@ fn protocol(port: &Value) -> &str {
     Some(str_at(port, "/protocol")).filter(|protocol| !protocol.is_empty()).unwrap_or("TCP")
 }
 
-/// Where a port of the Service leads to, by number or by name.
+/// The target of a Service port, as a number or a name.
 fn target(port: &Value) -> &Value {
     let target = &port["targetPort"];
     if target.is_null() { &port["port"] } else { target }
 }
 
-/// The number of that port in a pod.
+/// Resolves the target of a Service port to a number in one pod.
 fn number_in(pod: &Value, port: &Value) -> Option<i64> {
     let target = target(port);
     let mut named = ports_of(pod).filter(|own| own["name"] == *target && protocol(own) == protocol(port));
     target.as_i64().or_else(|| named.next()?["containerPort"].as_i64())
 }
 
-/// It leads to a port that no container has.
+/// Returns a finding if no container declares the target port.
 fn misnamed(port: &Value, facts: &Facts) -> Option<Finding> {
     let target = target(port);
     let mut known: Vec<String> = facts
@@ -148,26 +148,26 @@ fn misnamed(port: &Value, facts: &Facts) -> Option<Finding> {
     }
     let is_number = target.parse::<u16>().is_ok();
     Some(match (is_number, known.is_empty()) {
-        // Containers need not name the ports on which they listen.
+        // Containers do not have to declare the ports that they listen on.
         (true, true) => return None,
         (true, false) => Finding::new(format!(
-            "Its port {port} leads to port {target} of its pods, which name only {}: unless they listen there, too, nobody answers.",
+            "Its port {port} targets port {target} of its pods, which declare only {}: connections fail unless they also listen on the target port.",
             listed(&known)
         ))
         .helped_by("correct its targetPort"),
         (false, _) => {
             let finding = Finding::new(format!(
-                "Its port {port} leads nowhere: no container of its pods has a port with the name {target}."
+                "Its port {port} does not work: no container of its pods has a port named {target}."
             ));
             match known.is_empty() {
-                true => finding.helped_by("give its targetPort as a number, or name the ports of the containers"),
+                true => finding.helped_by("set targetPort to a number, or name the container ports"),
                 false => finding.helped_by(format!("correct its targetPort; the containers have {}", listed(&known))),
             }
         }
     })
 }
 
-/// Policies that say who may connect to the pods. None, where nobody may see them.
+/// The ingress policies that select any of the pods. Empty if the user may not read policies.
 fn isolating(facts: &Facts) -> Vec<&Value> {
     let all = facts.others("NetworkPolicy").unwrap_or_default().iter();
     all.filter(|policy| facts.pods.iter().any(|pod| isolates(policy, pod))).collect()
@@ -180,7 +180,7 @@ fn isolates(policy: &Value, pod: &Value) -> bool {
         && LabelSelector::from_object(&policy["spec"]["podSelector"]).is_ok_and(|of| of.matches(meta::labels(pod)))
 }
 
-/// No policy allows anybody to connect to a port, in any of its pods.
+/// Returns a finding if NetworkPolicies block all connections to the port in every pod.
 fn closed(port: &Value, facts: &Facts) -> Option<Finding> {
     let policies = isolating(facts);
     let is_closed = |pod: &Value| {
@@ -194,17 +194,17 @@ fn closed(port: &Value, facts: &Facts) -> Option<Finding> {
     }
     let port = int_at(port, "/port");
     Some(
-        Finding::new(format!("No pod may connect to its port {port}: {} nobody in there.", letting(&policies)))
-            .helped_by("allow it in a NetworkPolicy for these pods"),
+        Finding::new(format!("No pod can connect to its port {port}: {} no traffic to it.", letting(&policies)))
+            .helped_by("allow the port in a NetworkPolicy for these pods"),
     )
 }
 
-/// `the NetworkPolicy db lets`, to be read on.
+/// The start of a clause, such as `the NetworkPolicy db allows`.
 fn letting(policies: &[&Value]) -> String {
     let names: Vec<&str> = policies.iter().map(|policy| text::name(policy)).collect();
     match names.as_slice() {
-        [one] => format!("the NetworkPolicy {one} lets"),
-        all => format!("the NetworkPolicies {} let", listed(all)),
+        [one] => format!("the NetworkPolicy {one} allows"),
+        all => format!("the NetworkPolicies {} allow", listed(all)),
     }
 }
 
@@ -215,7 +215,7 @@ fn allows(policy: &Value, pod: &Value, number: i64, of: &str) -> bool {
     })
 }
 
-/// Whether a port of a rule is this one.
+/// Whether a port in a policy rule matches this port number and protocol.
 fn is_meant(port: &Value, pod: &Value, number: i64, of: &str) -> bool {
     let first = &port["port"];
     protocol(port) == of
@@ -226,13 +226,13 @@ fn is_meant(port: &Value, pod: &Value, number: i64, of: &str) -> bool {
         }
 }
 
-/// It has no address for those outside yet.
+/// Returns a finding if the Service has no external address yet.
 fn outside(object: &Value, facts: &Facts) -> Option<Finding> {
     if object["spec"]["type"] != "LoadBalancer" || !list_at(object, "/status/loadBalancer/ingress").is_empty() {
         return None;
     }
     let said = facts.events_of(object).filter(|event| event["type"] == "Warning").last();
     let why = said.map_or("", |event| str_at(event, "/message"));
-    let finding = Finding::new(because("It has no address from outside yet", why));
+    let finding = Finding::new(because("It has no external address yet", why));
     Some(finding.by(said.map(|event| events::told(event, facts.now))))
 }

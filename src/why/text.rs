@@ -1,36 +1,36 @@
-//! Fields of objects, and values as people and queries read them.
+//! Helpers that read fields of JSON objects, and format values as text and query strings.
 //!
-//! Pure. The commands read objects by it, too.
+//! Pure. The CLI uses them too.
 
 use jiff::Timestamp;
 pub use phalanx_api::meta::{name, namespace};
 use phalanx_sys::percent;
 use serde_json::Value;
 
-/// What kubectl prints for what is not set.
+/// What kubectl prints for an unset value.
 pub const NONE: &str = "<none>";
 
-/// An RFC 3339 time.
+/// Parses an RFC 3339 timestamp.
 pub fn parse_time(time: &Value) -> Option<Timestamp> {
     time.as_str()?.parse().ok()
 }
 
-/// A text field, or `""`.
+/// The string at a JSON pointer, or `""`.
 pub fn str_at<'a>(value: &'a Value, pointer: &str) -> &'a str {
     value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// A number field, or 0.
+/// The integer at a JSON pointer, or 0.
 pub fn int_at(value: &Value, pointer: &str) -> i64 {
     value.pointer(pointer).and_then(Value::as_i64).unwrap_or_default()
 }
 
-/// The elements of a list field; none if it is not there.
+/// The array at a JSON pointer, or an empty slice.
 pub fn list_at<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
     value.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
-/// A scalar without quotes; anything else as JSON.
+/// Formats a string without quotes, null as `<none>`, and any other value as JSON.
 pub fn scalar(value: &Value) -> String {
     match value {
         Value::Null => NONE.into(),
@@ -39,7 +39,7 @@ pub fn scalar(value: &Value) -> String {
     }
 }
 
-/// Each entry of a map of texts, sorted.
+/// Formats each map entry as key, `between` and value, in sorted order.
 pub fn pairs(map: &Value, between: &str) -> Vec<String> {
     let Some(map) = map.as_object() else { return Vec::new() };
     let mut pairs: Vec<String> = map.iter().map(|(k, v)| format!("{k}{between}{}", scalar(v))).collect();
@@ -47,7 +47,8 @@ pub fn pairs(map: &Value, between: &str) -> Vec<String> {
     pairs
 }
 
-/// A `metav1.LabelSelector`, or the plain map of older kinds, as a parameter. `None` when there is none.
+/// Formats a `metav1.LabelSelector`, or the plain label map of older kinds, as a selector string. Returns `None` if the
+/// selector is absent or empty.
 pub fn selector_text(selector: &Value) -> Option<String> {
     let map = selector.as_object()?;
     if !map.contains_key("matchLabels") && !map.contains_key("matchExpressions") {
@@ -67,20 +68,20 @@ pub fn selector_text(selector: &Value) -> Option<String> {
     Some(parts.join(",")).filter(|s| !s.is_empty())
 }
 
-/// A query string with its question mark; empty values are left out.
+/// Builds a query string, including the leading `?`. Empty values are omitted.
 pub fn query(parameters: &[(&str, &str)]) -> String {
     let set: Vec<String> =
         parameters.iter().filter(|(_, v)| !v.is_empty()).map(|(k, v)| format!("{k}={}", percent::encode(v))).collect();
     if set.is_empty() { String::new() } else { format!("?{}", set.join("&")) }
 }
 
-/// The text of others in one line. Where it ends with a colon, nothing came behind that, and it goes too.
+/// Collapses a message into one line and removes a trailing colon.
 pub fn one_line(text: &str) -> String {
     let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
     line.trim_end_matches([':', ' ']).to_owned()
 }
 
-/// The same as a sentence; empty where they said nothing.
+/// Like [`one_line`], but adds a final period if needed. An empty message stays empty.
 pub fn sentence(text: &str) -> String {
     let mut line = one_line(text);
     if !line.is_empty() && !line.ends_with(['.', '!', '?']) {
@@ -89,13 +90,13 @@ pub fn sentence(text: &str) -> String {
     line
 }
 
-/// `It cannot start: no room.`, or `It cannot start.` where others have not said why.
+/// Joins a statement and its cause: `It cannot start: no room.`, or `It cannot start.` if `why` is empty.
 pub fn because(what: &str, why: &str) -> String {
     let why = sentence(why);
     if why.is_empty() { format!("{what}.") } else { format!("{what}: {why}") }
 }
 
-/// `a`, `a and b`, `a, b and c`.
+/// Formats a list as `a`, `a and b`, or `a, b and c`.
 pub fn listed<S: AsRef<str>>(all: &[S]) -> String {
     match all {
         [] => String::new(),
@@ -107,7 +108,7 @@ pub fn listed<S: AsRef<str>>(all: &[S]) -> String {
     }
 }
 
-/// `1 pod`, `2 pods`.
+/// Formats a count with its noun: `1 pod`, `2 pods`.
 pub fn counted(count: impl TryInto<usize>, what: &str) -> String {
     let count = count.try_into().unwrap_or(0);
     if count == 1 { format!("1 {what}") } else { format!("{count} {what}s") }

@@ -1,6 +1,6 @@
-//! Whether the webhooks of a configuration can be asked.
+//! Checks whether the webhooks of a configuration are reachable.
 //!
-//! Pure. Of those that are reached by a URL nothing is known here.
+//! Pure. Webhooks configured with a URL are not checked.
 
 use serde_json::Value;
 
@@ -23,20 +23,20 @@ fn finding(hook: &Value, facts: &Facts) -> Option<Finding> {
     } else if slices?.iter().any(|slice| serves(slice, within, service)) {
         return None;
     } else {
-        format!("nobody stands behind the Service {within}/{service}")
+        format!("there are no ready endpoints for the Service {within}/{service}")
     };
     let follows = match str_at(hook, "/failurePolicy") {
-        "Ignore" => "What it is for goes on without it.",
-        _ => "What it is for is refused.",
+        "Ignore" => "Matching requests are admitted without it.",
+        _ => "Matching requests are rejected.",
     };
     let hook = str_at(hook, "/name");
     Some(
-        Finding::new(format!("Nobody answers its webhook {hook}: {why}. {follows}"))
-            .helped_by("start who is to answer it, or delete this configuration"),
+        Finding::new(format!("The API server cannot reach its webhook {hook}: {why}. {follows}"))
+            .helped_by("start the webhook server, or delete this configuration"),
     )
 }
 
-/// Whether somebody is ready behind the Service, as this slice has it.
+/// Whether the EndpointSlice belongs to the Service and has a ready endpoint.
 pub fn serves(slice: &Value, within: &str, service: &str) -> bool {
     namespace(slice) == within
         && slice["metadata"]["labels"][SERVICE_NAME] == service

@@ -162,57 +162,60 @@ spec: {maxReplicas: 3, scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, n
 const SENTENCES: [(&str, &str); 26] = [
     (
         "/api/v1/namespaces/default/pods/big",
-        "None of the 2 nodes can take it: 2 lack free cpu. What would help: add a node",
+        "None of the 2 nodes can run it: 2 lack free cpu. What would help: add a node",
     ),
-    ("/api/v1/namespaces/default/pods/crash", "Container c ended with exit code 1."),
-    ("/api/v1/namespaces/default/pods/crash", "It said last: \"no database\"."),
+    ("/api/v1/namespaces/default/pods/crash", "Container c exited with code 1."),
+    ("/api/v1/namespaces/default/pods/crash", "Last log output: \"no database\"."),
     ("/api/v1/namespaces/default/pods/unknown", "Container c cannot start: "),
-    ("/api/v1/namespaces/default/pods/silent", "Container c was ended since a probe failed: Liveness probe failed: "),
-    ("/api/v1/namespaces/default/pods/unready", "Container c runs and is not ready: Readiness probe failed: "),
-    ("/api/v1/namespaces/default/services/unready", "It leads nowhere: its only pod is not ready."),
+    (
+        "/api/v1/namespaces/default/pods/silent",
+        "Container c was stopped because a probe failed: Liveness probe failed: ",
+    ),
+    ("/api/v1/namespaces/default/pods/unready", "Container c is running but not ready: Readiness probe failed: "),
+    ("/api/v1/namespaces/default/services/unready", "It has no ready endpoints: its only pod is not ready."),
     (
         "/api/v1/namespaces/default/services/misnumbered",
-        "Its port 80 leads to port 80 of its pods, which name only 8080:",
+        "Its port 80 targets port 80 of its pods, which declare only 8080:",
     ),
-    ("/api/v1/namespaces/default/services/nobody", "It leads nowhere: no pod has the labels app=wbe."),
-    ("/api/v1/namespaces/default/services/misnamed", "no container of its pods has a port with the name http."),
+    ("/api/v1/namespaces/default/services/nobody", "It has no ready endpoints: no pod has the labels app=wbe."),
+    ("/api/v1/namespaces/default/services/misnamed", "no container of its pods has a port named http."),
     (
         "/api/v1/namespaces/default/services/closed",
-        "No pod may connect to its port 80: the NetworkPolicy deny lets nobody in there.",
+        "No pod can connect to its port 80: the NetworkPolicy deny allows no traffic to it.",
     ),
     (
         "/api/v1/namespaces/default/services/closd",
-        "There is no Service closd in the namespace default. What would help: call it closed",
+        "There is no Service closd in the namespace default. What would help: use the name closed",
     ),
-    ("/apis/apps/v1/namespaces/default/daemonsets/gpus", "It runs nowhere: no node has the labels gpu=yes."),
+    ("/apis/apps/v1/namespaces/default/daemonsets/gpus", "It has no pods: no node has the labels gpu=yes."),
     ("/apis/apps/v1/namespaces/default/deployments/guarded", "failed calling webhook \"guard.example.org\""),
     (
         "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations/guard",
-        "Nobody answers its webhook guard.example.org: there is no Service default/guard.",
+        "The API server cannot reach its webhook guard.example.org: there is no Service default/guard.",
     ),
     (
         "/apis/apps/v1/namespaces/small/deployments/full",
         "What would help: raise the ResourceQuota none, or request less.",
     ),
-    ("/api/v1/namespaces/small/resourcequotas/none", "It is full (0 of 0 pods): what needs more is refused."),
+    ("/api/v1/namespaces/small/resourcequotas/none", "It is exhausted (0 of 0 pods): requests for more are rejected."),
     ("/api/v1/namespaces/default/persistentvolumeclaims/data", "It has no volume yet: there is no StorageClass fast."),
     ("/api/v1/namespaces/default/persistentvolumeclaims/left", "Its volume is on n9, which is not in the cluster."),
     (
         "/apis/batch/v1/namespaces/default/jobs/import",
-        "It has failed for good: its pods have failed more often than its backoffLimit of 0 allows.",
+        "It has failed permanently: its pods have failed more often than its backoffLimit of 0 allows.",
     ),
-    ("/apis/batch/v1/namespaces/default/cronjobs/nightly", "It is suspended, and starts no jobs."),
+    ("/apis/batch/v1/namespaces/default/cronjobs/nightly", "It is suspended and starts no jobs."),
     (
         "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers/web",
         "It cannot scale deployment/absent: deployments.apps \"absent\" not found.",
     ),
+    ("/api/v1/namespaces/default/configmaps/kept", "Its deletion is pending: x.org/keep is still among its finalizers"),
+    ("/api/v1/namespaces/held", "What would help: check that the controllers for these finalizers are running"),
+    ("/apis/apps/v1/namespaces/default/deployments/late", "Its rollout has stalled: "),
     (
-        "/api/v1/namespaces/default/configmaps/kept",
-        "It is to be deleted, and waits: x.org/keep is still among its finalizers",
+        "/api/v1/namespaces/small/services/closed",
+        "There is no Service closed in the namespace small, but there is one in default.",
     ),
-    ("/api/v1/namespaces/held", "What would help: see that whoever looks after these finalizers runs"),
-    ("/apis/apps/v1/namespaces/default/deployments/late", "Its rollout stands still: "),
-    ("/api/v1/namespaces/small/services/closed", "There is no Service closed in the namespace small, but in default."),
 ];
 
 /// Asks until this is said.
@@ -255,7 +258,7 @@ async fn each_trouble_that_is_made_on_purpose_is_explained() {
     cluster.wait_for::<Job>(None, "forever", works, WITHIN).await.expect("running");
     cluster.kill_node("n2").await.expect("killed");
     says(&client, "/api/v1/nodes/n2", "It is lost: Node stopped renewing its lease.").await;
-    let moved = "It does not exist any more. Pod mover on node n2 was given up, for the node was lost.";
+    let moved = "It no longer exists. Pod mover on node n2 was given up, for the node was lost.";
     says(&client, "/api/v1/namespaces/default/pods/mover", moved).await;
     // Its pods stay until they are counted.
     let lost = "on node n2 was given up, for the node was lost";
@@ -263,7 +266,7 @@ async fn each_trouble_that_is_made_on_purpose_is_explained() {
 
     let nodes: Api<Node> = Api::all(client.clone());
     nodes.cordon("n1").await.expect("cordoned");
-    let held = "It cannot leave the cordoned node n1: the PodDisruptionBudget web wants 1 healthy pod, and there is 1.";
+    let held = "It cannot be evicted from the cordoned node n1: the PodDisruptionBudget web requires 1 healthy pod, and there is 1.";
     says(&client, "/api/v1/nodes/n1", held).await;
     cluster.shutdown().await.expect("shut down");
 }

@@ -84,7 +84,7 @@ async fn who_asks_why_pods_are_missing_hears_that_the_servers_have_no_room() {
     let created = client.post(sets, &set).await;
     assert_eq!(created.code, 201, "{}", created.text);
     let told = client.get(&format!("/phalanx/v1/why{sets}/db")).await;
-    assert!(told.text.contains("It gets no new pods: the disks of the servers take nothing new."), "{}", told.text);
+    assert!(told.text.contains("It cannot create new pods: the servers' disks are full."), "{}", told.text);
     server.end().await;
 }
 

@@ -1,4 +1,4 @@
-//! What is said of workloads, namespaces, claims and services.
+//! Findings for workloads, namespaces, claims and services.
 
 use phalanx_api::lifecycle::{PVC_PROTECTION, VAC_PROTECTION};
 use serde_json::json;
@@ -22,7 +22,7 @@ fn a_refusal_of_pods_is_told_by_condition_or_event_until_one_is_made() {
         "kind": "Deployment", "metadata": {"name": "web"}, "spec": {"replicas": 3}, "status": {"conditions": [condition]},
     });
     let told = said(&of(deployment));
-    assert!(told.starts_with("deployment/web: Its pods are refused: pods \"web-1\" is forbidden"), "{told}");
+    assert!(told.starts_with("deployment/web: Its pods are rejected: pods \"web-1\" is forbidden"), "{told}");
     assert!(told.ends_with("What would help: raise the ResourceQuota small, or request less."), "{told}");
 
     let job = || json!({"kind": "Job", "metadata": {"name": "j"}, "spec": {}});
@@ -32,7 +32,7 @@ fn a_refusal_of_pods_is_told_by_condition_or_event_until_one_is_made() {
     let told = said(&Facts { events: vec![refused.clone()], ..of(job()) });
     assert_eq!(
         told,
-        "job/j: Its pods are refused: serviceaccount \"robot\" not found. What would help: create that ServiceAccount."
+        "job/j: Its pods are rejected: serviceaccount \"robot\" not found. What would help: create that ServiceAccount."
     );
     assert_eq!(said(&Facts { events: vec![refused, made], ..of(job()) }), "");
 }
@@ -54,7 +54,7 @@ fn a_quota_that_refused_pods_and_has_room_now_stands_in_nobodys_way() {
     for now in [quota("1", "0"), quota("2", "1"), Vec::new()] {
         assert_eq!(
             told(now),
-            "deployment/web: Its pods were refused since the ResourceQuota few was full. There is room now, and they are tried again."
+            "deployment/web: Its pods were rejected because the ResourceQuota few was full. The quota has capacity now, and creation will be retried."
         );
     }
 }
@@ -73,9 +73,7 @@ fn pods_that_lack_the_same_are_told_at_once() {
     let told = explain(&Facts { pods: vec![pod("a"), pod("b")], ..of(deployment) });
     assert_eq!(told.len(), 1);
     assert_eq!(told[0].objects, ["pod/a", "pod/b"]);
-    assert!(
-        told[0].line().starts_with("2 objects, such as pod/a: Container c cannot have its image i: no such image.")
-    );
+    assert!(told[0].line().starts_with("2 objects, such as pod/a: Container c cannot get its image i: no such image."));
 }
 
 #[test]
@@ -92,12 +90,12 @@ fn a_pod_that_failed_and_was_replaced_stands_in_nobodys_way() {
     let web = |pods: Vec<Value>| Facts { pods, ..of(json!({"kind": "Deployment", "metadata": {"name": "web"}})) };
     let replaced = web(vec![pod("a", "ReplicaSet", 1, "Failed"), pod("b", "ReplicaSet", 2, "Running")]);
     assert_eq!(said(&replaced), "");
-    assert_eq!(well(&replaced), "Nothing stands in its way; its pod is well.");
+    assert_eq!(well(&replaced), "No problems found; its pod is healthy.");
 
     let newest = web(vec![pod("a", "ReplicaSet", 2, "Failed"), pod("b", "ReplicaSet", 1, "Running")]);
-    assert!(said(&newest).starts_with("pod/a: It has failed for good"), "{}", said(&newest));
+    assert!(said(&newest).starts_with("pod/a: It has failed permanently"), "{}", said(&newest));
     let counted = web(vec![pod("a", "Job", 1, "Failed"), pod("b", "Job", 2, "Running")]);
-    assert!(said(&counted).starts_with("pod/a: It has failed for good"), "{}", said(&counted));
+    assert!(said(&counted).starts_with("pod/a: It has failed permanently"), "{}", said(&counted));
 }
 
 #[test]
@@ -113,9 +111,12 @@ fn after_a_rollout_the_pods_that_are_ending_stand_in_nobodys_way() {
         ..of(json!({"kind": "Deployment", "metadata": {"name": "web"}, "spec": {"replicas": replicas}}))
     };
     let over = after(1, "2026-01-01T12:00:30Z");
-    assert_eq!((said(&over), well(&over)), (String::new(), "Nothing stands in its way; its pod is well.".to_owned()));
-    assert_eq!(said(&after(2, "2026-01-01T12:00:30Z")), "pod/old: It is ending, and has 30s left to do so.");
-    assert!(said(&after(1, "2026-01-01T11:59:00Z")).starts_with("pod/old: It should have ended 60s ago"));
+    assert_eq!((said(&over), well(&over)), (String::new(), "No problems found; its pod is healthy.".to_owned()));
+    assert_eq!(
+        said(&after(2, "2026-01-01T12:00:30Z")),
+        "pod/old: It is terminating, with 30s of its grace period left."
+    );
+    assert!(said(&after(1, "2026-01-01T11:59:00Z")).starts_with("pod/old: It should have terminated 60s ago"));
 }
 
 #[test]
@@ -131,18 +132,18 @@ fn what_cannot_end_says_who_holds_it() {
     let claim = Facts { pods: vec![user], ..of(gone("PersistentVolumeClaim", PVC_PROTECTION)) };
     assert_eq!(
         said(&claim),
-        "persistentvolumeclaim/x: It is to be deleted, and waits: pod/p uses it. What would help: delete these pods."
+        "persistentvolumeclaim/x: Its deletion is pending: pod/p uses it. What would help: delete these pods."
     );
     assert!(said(&of(gone("ConfigMap", "x.org/keep"))).contains("x.org/keep is still among its finalizers."));
     let class = said(&of(gone("VolumeAttributesClass", VAC_PROTECTION)));
-    assert!(class.contains("waits: claims or volumes still name it."), "{class}");
+    assert!(class.contains("pending: claims or volumes still reference it."), "{class}");
 
     let mut namespace = gone("Namespace", "kubernetes");
     let message = "Some content in the namespace has finalizers remaining: x.org/keep in 1 resource instances";
     namespace["status"]["conditions"] =
         json!([{"type": "NamespaceFinalizersRemaining", "status": "True", "message": message}]);
     let told = said(&of(namespace));
-    assert!(told.contains(message) && told.contains("take them off"), "{told}");
+    assert!(told.contains(message) && told.contains("remove the finalizers"), "{told}");
 }
 
 #[test]
@@ -176,13 +177,13 @@ fn a_range_of_addresses_waits_for_its_services_and_not_for_an_editor() {
     let metadata = json!({"name": "more", "deletionTimestamp": "2026-01-01T00:00:00Z",
         "finalizers": ["networking.k8s.io/service-cidr-finalizer"]});
     let told = said(&of(json!({"kind": "ServiceCIDR", "metadata": metadata})));
-    assert!(told.contains("services still have addresses of it") && !told.contains("phalanx edit"), "{told}");
+    assert!(told.contains("Services still use addresses") && !told.contains("phalanx edit"), "{told}");
 }
 
 #[test]
 fn where_nothing_stands_in_the_way_that_is_said() {
     let map = of(json!({"kind": "ConfigMap", "metadata": {"name": "m"}}));
-    assert_eq!((said(&map), well(&map)), (String::new(), "Nothing is known to stand in its way.".to_owned()));
+    assert_eq!((said(&map), well(&map)), (String::new(), "No known problems.".to_owned()));
     let ended = of(json!({"kind": "Pod", "metadata": {"name": "p"}, "status": {"phase": "Succeeded"}}));
-    assert_eq!((said(&ended), well(&ended)), (String::new(), "It has done its work, and ended.".to_owned()));
+    assert_eq!((said(&ended), well(&ended)), (String::new(), "It has completed.".to_owned()));
 }

@@ -1,4 +1,4 @@
-//! Each trouble of a pod, as its status and events tell it, and what is made of them.
+//! Findings for each pod problem, given the pod's status and events.
 
 use serde_json::json;
 
@@ -87,19 +87,19 @@ fn each_trouble_is_a_sentence_with_what_would_help() {
     let mounted =
         event("FailedUnMount", "CSI driver d: busy; if that driver is gone for good, delete the pod with --force");
     for (object, events, obstacle, help) in [
-        (ended, vec![mounted], "waits for drivers: CSI driver d: busy", "with --force."),
+        (ended, vec![mounted], "waiting for volume drivers: CSI driver d: busy", "with --force."),
         (
             unplaced("0/2 nodes are available: 2 Insufficient cpu. What would help: free 1 of cpu on n1."),
             vec![],
-            "p: None of the 2 nodes can take it: 2 lack free cpu. What",
+            "p: None of the 2 nodes can run it: 2 lack free cpu. What",
             "help: free 1 of cpu on n1.",
         ),
-        (gated, vec![], "x.org/later holds it back", "removes them"),
+        (gated, vec![], "it is gated by x.org/later", "must remove them"),
         (
             waiting("ImagePullBackOff", "not found"),
             vec![],
-            "cannot have its image web:1: not found.",
-            "correct its name or tag.",
+            "cannot get its image web:1: not found.",
+            "correct the image name or tag.",
         ),
         (
             waiting(
@@ -107,18 +107,18 @@ fn each_trouble_is_a_sentence_with_what_would_help() {
                 "docker.io: failed to lookup address information: Temporary failure in name resolution",
             ),
             vec![],
-            "cannot have its image web:1: docker.io: failed to lookup",
-            "see that the node reaches that registry, or load the image there",
+            "cannot get its image web:1: docker.io: failed to lookup",
+            "check that the node can reach the registry, or load the image there",
         ),
         (
             waiting("CreateContainerConfigError", "secret \"s\" not found"),
             vec![],
             "secret \"s\" not found.",
-            "create what",
+            "create the missing object",
         ),
         (unready, vec![probe], "is not ready: Readiness probe failed: HTTP", "readinessProbe (httpGet /healthz)"),
-        (creating.clone(), vec![disk], "v has volumeMode Block", "name it in volumeDevices"),
-        (creating, vec![mount], "cannot begin on n1: configmap \"conf\" not found.", "volumes name"),
+        (creating.clone(), vec![disk], "v has volumeMode Block", "list it in volumeDevices"),
+        (creating, vec![mount], "cannot start on n1: configmap \"conf\" not found.", "volumes reference"),
         (
             crashed(json!({"exitCode": 127})),
             vec![],
@@ -128,14 +128,14 @@ fn each_trouble_is_a_sentence_with_what_would_help() {
         (
             crashed(json!({"exitCode": 137, "reason": "OOMKilled"})),
             vec![],
-            "more memory than its limit of 64Mi.",
+            "exceeded its memory limit of 64Mi.",
             "raise",
         ),
         (
             evicted("The node was low on resource: memory"),
             vec![],
-            "It has failed for good: The node was low on resource: memory.",
-            "request what they use",
+            "It has failed permanently: The node was low on resource: memory.",
+            "requests to match actual usage",
         ),
         (
             evicted("Usage of EmptyDir volume \"tmp\" exceeds the limit \"1Mi\". "),
@@ -147,7 +147,7 @@ fn each_trouble_is_a_sentence_with_what_would_help() {
             evicted("Container c exceeded its local ephemeral storage limit \"5Mi\". "),
             vec![],
             "storage limit \"5Mi\".",
-            "raise its limit of ephemeral-storage",
+            "raise its ephemeral-storage limit",
         ),
     ] {
         let said = why(object, &events);
@@ -160,15 +160,15 @@ fn each_trouble_is_a_sentence_with_what_would_help() {
 fn an_image_is_named_once_before_what_is_wrong_with_it() {
     let unsigned = "image pull failed for web:1 because the signature validation failed: it has no signature";
     for (reason, message, expected, help) in [
-        ("ErrImagePull", "cannot pull docker.io/library/web:1: r: gone", "r: gone", "correct its name"),
+        ("ErrImagePull", "cannot pull docker.io/library/web:1: r: gone", "r: gone", "correct the image name"),
         ("SignatureValidationFailed", unsigned, "it has no signature", "sign the image"),
-        // Not its own, but that of a volume.
-        ("ErrImagePull", "cannot pull r/data:1: r: gone", "cannot pull r/data:1: r: gone", "correct its name"),
+        // The image of a volume, not the container's own.
+        ("ErrImagePull", "cannot pull r/data:1: r: gone", "cannot pull r/data:1: r: gone", "correct the image name"),
     ] {
         let later = format!("Back-off pulling image \"web:1\": {reason}: {message}");
         for waits in [waiting(reason, message), waiting("ImagePullBackOff", &later)] {
             let said = why(waits, &[]);
-            let begins = format!("pod/p: Container c cannot have its image web:1: {expected}. What would help: {help}");
+            let begins = format!("pod/p: Container c cannot get its image web:1: {expected}. What would help: {help}");
             assert!(said.starts_with(&begins), "{said}");
         }
     }
@@ -189,17 +189,17 @@ fn a_pod_whose_volume_is_still_to_be_made_says_so() {
     };
     let named = json!({"name": "v", "persistentVolumeClaim": {"claimName": "data"}});
     let waits = told(named.clone(), vec![claim("data", "Pending")]);
-    assert!(waits.contains("its claim data has its volume") && waits.contains("phalanx why pvc/data"), "{waits}");
+    assert!(waits.contains("the volume for its claim data") && waits.contains("phalanx why pvc/data"), "{waits}");
     assert!(told(json!({"name": "v", "ephemeral": {}}), vec![claim("p-v", "Pending")]).contains("its claim p-v"));
-    assert!(told(named.clone(), vec![claim("data", "Bound")]).contains("has not looked at it yet"));
+    assert!(told(named.clone(), vec![claim("data", "Bound")]).contains("has not processed it yet"));
 
-    // The claim came after its pod, and the scheduler's last word is from before.
+    // The claim was created after the pod, so the scheduler's message is stale.
     let message = "0/3 nodes are available: persistentvolumeclaim \"data\" not found.";
     let mut early = pod(named);
     early["status"]["conditions"] = json!([{"type": "PodScheduled", "status": "False", "message": message}]);
     for (claims, expected) in [
-        (vec![claim("data", "Pending")], "its claim data has its volume"),
-        (vec![claim("other", "Pending")], "create that claim, or name one that exists"),
+        (vec![claim("data", "Pending")], "the volume for its claim data"),
+        (vec![claim("other", "Pending")], "create that claim, or use an existing one"),
     ] {
         let facts =
             Facts { object: early.clone(), others: [("PersistentVolumeClaim", claims)].into(), ..Facts::default() };
@@ -211,9 +211,9 @@ fn a_pod_whose_volume_is_still_to_be_made_says_so() {
 fn what_kept_a_pod_from_having_a_node_does_not_keep_it_from_beginning_there() {
     let unplaced = event("FailedScheduling", "0/3 nodes are available: persistentvolumeclaim \"data\" not found.");
     let creating = || waiting("ContainerCreating", "");
-    assert_eq!(why(creating(), std::slice::from_ref(&unplaced)), "pod/p: It is just beginning on n1.");
+    assert_eq!(why(creating(), std::slice::from_ref(&unplaced)), "pod/p: It is starting on n1.");
     let mount = event("FailedMount", "configmap \"conf\" not found");
-    assert!(why(creating(), &[mount, unplaced]).contains("cannot begin on n1: configmap \"conf\" not found."));
+    assert!(why(creating(), &[mount, unplaced]).contains("cannot start on n1: configmap \"conf\" not found."));
 }
 
 #[test]
@@ -222,18 +222,16 @@ fn a_crash_is_told_with_its_exit_code_and_last_words() {
     assert_eq!(speakers(&object), [("c", false)]);
     let logs = [(("p".to_owned(), "c".to_owned()), "no database".to_owned())].into();
     let said = said(&Facts { object, logs, ..Facts::default() });
-    let expected = "pod/p: Container c ended with exit code 3. It has been restarted 3 times, and waits longer each time. \
-                    It said last: \"no database\".";
+    let expected = "pod/p: Container c exited with code 3. It has been restarted 3 times, with increasing back-off. \
+                    Last log output: \"no database\".";
     assert_eq!(said, expected);
 }
 
 #[test]
 fn an_exit_code_that_stands_for_a_signal_is_told_with_its_meaning() {
-    for (code, meaning) in
-        [(139, "SIGSEGV: it used memory that is not its own"), (143, "SIGTERM: somebody asked it to end")]
-    {
+    for (code, meaning) in [(139, "SIGSEGV: segmentation fault"), (143, "SIGTERM: termination requested")] {
         let said = why(crashed(json!({"exitCode": code})), &[]);
-        assert!(said.contains(&format!("Container c ended with exit code {code} ({meaning}).")), "{said}");
+        assert!(said.contains(&format!("Container c exited with code {code} ({meaning}).")), "{said}");
     }
 }
 
@@ -244,18 +242,18 @@ fn one_that_a_probe_ended_is_not_called_killed() {
         event("Killing", "Container c failed liveness probe, will be restarted"),
     ];
     let killed = || crashed(json!({"exitCode": 137, "reason": "Error"}));
-    assert!(why(killed(), &events).contains("ended since a probe failed: Liveness probe failed: timeout."));
+    assert!(why(killed(), &events).contains("stopped because a probe failed: Liveness probe failed: timeout."));
     assert!(why(killed(), &[]).contains("was killed (exit code 137)"));
     let silent = [event("Unhealthy", "Liveness probe failed: "), events[1].clone()];
     let said = why(killed(), &silent);
-    assert!(said.contains("ended since a probe failed: Liveness probe failed. It has"), "{said}");
+    assert!(said.contains("stopped because a probe failed: Liveness probe failed. It has"), "{said}");
 }
 
 #[test]
 fn one_whose_hook_failed_was_not_ended_by_somebody() {
     let events = [event("Killing", "FailedPostStartHook")];
     let said = why(crashed(json!({"exitCode": 143, "reason": "Error"})), &events);
-    assert!(said.contains("was ended since its postStart hook failed.") && !said.contains("SIGTERM"), "{said}");
+    assert!(said.contains("was stopped because its postStart hook failed.") && !said.contains("SIGTERM"), "{said}");
 }
 
 #[test]
@@ -266,8 +264,11 @@ fn one_that_must_not_run_twice_stays_though_its_node_is_gone() {
         said(&Facts { object, knows_nodes: true, ..Facts::default() })
     };
     let stays = of(json!({"statefulset.kubernetes.io/pod-name": "p"}));
-    assert!(stays.contains("There is no node n1. The pod stays") && stays.contains("delete pod p --force"), "{stays}");
-    assert!(of(json!({})).contains("There is no node n1: the pod is removed soon."));
+    assert!(
+        stays.contains("There is no node n1. The pod is kept") && stays.contains("delete pod p --force"),
+        "{stays}"
+    );
+    assert!(of(json!({})).contains("There is no node n1: the pod will be deleted soon."));
 }
 
 #[test]
@@ -287,7 +288,11 @@ fn a_program_that_ends_well_when_a_probe_ends_it_is_not_told_to_go_on() {
         (137, "01:10", "01:20", false),
     ] {
         let said = ran(code, from, until);
-        assert_eq!(said.contains("ended since a probe failed: Liveness probe failed: timeout."), is_probes, "{said}");
+        assert_eq!(
+            said.contains("stopped because a probe failed: Liveness probe failed: timeout."),
+            is_probes,
+            "{said}"
+        );
     }
 }
 
@@ -296,7 +301,7 @@ fn who_must_end_first_keeps_the_others_waiting() {
     let mut object = waiting("PodInitializing", "");
     object["status"]["initContainerStatuses"] = json!([{"name": "wait", "state": {"running": {}}}]);
     assert_eq!(speakers(&object), [("wait", false)]);
-    assert_eq!(why(object, &[]), "pod/p: The others wait until its container wait has ended.");
+    assert_eq!(why(object, &[]), "pod/p: It is waiting for init container wait to finish.");
 }
 
 #[test]
@@ -305,7 +310,7 @@ fn a_pod_that_should_have_ended_names_who_holds_it() {
     object["metadata"]["deletionTimestamp"] = json!("1970-01-01T00:00:00Z");
     let now = jiff::Timestamp::from_second(90).unwrap();
     let late = said(&Facts { object: object.clone(), now, ..Facts::default() });
-    assert!(late.contains("It should have ended 90s ago, and n1 has not said that it has."), "{late}");
+    assert!(late.contains("It should have terminated 90s ago, but n1 has not confirmed it."), "{late}");
     object["metadata"]["finalizers"] = json!(["x.org/keep"]);
     object["metadata"]["managedFields"] =
         json!([{"manager": "keeper", "fieldsV1": {"f:metadata": {"f:finalizers": {"v:\"x.org/keep\"": {}}}}}]);
@@ -334,7 +339,7 @@ fn a_budget_that_keeps_a_pod_on_a_cordoned_node_is_named() {
         budgets: vec![budget(allowed)],
         ..Facts::default()
     };
-    assert!(said(&facts(true, 0)).contains("the PodDisruptionBudget b wants 2 healthy pods, and there are 2."));
+    assert!(said(&facts(true, 0)).contains("the PodDisruptionBudget b requires 2 healthy pods, and there are 2."));
     assert_eq!((said(&facts(true, 1)), said(&facts(false, 0))), (String::new(), String::new()));
     let drained = Facts { object: node(true), pods: vec![object.clone()], ..facts(true, 0) };
     assert_eq!(explain(&drained).len(), 2, "the node is cordoned, and its pod cannot leave");

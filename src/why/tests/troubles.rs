@@ -1,20 +1,20 @@
-//! Each kind of trouble, as a cluster writes it down, and the sentence that is made of it. `docs/why.md` has them as a table.
+//! The expected sentence for each kind of problem. `docs/why.md` lists the same sentences in a table.
 
 use serde_json::{Value, json};
 
 use crate::{Facts, Told, explain, lines, well};
 
 const NOW: &str = "2026-01-01T12:00:00Z";
-/// What is said instead where somebody sees less.
+/// The less specific findings that a user with fewer permissions gets.
 const WEAKER: [&str; 9] = [
-    "It is just beginning on m5.",
-    "Container app was killed (exit code 137). It has been restarted 2 times, and waits longer each time.",
-    "It does not exist any more.",
+    "It is starting on m5.",
+    "Container app was killed (exit code 137). It has been restarted 2 times, with increasing back-off.",
+    "It no longer exists.",
     "It has no volume yet.",
     "Its claim data has no volume yet.",
-    "It can have no node yet: pod has unbound immediate PersistentVolumeClaims.",
-    "None of the 2 nodes can take it: 2 have no network for pods.",
-    "It runs nowhere: there is no node that it is for.",
+    "It cannot be scheduled yet: pod has unbound immediate PersistentVolumeClaims.",
+    "None of the 2 nodes can run it: 2 have no pod network.",
+    "It has no pods: no node matches it.",
     "It has no pods yet.",
 ];
 
@@ -46,7 +46,7 @@ fn serving() -> Value {
     object("Pod", "web-1", json!({"nodeName": "n1", "containers": containers}), status)
 }
 
-/// A pod whose container has ended so, twice.
+/// A pod whose container has terminated twice in this way.
 fn crashing(ended: Value) -> Value {
     let mut last = json!({"startedAt": "2026-01-01T11:55:00Z", "finishedAt": "2026-01-01T11:58:00Z"});
     last.as_object_mut().unwrap().extend(ended.as_object().unwrap().clone());
@@ -88,7 +88,7 @@ fn webhook() -> Value {
     json!({"kind": "ValidatingWebhookConfiguration", "metadata": {"name": "guard"}, "webhooks": [hook]})
 }
 
-/// A claim from a class that is not there, and what is written down of it.
+/// A claim whose StorageClass does not exist, and its event.
 fn unbound() -> (Value, Value) {
     let claim =
         object("PersistentVolumeClaim", "data", json!({"storageClassName": "fast"}), json!({"phase": "Pending"}));
@@ -120,7 +120,7 @@ fn bereft_pod() -> (Value, &'static str) {
     (object("Pod", "db-0", json!({"nodeName": "m5"}), status), message)
 }
 
-/// A claim whose volume is on the disk of m5, where there are these nodes of that name.
+/// A claim whose volume is on the disk of m5. `nodes` are the nodes with that hostname.
 fn claim_on_m5(nodes: Vec<Value>) -> Facts {
     let host = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["m5"]});
     let affinity = json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [host]}]}});
@@ -131,7 +131,7 @@ fn claim_on_m5(nodes: Vec<Value>) -> Facts {
     }
 }
 
-/// A pod that is not there, while its StatefulSet waits for an earlier one.
+/// A pod that does not exist because its StatefulSet is waiting for an earlier one.
 fn later_pod() -> Facts {
     let pod = |name: &str, status: Value| object("Pod", name, json!({}), status);
     let first = pod("db-0", json!({"phase": "Running", "conditions": ready()}));
@@ -143,7 +143,7 @@ fn later_pod() -> Facts {
     }
 }
 
-/// Of pods: why they wait, restart, have no image, and went.
+/// Pods that are pending, restarting, missing their image, or gone.
 fn pods() -> Vec<(Facts, Vec<&'static str>)> {
     let message = "0/3 nodes are available: 1 node(s) had untolerated taint {dedicated: db}, 2 Insufficient memory. \
                    What would help: free 300Mi of memory on n1, or tolerate the taint dedicated=db.";
@@ -160,7 +160,7 @@ fn pods() -> Vec<(Facts, Vec<&'static str>)> {
     let unplaced = condition("PodScheduled", "False", "Unschedulable", message);
     let cut_off = object("Pod", "db-0", json!({}), json!({"phase": "Pending", "conditions": [unplaced]}));
     let message = "0/4 nodes are available: 4 node(s) didn't match PersistentVolume's node affinity. It is tied to m5, which has \
-                   its volume and is not in the cluster. What would help: have a machine with that disk join as m5, or delete the \
+                   its volume and is not in the cluster. What would help: join a machine with that disk as m5, or delete the \
                    claim data-db-0 and the pod to begin with an empty volume.";
     let unplaced = condition("PodScheduled", "False", "Unschedulable", message);
     let deserted = object("Pod", "db-0", json!({}), json!({"phase": "Pending", "conditions": [unplaced]}));
@@ -189,44 +189,44 @@ fn pods() -> Vec<(Facts, Vec<&'static str>)> {
         (
             Facts { events: vec![event(&bereft, "FailedMount", message)], ..of(bereft) },
             vec![
-                "pod/db-0: It cannot begin on m5: the data of the claim data-db-0 is not on this machine: there is no /disk/pvc-1. \
+                "pod/db-0: It cannot start on m5: the data of the claim data-db-0 is not on this machine: there is no /disk/pvc-1. \
                  What would help: mount the disk that has it, or delete the claim and the pod to begin with an empty volume.",
             ],
         ),
         (
             of(pending),
             vec![
-                "pod/web-1: None of the 3 nodes can take it: 1 has the taint dedicated=db, which the pod does not tolerate, \
+                "pod/web-1: None of the 3 nodes can run it: 1 has the taint dedicated=db, which the pod does not tolerate, \
                  2 lack free memory. What would help: free 300Mi of memory on n1, or tolerate the taint dedicated=db.",
             ],
         ),
         (
             Facts { events: probed, ..of(killed) },
             vec![
-                "pod/web-1: Container app was ended since a probe failed: Liveness probe failed: HTTP probe failed with \
-                 statuscode: 500. It has been restarted 2 times, and waits longer each time. What would help: have it answer \
-                 the probe, or correct the probe.",
+                "pod/web-1: Container app was stopped because a probe failed: Liveness probe failed: HTTP probe failed with \
+                 statuscode: 500. It has been restarted 2 times, with increasing back-off. What would help: make the container \
+                 pass the probe, or correct the probe.",
             ],
         ),
         (
             Facts { logs: words, ..of(crashing(json!({"exitCode": 3, "reason": "Error"}))) },
             vec![
-                "pod/web-1: Container app ended with exit code 3. It has been restarted 2 times, and waits longer each time. \
-                 It said last: \"no database\".",
+                "pod/web-1: Container app exited with code 3. It has been restarted 2 times, with increasing back-off. \
+                 Last log output: \"no database\".",
             ],
         ),
         (
             of(crashing(json!({"exitCode": 137, "reason": "OOMKilled"}))),
             vec![
-                "pod/web-1: Container app was killed since it wanted more memory than its limit of 64Mi. It has been restarted \
-                 2 times, and waits longer each time. What would help: raise its memory limit, or have it use less.",
+                "pod/web-1: Container app was killed because it exceeded its memory limit of 64Mi. It has been restarted \
+                 2 times, with increasing back-off. What would help: raise its memory limit, or reduce its memory usage.",
             ],
         ),
         (
             unbound_pod(),
             vec![
                 "pod/db-0: Its claim data has no volume yet: there is no StorageClass fast. \
-                 What would help: create that StorageClass, or claim from one that exists.",
+                 What would help: create that StorageClass, or use an existing one.",
             ],
         ),
         (
@@ -235,26 +235,26 @@ fn pods() -> Vec<(Facts, Vec<&'static str>)> {
                 ..of(object("Pod", "web-1", json!({"nodeName": "n7"}), json!({"phase": "Pending"})))
             },
             vec![
-                "pod/web-1: There is no node n7: the pod is removed soon. What would help: create it again with another nodeName, \
+                "pod/web-1: There is no node n7: the pod will be deleted soon. What would help: create it again with another nodeName, \
                  or without one.",
             ],
         ),
         (
             of(unpulled),
             vec![
-                "pod/web-1: Container app cannot have its image web:1: docker.io: it has no such image. \
-                 What would help: correct its name or tag.",
+                "pod/web-1: Container app cannot get its image web:1: docker.io: it has no such image. \
+                 What would help: correct the image name or tag.",
             ],
         ),
         (
             Facts { is_gone: true, past: vec![left], ..of(gone) },
-            vec!["pod/web-1: It does not exist any more. Pod web-1 on node n2 was given up, for the node was lost."],
+            vec!["pod/web-1: It no longer exists. Pod web-1 on node n2 was given up, for the node was lost."],
         ),
         (
             later_pod(),
             vec![
-                "pod/db-4: It waits for its turn: statefulset/db begins its next pod when pod/db-1 is ready. \
-                 What would help: look at `phalanx why pod/db-1`.",
+                "pod/db-4: It has not been created yet: statefulset/db starts its next pod when pod/db-1 is ready. \
+                 What would help: run `phalanx why pod/db-1`.",
             ],
         ),
         (
@@ -268,27 +268,27 @@ fn pods() -> Vec<(Facts, Vec<&'static str>)> {
             of(cut_off),
             vec![
                 "pod/db-0: It is tied to m5, which is lost, and is not ready. What would help: start m5 again, or \
-                 `phalanx node remove m5` if it is gone for good.",
+                 `phalanx node remove m5` if it will not return.",
             ],
         ),
         (
             of(deserted),
             vec![
-                "pod/db-0: It is tied to m5, which has its volume and is not in the cluster. What would help: have a machine with that \
-                 disk join as m5, or delete the claim data-db-0 and the pod to begin with an empty volume.",
+                "pod/db-0: It is tied to m5, which has its volume and is not in the cluster. What would help: join a machine with that \
+                 disk as m5, or delete the claim data-db-0 and the pod to begin with an empty volume.",
             ],
         ),
         (
             Facts { nodes: vec![idle], ..of(kept_away) },
             vec![
-                "pod/web-1: None of the 2 nodes can take it: 2 have no network for pods. n1 says: pods cannot be isolated as \
+                "pod/web-1: None of the 2 nodes can run it: 2 have no pod network. n1 reports: pods cannot be isolated as \
                  before: the machine allows no more user namespaces.",
             ],
         ),
     ]
 }
 
-/// Of Services: why nobody reaches them.
+/// Unreachable Services and Ingresses.
 fn services() -> Vec<(Facts, Vec<&'static str>)> {
     let closed = [("NetworkPolicy", vec![policy(json!([{"ports": [{"port": 443}]}]))])].into();
     let mut unready = serving();
@@ -303,87 +303,90 @@ fn services() -> Vec<(Facts, Vec<&'static str>)> {
         (
             of(service(json!(8080))),
             vec![
-                "service/web: It leads nowhere: no pod has the labels app=web. \
-                 What would help: correct its selector, or the labels of the pods.",
+                "service/web: It has no ready endpoints: no pod has the labels app=web. \
+                 What would help: correct its selector or the pod labels.",
             ],
         ),
         (
             Facts { pods: vec![unready], ..of(service(json!(8080))) },
-            vec!["service/web: It leads nowhere: its only pod is not ready.", "pod/web-1: It is just beginning on n1."],
+            vec![
+                "service/web: It has no ready endpoints: its only pod is not ready.",
+                "pod/web-1: It is starting on n1.",
+            ],
         ),
         (
             Facts { pods: vec![serving()], ..of(service(json!("http"))) },
             vec![
-                "service/web: Its port 80 leads nowhere: no container of its pods has a port with the name http. \
+                "service/web: Its port 80 does not work: no container of its pods has a port named http. \
                  What would help: correct its targetPort; the containers have web.",
             ],
         ),
         (
             Facts { pods: vec![serving()], ..of(service(json!(80))) },
             vec![
-                "service/web: Its port 80 leads to port 80 of its pods, which name only 8080: unless they listen there, too, \
-                 nobody answers. What would help: correct its targetPort.",
+                "service/web: Its port 80 targets port 80 of its pods, which declare only 8080: connections fail unless they also \
+                 listen on the target port. What would help: correct its targetPort.",
             ],
         ),
         (
             Facts { pods: vec![serving()], others: closed, ..of(service(json!("web"))) },
             vec![
-                "service/web: No pod may connect to its port 80: the NetworkPolicy deny lets nobody in there. \
-                 What would help: allow it in a NetworkPolicy for these pods.",
+                "service/web: No pod can connect to its port 80: the NetworkPolicy deny allows no traffic to it. \
+                 What would help: allow the port in a NetworkPolicy for these pods.",
             ],
         ),
         (
             no_service("wbe", "shop"),
             vec![
-                "service/wbe: There is no Service wbe in the namespace shop. What would help: call it web, or create it.",
+                "service/wbe: There is no Service wbe in the namespace shop. What would help: use the name web, or create it.",
             ],
         ),
         (
             no_service("web", "default"),
             vec![
-                "service/web: There is no Service web in the namespace default, but in shop. \
-                 What would help: call it web.shop, or create it in default.",
+                "service/web: There is no Service web in the namespace default, but there is one in shop. \
+                 What would help: use the name web.shop, or create it in default.",
             ],
         ),
         (
             ingress(80, Vec::new()),
             vec![
-                "ingress/shop: What it has at shop.example.org/ leads nowhere: there is no Service web. \
+                "ingress/shop: Its route shop.example.org/ does not work: there is no Service web. \
                  What would help: create that Service, or correct the name.",
             ],
         ),
         (
             ingress(8080, vec![service(json!(80))]),
             vec![
-                "ingress/shop: What it has at shop.example.org/ leads nowhere: the Service web has no port 8080. \
+                "ingress/shop: Its route shop.example.org/ does not work: the Service web has no port 8080. \
                  What would help: correct the port; that Service has 80.",
             ],
         ),
         (
             deserted,
             vec![
-                "ingress/shop: What it has at shop.example.org/ leads nowhere: nobody is ready behind the Service web. \
-                 What would help: look at `phalanx why service/web`.",
+                "ingress/shop: Its route shop.example.org/ does not work: there are no ready endpoints for the Service web. \
+                 What would help: run `phalanx why service/web`.",
             ],
         ),
         (
             Facts { others: classes, ..of(object("Ingress", "shop", json!({"ingressClassName": "nginx"}), json!({}))) },
             vec![
-                "ingress/shop: Nobody is known to serve it: there is no IngressClass nginx. What would help: create that IngressClass with \
-                 its controller, or name another: there is phalanx.",
+                "ingress/shop: No known controller serves it: there is no IngressClass nginx. What would help: create that IngressClass and \
+                 its controller, or use another (available: phalanx).",
             ],
         ),
         (
             Facts { events: vec![uncertified], ..of(shop) },
             vec![
-                "ingress/shop: It lacks a certificate: the Secret \"web-tls\" with its certificate does not exist. \
-                 What would help: put its certificate and key into that Secret, or name another.",
+                "ingress/shop: It has no usable certificate: the Secret \"web-tls\" with its certificate does not exist. \
+                 What would help: put the certificate and key in that Secret, or use another Secret.",
             ],
         ),
     ]
 }
 
-/// A Service that somebody asks for, where there is only web in the namespace shop.
+/// A request for a missing Service. The only Service is web in the namespace shop.
 fn no_service(name: &str, namespace: &str) -> Facts {
     let others = [("Service", vec![service(json!(80))])].into();
     Facts {
@@ -393,7 +396,7 @@ fn no_service(name: &str, namespace: &str) -> Facts {
     }
 }
 
-/// An Ingress that leads to this port of the Service web, beside which there are these.
+/// An Ingress that routes to `port` of the Service web, in a cluster that has `services`.
 fn ingress(port: u16, services: Vec<Value>) -> Facts {
     let backend = json!({"service": {"name": "web", "port": {"number": port}}});
     let rule = json!({"host": "shop.example.org", "http": {"paths": [{"path": "/", "backend": backend}]}});
@@ -401,7 +404,7 @@ fn ingress(port: u16, services: Vec<Value>) -> Facts {
     Facts { others, ..of(object("Ingress", "shop", json!({"rules": [rule]}), json!({}))) }
 }
 
-/// Of what makes pods.
+/// Workloads.
 fn workloads() -> Vec<(Facts, Vec<&'static str>)> {
     let message = "ReplicaSet \"web-2\" has timed out progressing.";
     let late = condition("Progressing", "False", "ProgressDeadlineExceeded", message);
@@ -422,43 +425,43 @@ fn workloads() -> Vec<(Facts, Vec<&'static str>)> {
         (
             of(object("Deployment", "web", json!({"replicas": 3}), status)),
             vec![
-                "deployment/web: Its rollout stands still: 1 of 3 pods has the new template, and 3 are available. \
-                 What would help: mend what its new pods lack, or `phalanx rollout undo deployment/web`.",
+                "deployment/web: Its rollout has stalled: 1 of 3 pods has the new template, and 3 are available. \
+                 What would help: fix the new pods' problems, or `phalanx rollout undo deployment/web`.",
             ],
         ),
         (
             of(object("Deployment", "web", json!({"replicas": 3}), refused)),
             vec![
-                "deployment/web: Its pods are refused: admission webhook \"guard.example.org\" denied the request: no latest. \
-                 What would help: keep to the rule of this webhook, or change it.",
+                "deployment/web: Its pods are rejected: admission webhook \"guard.example.org\" denied the request: no latest. \
+                 What would help: comply with this webhook's rule, or change it.",
             ],
         ),
         (
             Facts { others: servers, ..of(object("StatefulSet", "db", json!({"replicas": 3}), json!({}))) },
             vec![
-                "statefulset/db: It gets no new pods: the disks of the servers take nothing new. \
-                 What would help: make room on the disk of n1; `phalanx status` says more.",
+                "statefulset/db: It cannot create new pods: the servers' disks are full. \
+                 What would help: free disk space on n1; see `phalanx status` for details.",
             ],
         ),
         (
             Facts { others: nodes, ..of(object("DaemonSet", "gpus", drivers, json!({"desiredNumberScheduled": 0}))) },
             vec![
-                "daemonset/gpus: It runs nowhere: no node has the labels gpu=yes. \
-                 What would help: correct its nodeSelector, or the labels of the nodes.",
+                "daemonset/gpus: It has no pods: no node has the labels gpu=yes. \
+                 What would help: correct its nodeSelector or the node labels.",
             ],
         ),
         (
             of(object("Job", "import", json!({"backoffLimit": 0}), failed)),
             vec![
-                "job/import: It has failed for good: its pods have failed more often than its backoffLimit of 0 allows. \
-                 What would help: mend what they lack, then delete it and create it again.",
+                "job/import: It has failed permanently: its pods have failed more often than its backoffLimit of 0 allows. \
+                 What would help: fix the pods' problems, then delete it and create it again.",
             ],
         ),
         (
             of(object("CronJob", "nightly", spec, running)),
             vec![
-                "cronjob/nightly: Its next job waits until job/nightly-1 has ended: two may not run at once \
-                 (concurrencyPolicy Forbid). What would help: see why job/nightly-1 takes so long, or allow both.",
+                "cronjob/nightly: Its next job waits until job/nightly-1 has finished: concurrent jobs are not allowed \
+                 (concurrencyPolicy Forbid). What would help: check why job/nightly-1 is taking so long, or allow concurrent jobs.",
             ],
         ),
         (
@@ -471,7 +474,7 @@ fn workloads() -> Vec<(Facts, Vec<&'static str>)> {
     ]
 }
 
-/// Of all else.
+/// All other kinds.
 fn others() -> Vec<(Facts, Vec<&'static str>)> {
     let message = "Some content in the namespace has finalizers remaining: x.org/keep in 1 resource instances";
     let remaining = json!([condition("NamespaceFinalizersRemaining", "True", "SomeFinalizersRemain", message)]);
@@ -497,52 +500,52 @@ fn others() -> Vec<(Facts, Vec<&'static str>)> {
         (
             of(deleted("ConfigMap", "x", "x.org/keep", json!([]))),
             vec![
-                "configmap/x: It is to be deleted, and waits: x.org/keep is still among its finalizers, which keeper set. \
-                 What would help: see that whoever looks after x.org/keep runs; if that is gone for good, take it off with \
+                "configmap/x: Its deletion is pending: x.org/keep is still among its finalizers, which keeper set. \
+                 What would help: check that the controller for x.org/keep is running; if it was uninstalled, remove the finalizer with \
                  `phalanx edit`.",
             ],
         ),
         (
             of(deleted("Namespace", "shop", "kubernetes", remaining)),
             vec![
-                "namespace/shop: It is to be deleted, and waits: Some content in the namespace has finalizers remaining: \
-                 x.org/keep in 1 resource instances. What would help: see that whoever looks after these finalizers runs; \
-                 if that is gone for good, take them off with `phalanx edit`.",
+                "namespace/shop: Its deletion is pending: Some content in the namespace has finalizers remaining: \
+                 x.org/keep in 1 resource instances. What would help: check that the controllers for these finalizers are running; \
+                 if they were uninstalled, remove the finalizers with `phalanx edit`.",
             ],
         ),
         (
             of(object("Node", "n2", json!({}), json!({"conditions": silent}))),
             vec![
-                "node/n2: It is lost: Node stopped renewing its lease. What would help: see that its machine and its agent run, \
-                 and reach the servers, or `phalanx node remove n2` if it is gone for good.",
+                "node/n2: It is lost: Node stopped renewing its lease. What would help: check that its machine and agent are \
+                 running and can reach the servers, or `phalanx node remove n2` if it will not return.",
             ],
         ),
         (
             of(of_up),
             vec![
                 "node/n4: It is lost: Node stopped renewing its lease. What would help: `phalanx chaos start n4`, \
-                 or `phalanx chaos heal n4` if it was cut off on purpose.",
+                 or `phalanx chaos heal n4` if you partitioned it.",
             ],
         ),
         (
             of(object("Node", "n2", json!({}), json!({"conditions": ending}))),
             vec![
-                "node/n2: It is not ready: node is shutting down. What would help: switch its machine off, or restart the node \
-                 if it is to take pods again.",
+                "node/n2: It is not ready: node is shutting down. What would help: power off its machine, or restart the node to \
+                 accept pods again.",
             ],
         ),
         (
             of(tainted),
             vec![
-                "node/n1: It has the taint dedicated=db: only pods that tolerate it come. \
-                 What would help: `phalanx taint node n1 dedicated:NoSchedule-`, when others are to come, too.",
+                "node/n1: It has the taint dedicated=db: only pods that tolerate it are scheduled on it. \
+                 What would help: `phalanx taint node n1 dedicated:NoSchedule-` to allow other pods.",
             ],
         ),
         (
             Facts { events: vec![unmade], ..of(claim) },
             vec![
                 "persistentvolumeclaim/data: It has no volume yet: there is no StorageClass fast. \
-                 What would help: create that StorageClass, or claim from one that exists.",
+                 What would help: create that StorageClass, or use an existing one.",
             ],
         ),
         (
@@ -551,42 +554,42 @@ fn others() -> Vec<(Facts, Vec<&'static str>)> {
                 ..of(object("PersistentVolumeClaim", "data-db-0", json!({}), json!({"phase": "Bound"})))
             },
             vec![
-                "persistentvolumeclaim/data-db-0: Its data is not on m5, where pod/db-0 is to run. What would help: mount the disk \
+                "persistentvolumeclaim/data-db-0: Its data is not on m5, where pod/db-0 is scheduled. What would help: mount the disk \
                  that has it, or delete the claim and the pod to begin with an empty volume.",
             ],
         ),
         (
             claim_on_m5(vec![object("Node", "m5", json!({}), json!({"conditions": silent}))]),
             vec![
-                "persistentvolumeclaim/data-db-0: Its data is out of reach: its volume is on m5, which is lost. What would help: \
-                 start m5 again, or `phalanx node remove m5` if it is gone for good.",
+                "persistentvolumeclaim/data-db-0: Its data is unreachable: its volume is on m5, which is lost. What would help: \
+                 start m5 again, or `phalanx node remove m5` if it will not return.",
             ],
         ),
         (
             claim_on_m5(Vec::new()),
             vec![
-                "persistentvolumeclaim/data-db-0: Its volume is on m5, which is not in the cluster. What would help: have a machine \
-                 with that disk join as m5, or delete this claim and its pods to begin with an empty volume.",
+                "persistentvolumeclaim/data-db-0: Its volume is on m5, which is not in the cluster. What would help: join a machine \
+                 with that disk as m5, or delete this claim and its pods to start with an empty volume.",
             ],
         ),
         (
             of(object("PersistentVolumeClaim", "data", json!({"volumeAttributesClassName": "gold"}), refused)),
             vec![
-                "persistentvolumeclaim/data: Its volume does not become as the VolumeAttributesClass gold says: \
-                 9000 iops are too many. What would help: name another class.",
+                "persistentvolumeclaim/data: Its volume cannot be changed to the VolumeAttributesClass gold: \
+                 9000 iops are too many. What would help: use another class.",
             ],
         ),
         (
             Facts { others: nobody, ..of(webhook()) },
             vec![
-                "validatingwebhookconfiguration/guard: Nobody answers its webhook guard.example.org: there is no Service \
-                 shop/guard. What it is for is refused. What would help: start who is to answer it, or delete this configuration.",
+                "validatingwebhookconfiguration/guard: The API server cannot reach its webhook guard.example.org: there is no Service \
+                 shop/guard. Matching requests are rejected. What would help: start the webhook server, or delete this configuration.",
             ],
         ),
         (
             of(object("ResourceQuota", "small", json!({}), full)),
             vec![
-                "resourcequota/small: It is full (2 of 2 pods): what needs more is refused. \
+                "resourcequota/small: It is exhausted (2 of 2 pods): requests for more are rejected. \
                  What would help: raise it, or delete what is no longer needed.",
             ],
         ),
@@ -598,22 +601,22 @@ fn others() -> Vec<(Facts, Vec<&'static str>)> {
                 ..of(cordoned)
             },
             vec![
-                "node/n1: It is cordoned: no new pods come. What would help: `phalanx uncordon n1`, when it is to take pods again.",
-                "pod/web-1: It cannot leave the cordoned node n1: the PodDisruptionBudget web wants 2 healthy pods, and there \
-                 are 2. What would help: add replicas, or lower what web asks for.",
+                "node/n1: It is cordoned: no new pods are scheduled on it. What would help: `phalanx uncordon n1` to accept pods again.",
+                "pod/web-1: It cannot be evicted from the cordoned node n1: the PodDisruptionBudget web requires 2 healthy pods, and there \
+                 are 2. What would help: add replicas, or relax the budget web.",
             ],
         ),
         (
             Facts { pods: vec![serving()], ..of(budget) },
             vec![
-                "poddisruptionbudget/web: It lets no pod go, so that drains wait: it wants 2 healthy pods, and there are 2. \
-                 What would help: add replicas, or lower what it asks for.",
+                "poddisruptionbudget/web: It allows no evictions, which blocks drains: it requires 2 healthy pods, and there are 2. \
+                 What would help: add replicas, or relax the budget.",
             ],
         ),
     ]
 }
 
-/// In whose way nothing stands.
+/// Healthy objects.
 fn healthy() -> Vec<(Facts, Vec<&'static str>)> {
     let open = [("NetworkPolicy", vec![policy(json!([{"from": [{"podSelector": {}}]}]))])].into();
     let done = json!({"conditions": [condition("Complete", "True", "CompletionsReached", "done")]});
@@ -649,7 +652,7 @@ fn each_trouble_has_its_sentence() {
     }
 }
 
-/// Who sees less is told less, and nothing else.
+/// Fewer permissions make a finding less specific, but never wrong.
 #[test]
 fn what_was_not_seen_is_never_said_to_be_missing() {
     type Hide = fn(&mut Facts);
@@ -719,37 +722,34 @@ fn evidence_and_what_was_before_stand_below_the_sentence() {
 fn what_is_well_says_what_is_worth_knowing() {
     let said: Vec<String> = healthy().iter().map(|(facts, _)| well(facts)).collect();
     let service =
-        "Nothing stands in its way; its pod is well. Only those reach it whom the NetworkPolicy deny lets in.";
+        "No problems found; its pod is healthy. It accepts only connections that the NetworkPolicy deny allows.";
     assert_eq!(said[1], service);
-    assert!(
-        said.iter().any(|said| said == "Nothing is known to stand in its way. Its next job starts in 60m."),
-        "{said:?}"
-    );
+    assert!(said.iter().any(|said| said == "No known problems. Its next job starts in 60m."), "{said:?}");
     let mut again = crashing(json!({"exitCode": 139, "signal": 11, "reason": "Error"}));
     again["status"]["conditions"] = ready();
     again["status"]["containerStatuses"][0]["state"] = json!({"running": {}});
-    let restarted = "It runs now, after 2 restarts. Container app ended with exit code 139 (SIGSEGV: it used memory that is not its own).";
+    let restarted = "It is running after 2 restarts. Container app exited with code 139 (SIGSEGV: segmentation fault).";
     assert_eq!(well(&of(again.clone())), restarted);
     again["status"]["containerStatuses"][0]["lastState"] =
         json!({"terminated": {"exitCode": 0, "reason": "NodeStopped"}});
-    assert_eq!(well(&of(again.clone())), "It runs now, after 2 restarts. Container app was stopped with its node.");
+    assert_eq!(well(&of(again.clone())), "It is running after 2 restarts. Container app was stopped with its node.");
     let message = "the node could not reach a leader";
     again["status"]["containerStatuses"][0]["lastState"] =
         json!({"terminated": {"exitCode": 137, "signal": 9, "reason": "NodeStopped", "message": message}});
-    let cut_off = format!("It runs now, after 2 restarts. Container app was stopped: {message}.");
+    let cut_off = format!("It is running after 2 restarts. Container app was stopped: {message}.");
     assert_eq!(well(&of(again.clone())), cut_off);
     let message = "killed together with its node";
     again["status"]["containerStatuses"][0]["lastState"] =
         json!({"terminated": {"exitCode": 137, "signal": 9, "reason": "Error", "message": message}});
-    assert_eq!(well(&of(again)), format!("It runs now, after 2 restarts. Container app was {message}."));
+    assert_eq!(well(&of(again)), format!("It is running after 2 restarts. Container app was {message}."));
     let blind = Facts { unseen: vec!["nodes".to_owned()], ..of(serving()) };
-    assert_eq!(well(&blind), "Nothing is known to stand in its way; it runs.");
+    assert_eq!(well(&blind), "No known problems; it is running.");
 }
 
 #[test]
 fn the_manual_has_each_sentence() {
     let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/why.md"));
-    // A crate from a registry has no manual beside it.
+    // The published crate does not include the manual.
     let Ok(manual) = manual else { return };
     for sentence in all().iter().filter_map(|(_, expected)| expected.first()?.split_once(": ")).map(|(_, says)| says) {
         assert!(manual.contains(&format!("| {sentence} |")), "docs/why.md lacks: {sentence}");

@@ -14,14 +14,14 @@ async fn what_stands_in_the_way_of_an_object_is_said() {
     phalanx.ok("apply -f pod.yaml -f web.yaml -f cm.yaml").await;
     for line in ["why later", "why pod/later", "why pod later"] {
         let said = phalanx.ok(line).await;
-        assert!(said.starts_with("pod/later: It may not be given a node yet: x.org/later holds it back."), "{said}");
+        assert!(said.starts_with("pod/later: It cannot be scheduled yet: it is gated by x.org/later."), "{said}");
     }
     let all = phalanx.json("why pod/later cm/cm1 -o json").await;
     assert_eq!((&all[0]["object"], &all[0]["obstacles"][0]["objects"][0]), (&json!("pod/later"), &json!("pod/later")));
     assert_eq!((&all[1]["object"], &all[1]["obstacles"]), (&json!("configmap/cm1"), &json!([])));
     // No controller runs here, and this server says that its disk is full.
-    let full = "deployment/web: It gets no new pods: the disks of the servers take nothing new. What would help: \
-                make room on the disk of n1; `phalanx status` says more.\n";
+    let full = "deployment/web: It cannot create new pods: the servers' disks are full. What would help: \
+                free disk space on n1; see `phalanx status` for details.\n";
     phalanx.says("why deploy/web", full).await;
     phalanx.fails("why nope", "pods \"nope\" not found").await;
     phalanx.fails("why deploy/", "has no name").await;
