@@ -1,6 +1,6 @@
-//! A server over TCP whose connections are actors, each of its own: one that crashes loses its client, and nobody else notices.
+//! A TCP server with one actor per connection. A crash disconnects one client and does not affect the others.
 //!
-//! The protocol: a client sends numbers, one a line, and gets their sum so far.
+//! The protocol: a client sends one number per line and receives the running total.
 //!
 //! `cargo run -p phalanx-actors --example connections`
 
@@ -10,17 +10,17 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-/// How many clients are served at once; more are turned away.
+/// The maximum number of concurrent clients. Further connections are rejected.
 const CONNECTIONS_MAX: usize = 1_000;
-/// How long a line may be.
+/// The maximum length of a line.
 const LINE_MAX_BYTES: u64 = 100;
 
-/// Accepts, and has each connection run under the supervisor beside it.
+/// Accepts connections and starts each under a sibling supervisor.
 struct Listener(std::net::TcpListener);
 
 impl Actor for Listener {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
-        // A clone: a restarted listener goes on with the same socket.
+        // Clone the socket, so that a restarted listener can reuse it.
         let listener = self.0.try_clone().and_then(TcpListener::from_std).map_err(failed)?;
         let connections = ctx.system().supervisor("server/connections").ok_or(Exit::NoProc)?;
         ctx.pipe(accept(listener, connections), |_, error, ctx| ctx.stop(error));
@@ -28,7 +28,7 @@ impl Actor for Listener {
     }
 }
 
-/// Until it cannot go on.
+/// Accepts connections until an error occurs.
 async fn accept(listener: TcpListener, connections: SupervisorRef) -> Exit {
     loop {
         let (stream, client) = match listener.accept().await {
@@ -76,7 +76,7 @@ impl Connection {
     }
 
     fn answer(&mut self, line: &str, mut stream: BufReader<TcpStream>, ctx: &mut Ctx<Self>) {
-        // No number, no sum: it crashes, and its client is cut off. Nothing is left that one would have to clean up.
+        // Invalid input crashes the actor, which disconnects its client. There is nothing else to clean up.
         self.sum += line.trim().parse::<u64>().expect("a number");
         let answer = format!("{}\n", self.sum);
         let written = async move { stream.write_all(answer.as_bytes()).await.map(|()| stream) };
@@ -87,7 +87,7 @@ impl Connection {
     }
 }
 
-/// What a client gets for a line; nothing when it was cut off.
+/// Sends a line and returns the response, or `None` if the client was disconnected.
 async fn ask(client: &mut BufReader<TcpStream>, line: &str) -> Option<String> {
     client.write_all(format!("{line}\n").as_bytes()).await.ok()?;
     let mut answer = String::new();
@@ -95,7 +95,7 @@ async fn ask(client: &mut BufReader<TcpStream>, line: &str) -> Option<String> {
     Some(answer.trim().to_owned())
 }
 
-/// Serves three clients, of whom one misbehaves, and tells what each got.
+/// Serves three clients, one of which misbehaves, and returns their responses.
 pub async fn run() -> Result<Vec<String>, Box<dyn std::error::Error>> {
     let socket = std::net::TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
     socket.set_nonblocking(true)?;
@@ -115,7 +115,7 @@ pub async fn run() -> Result<Vec<String>, Box<dyn std::error::Error>> {
     }
     for line in ["20", "twenty", "22"] {
         for (n, client) in clients.iter_mut().enumerate() {
-            // Only the second one sends words.
+            // Only the second client sends invalid input.
             let line = if line == "twenty" && n != 1 { "0" } else { line };
             let answer = ask(client, line).await.unwrap_or_else(|| "(cut off)".into());
             lines.push(format!("client {n} sends {line}, gets {answer}"));

@@ -1,15 +1,16 @@
-//! A pipeline: three stages with small mailboxes. The last one is slow, so the source becomes as slow, and no memory fills up.
+//! A pipeline of three stages with small mailboxes. The last stage is slow, so backpressure slows the source and memory
+//! use stays bounded.
 //!
 //! `cargo run -p phalanx-actors --example pipeline`
 
 use phalanx_actors::*;
 use std::time::Duration;
 
-/// How many items may wait at each stage.
+/// The mailbox capacity of each stage.
 const MAILBOX_ITEMS: usize = 4;
-/// How many the source has.
+/// The number of items that the source sends.
 const ITEMS: u64 = 40;
-/// How long the last stage takes for one.
+/// How long the last stage takes per item.
 const SLOW_MS: u64 = 5;
 
 struct Item(u64);
@@ -27,7 +28,7 @@ impl Actor for Square {}
 impl Handler<Item> for Square {
     fn handle(&mut self, item: Item, ctx: &mut Ctx<Self>) -> Reply<()> {
         let next = ctx.system().named::<Halve>("pipeline/halve");
-        // Takes no other item until this one has found room: that is all there is to backpressure.
+        // Backpressure: take no new item until the next stage has accepted this one.
         ctx.wait(async move { next.send(Item(item.0 * item.0)).await }, passed_on);
         ().into()
     }
@@ -42,7 +43,7 @@ impl Handler<Item> for Halve {
     }
 }
 
-/// A stage without a next one has nothing to do: it gives up, and its supervisor decides.
+/// Stops the stage with an error if the next stage is gone. The supervisor decides what follows.
 fn passed_on<A: Actor>(_: &mut A, sent: Result<(), SendError>, ctx: &mut Ctx<A>) {
     if let Err(error) = sent {
         ctx.stop(Exit::Error(format!("the next stage: {error}")));
@@ -60,7 +61,7 @@ impl Handler<Item> for Sink {
     }
 }
 
-/// How many items came, and their sum.
+/// Asks for the number of items received and their sum.
 struct Total;
 messages!(Total => (u64, u64));
 impl Handler<Total> for Sink {
@@ -69,10 +70,10 @@ impl Handler<Total> for Sink {
     }
 }
 
-/// Sends all items through, and tells how far the last stage was when the source had got rid of the last item.
+/// Sends all items, and reports how far the last stage had come when the source sent the last one.
 pub async fn run() -> Result<Vec<String>, Box<dyn std::error::Error>> {
     let system = System::builder("node").build()?;
-    // Each stage starts after the one that it sends to; when that one fails, it starts again with it.
+    // Each stage starts after the stage that it sends to, and restarts when that stage fails.
     let pipeline = SupervisorSpec::new("pipeline", Strategy::RestForOne)
         .child(ChildSpec::actor("sink", Sink::default).mailbox(MAILBOX_ITEMS))
         .child(ChildSpec::actor("halve", || Halve).mailbox(MAILBOX_ITEMS))
@@ -88,7 +89,7 @@ pub async fn run() -> Result<Vec<String>, Box<dyn std::error::Error>> {
 
     let sink = system.named::<Sink>("pipeline/sink");
     loop {
-        // Behind the items that wait there.
+        // This request queues behind the remaining items.
         let (items, sum) = sink.ask(Total).await?;
         if items == ITEMS {
             lines.push(format!("the sum of the squares, halved, is {sum}"));

@@ -1,10 +1,10 @@
-//! A pool: workers under a supervisor, jobs to each in turn, and a crash that costs one job and no more.
+//! A pool of supervised workers that receive jobs round-robin. A crash loses only the job that caused it.
 //!
 //! `cargo run -p phalanx-actors --example pool`
 
 use phalanx_actors::*;
 
-/// One square root.
+/// A job: compute a square root.
 struct Root(i64);
 messages!(Root => i64);
 
@@ -12,7 +12,7 @@ struct Worker;
 
 impl Actor for Worker {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
-        // A restarted worker joins again; one that ends has left.
+        // A worker leaves the group when it exits, and joins again when it restarts.
         ctx.system().group::<Root>("workers").join(&ctx.self_ref()).map_err(|error| Exit::Error(error.to_string()))
     }
 }
@@ -24,7 +24,7 @@ impl Handler<Root> for Worker {
     }
 }
 
-/// Has a pool of three work, and tells what happened.
+/// Runs jobs on a pool of three workers and reports the results.
 pub async fn run() -> Result<Vec<String>, Box<dyn std::error::Error>> {
     let system = System::builder("node").build()?;
     let pool = (0..3).fold(SupervisorSpec::new("pool", Strategy::OneForOne), |pool, n| {
@@ -40,7 +40,7 @@ pub async fn run() -> Result<Vec<String>, Box<dyn std::error::Error>> {
             Ok(root) => lines.push(format!("the root of {n} is {root}")),
             Err(error) => {
                 lines.push(format!("no root of {n}: {error}"));
-                // Not needed to go on: the other workers would take the next jobs.
+                // Waiting for the restart is optional: the other workers could take the next jobs.
                 while !matches!(events.recv().await?, TreeEvent::Started { .. }) {}
             }
         }

@@ -1,6 +1,6 @@
-//! What a user writes: an actor, its messages, its handlers and their replies.
+//! The traits that users implement: [`Actor`], [`Message`] and [`Handler`], and the reply types.
 //!
-//! Must never name actix: it is an implementation detail of this crate.
+//! No actix type may appear here, because actix is an implementation detail of this crate.
 
 use crate::ctx::Ctx;
 use crate::error::AskError;
@@ -10,9 +10,11 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// State and behaviour of one actor. It lives on one thread and handles one message at a time, so it need not be `Send`.
+/// The state and behavior of an actor. An actor runs on one thread and handles one message at a time, so it does not
+/// need to be `Send`.
 ///
-/// A panic in any of these methods, or in `Drop`, is the actor's exit ([`Exit::Panic`]) and reaches its supervisor.
+/// A panic in any of these methods, or in `Drop`, ends the actor with [`Exit::Panic`] and is reported to its
+/// supervisor.
 /// ```
 /// use phalanx_actors::testkit::simulate;
 /// use phalanx_actors::*;
@@ -28,11 +30,11 @@ use tokio::sync::oneshot;
 ///         Ok(())
 ///     }
 ///     fn stopping(&mut self, reason: &Exit, _: &mut Ctx<Self>) {
-///         println!("{} cents at the end, which is a {reason}", self.cents);
+///         println!("stopping with {} cents: {reason}", self.cents);
 ///     }
 /// }
 ///
-/// /// What it is told.
+/// /// A one-way message.
 /// struct Pay(u64);
 /// impl Message for Pay {
 ///     type Reply = ();
@@ -44,7 +46,7 @@ use tokio::sync::oneshot;
 ///     }
 /// }
 ///
-/// /// What it is asked.
+/// /// A request with a reply.
 /// struct Balance;
 /// impl Message for Balance {
 ///     type Reply = u64;
@@ -64,8 +66,8 @@ use tokio::sync::oneshot;
 ///
 ///     sim.system().start(shop(500)).await.unwrap();
 ///     let till: Ref<Till> = sim.system().lookup("shop/till").unwrap();
-///     till.tell(Pay(250)).unwrap(); // goes on at once
-///     assert_eq!(till.ask(Balance).await, Ok(750)); // messages of one sender keep their order
+///     till.tell(Pay(250)).unwrap(); // returns immediately
+///     assert_eq!(till.ask(Balance).await, Ok(750)); // messages from one sender stay in order
 /// });
 /// ```
 #[allow(unused_variables)]
@@ -75,48 +77,53 @@ use tokio::sync::oneshot;
     note = "an actor is a type with `impl Actor for {Self} {{}}`; all of the trait's methods have defaults"
 )]
 pub trait Actor: Sized + 'static {
-    /// Runs first, before any message (OTP `init`). An error means that the start failed: the supervisor is told so, and
-    /// [`Actor::stopping`] is not run. [`Exit::Ignore`] is no failure: the actor had nothing to do (OTP `ignore`).
+    /// Runs before the first message (OTP `init`). An error fails the start: it is reported to the supervisor, and
+    /// [`Actor::stopping`] does not run. [`Exit::Ignore`] is not a failure; it means that the actor has nothing to do
+    /// (OTP `ignore`).
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
         Ok(())
     }
 
-    /// Runs last, when the actor stops in order and the subtrees it supervises have ended (OTP `terminate`). Not run after a panic or a kill.
+    /// Runs during a graceful stop, after the actor's own subtrees have exited (OTP `terminate`). Does not run after a
+    /// panic or a kill.
     fn stopping(&mut self, reason: &Exit, ctx: &mut Ctx<Self>) {}
 
-    /// What this actor monitors has ended.
+    /// Called when a monitored process exits. See [`Ctx::monitor`].
     fn down(&mut self, down: Down, ctx: &mut Ctx<Self>) {}
 
-    /// A linked actor has ended, and this one traps exits. See [`Ctx::trap_exit`].
+    /// Called when a linked actor exits and this actor traps exits. See [`Ctx::trap_exit`].
     fn exit_signal(&mut self, from: Pid, reason: Exit, ctx: &mut Ctx<Self>) {}
 }
 
-/// Something that an actor can be told or asked.
+/// A type that can be sent to an actor with `tell`, `send` or `ask`.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a message",
-    label = "cannot be told or asked",
-    note = "write `impl Message for {Self} {{ type Reply = ..; }}`, with `()` as the reply of what is only told"
+    label = "cannot be sent to an actor",
+    note = "write `impl Message for {Self} {{ type Reply = ..; }}`, with `()` as the reply type of a one-way message"
 )]
 pub trait Message: Send + 'static {
-    /// The answer; `()` for what is only told.
+    /// The type of the reply. Use `()` for a one-way message.
     type Reply: Send + 'static;
 }
 
-/// How an actor handles a message of type `M`.
+/// Implemented by actors that handle messages of type `M`.
 #[diagnostic::on_unimplemented(
     message = "actor `{Self}` does not handle message `{M}`",
     label = "`{Self}` has no handler for `{M}`",
     note = "implement `Handler<{M}> for {Self}`"
 )]
 pub trait Handler<M: Message>: Actor {
-    /// Handles one message. Must not block: other actors share the thread. Use [`Ctx::pipe`] and [`Ctx::defer`] for what takes time.
+    /// Handles one message. Must not block, because other actors share the thread. Use [`Ctx::pipe`] and [`Ctx::defer`]
+    /// for slow work.
     fn handle(&mut self, msg: M, ctx: &mut Ctx<Self>) -> Reply<M::Reply>;
 }
 
-/// A message that actors of type `A` handle: every `M` with `A: Handler<M>`, and nothing else. Not to be implemented by hand.
+/// A message that actors of type `A` handle. Implemented for every `M` where `A: Handler<M>`; do not implement it
+/// yourself.
 ///
-/// It stands where a message is sent, in place of [`Handler`], for the sake of what the compiler says: asked for `A: Handler<M>` alone, it
-/// guesses the message from the one handler that an actor has, and then calls the message that was sent a mismatched type.
+/// The sending methods use this bound instead of [`Handler`] because it gives better compiler errors. With the bound
+/// `A: Handler<M>`, the compiler infers `M` from an actor's only handler and reports a type mismatch instead of a
+/// missing handler.
 #[diagnostic::on_unimplemented(
     message = "actor `{A}` does not handle message `{Self}`",
     label = "`{A}` has no handler for `{Self}`",
@@ -135,22 +142,22 @@ impl<A: Handler<M>, M: Message> MessageTo<A> for M {
     }
 }
 
-/// What an actor's monitor reports, exactly once for each monitor (OTP `DOWN`).
+/// The notification that a monitored process has exited (OTP `DOWN`). Delivered exactly once per monitor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Down {
-    /// What [`Ctx::monitor`] returned.
+    /// The value that [`Ctx::monitor`] returned.
     pub monitor: MonitorRef,
-    /// Who ended.
+    /// The process that exited.
     pub pid: Pid,
-    /// Why; [`Exit::NoProc`] when it had ended before it was monitored.
+    /// The exit reason, or [`Exit::NoProc`] if the process had exited before it was monitored.
     pub reason: Exit,
 }
 
 /// The result of handling a message.
 pub enum Reply<R> {
-    /// The answer.
+    /// An immediate reply.
     Now(R),
-    /// The answer comes later, through the [`Replier`] (OTP `{noreply, State}`). Made by [`Ctx::defer`].
+    /// The reply will be sent later through a [`Replier`] (OTP `{noreply, State}`). Created by [`Ctx::defer`].
     Later(Later<R>),
 }
 
@@ -160,17 +167,17 @@ impl<R> From<R> for Reply<R> {
     }
 }
 
-/// The place where a late answer meets the one who asked.
+/// A placeholder for a deferred reply. It connects the [`Replier`] to the waiting caller.
 pub struct Later<R>(Arc<Mutex<Slot<R>>>);
 
-/// Answers a message after its handler has returned (OTP `gen_server:reply`). Dropped unused, the asker gets
-/// [`crate::AskError::NoReply`].
+/// Replies to a message after its handler has returned (OTP `gen_server:reply`). If it is dropped without a reply, the
+/// caller gets [`crate::AskError::NoReply`].
 pub struct Replier<R> {
     slot: Option<Arc<Mutex<Slot<R>>>>,
     pid: Pid,
 }
 
-/// An answer on its way, or the news that there will be none. Boxed, because answers are many and such news are few.
+/// A reply, or the reason why there is none. The error is boxed because it is rare.
 pub(crate) type Answer<R> = Result<R, Box<AskError>>;
 
 enum Slot<R> {
@@ -186,13 +193,13 @@ impl<R> Reply<R> {
         (Reply::Later(Later(slot.clone())), Replier { slot: Some(slot), pid })
     }
 
-    /// Brings the answer to the asker, if there is one.
+    /// Sends the reply to the caller, if one is waiting.
     #[inline]
     pub(crate) fn resolve(self, asker: Option<oneshot::Sender<Answer<R>>>) {
         match (self, asker) {
             (Reply::Now(_), None) => {}
             (Reply::Now(reply), Some(asker)) => {
-                // The asker may have given up.
+                // The caller may have stopped waiting.
                 let _ = asker.send(Ok(reply));
             }
             (Reply::Later(later), asker) => later.resolve(asker),
@@ -214,7 +221,7 @@ impl<R> Later<R> {
 }
 
 impl<R> Replier<R> {
-    /// Answers. Does nothing when the message was told, or the asker has given up.
+    /// Sends the reply. Does nothing if the message was not sent with `ask`, or if the caller has stopped waiting.
     pub fn reply(mut self, reply: R) {
         self.give(Ok(reply));
     }
@@ -233,7 +240,7 @@ impl<R> Replier<R> {
 
 impl<R> Drop for Replier<R> {
     fn drop(&mut self) {
-        // When the actor ends, the asker shall learn its exit: the closed channel leads it there.
+        // If the actor is exiting, just close the channel: the caller then gets the exit reason.
         if !std::thread::panicking() && !self.pid.ending() {
             self.give(Err(Box::new(AskError::NoReply)));
         }

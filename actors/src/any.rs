@@ -1,6 +1,6 @@
-//! References to actors whose type is not known where they are found: whoever routes messages by path meets them.
+//! Type-erased actor references, for code that routes messages by path.
 //!
-//! Must never guess a type. Made by [`crate::System::find`].
+//! Created by [`crate::System::find`]. Every downcast is checked.
 
 use crate::actor::Actor;
 use crate::pid::Pid;
@@ -9,12 +9,12 @@ use crate::registry::AnyInbox;
 use std::any::TypeId;
 use std::fmt;
 
-/// The type of an actor, for tables of what to do with which.
+/// Identifies an actor type. Use it as the key of a dispatch table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ActorType(TypeId);
 
 impl ActorType {
-    /// The type `A`.
+    /// Returns the identifier of type `A`.
     pub fn of<A: Actor>() -> Self {
         ActorType(TypeId::of::<Inbox<A>>())
     }
@@ -32,17 +32,17 @@ impl AnyRef {
         AnyRef { pid, inbox }
     }
 
-    /// The incarnation.
+    /// Returns the actor's pid.
     pub fn pid(&self) -> &Pid {
         &self.pid
     }
 
-    /// Its type.
+    /// Returns the actor's type.
     pub fn actor_type(&self) -> ActorType {
         ActorType(self.inbox.as_ref().type_id())
     }
 
-    /// The reference, if it is an actor of type `A`.
+    /// Returns a typed reference if the actor has type `A`.
     pub fn downcast<A: Actor>(self) -> Option<Ref<A>> {
         self.inbox.downcast::<Inbox<A>>().ok().map(Ref::from_inbox)
     }

@@ -1,6 +1,7 @@
-//! The threads that actors live on. An arbiter is one thread with a tokio runtime of its own; in local mode it is the caller's `LocalSet`.
+//! Arbiters: the threads that actors run on. Each has its own tokio runtime. In local mode, the only arbiter is the
+//! caller's `LocalSet`.
 //!
-//! Must never be actix's `Arbiter`: that needs a process-wide `System`. Owned by [`crate::System`].
+//! actix's `Arbiter` is not used because it needs a process-wide `System`. Arbiters are owned by [`crate::System`].
 
 use crate::error::BuildError;
 use crate::pid::Pid;
@@ -14,7 +15,7 @@ use std::sync::{Arc, mpsc as blocking};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// Longest time that a kill waits for a thread whose actor does not yield, in milliseconds. The thread is left behind then.
+/// How long a kill waits for a blocked thread before abandoning it, in milliseconds.
 const KILL_JOIN_MS: u64 = 2_000;
 
 static NEXT_ID: AtomicU32 = AtomicU32::new(1);
@@ -22,18 +23,18 @@ thread_local!(static CURRENT: RefCell<Option<(u32, Arc<Heartbeat>)>> = const { R
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// In the count of turns: the thread was left behind in this turn, and no other follows.
+/// A flag in the turn counter: the thread was abandoned during this turn and runs no further turn.
 const ABANDONED: u64 = 1 << 63;
 
-/// Who runs on an arbiter now: two plain stores a turn. The same odd number at two looks means that one actor has not given its thread
-/// back in between.
+/// Records which actor is running on an arbiter, at the cost of two plain stores per turn. If two samples show the same
+/// odd count, one actor has held the thread the whole time.
 #[derive(Default)]
 pub(crate) struct Heartbeat {
     turn: AtomicU64,
     pid: AtomicU64,
-    /// Somebody may leave the thread behind, so the end of each turn is agreed upon.
+    /// A watchdog may abandon the thread, so the end of each turn must synchronize with it.
     watched: bool,
-    /// Whether everything that lived on the thread when it was left behind is claimed.
+    /// Whether the watchdog has claimed every actor of the abandoned thread.
     sorted: Mutex<bool>,
     sorting: Condvar,
 }
@@ -43,7 +44,7 @@ impl Heartbeat {
         Arc::new(Heartbeat { watched, ..Heartbeat::default() })
     }
 
-    /// The code of `pid` begins; within that of another, the count stays. What is returned is for [`Heartbeat::leave`].
+    /// Begins a turn of `pid`. A nested turn does not change the count. Pass the result to [`Heartbeat::leave`].
     pub(crate) fn enter(&self, pid: &Pid) -> Option<u64> {
         let turn = self.turn.load(Relaxed);
         let outer = (turn % 2 == 1).then(|| self.pid.load(Relaxed));
@@ -63,7 +64,7 @@ impl Heartbeat {
             return self.turn.store(turn + 1, Release);
         }
         if self.turn.compare_exchange(turn & !ABANDONED, (turn & !ABANDONED) + 1, AcqRel, Acquire).is_err() {
-            // Nothing of the thread's may run, or end, before it is claimed.
+            // No actor of this thread may run or exit until the watchdog has claimed it.
             let mut sorted = self.sorted.lock();
             while !*sorted {
                 self.sorting.wait(&mut sorted);
@@ -71,13 +72,13 @@ impl Heartbeat {
         }
     }
 
-    /// The count, and the actor that has the thread.
+    /// Returns the turn count and the id of the running actor.
     pub(crate) fn look(&self) -> (u64, Option<u64>) {
         let turn = self.turn.load(Acquire);
         (turn & !ABANDONED, (turn % 2 == 1).then(|| self.pid.load(Relaxed)))
     }
 
-    /// Leaves the thread behind. False when it has left the turn, which is then no reason any more.
+    /// Abandons the thread. Returns false if `turn` has already ended, so the thread is no longer stuck.
     pub(crate) fn abandon(&self, turn: u64) -> bool {
         self.turn.compare_exchange(turn, turn | ABANDONED, AcqRel, Acquire).is_ok()
     }
@@ -86,29 +87,29 @@ impl Heartbeat {
         self.turn.load(Acquire) & ABANDONED != 0
     }
 
-    /// All that lived on the abandoned thread is claimed.
+    /// Signals that every actor of the abandoned thread has been claimed.
     pub(crate) fn sorted(&self) {
         *self.sorted.lock() = true;
         self.sorting.notify_all();
     }
 }
 
-/// Whether the caller's thread was left behind: it runs nothing more of its actors.
+/// Returns whether the current thread was abandoned. Such a thread runs no more actor code.
 pub(crate) fn abandoned() -> bool {
     CURRENT.with(|current| current.borrow().as_ref().is_some_and(|(_, heartbeat)| heartbeat.abandoned()))
 }
 
-/// The id of the arbiter that the caller runs on; 0 when it is none, as in local mode.
+/// Returns the id of the current arbiter, or 0 if there is none, as in local mode.
 pub(crate) fn current() -> u32 {
     CURRENT.with(|current| current.borrow().as_ref().map_or(0, |(id, _)| *id))
 }
 
-/// The heartbeat of the arbiter that the caller runs on, also when that was left behind.
+/// Returns the heartbeat of the current arbiter, even if it was abandoned.
 pub(crate) fn heartbeat() -> Option<Arc<Heartbeat>> {
     CURRENT.with(|current| current.borrow().as_ref().map(|(_, heartbeat)| heartbeat.clone()))
 }
 
-/// Code of an actor's that runs outside of its shell, until this is dropped.
+/// A guard that marks actor code running outside the actor's shell as a turn.
 pub(crate) struct Turn<'a> {
     heartbeat: &'a Heartbeat,
     outer: Option<u64>,
@@ -126,10 +127,10 @@ impl Drop for Turn<'_> {
     }
 }
 
-/// What was handed to an arbiter and has not begun; `None` once it takes nothing more. At most one job for each start of a child.
+/// The jobs queued on an arbiter, at most one per starting child. The queue is `None` once it is closed.
 struct Jobs {
     waiting: Mutex<Option<VecDeque<Job>>>,
-    /// That there is nothing more to be taken, for those who only want to know that.
+    /// Whether the queue is closed. Can be read without the lock.
     closed: AtomicBool,
     came: Notify,
 }
@@ -150,18 +151,17 @@ impl Jobs {
     }
 }
 
-/// One arbiter.
 pub(crate) struct Arbiter {
     id: u32,
     pub(crate) heartbeat: Arc<Heartbeat>,
     jobs: Arc<Jobs>,
     stop: watch::Sender<bool>,
-    /// Hangs up when the thread has ended; `None` in local mode.
+    /// Disconnects when the thread exits. `None` in local mode.
     ended: Mutex<Option<blocking::Receiver<()>>>,
 }
 
 impl Arbiter {
-    /// A thread of its own. `watched`: it may be left behind.
+    /// Starts an arbiter on a new thread. If `watched` is set, a watchdog may abandon the thread.
     pub(crate) fn thread(name: String, watched: bool) -> Result<Arc<Self>, BuildError> {
         let jobs = Jobs::new();
         let (stop, stopped) = watch::channel(false);
@@ -180,7 +180,7 @@ impl Arbiter {
                 CURRENT.with(|current| *current.borrow_mut() = Some((id, own)));
                 let local = tokio::task::LocalSet::new();
                 local.block_on(&runtime, run(inbox, stopped, None));
-                // Actors that still live are dropped here, on their own thread.
+                // Actors that are still alive are dropped here, on their own thread.
                 let _entered = runtime.enter();
                 drop(local);
             })
@@ -188,7 +188,7 @@ impl Arbiter {
         Ok(Arc::new(Arbiter { id, heartbeat, jobs, stop, ended: Mutex::new(Some(ended)) }))
     }
 
-    /// The `LocalSet` that this is called in. Jobs wait for their turn when there is a schedule.
+    /// Creates an arbiter on the current `LocalSet`. With a schedule, jobs wait for their turn.
     pub(crate) fn local(schedule: Option<Arc<Schedule>>) -> Arc<Self> {
         let jobs = Jobs::new();
         let (stop, stopped) = watch::channel(false);
@@ -197,22 +197,22 @@ impl Arbiter {
         Arc::new(Arbiter { id, heartbeat: Heartbeat::new(false), jobs, stop, ended: Mutex::new(None) })
     }
 
-    /// Unlike that of any other in this process.
+    /// Returns an id that is unique within the process.
     pub(crate) fn id(&self) -> u32 {
         self.id
     }
 
-    /// Whether its thread still takes jobs.
+    /// Returns whether the thread still accepts jobs.
     pub(crate) fn is_alive(&self) -> bool {
         !self.jobs.closed.load(Acquire)
     }
 
-    /// Whether the caller runs on it.
+    /// Returns whether the caller is running on this arbiter.
     pub(crate) fn is_current(&self) -> bool {
         current() == self.id
     }
 
-    /// Runs `job` on it: at once when the caller is there already. When the thread is gone, the job is dropped.
+    /// Runs `job` on this arbiter, immediately if the caller is already on it. Drops the job if the thread is gone.
     pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) {
         if self.is_current() {
             return job();
@@ -226,16 +226,16 @@ impl Arbiter {
             None => Some(job),
         };
         self.jobs.came.notify_one();
-        // Outside the lock: its exit is reported there and then.
+        // Dropped outside the lock, because dropping the job reports the child's exit.
         drop(refused);
     }
 
-    /// Takes nothing more, and gives back what has not begun.
+    /// Stops accepting jobs and returns those that have not started.
     pub(crate) fn close(&self) -> VecDeque<Job> {
         self.jobs.close().unwrap_or_default()
     }
 
-    /// Whether its thread has ended; never so in local mode.
+    /// Returns whether the thread has exited. Always false in local mode.
     pub(crate) fn has_ended(&self) -> bool {
         match &*self.ended.lock() {
             Some(ended) => ended.try_recv() == Err(blocking::TryRecvError::Disconnected),
@@ -243,17 +243,17 @@ impl Arbiter {
         }
     }
 
-    /// Whether there is a thread to wait for; not so in local mode.
+    /// Returns whether there is a thread to join. False in local mode.
     pub(crate) fn has_thread(&self) -> bool {
         self.ended.lock().is_some()
     }
 
-    /// The thread ends, and all its actors are dropped.
+    /// Stops the thread, which drops all its actors.
     pub(crate) fn stop(&self) {
         let _ = self.stop.send(true);
     }
 
-    /// Waits until the thread has ended; not for itself, and not for ever.
+    /// Waits a bounded time for the thread to exit. Does not wait if called on that thread.
     pub(crate) fn join(&self) {
         if self.is_current() {
             return;
@@ -264,11 +264,11 @@ impl Arbiter {
     }
 }
 
-/// The number under which the starting of actors waits for its turn; no actor has it.
+/// The schedule id under which start jobs wait for their turn. No actor has this id.
 const STARTS: u64 = 0;
 
 async fn run(jobs: Arc<Jobs>, mut stopped: watch::Receiver<bool>, schedule: Option<Arc<Schedule>>) {
-    /// Also when a job unwinds: whoever waits for its start learns that there will be none.
+    /// Closes the queue on drop, even if a job unwinds, so that pending starts fail instead of hanging.
     struct Closing(Arc<Jobs>);
     impl Drop for Closing {
         fn drop(&mut self) {
@@ -285,7 +285,7 @@ async fn run(jobs: Arc<Jobs>, mut stopped: watch::Receiver<bool>, schedule: Opti
                         schedule.turn(STARTS).await;
                     }
                     job();
-                    // Many starts in a row leave the actors their turns.
+                    // Yield now and then, so that a long series of starts does not starve the actors.
                     tokio::task::coop::consume_budget().await;
                 }
                 None => closing.0.came.notified().await,

@@ -1,6 +1,6 @@
-//! What an actor can do while it runs: itself, its timers, its futures, its watches, its own subtrees.
+//! [`Ctx`]: a running actor's access to its timers, futures, monitors, links and subtrees.
 //!
-//! Must never outlive its actor or be used from elsewhere: handlers get it by `&mut`.
+//! A context never outlives its actor. Handlers borrow it mutably, so no other code can use it.
 
 use crate::actor::{Actor, Handler, Message, Replier, Reply};
 use crate::exit::Exit;
@@ -28,14 +28,15 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
-/// How many results of its own futures and timers an actor handles before others of its arbiter get their turn.
+/// How many results of futures and timers an actor handles before it yields to other actors on its arbiter.
 const TURN_EFFECTS: u32 = 64;
-/// The shortest period of an interval, in milliseconds: one of nothing would never let others run.
+/// The minimum period of an interval, in milliseconds. A period of zero would starve other actors.
 const INTERVAL_MIN_MS: u64 = 1;
 
 /// The context of a running actor.
 ///
-/// What takes time runs beside the messages, ends with the actor, and can panic like any of its code:
+/// Futures and timers run concurrently with message handling and are dropped when the actor exits. A panic in one of
+/// them ends the actor.
 /// ```
 /// use phalanx_actors::testkit::simulate;
 /// use phalanx_actors::*;
@@ -48,18 +49,18 @@ const INTERVAL_MIN_MS: u64 = 1;
 /// }
 /// impl Actor for Boiler {
 ///     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
-///         // Again and again.
+///         // A periodic timer.
 ///         ctx.interval(Duration::from_secs(1), |boiler, _| boiler.degrees += 10);
-///         // Once, as a message to itself.
+///         // A delayed message to itself.
 ///         let alarm = ctx.send_after(Duration::from_secs(60), Note("too long"));
-///         // A future, and what to do with its result.
+///         // A future, and a callback for its result.
 ///         ctx.pipe(tokio::time::sleep(Duration::from_millis(8_500)), move |boiler, (), _| {
 ///             boiler.log.push(format!("{} degrees", boiler.degrees));
 ///             alarm.cancel();
 ///         });
-///         // A future whose result nobody needs.
+///         // A future without a result.
 ///         ctx.spawn(async { tokio::task::yield_now().await });
-///         // A future before which no message is handled.
+///         // A future that pauses message handling until it completes.
 ///         ctx.wait(tokio::time::sleep(Duration::from_secs(1)), |boiler, (), _| boiler.log.push("warm".into()));
 ///         Ok(())
 ///     }
@@ -85,7 +86,7 @@ const INTERVAL_MIN_MS: u64 = 1;
 /// });
 /// ```
 ///
-/// It watches others, or shares their fate, and has children of its own:
+/// An actor can monitor other actors, link to them, and supervise children of its own:
 /// ```
 /// use phalanx_actors::testkit::{Probe, expect_exit, simulate};
 /// use phalanx_actors::*;
@@ -111,7 +112,7 @@ const INTERVAL_MIN_MS: u64 = 1;
 ///                 ctx.link(&self.0);
 ///             }
 ///         }
-///         // Runs below this actor and never longer than it, at `<path>/own`.
+///         // Runs at `<path>/own` and never outlives this actor.
 ///         let own = SupervisorSpec::new("own", Strategy::Dynamic);
 ///         assert_eq!(ctx.supervise(own).path(), format!("{}/own", ctx.path()));
 ///         Ok(())
@@ -144,7 +145,7 @@ const INTERVAL_MIN_MS: u64 = 1;
 ///     let mut news = [probe.expect_message().await.0, probe.expect_message().await.0];
 ///     news.sort();
 ///     assert_eq!(news, ["down: killed", "signal: killed"]);
-///     assert_eq!(expect_exit(&guards[2]).await, Exit::Killed); // linked, and traps nothing
+///     assert_eq!(expect_exit(&guards[2]).await, Exit::Killed); // linked, and does not trap exits
 ///     assert!(guards[0].is_alive() && guards[1].is_alive());
 /// });
 /// ```
@@ -152,42 +153,43 @@ pub struct Ctx<A: Actor> {
     pid: Pid,
     system: Arc<Inner>,
     me: Ref<A>,
-    /// Each is polled only when it was woken, however many there are.
+    /// A task is polled only when it was woken, however many tasks there are.
     tasks: Option<Box<FuturesUnordered<Task<A>>>>,
-    #[allow(clippy::box_collection)] // few actors have monitors, and there may be as many actors as there are pods
+    #[allow(clippy::box_collection)] // few actors have monitors, and there may be one actor per pod
     monitors: Option<Box<HashSet<MonitorRef>>>,
     stop: Option<Box<Exit>>,
     subtrees: Option<Box<Subtrees>>,
-    /// Messages left of this turn; none when the actor stops or waits, so that one look tells all.
+    /// How many more messages this turn may handle. Zero while the actor stops or waits, so that one check covers all
+    /// cases.
     pub(crate) left: u32,
     traps: bool,
-    /// How many [`Ctx::wait`]s hold the messages back.
+    /// The number of pending [`Ctx::wait`] calls.
     waits: u32,
 }
 
-/// Those that the actor supervises.
+/// The subtrees that the actor supervises.
 #[derive(Default)]
 struct Subtrees {
     alive: Vec<(u64, Pid)>,
     next: u64,
 }
 
-/// Something that a [`Ctx`] set going: a future, a timer, a stream. Dropping it changes nothing.
+/// A handle to a future, timer or stream started through a [`Ctx`]. Dropping the handle does not cancel the task.
 #[derive(Clone)]
 pub struct TaskRef(Arc<Cancel>);
 
-/// A timer is a task.
+/// A handle to a timer.
 pub type TimerRef = TaskRef;
 
 impl TaskRef {
-    /// Ends it; what has not run yet never will.
+    /// Cancels the task. Callbacks that have not run yet never will.
     pub fn cancel(&self) {
         self.0.cancel();
     }
 }
 
 thread_local! {
-    /// Of the question that this thread handles. Not in each context: there may be as many as there are pods.
+    /// The deadline of the request that this thread is handling. Thread-local to keep each context small.
     pub(crate) static DEADLINE: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
@@ -207,41 +209,43 @@ impl<A: Actor> Ctx<A> {
         }
     }
 
-    /// A reference to this incarnation.
+    /// Returns a reference to this incarnation.
     pub fn self_ref(&self) -> Ref<A> {
         self.me.clone()
     }
 
-    /// The identity of this incarnation (OTP `self()`).
+    /// Returns the pid of this incarnation (OTP `self()`).
     pub fn pid(&self) -> Pid {
         self.pid.clone()
     }
 
-    /// The place in the tree.
+    /// Returns the actor's path in the tree.
     pub fn path(&self) -> &str {
         self.pid.path()
     }
 
-    /// The system that it runs in. This handle does not keep the system alive.
+    /// Returns the actor's system. The handle does not keep the system alive.
     pub fn system(&self) -> System {
         System::guest(self.system.clone())
     }
 
-    /// Ends the actor with this reason once the present call returns; messages that wait are dropped. The first reason counts.
+    /// Stops the actor with this reason after the current call returns. Queued messages are dropped. If it is called
+    /// more than once, the first reason is used.
     pub fn stop(&mut self, reason: Exit) {
         self.stop.get_or_insert_with(|| Box::new(reason));
         self.left = 0;
     }
 
-    /// Until when an answer to the question that is being handled is of use: the deadline of [`Ref::ask_until`] and
-    /// [`Ref::ask_timeout`]. `None` for all else, and in what runs after the handler has returned; so take it there along, for example
-    /// into [`Ref::ask_until`].
+    /// Returns the deadline of the request being handled, as set by [`Ref::ask_until`] or [`Ref::ask_timeout`].
+    ///
+    /// Returns `None` for other messages, and in code that runs after the handler has returned. Read it in the handler
+    /// to pass it on, for example to [`Ref::ask_until`].
     pub fn deadline(&self) -> Option<Instant> {
         DEADLINE.get()
     }
 
-    /// Runs a future beside the messages. It ends with the actor, and its panic is the actor's exit. It goes on under the
-    /// [`Trace`] that is current now, as [`Ctx::pipe`] and [`Ctx::send_after`] do.
+    /// Runs a future concurrently with message handling. The future is dropped when the actor exits, and a panic in it
+    /// ends the actor. It inherits the current [`Trace`], as do [`Ctx::pipe`] and [`Ctx::send_after`].
     pub fn spawn(&mut self, future: impl Future<Output = ()> + 'static) -> TaskRef {
         self.run_once(Box::pin(async move {
             future.await;
@@ -249,7 +253,7 @@ impl<A: Actor> Ctx<A> {
         }))
     }
 
-    /// Runs a future beside the messages and hands its output back to the actor.
+    /// Runs a future concurrently with message handling, then calls `then` with the actor and the future's output.
     pub fn pipe<F, T>(&mut self, future: F, then: impl FnOnce(&mut A, T, &mut Ctx<A>) + 'static) -> TaskRef
     where
         F: Future<Output = T> + 'static,
@@ -266,7 +270,8 @@ impl<A: Actor> Ctx<A> {
         }))
     }
 
-    /// In the trace of the caller. Takes a future that is boxed already: one that is compiled for both cases would be there twice.
+    /// Runs the future in the caller's trace. It is already boxed, so that it is not compiled twice (traced and
+    /// untraced).
     fn run_once(&mut self, future: Once<A>) -> TaskRef {
         self.run(Work::Once(match Trace::current() {
             Some(trace) => Box::pin(trace.scope_async(future)),
@@ -274,9 +279,11 @@ impl<A: Actor> Ctx<A> {
         }))
     }
 
-    /// As [`Ctx::pipe`], and no message is handled until `then` has run: those that come stay in the mailbox, and when it is full, whoever
-    /// [sends](Ref::send) waits. So a slow actor slows down those before it, and no memory fills up. Signals, timers and other futures of the
-    /// actor are not held back.
+    /// Like [`Ctx::pipe`], but handles no message until `then` has run.
+    ///
+    /// Incoming messages stay in the mailbox, and once it is full, callers of [`Ref::send`] wait. This provides
+    /// backpressure: a slow actor slows its senders down instead of using more memory. Signals, timers and the actor's
+    /// other futures continue.
     pub fn wait<F, T>(&mut self, future: F, then: impl FnOnce(&mut A, T, &mut Ctx<A>) + 'static)
     where
         F: Future<Output = T> + 'static,
@@ -290,7 +297,7 @@ impl<A: Actor> Ctx<A> {
         });
     }
 
-    /// Handles `message` after `delay`, ahead of what waits in the mailbox then (OTP `send_after`).
+    /// Handles `message` after `delay`, ahead of any messages queued at that time (OTP `send_after`).
     pub fn send_after<M: Message>(&mut self, delay: Duration, message: M) -> TimerRef
     where
         A: Handler<M>,
@@ -298,7 +305,7 @@ impl<A: Actor> Ctx<A> {
         self.pipe(tokio::time::sleep(delay), move |actor, (), ctx| actor.handle(message, ctx).resolve(None))
     }
 
-    /// Runs `tick` every `period`, first after one period. Ticks that could not run in time are skipped, not made up for.
+    /// Calls `tick` every `period`, starting after one period. Missed ticks are skipped.
     pub fn interval(&mut self, period: Duration, tick: impl FnMut(&mut A, &mut Ctx<A>) + 'static) -> TimerRef {
         let period = period.max(Duration::from_millis(INTERVAL_MIN_MS));
         let mut ticker = tokio::time::interval_at(later(Instant::now(), period), period);
@@ -306,8 +313,10 @@ impl<A: Actor> Ctx<A> {
         self.run(Work::Source(Box::new(Every { ticker, tick })))
     }
 
-    /// Hands each item of a stream to the actor, and `None` once when the stream has ended. The next item is asked for when the one before
-    /// was handled: nothing is queued, and a slow actor slows its stream. It ends with the actor, and its panic is the actor's exit.
+    /// Calls `each` with every item of a stream, and once with `None` when the stream ends.
+    ///
+    /// The next item is polled only after the previous one was handled, so nothing is buffered and a slow actor slows
+    /// its stream down. The stream is dropped when the actor exits, and a panic in it ends the actor.
     /// ```
     /// use phalanx_actors::testkit::simulate;
     /// use phalanx_actors::*;
@@ -346,37 +355,41 @@ impl<A: Actor> Ctx<A> {
         self.tasks.get_or_insert_default().push(task);
     }
 
-    /// Asks for one [`Actor::down`] when `pid` has ended; at once if it has.
+    /// Monitors `pid`: [`Actor::down`] is called once when it exits, or promptly if it has already exited.
     pub fn monitor(&mut self, pid: &Pid) -> MonitorRef {
         let monitor = pid.monitored_by(&self.pid);
         self.monitors.get_or_insert_default().insert(monitor.clone());
         monitor
     }
 
-    /// Takes a monitor back. Its `down` does not come after this, not even if it was on its way (OTP `demonitor` with `flush`).
+    /// Removes a monitor. Its `down` is not delivered after this call, even if it was already queued (OTP `demonitor`
+    /// with `flush`).
     pub fn demonitor(&mut self, monitor: &MonitorRef) {
         if self.expects(monitor) {
             monitor.cancel();
         }
     }
 
-    /// Ties the fates of the two: when one exits other than [`Exit::Normal`], the other does, unless it traps exits (OTP `link`).
+    /// Links this actor to `pid` (OTP `link`). When either exits with a reason other than [`Exit::Normal`], the other
+    /// exits too, unless it traps exits.
     pub fn link(&mut self, pid: &Pid) {
         self.pid.link(pid);
     }
 
-    /// Takes a link back. No exit of `pid` comes through it after this, not even one that was on its way: neither ends it this actor, nor does it
-    /// reach [`Actor::exit_signal`] (OTP `unlink`, and a flush of what was trapped).
+    /// Removes a link. After this call, an exit of `pid` neither ends this actor nor reaches [`Actor::exit_signal`],
+    /// even if the signal was already queued (OTP `unlink` plus a flush).
     pub fn unlink(&mut self, pid: &Pid) {
         self.pid.unlink(pid);
     }
 
-    /// Whether exits of linked actors arrive in [`Actor::exit_signal`] instead of ending this one (OTP `trap_exit`). Off at first.
+    /// Sets whether exits of linked actors are delivered to [`Actor::exit_signal`] instead of ending this actor (OTP
+    /// `trap_exit`). Off by default.
     pub fn trap_exit(&mut self, on: bool) {
         self.traps = on;
     }
 
-    /// For handlers that answer later: return the first, keep the second.
+    /// Defers the reply to the current message. Return the [`Reply`] from the handler, and reply later through the
+    /// [`Replier`].
     /// ```
     /// use phalanx_actors::*;
     /// struct Sensor;
@@ -401,8 +414,10 @@ impl<A: Actor> Ctx<A> {
         Reply::later(self.pid.clone())
     }
 
-    /// Starts a subtree of this actor's own at `<path>/<id>`. It starts in the background, on this actor's thread; it is stopped before this actor's exit is
-    /// reported; and when it gives up, or cannot start, its exit is this actor's.
+    /// Starts a subtree owned by this actor at `<path>/<id>`.
+    ///
+    /// The subtree starts in the background on this actor's thread, and is stopped before this actor's exit is
+    /// reported. If the subtree gives up or fails to start, this actor exits with the same reason.
     pub fn supervise(&mut self, spec: SupervisorSpec) -> SupervisorRef {
         let subtrees = self.subtrees.get_or_insert_default();
         let subtree = subtrees.next;
@@ -430,12 +445,12 @@ impl<A: Actor> Ctx<A> {
         self.me.inbox().clone()
     }
 
-    /// Whether messages are to stay in the mailbox.
+    /// Returns whether messages must stay in the mailbox.
     pub(crate) fn holds(&self) -> bool {
         self.waits() || self.stop.is_some()
     }
 
-    /// Whether it waits for a future before it handles another message.
+    /// Returns whether a [`Ctx::wait`] is pending.
     pub(crate) fn waits(&self) -> bool {
         self.waits > 0
     }
@@ -448,19 +463,19 @@ impl<A: Actor> Ctx<A> {
         self.traps
     }
 
-    /// Whether a `down` is still wanted. Each is, once.
+    /// Removes the monitor and returns whether it was still active, so that each `down` is delivered once.
     pub(crate) fn expects(&mut self, monitor: &MonitorRef) -> bool {
         self.monitors.as_mut().is_some_and(|monitors| monitors.remove(monitor))
     }
 
-    /// The actor has ended: those that it watched shall not keep a watcher that nobody reads.
+    /// Removes an exited actor's monitors from their targets.
     pub(crate) fn cancel_monitors(&mut self) {
         for monitor in self.monitors.take().into_iter().flat_map(|monitors| *monitors) {
             monitor.cancel();
         }
     }
 
-    /// Polls the tasks that were woken, and hands what they bring to the actor.
+    /// Polls the woken tasks and delivers their results to the actor.
     pub(crate) fn pump(&mut self, actor: &mut A, cx: &mut Context<'_>) {
         for _ in 0..TURN_EFFECTS {
             if self.stop.is_some() || self.pid.claimed() {
@@ -474,7 +489,8 @@ impl<A: Actor> Ctx<A> {
                     let waited = self.waits();
                     apply(actor, self);
                     if waited && !self.waits() {
-                        // The messages had their turn before the futures, and got nothing of it.
+                        // Messages were polled before the futures in this turn and were held back, so request another
+                        // turn.
                         cx.waker().wake_by_ref();
                     }
                 }
@@ -507,7 +523,7 @@ impl<A: Actor> Ctx<A> {
     }
 }
 
-/// A switch that a timer or task looks at before it runs; shared with its [`crate::TaskRef`].
+/// A cancellation flag, shared between a task and its [`crate::TaskRef`] and checked before the task runs.
 #[derive(Default)]
 struct Cancel {
     cancelled: AtomicBool,
@@ -520,30 +536,30 @@ impl Cancel {
         self.waker.wake();
     }
 
-    /// Whether it is cancelled; if not, `waker` is woken when it will be.
+    /// Returns whether the task is canceled. If not, registers `waker` to be woken on cancellation.
     fn poll(&self, waker: &Waker) -> bool {
         self.waker.register(waker);
         self.cancelled.load(SeqCst)
     }
 }
 
-/// What a finished task does to its actor.
+/// The work that a ready task has for its actor.
 enum Effect<A: Actor> {
     None,
     Apply(Apply<A>),
-    /// As a task, which is dropped with care also when what it delivers panics.
+    /// Carries the whole task, so that it is dropped under a panic guard even if the delivery panics.
     Deliver(Task<A>),
 }
 
 type Apply<A> = Box<dyn FnOnce(&mut A, &mut Ctx<A>)>;
-/// What is over when it has given its output.
+/// A future that produces one result.
 type Once<A> = LocalBoxFuture<'static, Option<Apply<A>>>;
 
-/// What has something for the actor again and again.
+/// A task that produces results repeatedly: an interval or a stream.
 trait Source<A: Actor> {
     /// Ready when there is something to deliver.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()>;
-    /// Delivers it. False when nothing follows.
+    /// Delivers the pending result. Returns false if it was the last one.
     fn deliver(&mut self, actor: &mut A, ctx: &mut Ctx<A>) -> bool;
 }
 
@@ -564,7 +580,7 @@ impl<A: Actor, F: FnMut(&mut A, &mut Ctx<A>)> Source<A> for Every<F> {
 
 struct Items<S: Stream, F> {
     stream: Pin<Box<S>>,
-    /// What the stream gave last, until it is delivered.
+    /// The stream's latest item, until it is delivered.
     next: Option<S::Item>,
     each: F,
 }
@@ -586,7 +602,7 @@ enum Work<A: Actor> {
     Source(Box<dyn Source<A>>),
 }
 
-/// A future, timer, interval or stream. What it holds is the user's, so it is dropped with care.
+/// A future, timer, interval or stream. It holds user values, so it is dropped under a panic guard.
 struct Task<A: Actor> {
     work: Option<Work<A>>,
     cancel: Arc<Cancel>,

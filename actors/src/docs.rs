@@ -3,7 +3,7 @@
 #[doc = include_str!("../docs/runtime-semantics.md")]
 pub mod runtime_semantics {}
 
-/// What the compiler says about the three mistakes that everyone makes.
+/// The compiler errors for three common mistakes.
 ///
 /// A message that the actor does not handle: "actor `Greeter` does not handle message `Bye`", with the note "implement `Handler<Bye>`
 /// for `Greeter`":
@@ -22,7 +22,7 @@ pub mod runtime_semantics {}
 ///     let _ = greeter.tell(Bye);
 /// }
 /// ```
-/// A type that is no message: "`String` is not a message":
+/// A type that is not a message: "`String` is not a message":
 /// ```compile_fail,E0277
 /// use phalanx_actors::*;
 /// struct Greeter;
@@ -31,7 +31,7 @@ pub mod runtime_semantics {}
 ///     fn handle(&mut self, _: String, _: &mut Ctx<Self>) -> Reply<()> { ().into() }
 /// }
 /// ```
-/// A type that is no actor: "`Greeter` is not an actor":
+/// A type that is not an actor: "`Greeter` is not an actor":
 /// ```compile_fail,E0277
 /// use phalanx_actors::*;
 /// struct Greeter;

@@ -1,6 +1,6 @@
-//! What can go wrong in each operation, one enum an operation. Texts are for people and do not repeat their source.
+//! Error types, one per operation. Messages are meant for people and do not repeat their source error.
 //!
-//! Must never carry an actor's internals. Returned by [`crate::Ref`], [`crate::SupervisorRef`] and [`crate::System`].
+//! Returned by [`crate::Ref`], [`crate::SupervisorRef`] and [`crate::System`]. They never expose an actor's internals.
 
 use crate::exit::Exit;
 use crate::pid::Pid;
@@ -8,47 +8,48 @@ use crate::pid::Pid;
 /// A message could not be put into a mailbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
-    /// The mailbox holds as many messages as it may. The message was not put into it.
+    /// The mailbox is at capacity, and the message was not queued.
     #[error("the mailbox is full")]
     Full,
-    /// The actor has ended or is ending.
+    /// The actor has exited or is exiting.
     #[error("the actor has ended")]
     Closed,
-    /// No actor runs under this name now.
+    /// No actor is currently running at this path.
     #[error("no actor runs under this name")]
     NoProc,
 }
 
-/// A question got no answer.
+/// An `ask` got no reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AskError {
-    /// No actor runs under this name now, or it had already ended.
+    /// No actor is currently running at this path, or the actor had already exited.
     #[error("no such actor")]
     NoProc,
-    /// The actor ended before it answered. It may or may not have seen the message.
+    /// The actor exited before it replied. It may or may not have seen the message.
     #[error("the actor ended before it answered: {0}")]
     Exited(Exit),
     /// The actor dropped its [`crate::Replier`].
-    #[error("the actor chose not to answer")]
+    #[error("the actor dropped the request without replying")]
     NoReply,
-    /// The deadline passed. A handler that had begun runs on; a question that waited is not handled.
+    /// The deadline passed. A handler that has started runs to completion; a request that is still queued is not
+    /// handled.
     #[error("no answer within the deadline")]
     Timeout,
-    /// The mailbox is full, and says so instead of making askers wait: [`crate::Overflow::Fail`].
+    /// The mailbox is full, and its policy is [`crate::Overflow::Fail`].
     #[error("the mailbox is full")]
     Full,
-    /// The question waited in a full mailbox and was dropped for a newer message: [`crate::Overflow::DropOldest`].
-    #[error("the question was dropped from a full mailbox for a newer message")]
+    /// The request was dropped from a full mailbox to admit a newer message. See [`crate::Overflow::DropOldest`].
+    #[error("the request was dropped from a full mailbox for a newer message")]
     Dropped,
 }
 
 /// A supervisor could not be started.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StartError {
-    /// A process runs at this path already.
+    /// A process is already running at this path.
     #[error("`{0}` is already running")]
     AlreadyRunning(String),
-    /// It ended before it was up; the children that ran were stopped in reverse order.
+    /// The supervisor exited during its start. The children that had started were stopped in reverse order.
     #[error("start failed: {0}")]
     Failed(Exit),
     /// The system is shut down.
@@ -59,31 +60,31 @@ pub enum StartError {
 /// A command to a supervisor failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChildError {
-    /// A child with this id runs already (OTP `already_started`).
+    /// A child with this id is already running (OTP `already_started`).
     #[error("a child with this id is already running")]
     AlreadyStarted,
-    /// A child with this id is known but does not run now (OTP `already_present`).
+    /// A child with this id exists but is not running (OTP `already_present`).
     #[error("a child with this id is already present; restart or delete it")]
     AlreadyPresent,
     /// There is no child with this id (OTP `not_found`).
     #[error("no child with this id")]
     NotFound,
-    /// The child runs, so it can be neither restarted nor deleted (OTP `running`).
+    /// The child is running, so it cannot be restarted or deleted (OTP `running`).
     #[error("the child is running")]
     Running,
     /// The child is about to be restarted (OTP `restarting`).
     #[error("the child is being restarted")]
     Restarting,
-    /// The child was started and ended before it was up.
+    /// The child exited before its start completed.
     #[error("the child failed to start: {0}")]
     StartFailed(Exit),
-    /// The specification contradicts itself, or its supervisor's (OTP `bad_combination`).
+    /// The specification is inconsistent, or conflicts with the supervisor's (OTP `bad_combination`).
     #[error("{0}")]
     BadCombination(&'static str),
-    /// The child was stopped by another command before it was up.
-    #[error("the child was stopped before it was up")]
+    /// Another command stopped the child before its start completed.
+    #[error("the child was stopped before it finished starting")]
     Stopped,
-    /// The supervisor has ended or is ending.
+    /// The supervisor has exited or is exiting.
     #[error("the supervisor has ended")]
     SupervisorDown,
 }
@@ -91,20 +92,20 @@ pub enum ChildError {
 /// An actor could not join a group.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
-    /// It has ended, so it would never leave.
-    #[error("{0} has ended and can join no group")]
+    /// The actor has already exited.
+    #[error("{0} has exited and cannot join a group")]
     Ended(Pid),
 }
 
 /// An actor system could not be built.
 #[derive(Debug, thiserror::Error)]
 pub enum BuildError {
-    /// The operating system gave no thread.
+    /// The operating system could not create a thread.
     #[error("cannot start the arbiter thread `{name}`")]
     Thread {
-        /// Name of the thread.
+        /// The name of the thread.
         name: String,
-        /// What the operating system said.
+        /// The error from the operating system.
         source: std::io::Error,
     },
     /// A local system must be built inside a tokio `LocalSet`.

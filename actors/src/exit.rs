@@ -1,11 +1,10 @@
-//! Why an actor ended. Plain data: compared, logged, serialised, sent between machines.
-//!
-//! Must never hold anything live (a pid, a reference). Everyone uses it.
+//! Exit reasons. They are plain data that can be compared, logged, serialized and sent between machines, so they must
+//! never hold a pid or a reference.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The reason for which an actor or a supervisor ended (OTP: exit reason).
+/// The reason why an actor or a supervisor exited (the OTP exit reason).
 ///
 /// ```
 /// use phalanx_actors::Exit;
@@ -14,61 +13,61 @@ use std::fmt;
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Exit {
-    /// It finished its work (OTP `normal`).
+    /// The actor finished its work (OTP `normal`).
     Normal,
-    /// It was asked to stop, mostly by its supervisor (OTP `shutdown`).
+    /// The actor was asked to stop, usually by its supervisor (OTP `shutdown`).
     Shutdown,
-    /// It was killed without being asked (OTP `killed`).
+    /// The actor was killed (OTP `killed`).
     Killed,
-    /// Its code panicked: in a handler, in `started` or `stopping`, in a future, in a timer, or in `Drop` of its state.
+    /// The actor panicked: in a handler, `started`, `stopping`, a future, a timer, or the `Drop` of its state.
     Panic {
-        /// What the panic said.
+        /// The panic message.
         message: String,
-        /// `file:line:column` of the panic, where known.
+        /// The `file:line:column` of the panic, if known.
         location: Option<String>,
     },
-    /// It gave up, and says why.
+    /// The actor failed with this error message.
     Error(String),
-    /// There was no such process when it was monitored or linked (OTP `noproc`).
+    /// The process did not exist when it was monitored or linked (OTP `noproc`).
     NoProc,
-    /// The connection to its node was lost (OTP `noconnection`).
+    /// The connection to the actor's node was lost (OTP `noconnection`).
     NoConnection,
-    /// The thread that ran it ended beneath it.
+    /// The actor's thread exited.
     ArbiterGone,
     /// A supervisor gave up: a child crashed more often than its restart intensity allows
     /// (OTP `reached_max_restart_intensity`).
     RestartIntensity {
         /// The id of the child that crashed last.
         child: String,
-        /// The exit of that child.
+        /// The exit reason of that child.
         last: Box<Exit>,
     },
-    /// A supervisor could not start because one of its children could not (OTP `failed_to_start_child`).
+    /// A supervisor failed to start because one of its children did (OTP `failed_to_start_child`).
     StartFailed {
         /// The id of the child that failed.
         child: String,
-        /// The exit of that child.
+        /// The exit reason of that child.
         reason: Box<Exit>,
     },
-    /// It stopped in order, and says why (OTP `{shutdown, Term}`). Not abnormal.
+    /// The actor stopped gracefully for the given reason (OTP `{shutdown, Term}`). This is not abnormal.
     ShutdownWith(String),
-    /// It had nothing to do, and says so instead of starting: from [`crate::Actor::started`] this is no failure. A temporary child is
-    /// forgotten, any other stays known and does not run (OTP `ignore`).
+    /// Returned from [`crate::Actor::started`] when the actor has nothing to do (OTP `ignore`). This is not a failure.
+    /// A temporary child is removed; any other child stays registered but does not run.
     Ignore,
-    /// The thread that ran it was left behind, because an actor on it did not give it back. See [`crate::SystemBuilder::watchdog`].
+    /// The watchdog abandoned the actor's thread because an actor blocked it. See [`crate::SystemBuilder::watchdog`].
     ArbiterStuck {
-        /// Where that actor is in the tree; it may be the one that this is the exit of.
+        /// The path of the actor that blocked the thread. This may be the exiting actor itself.
         path: Box<str>,
-        /// What it did not return from: the type of a message, or what else the actor did.
+        /// The type of the message that it was handling, or a description of its other activity.
         doing: Box<str>,
     },
 }
 
 impl Exit {
-    /// Whether a transient child that ends so is restarted.
+    /// Returns whether this reason causes a transient child to be restarted.
     ///
-    /// OTP: `normal`, `shutdown` and `{shutdown, Term}` are not abnormal. A supervisor that gave up ([`Exit::RestartIntensity`]) is abnormal here,
-    /// while OTP reports it as `shutdown`; so a transient subtree that gave up is restarted by its parent.
+    /// As in OTP, `normal`, `shutdown` and `{shutdown, Term}` are not abnormal. Unlike in OTP,
+    /// [`Exit::RestartIntensity`] is abnormal, so a transient subtree that gave up is restarted by its parent.
     pub fn is_abnormal(&self) -> bool {
         !matches!(self, Exit::Normal | Exit::Shutdown | Exit::ShutdownWith(_) | Exit::Ignore)
     }
@@ -103,7 +102,7 @@ impl std::error::Error for Exit {}
 mod tests {
     use super::*;
 
-    /// It is part of each answer to a question.
+    /// The size matters because the result of every `ask` can hold an `Exit`.
     #[test]
     fn an_exit_is_no_larger_than_the_place_of_a_panic() {
         assert_eq!(size_of::<Exit>(), size_of::<(String, Option<String>)>());

@@ -1,15 +1,22 @@
-//! Process groups (OTP `pg`): actors that a name stands for. Join and leave, members, who comes and goes, send to all or to one in turn.
+//! Process groups (OTP `pg`): named sets of actors that can be listed, watched and sent messages.
 //!
-//! A group is of one type of message: whoever handles that may join, whatever else it is. Groups of the same name and different types are
-//! different groups. A group exists while it has members or somebody holds it; it is never made or deleted.
+//! A group has one message type, and any actor that handles that type can join. Groups with the same name but different
+//! message types are distinct. A group is never created or deleted explicitly; it exists while it has members or
+//! handles.
 //!
-//! Members on other machines: this crate knows one system. Whoever connects systems (`Transport::spread` of `phalanx-transport` does) announces
-//! the members of each to the others (all of them when a node comes up, then each change, as told by [`Group::watch`]), has each node
-//! [`Group::enter`] a [`Recipient`] that forwards over the wire for each member of another, and drops the [`Membership`]s of a node when it is
-//! down. As with OTP's `pg`, every node then has its own view, and the views agree once the news have arrived. Such a member has no
-//! [`Recipient::pid`]: that is how the one who announces knows which members are its own.
+//! This crate knows only one system. To span machines, a transport such as `Transport::distribute_group` in
+//! `phalanx-transport` does three things:
 //!
-//! Must never call out while locked. Actors leave by ending: [`crate::pid`] tells each group of it, before any monitor fires.
+//! - It announces the local members to the other nodes: all of them on connection, then each change from
+//!   [`Group::watch`].
+//! - For each remote member, it adds a forwarding [`Recipient`] with [`Group::enter`]. Such a member has no
+//!   [`Recipient::pid`], which distinguishes it from local members.
+//! - It drops a node's [`Membership`]s when that node goes down.
+//!
+//! As with OTP's `pg`, each node has its own view, and the views are eventually consistent.
+//!
+//! No user code runs while a group is locked. An exiting actor leaves its groups before any monitor fires (see
+//! [`crate::pid`]).
 
 use crate::actor::{Handler, Message};
 use crate::error::{AskError, JoinError, SendError};
@@ -26,8 +33,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use tokio::sync::Notify;
 
-/// How many events wait at a [`GroupWatch`] before what came and went unseen is taken out together. What is left then is bounded by the members
-/// there are and the members that the watch knows of.
+/// The queue length at which a [`GroupWatch`] discards matching pairs of unread join and leave events. What remains is
+/// bounded by the number of current members plus the members that the watch has already reported.
 pub const GROUP_EVENTS: usize = 1_024;
 
 /// All groups of a system.
@@ -39,26 +46,26 @@ pub(crate) struct Groups {
 
 type Key = (Arc<str>, TypeId);
 
-/// A group without its type of message.
+/// A group with its message type erased.
 pub(crate) trait AnyGroup: Any + Send + Sync {
-    /// The membership is over.
+    /// Removes a membership.
     fn left(&self, member: u64);
     fn info(&self) -> GroupInfo;
     fn into_any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync>;
 }
 
-/// A group that has members, as [`System::groups`] tells it.
+/// A non-empty group, as listed by [`System::groups`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupInfo {
-    /// Its name.
+    /// The group's name.
     pub name: String,
     /// The Rust type of its messages.
     pub message: &'static str,
-    /// How many members it has.
+    /// The number of members.
     pub members: usize,
 }
 
-/// A group of receivers of messages of type `M`. Clones are the same group.
+/// A group of receivers for messages of type `M`. Clones refer to the same group.
 ///
 /// ```
 /// use phalanx_actors::testkit::{Probe, simulate};
@@ -77,13 +84,13 @@ pub struct GroupInfo {
 ///     workers.join(&a.actor()).unwrap();
 ///     workers.join(&b.actor()).unwrap();
 ///
-///     workers.tell_one(Job(1)).unwrap(); // to each in turn
+///     workers.tell_one(Job(1)).unwrap(); // round-robin
 ///     workers.tell_one(Job(2)).unwrap();
 ///     assert_eq!(a.expect_message().await, Job(1));
 ///     assert_eq!(b.expect_message().await, Job(2));
 ///     assert_eq!(workers.tell_all(Job(3)), 2);
 ///
-///     a.pid().stop(Exit::Normal); // who ends has left
+///     a.pid().stop(Exit::Normal); // an actor leaves its groups when it exits
 ///     a.pid().exited().await;
 ///     assert_eq!(workers.len(), 1);
 /// });
@@ -97,29 +104,29 @@ struct Cell<M: Message> {
 }
 
 struct Members<M: Message> {
-    /// In the order in which they joined.
+    /// In join order.
     list: BTreeMap<u64, Recipient<M>>,
-    /// The member whose turn was last.
+    /// The member that round-robin selected last.
     last: u64,
     watches: Vec<Weak<Post<M>>>,
 }
 
-/// One membership. Someone who joined twice is a member twice.
+/// One membership of a group. An actor that joined twice has two.
 pub struct Member<M: Message> {
     id: u64,
     recipient: Recipient<M>,
 }
 
-/// What a [`GroupWatch`] tells, once each.
+/// A membership change. A [`GroupWatch`] reports each change once.
 #[derive(Clone, Debug)]
 pub enum GroupEvent<M: Message> {
-    /// A new member.
+    /// A member joined.
     Joined(Member<M>),
-    /// A member has left, or has ended.
+    /// A member left or exited.
     Left(Member<M>),
 }
 
-/// Tells who joins and leaves, from the moment on at which it was made.
+/// Reports the joins and leaves that happen after it was created. Created by [`Group::watch`].
 ///
 /// ```
 /// use phalanx_actors::testkit::{Probe, simulate};
@@ -137,23 +144,23 @@ pub enum GroupEvent<M: Message> {
 ///     assert!(members.is_empty());
 ///     let a = Probe::<Job>::start(sim.system(), "a").await;
 ///     workers.join(&a.actor()).unwrap();
-///     let GroupEvent::Joined(joined) = watch.next().await else { panic!("somebody has left") };
+///     let GroupEvent::Joined(joined) = watch.next().await else { panic!("expected a join") };
 ///     assert_eq!(joined.recipient().pid(), Some(a.pid()));
 ///
-///     // By hand, for receivers elsewhere: a member as long as this is held.
+///     // For remote receivers: the membership lasts until it is dropped.
 ///     let membership: Membership = workers.enter(a.actor());
 ///     assert!(matches!(watch.next().await, GroupEvent::Joined(_)));
 ///     drop(membership);
 ///     assert!(matches!(watch.next().await, GroupEvent::Left(_)));
 ///
 ///     a.pid().stop(Exit::Normal);
-///     let GroupEvent::Left(left) = watch.next().await else { panic!("somebody has joined") };
+///     let GroupEvent::Left(left) = watch.next().await else { panic!("expected a leave") };
 ///     assert_eq!((left.id(), workers.len()), (joined.id(), 0));
 /// });
 /// ```
 pub struct GroupWatch<M: Message> {
     post: Arc<Post<M>>,
-    /// A group lives as long as somebody watches it.
+    /// Keeps the group alive.
     _group: Group<M>,
 }
 
@@ -164,11 +171,11 @@ struct Post<M: Message> {
 
 struct Queue<M: Message> {
     events: VecDeque<GroupEvent<M>>,
-    /// At this length what cancels out is taken out.
+    /// The queue length at which matching joins and leaves are removed.
     tidy_at: usize,
 }
 
-/// A membership that was entered by hand: it is over when this is dropped.
+/// A membership created by [`Group::enter`]. It ends when this value is dropped.
 #[must_use = "the membership ends when this is dropped"]
 pub struct Membership {
     group: Arc<dyn AnyGroup>,
@@ -176,7 +183,7 @@ pub struct Membership {
 }
 
 impl System {
-    /// The group of this name for messages of type `M`; empty when nobody has joined.
+    /// Returns the group with this name for messages of type `M`. It is empty until a member joins.
     pub fn group<M: Message>(&self, name: &str) -> Group<M> {
         let groups = self.all_groups();
         let key = (Arc::<str>::from(name), TypeId::of::<M>());
@@ -192,9 +199,9 @@ impl System {
         Group(cell)
     }
 
-    /// All groups with members, by name (OTP `which_groups`).
+    /// Lists all non-empty groups, sorted by name (OTP `which_groups`).
     pub fn groups(&self) -> Vec<GroupInfo> {
-        // Dropped outside the lock: the last reference to a group takes that lock.
+        // Drop these outside the lock: dropping the last reference to a group takes that lock.
         let groups: Vec<_> = self.all_groups().named.lock().values().filter_map(Weak::upgrade).collect();
         let mut infos: Vec<_> = groups.iter().map(|group| group.info()).filter(|info| info.members > 0).collect();
         infos.sort_unstable_by(|a, b| (&a.name, a.message).cmp(&(&b.name, b.message)));
@@ -203,15 +210,16 @@ impl System {
 }
 
 impl<M: Message> Group<M> {
-    /// Its name.
+    /// Returns the group's name.
     pub fn name(&self) -> &str {
         &self.0.name
     }
 
-    /// Makes an actor a member until it ends or leaves. It may join several groups, and one group several times.
+    /// Adds an actor to the group until it exits or leaves. An actor can join several groups, and the same group
+    /// several times.
     pub fn join<A: Handler<M>>(&self, actor: &Ref<A>) -> Result<(), JoinError> {
         let id = self.0.groups.next_member.fetch_add(1, Relaxed) + 1;
-        // Locked meanwhile: its end, which comes here too, finds the member.
+        // Hold the lock, so that a concurrent exit of the actor finds the new member and removes it.
         let mut members = self.0.members.lock();
         if !actor.pid().joins(self.any(), id) {
             return Err(JoinError::Ended(actor.pid()));
@@ -222,7 +230,7 @@ impl<M: Message> Group<M> {
         Ok(())
     }
 
-    /// Takes back one join of `pid`, the last. False when it is no member.
+    /// Removes the most recent membership of `pid`. Returns false if it is not a member.
     pub fn leave(&self, pid: &Pid) -> bool {
         let left = pid.leaves(&self.any());
         if let Some(id) = left {
@@ -231,8 +239,8 @@ impl<M: Message> Group<M> {
         left.is_some()
     }
 
-    /// Makes whatever receives a member, until the membership is dropped. For receivers that are no actors of this system, whose end nobody else
-    /// would notice.
+    /// Adds any receiver to the group until the returned [`Membership`] is dropped. Use this for receivers that are not
+    /// actors of this system, whose exit the group cannot detect.
     pub fn enter(&self, receiver: impl Receive<M>) -> Membership {
         let member = self.0.groups.next_member.fetch_add(1, Relaxed) + 1;
         let rest = self.0.members.lock().add(member, Recipient::new(receiver));
@@ -240,22 +248,22 @@ impl<M: Message> Group<M> {
         Membership { group: self.any(), member }
     }
 
-    /// The members, in the order in which they joined.
+    /// Returns the members in join order.
     pub fn members(&self) -> Vec<Member<M>> {
         self.0.members.lock().snapshot()
     }
 
-    /// How many members there are.
+    /// Returns the number of members.
     pub fn len(&self) -> usize {
         self.0.members.lock().list.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the group has no members.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The members, and a watch that tells each change from then on, once (OTP `pg:monitor`).
+    /// Returns the current members and a watch that reports each later change once (OTP `pg:monitor`).
     pub fn watch(&self) -> (Vec<Member<M>>, GroupWatch<M>) {
         let queue = Mutex::new(Queue { events: VecDeque::new(), tidy_at: GROUP_EVENTS });
         let post = Arc::new(Post { queue, news: Notify::new() });
@@ -264,7 +272,7 @@ impl<M: Message> Group<M> {
         (members.snapshot(), GroupWatch { post, _group: self.clone() })
     }
 
-    /// Tells all members, and says how many took the message. One whose mailbox is full does not get it.
+    /// Sends the message to all members and returns how many accepted it. A member with a full mailbox misses it.
     pub fn tell_all(&self, message: M) -> usize
     where
         M: Clone,
@@ -273,8 +281,8 @@ impl<M: Message> Group<M> {
         members.iter().filter(|member| member.tell(message.clone()).is_ok()).count()
     }
 
-    /// Tells one member, each in turn; one that has no room or is about to end is passed over. [`SendError::NoProc`] when there is no member,
-    /// [`SendError::Full`] when none has room.
+    /// Sends the message to one member, round-robin, skipping members that are full or exiting. Fails with
+    /// [`SendError::NoProc`] if there is no member, and with [`SendError::Full`] if all are full.
     pub fn tell_one(&self, mut message: M) -> Result<(), SendError> {
         let mut failed = SendError::NoProc;
         for _ in 0..self.len() {
@@ -292,7 +300,7 @@ impl<M: Message> Group<M> {
         Err(failed)
     }
 
-    /// Asks one member, each in turn. It is asked once: when it ends before it answers, that is the answer.
+    /// Asks one member, round-robin. There is no retry: if that member exits before it replies, the error is returned.
     pub async fn ask_one(&self, message: M) -> Result<M::Reply, AskError> {
         for _ in 0..self.len() {
             let Some(recipient) = self.next() else { break };
@@ -303,7 +311,7 @@ impl<M: Message> Group<M> {
         Err(AskError::NoProc)
     }
 
-    /// Whose turn it is.
+    /// Returns the next member in round-robin order.
     fn next(&self) -> Option<Recipient<M>> {
         let mut members = self.0.members.lock();
         let after = members.list.range((Bound::Excluded(members.last), Bound::Unbounded)).next();
@@ -318,7 +326,8 @@ impl<M: Message> Group<M> {
     }
 }
 
-/// What is to be dropped once nothing is locked: the last reference to a mailbox drops the messages in it, and their `Drop` may do anything.
+/// Values to drop after the lock is released. Dropping the last reference to a mailbox drops its messages, which runs
+/// user code.
 struct Rest<M: Message> {
     _events: Vec<GroupEvent<M>>,
     _posts: Vec<Arc<Post<M>>>,
@@ -369,7 +378,7 @@ impl<M: Message> Drop for Cell<M> {
     fn drop(&mut self) {
         let key = (self.name.clone(), TypeId::of::<M>());
         let mut named = self.groups.named.lock();
-        // Another may have been made meanwhile.
+        // A new group with this key may have been created in the meantime.
         if named.get(&key).is_some_and(|group| group.strong_count() == 0) {
             named.remove(&key);
         }
@@ -377,12 +386,12 @@ impl<M: Message> Drop for Cell<M> {
 }
 
 impl<M: Message> Member<M> {
-    /// A number that no other membership of this system has had.
+    /// Returns an id that is unique among all memberships of this system.
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// The member itself.
+    /// Returns the member's receiver.
     pub fn recipient(&self) -> &Recipient<M> {
         &self.recipient
     }
@@ -397,7 +406,7 @@ impl<M: Message> std::ops::Deref for Member<M> {
 }
 
 impl<M: Message> GroupWatch<M> {
-    /// The next change, waiting for it.
+    /// Waits for the next change.
     pub async fn next(&mut self) -> GroupEvent<M> {
         loop {
             if let Some(event) = self.try_next() {
@@ -407,14 +416,14 @@ impl<M: Message> GroupWatch<M> {
         }
     }
 
-    /// The next change, if there is one.
+    /// Returns the next change if one is queued.
     pub fn try_next(&mut self) -> Option<GroupEvent<M>> {
         self.post.queue.lock().events.pop_front()
     }
 }
 
 impl<M: Message> Post<M> {
-    /// Returns what is no news any more.
+    /// Queues an event. Returns the events that were discarded as obsolete.
     fn put(&self, event: GroupEvent<M>) -> Vec<GroupEvent<M>> {
         let mut queue = self.queue.lock();
         queue.events.push_back(event);
@@ -426,7 +435,7 @@ impl<M: Message> Post<M> {
 }
 
 impl<M: Message> Queue<M> {
-    /// Takes out those that came and went unseen.
+    /// Removes the events of members that joined and left without being read.
     fn tidy(&mut self) -> Vec<GroupEvent<M>> {
         let id_left = |event: &GroupEvent<M>| match event {
             GroupEvent::Left(member) => Some(member.id),
@@ -450,7 +459,7 @@ impl<M: Message> Queue<M> {
 }
 
 impl<M: Message> GroupEvent<M> {
-    /// Who came or went.
+    /// Returns the member that joined or left.
     pub fn member(&self) -> &Member<M> {
         match self {
             GroupEvent::Joined(member) | GroupEvent::Left(member) => member,

@@ -1,19 +1,20 @@
-//! What an observer sees: the tree as it is now, and what changes in it.
+//! Snapshots of the supervision tree, and the events that describe its changes.
 //!
-//! Plain data; must never hold anything up in what it observes.
+//! These types are plain data, so holding one never blocks or retains an actor.
 
 use crate::exit::Exit;
 use crate::pid::Pid;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// How many tree events a subscriber may lag behind; one that lags further is told how many it lost.
+/// How many tree events a subscriber may lag behind. A subscriber that lags further receives the number of events it
+/// lost.
 pub const TREE_EVENTS: usize = 4_096;
 
-/// How many exits are remembered of each place in the tree.
+/// How many past exits are kept for each path.
 pub const LAST_EXITS: usize = 5;
 
-/// What a node of the tree is (OTP `type`).
+/// The kind of a node in the tree (OTP `type`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
     /// An actor.
@@ -22,169 +23,169 @@ pub enum Kind {
     Supervisor,
 }
 
-/// Where a node of the tree is in its life.
+/// The lifecycle state of a node in the tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
-    /// Its `started` has not returned yet; for a supervisor: not all of its first children are up.
+    /// An actor's `started` has not returned yet, or a supervisor's initial children have not all started.
     Starting,
-    /// It is up.
+    /// Started and running.
     Running,
-    /// It has ended and will be started again.
+    /// Exited and waiting to be restarted.
     Restarting {
-        /// Milliseconds until then.
+        /// Milliseconds until the restart.
         in_ms: u64,
     },
-    /// It was asked to stop and has not ended yet.
+    /// Asked to stop, and not yet exited.
     Stopping,
-    /// It has ended and stays known to its supervisor, which will not start it by itself.
+    /// Exited and still registered with its supervisor, which will not restart it automatically.
     Stopped,
 }
 
 /// One node of the tree.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActorInfo {
-    /// Its place: the ids from the top-level supervisor down, joined by `/`.
+    /// The ids from the top-level supervisor down to this node, joined by `/`.
     pub path: String,
     /// Actor or supervisor.
     pub kind: Kind,
-    /// The Rust type of an actor; the strategy of a supervisor.
+    /// The Rust type of an actor, or the strategy of a supervisor.
     pub type_name: String,
-    /// Where it is in its life.
+    /// The lifecycle state.
     pub state: State,
-    /// The number of this incarnation; `None` while none runs.
+    /// The id of the current incarnation, or `None` if none is running.
     pub id: Option<u64>,
-    /// Milliseconds since this incarnation was started; 0 while none runs.
+    /// Milliseconds since the current incarnation started, or 0 if none is running.
     pub uptime_ms: u64,
-    /// How often its supervisor started it again.
+    /// How many times its supervisor has restarted it.
     pub restarts: u32,
-    /// Why its last incarnation ended.
+    /// The exit reason of the last incarnation.
     pub last_exit: Option<Exit>,
-    /// Messages in its mailbox.
+    /// The number of messages in the mailbox.
     pub queue_len: usize,
-    /// How many its mailbox can hold; 0 for a supervisor.
+    /// The capacity of the mailbox. 0 for a supervisor.
     pub queue_max: usize,
-    /// Messages that this incarnation has handled.
+    /// The number of messages that the current incarnation has handled.
     pub messages: u64,
-    /// Messages that all incarnations have accepted and none has handled: they waited when one ended, had to make room for newer ones
-    /// ([`crate::Overflow::DropOldest`]), or were questions that their askers took back.
+    /// The number of messages that were accepted but never handled, over all incarnations. These were queued when an
+    /// incarnation exited, displaced by newer ones ([`crate::Overflow::DropOldest`]), or canceled by their callers.
     #[serde(default)]
     pub dropped: u64,
-    /// Why its last incarnations ended, the last one first; at most [`LAST_EXITS`].
+    /// The most recent exits, newest first. At most [`LAST_EXITS`].
     #[serde(default)]
     pub last_exits: Vec<PastExit>,
-    /// Milliseconds since the oldest message that waits was sent. Known of messages that were sent while someone observes.
+    /// The age of the oldest queued message, in milliseconds. Only messages sent while an observer exists are timed.
     #[serde(default)]
     pub queue_oldest_ms: Option<u64>,
-    /// What it has handled while someone observed, by type of message, the busiest first. See [`crate::System::observe`].
+    /// Statistics per message type, busiest first, collected while an observer exists. See [`crate::System::observe`].
     #[serde(default)]
     pub by_message: Vec<MessageInfo>,
-    /// What its code does at this moment; `None` while its thread is not in it.
+    /// What the actor is executing right now, or `None` if its code is not running.
     #[serde(default)]
     pub current: Option<Current>,
-    /// What an earlier incarnation still does on a thread that was left behind. See [`crate::SystemBuilder::watchdog`].
+    /// What an earlier incarnation is still executing on an abandoned thread. See [`crate::SystemBuilder::watchdog`].
     #[serde(default)]
     pub stuck: Option<Current>,
 }
 
-/// The end of an incarnation.
+/// The exit of an earlier incarnation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastExit {
-    /// The number of the incarnation.
+    /// The id of the incarnation.
     pub id: u64,
-    /// Why it ended; of a panic, with its place.
+    /// The exit reason. A panic includes its source location.
     pub exit: Exit,
-    /// Milliseconds since then.
+    /// Milliseconds since the exit.
     pub ago_ms: u64,
 }
 
-/// What an actor has done with messages of one type while someone observed.
+/// An actor's statistics for one message type, collected while an observer exists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MessageInfo {
-    /// The Rust type of the message; or what else it was: tasks, timers and streams are counted together.
+    /// The Rust type of the message, or a description of other work. Tasks, timers and streams share one entry.
     pub name: String,
-    /// How many it has handled.
+    /// The number of messages handled.
     pub count: u64,
-    /// Microseconds that its handlers took, together.
+    /// The total time in handlers, in microseconds.
     pub busy_us: u64,
-    /// Microseconds that the longest of them took.
+    /// The longest time in one handler, in microseconds.
     pub longest_us: u64,
-    /// Microseconds that the messages waited in the mailbox, together.
+    /// The total time that the messages waited in the mailbox, in microseconds.
     pub waited_us: u64,
 }
 
-/// What an actor's code does.
+/// What an actor is executing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Current {
-    /// The type of the message that it handles, or what else it does.
+    /// The type of the message being handled, or a description of other work.
     pub doing: String,
-    /// Milliseconds since it began, as far as a watchdog has seen; 0 without one.
+    /// How long this has been running, in milliseconds, as measured by the watchdog. 0 without a watchdog.
     pub for_ms: u64,
 }
 
-/// In whole milliseconds.
+/// Converts to whole milliseconds.
 pub(crate) fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// What an arbiter does at one moment.
+/// A snapshot of an arbiter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArbiterInfo {
-    /// Whether its thread takes new actors.
+    /// Whether the thread accepts new actors.
     pub alive: bool,
-    /// Counts each entry into an actor's code and each return from it; odd while one is in it.
+    /// Incremented on each entry into actor code and each return from it, so it is odd while actor code runs.
     pub turns: u64,
-    /// The number of the incarnation whose code runs.
+    /// The id of the incarnation that is running.
     pub running: Option<u64>,
 }
 
-/// A change in the tree. A subscriber that lags behind by more than [`TREE_EVENTS`] is told how many it lost.
+/// A change in the tree. A subscriber that lags by more than [`TREE_EVENTS`] receives the number of events it lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TreeEvent {
-    /// An incarnation is up.
+    /// An incarnation has started.
     Started {
-        /// Its place.
+        /// The path in the tree.
         path: String,
         /// The incarnation.
         pid: Pid,
     },
-    /// An incarnation has ended.
+    /// An incarnation has exited.
     Exited {
-        /// Its place.
+        /// The path in the tree.
         path: String,
         /// The incarnation.
         pid: Pid,
-        /// Why.
+        /// The exit reason.
         exit: Exit,
     },
-    /// It will be started again.
+    /// A child will be restarted.
     Restarting {
-        /// Its place.
+        /// The path in the tree.
         path: String,
-        /// Milliseconds until then.
+        /// Milliseconds until the restart.
         in_ms: u64,
-        /// How often it was started again before.
+        /// The number of earlier restarts.
         restarts: u32,
     },
-    /// It does not run, and its supervisor will not start it by itself.
+    /// A child is not running, and its supervisor will not restart it automatically.
     Stopped {
-        /// Its place.
+        /// The path in the tree.
         path: String,
     },
-    /// It does not give its thread back. It and all others of that thread exit with [`Exit::ArbiterStuck`] next.
+    /// An actor is blocking its thread. All actors on that thread will exit with [`Exit::ArbiterStuck`].
     Stuck {
-        /// Its place.
+        /// The path in the tree.
         path: String,
         /// The incarnation.
         pid: Pid,
-        /// The type of the message that it handles, or what else it does.
+        /// The type of the message being handled, or a description of other work.
         doing: String,
-        /// Milliseconds that it has been at it.
+        /// How long it has been blocking, in milliseconds.
         for_ms: u64,
     },
 }
 
 impl TreeEvent {
-    /// The place that the event is about.
+    /// Returns the path that the event refers to.
     pub fn path(&self) -> &str {
         match self {
             TreeEvent::Started { path, .. }

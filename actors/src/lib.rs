@@ -1,8 +1,9 @@
 //! Supervision trees for Rust, with the semantics of Erlang/OTP.
 //!
-//! An [`Actor`] owns its state and handles one message at a time. A supervisor starts its children in order, restarts those that end as
-//! their [`Restart`] type says, stops them in reverse order, and gives up when they crash too often, which is its own exit and its
-//! parent's to deal with. A panic anywhere in an actor is an exit like any other.
+//! An [`Actor`] owns its state and handles one message at a time. A supervisor starts its children in order, restarts
+//! them according to their [`Restart`] type, and stops them in reverse order. If they crash too often, the supervisor
+//! gives up and exits, which escalates the failure to its parent. A panic anywhere in an actor is caught and becomes an
+//! ordinary exit.
 //!
 //! ```
 //! use phalanx_actors::*;
@@ -31,12 +32,30 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(()) }).unwrap();
 //! ```
 //!
-//! # Map
-//! To write an actor: [`Actor`], [`Handler`], [`messages!`], [`Reply`], [`Ctx`]. To run it: [`System`], [`SupervisorSpec`], [`ChildSpec`].
-//! To talk to it: [`Ref`], [`Named`], [`Recipient`], [`Group`]. One in the cluster: [`Singleton`]. To test it: [`testkit`].
+//! # Where to start
 //!
-//! `core` decides (pure, no runtime), [`SupervisorRef`]'s driver and the actor's shell carry out, [`System`] holds the threads and the
-//! registry, [`ActorInfo`] and [`TreeEvent`] are what an observer sees. actix runs the mailboxes and is nowhere in the API.
+//! | To | Use |
+//! |---|---|
+//! | write an actor | [`Actor`], [`Handler`], [`messages!`], [`Reply`], [`Ctx`] |
+//! | run and supervise it | [`System`], [`SupervisorSpec`], [`ChildSpec`], [`SupervisorRef`] |
+//! | send it messages | [`Ref`], [`Named`], [`Recipient`], [`Group`] |
+//! | run one instance per cluster | [`Singleton`] |
+//! | inspect the tree | [`System::tree`], [`ActorInfo`], [`TreeEvent`] |
+//! | test in simulated time | [`testkit`] |
+//!
+//! [`docs::runtime_semantics`] describes the guarantees on ordering, backpressure and delivery.
+//!
+//! # Terms
+//!
+//! - **Process**: an actor or a supervisor, as in Erlang.
+//! - **Path**: the ids from the top-level supervisor down to a process, joined by `/`.
+//! - **Incarnation**: one run of a process, from start to exit. A restart creates a new incarnation with the same path
+//!   and a new [`Pid`].
+//! - **Arbiter**: a thread that runs actors.
+//! - **Turn**: a period in which one process runs on its arbiter without yielding.
+//!
+//! actix implements the mailboxes but does not appear in the API. Do not set `panic = "abort"`: supervision relies on
+//! unwinding.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
@@ -59,11 +78,11 @@ mod pid;
 mod recipient;
 mod refs;
 mod registry;
+mod remote_pid;
 mod schedule;
 mod shell;
 mod singleton;
 mod spec;
-mod stand_in;
 mod step;
 mod supervisor;
 mod system;
@@ -87,6 +106,9 @@ pub use observe::{MESSAGE_TYPES, OTHER_MESSAGES, Observer};
 pub use pid::{ExitWatch, MonitorRef, Pid};
 pub use recipient::{Receive, Recipient, Rejected};
 pub use refs::{Named, Ref};
+#[allow(deprecated)]
+pub use remote_pid::StandIn;
+pub use remote_pid::{Proxy, RemotePid};
 pub use singleton::{
     Grant, Lease, LeaseError, SINGLETON_ANSWER_MS, SINGLETON_MARGIN_MS, SINGLETON_RETRY_MS, SINGLETON_STOP_MS,
     Singleton, SingletonSettings, SingletonState, SingletonStatus, StandDown,
@@ -95,7 +117,6 @@ pub use spec::{
     AutoShutdown, Backoff, ChildSpec, MAILBOX_MAX_MESSAGES, MAILBOX_MESSAGES, Overflow, Placement, RESTART_INTENSITY,
     RESTART_PERIOD_MS, Restart, Shutdown, Strategy, SupervisorSpec, WORKER_SHUTDOWN_MS,
 };
-pub use stand_in::{Proxy, StandIn};
 pub use step::{STEP_SPANS, Step};
 pub use supervisor::{ChildCount, ChildInfo, SupervisorRef};
 pub use system::{System, SystemBuilder};

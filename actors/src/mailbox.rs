@@ -1,8 +1,11 @@
-//! Messages on their way: what is put into a mailbox, and the ring that holds it where a mailbox drops or keeps messages.
+//! Message envelopes, and the ring buffer for mailboxes that drop or keep messages.
 //!
-//! Most mailboxes are actix's channel, which carries each message. One that drops its oldest message, or outlives a crash, has a
-//! [`Ring`] beside the channel, which then carries [`Pull`] alone: "look into the ring". Must never run user code while locked.
-//! Filled by [`crate::Ref`], emptied by the shell; a kept ring passes from one incarnation to the next through the supervisor.
+//! Most mailboxes are an actix channel that carries each message. A mailbox that drops its oldest message or survives a
+//! crash stores messages in a [`Ring`] instead, and its channel carries only [`Pull`] notifications. User code never
+//! runs while a ring is locked.
+//!
+//! [`crate::Ref`] fills the mailbox and the shell drains it. The supervisor passes a kept ring from one incarnation to
+//! the next.
 
 use crate::actor::{Actor, Answer, Message, MessageTo};
 use crate::error::AskError;
@@ -19,12 +22,12 @@ use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-/// Whoever waits for an answer.
+/// The channel to a caller that waits for a reply.
 pub(crate) type Asker<M> = oneshot::Sender<Answer<<M as Message>::Reply>>;
 
-/// A message with the one who waits for its answer, if any.
+/// A message and its reply channel, if any.
 pub(crate) struct Question<M: Message> {
-    /// `None` only once it was taken.
+    /// `None` only after the message was taken.
     message: Option<M>,
     asker: Option<Asker<M>>,
 }
@@ -35,13 +38,13 @@ impl<M: Message> Question<M> {
         Question { message: Some(message), asker }
     }
 
-    /// Made where it stays: a copy on the way there would be the larger part of the work.
+    /// Constructs the value directly in its box. Copying it there would dominate the cost of sending.
     #[inline]
     pub(crate) fn boxed(message: M, asker: Option<Asker<M>>) -> Box<Self> {
         Box::write(Box::new_uninit(), Question::new(message, asker))
     }
 
-    /// Whoever asked does not wait any more: it would be work for nobody.
+    /// Returns whether the caller has stopped waiting, so that handling the message would be wasted work.
     #[inline]
     pub(crate) fn given_up(&self) -> bool {
         self.asker.as_ref().is_some_and(oneshot::Sender::is_closed)
@@ -52,10 +55,10 @@ impl<M: Message> Question<M> {
         (self.message.take(), self.asker.take())
     }
 
-    /// Tells whoever asked that there will be no answer, and why.
+    /// Sends the caller an error instead of a reply.
     pub(crate) fn refuse(&mut self, why: AskError) {
         if let Some(asker) = self.asker.take() {
-            // The asker may have given up.
+            // The caller may have stopped waiting.
             let _ = asker.send(Err(Box::new(why)));
         }
     }
@@ -64,7 +67,7 @@ impl<M: Message> Question<M> {
 impl<M: Message> Drop for Question<M> {
     #[inline]
     fn drop(&mut self) {
-        // A panic in the Drop of one message must not lose those behind it, nor their askers.
+        // A panic in one message's `Drop` must not lose the messages after it or their callers.
         if let Some(message) = self.message.take() {
             drop_guarded(message);
         }
@@ -77,7 +80,7 @@ impl<A: Actor, M: MessageTo<A>> EnvelopeProxy<Host<A>> for Question<M> {
     }
 }
 
-/// A question with a deadline or a note. Apart, so that messages without are not larger for it.
+/// A message with a deadline or a note. A separate type keeps plain messages small.
 pub(crate) struct Timed<M: Message> {
     pub(crate) question: Question<M>,
     pub(crate) deadline: Option<Instant>,
@@ -90,7 +93,7 @@ impl<A: Actor, M: MessageTo<A>> EnvelopeProxy<Host<A>> for Timed<M> {
     }
 }
 
-/// What actix carries: one thing of any type.
+/// The type-erased envelope that actix carries.
 pub(crate) struct Parcel<A: Actor>(Envelope<Host<A>>);
 
 impl<A: Actor> Parcel<A> {
@@ -110,7 +113,7 @@ impl<A: Actor> actix::Message for Parcel<A> {
 
 // ---- the ring ----------------------------------------------------------------------------------------------------------------
 
-/// What a ring holds.
+/// An entry of a ring.
 pub(crate) trait Letter<A: Actor>: Send {
     fn deliver(&mut self, engine: &mut Engine<A>);
     /// See [`Question::refuse`].
@@ -118,8 +121,8 @@ pub(crate) trait Letter<A: Actor>: Send {
     fn into_any(self: Box<Self>) -> Box<dyn Any + Send>;
 }
 
-/// The incarnation that an asker waits for: with a kept mailbox it may be another than the one that was asked. Told when that takes the
-/// question.
+/// The incarnation that a caller is waiting for. With a kept mailbox this can be a later one than the original
+/// recipient, so it is updated when an incarnation takes the request.
 pub(crate) type Answerer = Arc<watch::Sender<Pid>>;
 
 pub(crate) struct Posted<M: Message> {
@@ -146,25 +149,26 @@ impl<A: Actor, M: MessageTo<A>> Letter<A> for Posted<M> {
     }
 }
 
-/// The messages of a mailbox that drops its oldest one, or that outlives a crash.
+/// The messages of a mailbox that drops its oldest message or survives a crash.
 pub(crate) struct Ring<A: Actor>(Mutex<Letters<A>>);
 
 struct Letters<A: Actor> {
     queue: VecDeque<Box<dyn Letter<A>>>,
-    /// The number of the incarnation that takes messages; `None` between two. References to earlier ones put nothing in any more.
+    /// The id of the incarnation that receives the messages, or `None` between incarnations. References to earlier
+    /// incarnations can no longer add messages.
     owner: Option<u64>,
-    /// A [`Pull`] is on its way, or at work.
+    /// Whether a [`Pull`] is queued or being handled.
     pulled: bool,
 }
 
-/// What came of putting a letter into a ring.
+/// The result of adding a letter to a ring.
 pub(crate) enum Put<A: Actor> {
     Done {
         pull: bool,
     },
-    /// The oldest had to go for it.
+    /// The oldest letter was evicted and is returned.
     Instead(Box<dyn Letter<A>>),
-    /// The incarnation has ended, and this stays with the sender.
+    /// The incarnation has exited, and the new letter is returned.
     Closed(Box<dyn Letter<A>>),
 }
 
@@ -173,7 +177,8 @@ impl<A: Actor> Ring<A> {
         Ring(Mutex::new(Letters { queue: VecDeque::new(), owner: None, pulled: false }))
     }
 
-    /// From now on it takes messages for `pid`. True when there are some already: then a [`Pull`] must be sent.
+    /// Makes `pid` the owner. Returns true if letters are already queued, in which case the caller must send a
+    /// [`Pull`].
     pub(crate) fn adopt(&self, pid: &Pid) -> bool {
         let mut letters = self.0.lock();
         letters.owner = Some(pid.id());
@@ -182,7 +187,7 @@ impl<A: Actor> Ring<A> {
         letters.pulled
     }
 
-    /// Puts a letter behind all others. `max`: at most so many; without it, the room was reserved.
+    /// Appends a letter. `max` bounds the queue; pass `None` if capacity was already reserved.
     pub(crate) fn put(&self, pid: &Pid, letter: Box<dyn Letter<A>>, max: Option<usize>) -> Put<A> {
         let mut letters = self.0.lock();
         if letters.owner != Some(pid.id()) {
@@ -192,7 +197,7 @@ impl<A: Actor> Ring<A> {
             && let Some(oldest) = letters.queue.pop_front()
         {
             letters.queue.push_back(letter);
-            // Under the lock: once the ring is closed, the counts of this incarnation are final.
+            // Count under the lock, because the incarnation's counts are final once the ring is closed.
             pid.count_dropped(1);
             return Put::Instead(oldest);
         }
@@ -203,7 +208,8 @@ impl<A: Actor> Ring<A> {
         Put::Done { pull: !std::mem::replace(&mut letters.pulled, true) }
     }
 
-    /// Takes the oldest for `pid`. `None`: the next letter needs a new [`Pull`]; or the ring has another owner by now.
+    /// Takes the oldest letter for `pid`. Returns `None` if the ring has another owner, or if it is empty, in which
+    /// case the next letter needs a new [`Pull`].
     fn take(&self, pid: &Pid) -> Option<Box<dyn Letter<A>>> {
         let mut letters = self.0.lock();
         if letters.owner != Some(pid.id()) {
@@ -215,7 +221,7 @@ impl<A: Actor> Ring<A> {
     }
 }
 
-/// Has the actor look into its ring.
+/// Notifies the actor that its ring has letters.
 pub(crate) struct Pull;
 
 impl<A: Actor> EnvelopeProxy<Host<A>> for Pull {
@@ -224,7 +230,7 @@ impl<A: Actor> EnvelopeProxy<Host<A>> for Pull {
         let Some(ring) = inbox.ring() else { return };
         loop {
             if engine.busy() {
-                // The turn is over, not the work.
+                // The turn is over but letters may remain, so schedule another pull.
                 return inbox.pull();
             }
             let Some(mut letter) = ring.take(engine.pid()) else { return };
@@ -233,12 +239,12 @@ impl<A: Actor> EnvelopeProxy<Host<A>> for Pull {
     }
 }
 
-/// A ring whose actor's type is not known: what a pid and a supervisor hold of it.
+/// A ring with its actor type erased, as held by a pid or a supervisor.
 pub(crate) trait Backlog: Send + Sync {
-    /// Takes no more messages of this owner, and keeps those that wait. Nothing happens when it has another one by now.
+    /// Stops accepting messages for this owner but keeps the queued ones. Does nothing if the owner has changed.
     fn close(&self, owner: u64);
-    /// Takes no more messages and drops those that wait. Whoever asked learns the exit, if it is known; else by the exit of the pid.
-    /// Returns how many were dropped.
+    /// Stops accepting messages, drops the queued ones and returns their number. Callers get `exit` if it is given, and
+    /// the pid's exit reason otherwise.
     fn abandon(&self, exit: Option<&Exit>) -> usize;
     fn into_any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync>;
 }

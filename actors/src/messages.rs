@@ -1,8 +1,10 @@
-//! The one macro of this crate: it says which types are messages, and what they are answered with.
+//! The crate's only macro, which declares message types and their reply types.
 //!
-//! Must never grow into a language of its own: actors and handlers are plain `impl`s, which editors and compiler errors know how to show.
+//! It is deliberately minimal. Actors and handlers remain plain `impl` blocks, which work well with editors and
+//! compiler errors.
 
-/// Makes types messages: `Type => Reply`, or `Type` alone for those whose reply is `()`.
+/// Implements [`crate::Message`] for the listed types. Write `Type => Reply`, or just `Type` if the reply is
+/// `()`.
 ///
 /// ```
 /// use phalanx_actors::{Message, messages};

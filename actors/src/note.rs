@@ -1,7 +1,7 @@
-//! What rides with a message besides the message, while someone looks: whose work it is, and when it was sent.
+//! Metadata that accompanies a message while tracing or observation is on: the sender's trace and the send time.
 //!
-//! Must never cost more than a look at one thread-local value and one mark while nobody looks: the note is an `Option<Box<..>>` of the envelope. Written by
-//! [`crate::Ref`], read by the shell.
+//! When both are off, the cost is one thread-local read and one flag check, and the envelope holds `None`. Written by
+//! [`crate::Ref`] and read by the shell.
 
 use crate::observe::{Measure, Stamp};
 use crate::pid::Pid;
@@ -10,10 +10,10 @@ use std::time::Duration;
 use tracing::Level;
 use tracing::span::EnteredSpan;
 
-/// The target of the spans that are opened around handlers, at level `DEBUG`.
+/// The `tracing` target of the `DEBUG` spans around handlers.
 pub const MESSAGE_SPANS: &str = "phalanx_actors::message";
 
-/// Rides in the envelope.
+/// The metadata in an envelope.
 pub(crate) struct Note {
     /// The sender's span.
     trace: Option<Trace>,
@@ -21,7 +21,7 @@ pub(crate) struct Note {
 }
 
 impl Note {
-    /// For a message that is sent to `pid` now; mostly none.
+    /// Creates the note for a message being sent to `pid`. Usually returns `None`.
     #[inline]
     pub(crate) fn for_message(pid: &Pid) -> Option<Box<Note>> {
         if !Trace::any() && !pid.observed() {
@@ -36,31 +36,32 @@ impl Note {
     }
 }
 
-/// A handler that someone looks at, while it runs.
-pub(crate) struct Looked {
-    // Dropped in this order: the span is left before the trace is.
+/// The guards that are held while a traced or observed handler runs.
+pub(crate) struct Instrumented {
+    // Fields drop in this order, so the span exits before the trace does.
     _measure: Option<Measure>,
     _span: Option<EnteredSpan>,
     _scope: Scope,
 }
 
-impl Looked {
-    /// Whether a handler needs one: its message carries a note, its actor is observed, or spans are wanted.
+impl Instrumented {
+    /// Returns whether a handler needs instrumentation: its message has a note, its actor is observed, or spans are
+    /// enabled.
     #[inline]
     pub(crate) fn wanted(pid: &Pid, note: &Option<Box<Note>>) -> bool {
         note.is_some() || pid.observed() || spans_wanted()
     }
 
     #[cold]
-    pub(crate) fn enter(pid: &Pid, note: Option<Box<Note>>, message: &'static str) -> Box<Looked> {
+    pub(crate) fn enter(pid: &Pid, note: Option<Box<Note>>, message: &'static str) -> Box<Instrumented> {
         let sender = note.as_ref().and_then(|note| note.trace);
         let waited = note.as_ref().and_then(|note| note.stamp.as_ref()).map_or(Duration::ZERO, Stamp::waited);
-        // It waits no more.
+        // The message is no longer queued.
         drop(note);
         let spans = spans_wanted();
         let trace = match sender {
             Some(sender) => Some(sender.child()),
-            // What nobody began begins here, so that the spans of what it causes hang together.
+            // Start a trace for an untraced message, so that the spans it causes are connected.
             None => spans.then(Trace::root),
         };
         let span = trace.filter(|_| spans).map(|trace| {
@@ -77,7 +78,7 @@ impl Looked {
         });
         let scope = Scope::enter(trace);
         let measure = pid.observed().then(|| Measure::new(pid, message, waited));
-        Box::new(Looked { _measure: measure, _span: span, _scope: scope })
+        Box::new(Instrumented { _measure: measure, _span: span, _scope: scope })
     }
 }
 

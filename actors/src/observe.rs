@@ -1,7 +1,7 @@
-//! What is measured of each actor while someone looks, and what is counted of all of them, as metrics.
+//! Per-actor statistics, collected while an observer exists, and system-wide metrics.
 //!
-//! Must never cost anything measurable while nobody looks: a sender and a handler look at one mark of the pid then, and nothing is allocated.
-//! Written by the shell and by [`crate::Ref`]; read by [`crate::System::tree`] and [`crate::System::record_metrics`].
+//! Without an observer, senders and handlers check one flag of the pid and allocate nothing. Written by the shell and
+//! [`crate::Ref`]; read by [`crate::System::tree`] and [`crate::System::record_metrics`].
 
 use crate::exit::Exit;
 use crate::inspect::{ActorInfo, Kind, MessageInfo, TreeEvent};
@@ -14,14 +14,14 @@ use std::time::Duration;
 use tokio::sync::broadcast;
 use tokio::time::Instant;
 
-/// How many types of messages are told apart of one actor; all others are counted together as [`OTHER_MESSAGES`].
+/// How many message types are tracked separately per actor. Further types are counted together as [`OTHER_MESSAGES`].
 pub const MESSAGE_TYPES: usize = 64;
-/// The name under which further types of messages are counted.
+/// The name under which message types beyond [`MESSAGE_TYPES`] are counted.
 pub const OTHER_MESSAGES: &str = "others";
 
-/// Someone looks: while one of these lives, queues and handlers of all actors of a system are measured. Made by [`System::observe`].
+/// Enables measurement of all queues and handlers in a system while it exists. Created by [`System::observe`].
 ///
-/// What a message costs in addition meanwhile is a lock of its actor's own when it is sent, one when it is taken, and one when it is handled.
+/// Measurement adds three acquisitions of a per-actor lock to each message: when it is sent, dequeued and handled.
 pub struct Observer(Arc<Inner>);
 
 impl Observer {
@@ -49,16 +49,16 @@ impl Drop for Observer {
 
 // ---- of one actor --------------------------------------------------------------------------------------------------------------
 
-/// What is measured of one incarnation.
+/// The measurements of one incarnation.
 #[derive(Default)]
 pub(crate) struct Stats {
-    /// When the messages that wait were sent, those that were while someone looked.
+    /// The send times of the queued messages that were sent under observation.
     queued: BTreeMap<u64, Instant>,
     next: u64,
     handled: Vec<(&'static str, Handled)>,
 }
 
-/// Of one type of message.
+/// The statistics of one message type.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Handled {
     count: u64,
@@ -90,7 +90,7 @@ impl Stats {
         self.queued.first_key_value().map(|(_, sent)| now.saturating_duration_since(*sent))
     }
 
-    /// The busiest first.
+    /// Returns the statistics per message type, busiest first.
     pub(crate) fn messages(&self) -> Vec<MessageInfo> {
         let mut messages: Vec<MessageInfo> = self
             .handled
@@ -108,7 +108,7 @@ impl Stats {
     }
 }
 
-/// When a message was sent. Its actor knows how old its queue is by these.
+/// The send time of a queued message, used to compute the age of the queue.
 pub(crate) struct Stamp {
     pid: Pid,
     number: u64,
@@ -116,7 +116,7 @@ pub(crate) struct Stamp {
 }
 
 impl Stamp {
-    /// For a message that is sent to `pid` now; `None` when nobody looks any more.
+    /// Stamps a message being sent to `pid`. Returns `None` if the actor is no longer observed.
     pub(crate) fn new(pid: &Pid) -> Option<Self> {
         let sent = Instant::now();
         let number = pid.stats(|stats| {
@@ -127,7 +127,7 @@ impl Stamp {
         Some(Stamp { pid: pid.clone(), number, sent })
     }
 
-    /// How long it has waited until now.
+    /// Returns how long the message has been queued.
     pub(crate) fn waited(&self) -> Duration {
         self.sent.elapsed()
     }
@@ -139,12 +139,12 @@ impl Drop for Stamp {
     }
 }
 
-/// Something of an actor's that runs, until this is dropped.
+/// A guard that times actor code until it is dropped.
 pub(crate) struct Measure {
     pid: Pid,
     name: &'static str,
     waited: Duration,
-    // Of the machine and not of the runtime: in simulated time, too, it is work that is measured.
+    // The real clock, not tokio's, so that work is also measured in simulated time.
     began: std::time::Instant,
 }
 
@@ -165,7 +165,7 @@ impl Drop for Measure {
 
 // ---- of all --------------------------------------------------------------------------------------------------------------------
 
-/// What ended incarnations of one type have left in the accounts, which never fall.
+/// Monotonic totals of the exited incarnations of one actor type.
 #[derive(Clone, Default)]
 pub(crate) struct Totals {
     pub(crate) restarts: u64,
@@ -175,7 +175,7 @@ pub(crate) struct Totals {
 }
 
 impl Totals {
-    /// An incarnation has ended.
+    /// Adds an incarnation that has exited.
     pub(crate) fn ended(&mut self, pid: &Pid, exit: &Exit) {
         self.messages += pid.messages();
         *self.exits.entry(reason(exit)).or_default() += 1;
@@ -184,7 +184,7 @@ impl Totals {
         }
     }
 
-    /// Nobody looks at an incarnation any more.
+    /// Adds the statistics of an incarnation that is no longer observed.
     pub(crate) fn measured(&mut self, stats: &Stats) {
         for (name, handled) in &stats.handled {
             self.handled.entry(name).or_default().add(handled);
@@ -192,7 +192,7 @@ impl Totals {
     }
 }
 
-/// The word for it in metrics.
+/// Returns the `reason` label for metrics.
 fn reason(exit: &Exit) -> &'static str {
     match exit {
         Exit::Normal => "normal",
@@ -211,7 +211,7 @@ fn reason(exit: &Exit) -> &'static str {
     }
 }
 
-/// Of the living incarnations of one type.
+/// The totals of the live incarnations of one actor type.
 #[derive(Default)]
 struct Living {
     running: usize,
@@ -219,12 +219,13 @@ struct Living {
     oldest: Duration,
 }
 
-/// Records the accounts of a system with the recorder of the `metrics` crate.
+/// Records a system's metrics with the recorder of the `metrics` crate.
 #[expect(clippy::cast_precision_loss, reason = "no system holds 2^52 actors or messages")]
 pub(crate) fn record(system: &str, registry: &Registry) {
     let now = Instant::now();
     let mut living = HashMap::<&'static str, Living>::new();
-    // Those that have ended first: one that ends meanwhile is not counted twice, and counters that lag make up for it.
+    // Read the exited incarnations first, so that one that exits in between is not counted twice. The next call
+    // includes it.
     let mut totals = registry.totals();
     for (pid, kind, type_name) in registry.living() {
         let of_type = living.entry(type_name).or_default();
@@ -239,7 +240,7 @@ pub(crate) fn record(system: &str, registry: &Registry) {
             of_type.oldest = of_type.oldest.max(stats.oldest(now).unwrap_or_default());
         });
     }
-    // No lock is held here: the recorder is someone else's code.
+    // No lock is held here, because the recorder is user code.
     for (type_name, total) in totals {
         let living = living.remove(type_name).unwrap_or_default();
         let labels = [("system", system.to_owned()), ("type", type_name.to_owned())];
@@ -266,7 +267,7 @@ pub(crate) fn record(system: &str, registry: &Registry) {
     }
 }
 
-/// In whole microseconds.
+/// Converts to whole microseconds.
 fn us(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }

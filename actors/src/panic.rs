@@ -1,7 +1,7 @@
-//! Turns panics of supervised code into exits, with message and place.
+//! Converts panics in supervised code into exit reasons, with message and source location.
 //!
-//! The one thing of this crate that is process-wide, because Rust has one panic hook: it is installed once, remembers the place of
-//! panics in supervised code instead of printing them (their supervisor logs them), and hands all others to the hook before it.
+//! The panic hook is the crate's only process-wide state. It is installed once. For supervised code it records the
+//! location instead of printing the panic, because the supervisor logs it. All other panics go to the previous hook.
 
 use crate::exit::Exit;
 use std::any::Any;
@@ -38,7 +38,7 @@ pub(crate) fn guarded<T>(f: impl FnOnce() -> T) -> Result<T, Exit> {
     result.map_err(exit)
 }
 
-/// As [`guarded`], for code that runs inside it already: all but free when nothing panics.
+/// Like [`guarded`], for code that is already inside it. Nearly free unless there is a panic.
 #[inline(always)]
 pub(crate) fn guarded_inside(f: impl FnOnce()) -> Option<Box<Exit>> {
     match catch_unwind(AssertUnwindSafe(f)) {
@@ -59,7 +59,8 @@ fn exit(payload: Box<dyn Any + Send>) -> Exit {
     Exit::Panic { message: message(payload), location }
 }
 
-/// Drops a value of the user's. A panic in its `Drop` is kept for [`take_drop_panic`], so that no second one can abort the process.
+/// Drops a user value. A panic in its `Drop` is stored for [`take_drop_panic`], so that a double panic cannot abort the
+/// process.
 pub(crate) fn drop_guarded<T>(value: T) {
     if let Err(exit) = guarded(move || drop(value)) {
         IN_DROP.with(|slot| {
@@ -68,16 +69,16 @@ pub(crate) fn drop_guarded<T>(value: T) {
     }
 }
 
-/// As [`drop_guarded`], for what is not the running actor's own: a panic in its `Drop` is nobody's exit.
+/// Like [`drop_guarded`], for a value that the running actor does not own. A panic in its `Drop` is only logged.
 pub(crate) fn drop_foreign<T>(value: T) {
     let own = take_drop_panic();
     drop_guarded(value);
     if let Some(panic) = IN_DROP.with(|slot| std::mem::replace(&mut *slot.borrow_mut(), own)) {
-        tracing::warn!(%panic, "a message that was not handled panicked in its drop");
+        tracing::warn!(%panic, "an unhandled message panicked when it was dropped");
     }
 }
 
-/// The first panic in a `Drop` on this thread since the last call.
+/// Returns the first `Drop` panic on this thread since the last call.
 pub(crate) fn take_drop_panic() -> Option<Exit> {
     IN_DROP.with(|slot| slot.borrow_mut().take())
 }
@@ -87,7 +88,7 @@ fn message(payload: Box<dyn Any + Send>) -> String {
         Some(text) => Some((*text).to_owned()),
         None => payload.downcast_ref::<String>().cloned(),
     };
-    // A payload of the user's own type may panic in its Drop too.
+    // A user-defined payload may also panic in its `Drop`.
     drop_guarded(payload);
     text.unwrap_or_else(|| "a panic whose payload is not text".to_owned())
 }

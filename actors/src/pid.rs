@@ -1,6 +1,7 @@
-//! The identity of one incarnation, and the cell beneath it: signals, watchers, the account of the mailbox, the exit.
+//! [`Pid`], the identity of one incarnation, and its shared state: signals, watchers, mailbox counters and exit reason.
 //!
-//! Must never run user code. Shared by the running actor, its supervisor, its references, its watchers.
+//! The state is shared by the actor, its supervisor, its references and its watchers. This module never runs actor
+//! code.
 
 use crate::actor::Down;
 use crate::exit::Exit;
@@ -8,9 +9,9 @@ use crate::groups::AnyGroup;
 use crate::mailbox::Backlog;
 use crate::observe::Stats;
 use crate::panic::guarded;
+use crate::remote_pid::Proxy;
 use crate::shell::{Report, Reporter};
 use crate::spec::Mailbox;
-use crate::stand_in::Proxy;
 use crossbeam_utils::atomic::AtomicCell;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -30,47 +31,47 @@ use account::{Places, Taken, Waiters};
 pub use remote::ExitWatch;
 pub(crate) use remote::WeakPid;
 
-/// One incarnation of an actor or a supervisor. A restarted actor has another pid, and the same path.
+/// Identifies one incarnation of an actor or a supervisor. A restarted actor has the same path but a new pid.
 #[derive(Clone)]
 pub struct Pid(Arc<Cell>);
 
-/// One monitor. Compares equal only to itself.
+/// Identifies one monitor. Compares equal only to itself and its clones.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct MonitorRef {
     pub(crate) target: Pid,
     watch: u64,
 }
 
-/// Someone asked for a stop.
+/// A stop was requested.
 pub(crate) const STOP: u16 = 1;
-/// Someone killed it.
+/// A kill was requested.
 pub(crate) const KILL: u16 = 1 << 1;
 /// There are signals to deliver.
 pub(crate) const SIGNAL: u16 = 1 << 2;
-/// A subtree has ended.
+/// A subtree has exited.
 pub(crate) const SUBTREE: u16 = 1 << 3;
-/// Someone has begun to wait for room in its mailbox. No reason to end a turn for it.
+/// A sender has started waiting for mailbox capacity. This does not end the turn.
 pub(crate) const ROOM: u16 = 1 << 4;
-/// It takes no more messages.
+/// The mailbox accepts no more messages.
 const ENDING: u16 = 1 << 5;
 const DEAD: u16 = 1 << 6;
-/// Its exit belongs to whoever set this: nobody else reports it, and none of its code is begun any more.
+/// The thread that set this flag reports the exit. No other thread does, and no more actor code is started.
 const CLAIMED: u16 = 1 << 7;
-/// Its thread may be left behind while it lives, and with it whatever waits in its mailbox.
+/// A watchdog may abandon the actor's thread, and the queued messages with it.
 const WATCHED: u16 = 1 << 8;
-/// No supervisor keeps it in its list, so nobody else would take it out of the tree.
+/// No supervisor owns the process, so it must remove itself from the tree.
 const ROOTLESS: u16 = 1 << 9;
-/// Someone looks at its queue and its handlers.
+/// An observer is measuring the queue and the handlers.
 const OBSERVED: u16 = 1 << 10;
-/// Its start has succeeded.
+/// The start has succeeded.
 const UP: u16 = 1 << 11;
 const REQUESTS: u16 = STOP | KILL | SIGNAL | SUBTREE;
 
-/// The name of what an actor does: `std::any::type_name` of its message, or of one of the types in [`doing`]. A function and not its
-/// result, because that fits into one atomic word.
+/// Names an actor's activity: the `std::any::type_name` of a message, or one of the names in [`doing`]. It is a
+/// function pointer because that fits in one atomic word.
 pub(crate) type Name = fn() -> &'static str;
 
-/// What an actor does that is no message.
+/// Names for activities other than handling a message.
 pub(crate) mod doing {
     pub(crate) fn nothing() -> &'static str {
         "nothing"
@@ -92,21 +93,22 @@ pub(crate) mod doing {
     }
 }
 
-/// In this order: what the senders write with each message, what both sides read with each message, and what the actor's thread
-/// writes with each message lie so far apart that no two of them ever share a cache line of 64 bytes. Between them is what is touched seldom.
+/// The field order matters. It keeps three groups on separate 64-byte cache lines: the fields that senders write per
+/// message, those that both sides read per message, and those that the actor's thread writes per message. Rarely used
+/// fields fill the gaps.
 #[repr(C)]
 struct Cell {
     places: Places,
     path: Arc<str>,
     id: u64,
-    /// Made for the first who waits for room.
+    /// Allocated when the first sender waits for capacity.
     room: OnceLock<Box<Notify>>,
-    /// Messages that were accepted, and not handled.
+    /// The number of messages that were accepted but not handled.
     dropped: AtomicU64,
     mailbox: Mailbox,
     flags: AtomicU16,
     waiters: Waiters,
-    /// Where it runs; 0 before that is known.
+    /// The id of the actor's arbiter, or 0 until it is known.
     arbiter: AtomicU32,
     control: Mutex<Control>,
     taken: Taken,
@@ -118,30 +120,30 @@ struct Control {
     exit: Option<Box<Exit>>,
     ties: Option<Box<Ties>>,
     reporter: Reporter,
-    /// Wakes whoever runs it, until it has exited.
+    /// Wakes the task that runs the process, until it has exited.
     waker: Option<Waker>,
 }
 
-/// What few actors have: there may be as many actors as there are pods.
+/// State that few actors need. Allocated on demand, because there may be one actor per pod.
 #[derive(Default)]
 struct Ties {
     stop: Option<Exit>,
-    /// Where the messages of the actor lie, if not in actix's channel. Left there for the next incarnation when it ends.
+    /// The ring that holds the actor's messages, if it has one. It stays here after the exit, for the next incarnation.
     backlog: Option<Arc<dyn Backlog>>,
     watchers: BTreeMap<u64, Watcher>,
     next_watch: u64,
     links: Vec<Pid>,
-    /// At most one for each monitor and link that the actor made, or that was made to it.
+    /// At most one entry for each monitor or link that involves the actor.
     signals: VecDeque<Signal>,
-    /// At most one for each subtree that the actor supervises.
+    /// At most one entry for each subtree that the actor supervises.
     subtree_exits: VecDeque<(u64, Exit)>,
-    /// The groups that it is a member of, one entry for each join.
+    /// The actor's groups, one entry per join.
     groups: Vec<(Arc<dyn AnyGroup>, u64)>,
-    /// `None` while nobody looks.
+    /// `None` unless the actor is observed.
     stats: Option<Box<Stats>>,
-    /// Of a stand-in for a process elsewhere, until it exits.
+    /// Set for a remote pid until it exits.
     proxy: Option<Arc<dyn Proxy>>,
-    /// It is a stand-in.
+    /// Whether this is a remote pid.
     elsewhere: bool,
 }
 
@@ -151,7 +153,7 @@ enum Watcher {
     Call(Box<dyn FnOnce(&Exit) + Send>),
 }
 
-/// What reaches an actor outside its mailbox.
+/// A notification that bypasses the mailbox.
 pub(crate) enum Signal {
     Down(Down),
     Exit { from: Pid, reason: Exit },
@@ -162,7 +164,7 @@ impl Pid {
         Pid::with_reporter(id, path, mailbox, Reporter::None)
     }
 
-    /// `reporter` is told how it starts and ends.
+    /// Creates a pid whose start and exit are reported to `reporter`.
     pub(crate) fn with_reporter(id: u64, path: Arc<str>, mailbox: Mailbox, reporter: Reporter) -> Self {
         Pid(Arc::new(Cell {
             places: Places::new(mailbox),
@@ -180,29 +182,29 @@ impl Pid {
         }))
     }
 
-    /// The actor that runs on this thread now, if any (OTP `self()`).
+    /// Returns the pid of the actor that is running on this thread, if any (OTP `self()`).
     pub fn current() -> Option<Pid> {
         let current = CURRENT.take();
         CURRENT.set(current.clone());
         current
     }
 
-    /// Its place in the tree, shared by all its incarnations.
+    /// Returns the path in the tree, which all incarnations share.
     pub fn path(&self) -> &str {
         &self.0.path
     }
 
-    /// Its number, unique within its system.
+    /// Returns an id that is unique within the system.
     pub fn id(&self) -> u64 {
         self.0.id
     }
 
-    /// Whether it has not ended yet.
+    /// Returns whether the process has not exited yet.
     pub fn is_alive(&self) -> bool {
         self.0.flags.load(Acquire) & DEAD == 0
     }
 
-    /// Waits until it has ended, and says why. At once if it has.
+    /// Waits for the process to exit and returns the reason. Returns immediately if it has already exited.
     pub async fn exited(&self) -> Exit {
         let (watch, ended) = {
             let mut control = self.0.control.lock();
@@ -216,12 +218,13 @@ impl Pid {
         ended.await.unwrap_or(Exit::ArbiterGone)
     }
 
-    /// Why it ended; `None` while it lives.
+    /// Returns the exit reason, or `None` while the process is alive.
     pub fn exit(&self) -> Option<Exit> {
         self.0.control.lock().exit.as_deref().cloned()
     }
 
-    /// Asks it to stop with this reason. It jumps the mailbox; the first reason counts.
+    /// Asks the process to stop with this reason. The request overtakes queued messages. If there are several requests,
+    /// the first reason is used.
     pub fn stop(&self, reason: Exit) {
         if let Some(proxy) = self.proxy() {
             return proxy.stop(reason);
@@ -230,7 +233,7 @@ impl Pid {
         self.raise(STOP);
     }
 
-    /// Ends it without asking; its `stopping` is not run. A handler that runs just now returns first.
+    /// Kills the process without running `stopping`. A handler that is already running finishes first.
     pub fn kill(&self) {
         if let Some(proxy) = self.proxy() {
             return proxy.kill();
@@ -244,18 +247,18 @@ impl Pid {
         &self.0.path
     }
 
-    /// What it does from now on. One plain store.
+    /// Records the current activity, with one plain store.
     #[inline]
     pub(crate) fn doing(&self, name: Name) {
         self.0.doing.store(name);
     }
 
-    /// What it did last.
+    /// Returns the most recently recorded activity.
     pub(crate) fn last_doing(&self) -> &'static str {
         (self.0.doing.load())()
     }
 
-    /// The id of the arbiter that it was put on.
+    /// Returns the id of the arbiter that the process was placed on.
     pub(crate) fn arbiter(&self) -> u32 {
         self.0.arbiter.load(Acquire)
     }
@@ -264,12 +267,12 @@ impl Pid {
         self.0.arbiter.store(id, Release);
     }
 
-    /// Takes its exit into one's own hands. True for one caller only.
+    /// Claims the right to report the exit. Returns true for exactly one caller.
     pub(crate) fn claim(&self) -> bool {
         self.0.flags.fetch_or(CLAIMED, AcqRel) & CLAIMED == 0
     }
 
-    /// Whether somebody has: no code of the actor's is to begin any more.
+    /// Returns whether the exit is claimed. If so, no more actor code may start.
     pub(crate) fn claimed(&self) -> bool {
         self.0.flags.load(Acquire) & CLAIMED != 0
     }
@@ -293,7 +296,7 @@ impl Pid {
         self.0.flags.load(Acquire) & ROOTLESS != 0
     }
 
-    /// Whether someone looks at it.
+    /// Returns whether an observer is measuring the process.
     #[inline]
     pub(crate) fn observed(&self) -> bool {
         self.0.flags.load(Relaxed) & OBSERVED != 0
@@ -303,7 +306,7 @@ impl Pid {
         self.0.flags.fetch_or(OBSERVED, AcqRel);
     }
 
-    /// Nobody looks any more. What was measured goes to the caller.
+    /// Stops measuring and returns the statistics.
     pub(crate) fn unobserve(&self) -> Option<Box<Stats>> {
         if self.0.flags.fetch_and(!OBSERVED, AcqRel) & OBSERVED == 0 {
             return None;
@@ -311,13 +314,13 @@ impl Pid {
         self.0.control.lock().ties.as_mut()?.stats.take()
     }
 
-    /// Something is measured; not so when nobody looks any more.
+    /// Updates the statistics. Does nothing if the process is no longer observed.
     pub(crate) fn stats<R>(&self, f: impl FnOnce(&mut Stats) -> R) -> Option<R> {
         let mut control = self.0.control.lock();
         self.observed().then(|| f(control.ties().stats.get_or_insert_default()))
     }
 
-    /// What has been measured, if anything was.
+    /// Reads the statistics, if there are any.
     pub(crate) fn measured<R>(&self, f: impl FnOnce(&Stats) -> R) -> Option<R> {
         if !self.observed() {
             return None;
@@ -325,7 +328,7 @@ impl Pid {
         self.0.control.lock().ties.as_ref()?.stats.as_deref().map(f)
     }
 
-    /// Who is told how it starts and ends.
+    /// Sets the receiver of the start and exit reports.
     pub(crate) fn set_reporter(&self, reporter: Reporter) {
         self.0.control.lock().reporter = reporter;
     }
@@ -334,7 +337,7 @@ impl Pid {
         self.0.flags.fetch_or(UP, AcqRel);
     }
 
-    /// Whether its start has succeeded.
+    /// Returns whether the start has succeeded.
     pub(crate) fn is_up(&self) -> bool {
         self.0.flags.load(Acquire) & UP != 0
     }
@@ -345,7 +348,7 @@ impl Pid {
         let exit = {
             let mut control = self.0.control.lock();
             match &control.exit {
-                // Meanwhile someone else has ended it, and found nobody to tell.
+                // Another thread ended the process in the meantime and found no reporter to notify.
                 Some(exit) => Exit::clone(exit),
                 None => {
                     control.reporter = reporter;
@@ -361,12 +364,12 @@ impl Pid {
     fn register(&self, waker: &Waker) {
         let mut control = self.0.control.lock();
         let before = match control.exit {
-            // Nobody wakes it any more.
+            // An exited process is never woken again.
             Some(_) => None,
             None => control.waker.replace(waker.clone()),
         };
         drop(control);
-        drop(before); // outside the lock: it may be the last that holds its task
+        drop(before); // outside the lock: it may be the last reference to its task
     }
 
     pub(crate) fn wake(&self) {
@@ -376,7 +379,7 @@ impl Pid {
         }
     }
 
-    /// Takes the requests raised since the last call, and whether someone began to wait for [`ROOM`].
+    /// Takes the requests raised since the last call, including the [`ROOM`] flag.
     #[inline]
     pub(crate) fn take_requests(&self) -> u16 {
         if self.0.flags.load(Acquire) & (REQUESTS | ROOM) == 0 {
@@ -402,19 +405,21 @@ impl Pid {
         self.raise(SUBTREE);
     }
 
-    /// Whether it is to handle no message now: there are requests to take, or its exit is someone else's already.
+    /// Returns whether message handling must pause, because requests are pending or the exit has been claimed.
     #[inline]
     pub(crate) fn interrupted(&self) -> bool {
         self.0.flags.load(Acquire) & (REQUESTS | CLAIMED) != 0
     }
 
-    /// How many exits of others, that it monitors or is linked to, it has not heard of yet: many, if it does not give its thread back. Whoever
-    /// brings links from elsewhere can refuse them to such an actor.
+    /// Returns the number of undelivered exit notifications from monitors and links.
+    ///
+    /// The number grows while the actor blocks its thread. A transport can use it to reject further remote links to
+    /// such an actor.
     pub fn signals_waiting(&self) -> usize {
         self.0.control.lock().ties.as_ref().map_or(0, |ties| ties.signals.len())
     }
 
-    /// Ends it: watchers, links and whoever started it learn the reason, once.
+    /// Marks the process as exited and notifies its watchers, links and reporter, once.
     pub(crate) fn set_exit(&self, exit: &Exit) {
         let (mut reporter, _waker, (watchers, links, groups, _proxy)) = {
             let mut control = self.0.control.lock();
@@ -435,7 +440,7 @@ impl Pid {
             (std::mem::take(&mut control.reporter), control.waker.take(), told)
         };
         self.set_ending();
-        // Who learns of the end finds it in no group any more.
+        // Leave the groups first, so that a watcher never sees an exited member.
         for (group, member) in groups {
             group.left(member);
         }
@@ -452,20 +457,20 @@ impl Pid {
             }
         }
         for link in links {
-            // A stand-in's goes to whoever carries it.
+            // For a remote pid, this calls its proxy.
             self.foreign(|| link.linked_exited(self, exit));
         }
         reporter.tell(Report::Exited(exit.clone()));
     }
 
-    /// Runs code of others at its end. Those that have to learn of it, too, must not miss it for a panic of someone else's.
+    /// Runs an exit callback under a panic guard, so that its panic cannot prevent the remaining notifications.
     fn foreign(&self, f: impl FnOnce()) {
         if let Err(panic) = guarded(f) {
-            tracing::error!(path = self.path(), %panic, "a call on the exit of an actor panicked");
+            tracing::error!(path = self.path(), %panic, "an exit callback panicked");
         }
     }
 
-    /// It is a member of `group` until it ends. False when it has.
+    /// Records a membership in `group`. Returns false if the process has exited.
     pub(crate) fn joins(&self, group: Arc<dyn AnyGroup>, member: u64) -> bool {
         let mut control = self.0.control.lock();
         if control.exit.is_some() {
@@ -475,7 +480,7 @@ impl Pid {
         true
     }
 
-    /// It is no member any more: which it was last.
+    /// Removes the most recent membership in `group` and returns its id.
     pub(crate) fn leaves(&self, group: &Arc<dyn AnyGroup>) -> Option<u64> {
         let mut control = self.0.control.lock();
         let groups = &mut control.ties.as_mut()?.groups;
@@ -490,7 +495,7 @@ impl Pid {
     }
 
     pub(crate) fn raise(&self, flag: u16) {
-        // Before the lock in which the waker is looked for: whoever registers one there afterwards finds the flag.
+        // Set the flag before taking the lock that guards the waker, so that a task that registers later sees it.
         self.0.flags.fetch_or(flag, AcqRel);
         self.wake();
     }
@@ -541,7 +546,7 @@ impl Control {
         self.ties.get_or_insert_default()
     }
 
-    /// False if there was one already.
+    /// Adds a link. Returns false if it already existed.
     fn add_link(&mut self, pid: &Pid) -> bool {
         let links = &mut self.ties().links;
         if links.contains(pid) {
@@ -551,7 +556,7 @@ impl Control {
         true
     }
 
-    /// What those learn who come after the end: there is no such process, or nobody can tell.
+    /// Returns the reason for monitors and links created after the exit: `NoProc` or `NoConnection`.
     fn gone(&self) -> Exit {
         let out_of_reach = self.ties.as_ref().is_some_and(|ties| ties.elsewhere);
         match self.exit.as_deref() {
@@ -568,7 +573,7 @@ impl Ties {
     }
 }
 
-/// Takes a waiter for the exit off the list when it is no longer waited for.
+/// Removes an exit waiter from the list when its future is dropped.
 struct Unwatch<'a> {
     pid: &'a Pid,
     watch: u64,
@@ -580,16 +585,17 @@ impl Drop for Unwatch<'_> {
     }
 }
 
-/// The waker that whoever runs a pid has registered. A task has the same one all its life, so mostly it is registered already, and
-/// nothing needs to be locked for it.
+/// Remembers which waker is registered with a pid. A task keeps one waker for its whole life, so registering it again
+/// usually needs no lock.
 #[derive(Default)]
 pub(crate) struct Registered(usize);
 
 impl Registered {
-    /// From now on `waker` is woken when there are requests for `pid`.
+    /// Ensures that `waker` is woken when there are requests for `pid`.
     #[inline]
     pub(crate) fn renew(&mut self, pid: &Pid, waker: &Waker) {
-        // In one word, as there may be as many as there are pods. The pid holds the one that is registered, so that no other one has its address.
+        // Stored in one word to save memory. The pid keeps the registered waker alive, so no other waker can reuse its
+        // address.
         let address = waker.data().addr() ^ std::ptr::from_ref(waker.vtable()).addr().rotate_left(usize::BITS / 2);
         if self.0 != address {
             self.0 = address;
@@ -600,7 +606,7 @@ impl Registered {
 
 thread_local!(static CURRENT: std::cell::Cell<Option<Pid>> = const { std::cell::Cell::new(None) });
 
-/// Makes `pid` the current one of this thread until it is dropped.
+/// A guard that makes `pid` the current pid of this thread.
 pub(crate) struct Entered(Option<Pid>);
 
 impl Entered {
@@ -608,7 +614,8 @@ impl Entered {
         Entered::with(pid.clone())
     }
 
-    /// As [`Entered::new`], with a reference to the pid that [`Entered::leave`] gives back: not even a counter is changed.
+    /// Like [`Entered::new`], but takes the pid by value and returns it from [`Entered::leave`], which avoids reference
+    /// counting.
     #[inline]
     pub(crate) fn with(pid: Pid) -> Self {
         Entered(CURRENT.replace(Some(pid)))
@@ -625,7 +632,7 @@ impl Entered {
 impl Drop for Entered {
     fn drop(&mut self) {
         let previous = self.0.take();
-        // Replaced before it is dropped: dropping the last reference could come back here.
+        // Replace before dropping: dropping the last reference could re-enter this code.
         let gone = CURRENT.replace(previous);
         drop(gone);
     }

@@ -1,6 +1,7 @@
-//! Whoever handles messages of one type, whatever else it is: how a group, a pool or a test holds actors of different types.
+//! References that are typed by message instead of by actor, so that a group, pool or test can hold actors of different
+//! types.
 //!
-//! Must never know where the receiver runs: [`Receive`] is also what a reference to an actor on another machine implements.
+//! They are location-transparent: references to actors on other machines also implement [`Receive`].
 
 use crate::actor::{Actor, Handler, Message};
 use crate::error::{AskError, SendError};
@@ -10,24 +11,24 @@ use futures::future::BoxFuture;
 use std::fmt;
 use std::sync::Arc;
 
-/// A message that was not taken, with the reason.
+/// A message that was not accepted, with the reason.
 #[derive(Debug)]
 pub struct Rejected<M> {
-    /// Why.
+    /// Why the message was rejected.
     pub error: SendError,
-    /// What was to be told.
+    /// The rejected message.
     pub message: M,
 }
 
-/// What a [`Recipient`] stands for. Implemented by [`Ref`], and by whoever brings messages elsewhere.
+/// The receiver behind a [`Recipient`]. Implemented by [`Ref`] and by transports that forward messages.
 pub trait Receive<M: Message>: Send + Sync + 'static {
-    /// Takes the message or gives it back; never waits.
+    /// Accepts the message or returns it. Never waits.
     fn try_tell(&self, message: M) -> Result<(), Rejected<M>>;
-    /// Waits for room.
+    /// Waits for mailbox capacity, then queues the message.
     fn send(&self, message: M) -> BoxFuture<'static, Result<(), SendError>>;
-    /// Waits for room, then for the answer.
+    /// Waits for mailbox capacity, then for the reply.
     fn ask(&self, message: M) -> BoxFuture<'static, Result<M::Reply, AskError>>;
-    /// The incarnation; `None` when it does not run in this process.
+    /// Returns the receiver's pid, or `None` if it does not run in this OS process.
     fn pid(&self) -> Option<Pid>;
 }
 
@@ -51,7 +52,7 @@ impl<A: Handler<M>, M: Message> Receive<M> for Ref<A> {
     }
 }
 
-/// A reference to one receiver of messages of type `M`. Cheap to clone: one counter.
+/// A reference to a receiver of messages of type `M`. Cloning it only increments a reference count.
 ///
 /// ```
 /// use phalanx_actors::*;
@@ -69,32 +70,32 @@ impl<A: Handler<M>, M: Message> Receive<M> for Ref<A> {
 pub struct Recipient<M: Message>(Arc<dyn Receive<M>>);
 
 impl<M: Message> Recipient<M> {
-    /// Of anything that receives.
+    /// Wraps any receiver.
     pub fn new(receiver: impl Receive<M>) -> Self {
         Recipient(Arc::new(receiver))
     }
 
-    /// Puts a message into the mailbox, never waits. See [`Ref::tell`].
+    /// Queues a message without waiting. See [`Ref::tell`].
     pub fn tell(&self, message: M) -> Result<(), SendError> {
         self.0.try_tell(message).map_err(|rejected| rejected.error)
     }
 
-    /// As [`Recipient::tell`], and gives the message back when it is not taken.
+    /// Like [`Recipient::tell`], but returns the message if it is rejected.
     pub fn try_tell(&self, message: M) -> Result<(), Rejected<M>> {
         self.0.try_tell(message)
     }
 
-    /// As [`Recipient::tell`], but waits while the mailbox is full. See [`Ref::send`].
+    /// Like [`Recipient::tell`], but waits while the mailbox is full. See [`Ref::send`].
     pub async fn send(&self, message: M) -> Result<(), SendError> {
         self.0.send(message).await
     }
 
-    /// Waits for room in the mailbox, then for the answer. See [`Ref::ask`].
+    /// Waits for mailbox capacity, then for the reply. See [`Ref::ask`].
     pub async fn ask(&self, message: M) -> Result<M::Reply, AskError> {
         self.0.ask(message).await
     }
 
-    /// The incarnation; `None` when it does not run in this process.
+    /// Returns the receiver's pid, or `None` if it does not run in this OS process.
     pub fn pid(&self) -> Option<Pid> {
         self.0.pid()
     }
@@ -107,7 +108,7 @@ impl<A: Handler<M>, M: Message> From<Ref<A>> for Recipient<M> {
 }
 
 impl<A: Actor> Ref<A> {
-    /// The same receiver, known only by one type of message.
+    /// Returns a reference to the same actor that accepts only messages of type `M`.
     pub fn recipient<M: Message>(&self) -> Recipient<M>
     where
         A: Handler<M>,

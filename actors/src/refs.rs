@@ -1,6 +1,6 @@
-//! References to actors: to one incarnation ([`Ref`]), and to whoever runs at a path ([`Named`]).
+//! Actor references: [`Ref`] refers to one incarnation, and [`Named`] to the current incarnation at a path.
 //!
-//! Must never show what engine carries the messages. Cheap to clone: one counter.
+//! Both are cheap to clone, and neither exposes actix.
 
 use crate::actor::{Actor, Answer, MessageTo};
 use crate::error::{AskError, SendError};
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 pub(crate) struct Inbox<A: Actor> {
     pid: Pid,
     address: actix::Addr<Host<A>>,
-    /// Where the messages are, if not in actix's channel.
+    /// Holds the messages if the mailbox drops or keeps them. Otherwise they are in the actix channel.
     ring: Option<Arc<Ring<A>>>,
 }
 
@@ -46,12 +46,12 @@ impl<A: Actor> Inbox<A> {
         self.ring.as_deref()
     }
 
-    /// Has the actor look into its ring.
+    /// Notifies the actor that its ring has messages.
     pub(crate) fn pull(&self) {
         self.address.do_send(Parcel::new(Box::new(Pull)));
     }
 
-    /// Not bounded by actix: the room was taken from the account of the pid.
+    /// Bypasses actix's bound, because capacity was already reserved through the pid.
     #[inline]
     fn put<M: MessageTo<A>>(&self, message: M, asker: Option<Asker<M>>, deadline: Option<Instant>) {
         match Note::for_message(&self.pid) {
@@ -63,7 +63,7 @@ impl<A: Actor> Inbox<A> {
         }
     }
 
-    /// Puts a message into the mailbox if there is room, or the oldest goes; else gives it back.
+    /// Queues a message if there is capacity or the oldest can be evicted. Otherwise returns it.
     #[inline]
     fn tell<M: MessageTo<A>>(&self, message: M) -> Result<(), (SendError, M)> {
         if let Some(ring) = &self.ring {
@@ -85,12 +85,13 @@ impl<A: Actor> Inbox<A> {
         let letter = letter.into_any().downcast::<Posted<M>>();
         match letter.ok().and_then(|mut letter| letter.question.take().0) {
             Some(message) => Err((SendError::Closed, message)),
-            // Not so: it is the letter that was put.
+            // Unreachable: this is the letter that was just posted.
             None => Ok(()),
         }
     }
 
-    /// Puts a letter into the ring, where room was reserved, or the oldest goes. Gives it back when the actor has ended.
+    /// Adds a letter to the ring, using reserved capacity or evicting the oldest. Returns the letter if the actor has
+    /// exited.
     fn post(&self, ring: &Ring<A>, letter: Box<dyn Letter<A>>) -> Result<(), Box<dyn Letter<A>>> {
         let mailbox = self.pid.mailbox();
         let max = (mailbox.overflow == Overflow::DropOldest).then_some(mailbox.messages as usize);
@@ -120,13 +121,13 @@ impl<A: Actor> Inbox<A> {
         Box::new(Posted { question: Question::new(message, asker), deadline, answerer, note })
     }
 
-    /// Takes room, if there is some at once and actix's channel is where the message goes.
+    /// The fast path: reserves capacity if some is free and the mailbox has no ring.
     #[inline]
     fn reserved(&self) -> bool {
         self.ring.is_none() && self.pid.reserve().is_ok()
     }
 
-    /// Takes room, unless it is made by dropping.
+    /// Reserves capacity, unless the mailbox evicts its oldest message instead.
     fn reserve(&self) -> Result<(), SendError> {
         match self.pid.mailbox().overflow {
             Overflow::DropOldest if self.pid.ending() => Err(SendError::Closed),
@@ -143,7 +144,8 @@ impl<A: Actor> Inbox<A> {
     }
 }
 
-/// A reference to one incarnation of an actor. After that has ended, all of its methods fail; a restarted actor has another.
+/// A reference to one incarnation of an actor. Sending fails after that incarnation has exited, even if the actor was
+/// restarted. Use [`Named`] to follow restarts.
 pub struct Ref<A: Actor>(Arc<Inbox<A>>);
 
 impl<A: Actor> Ref<A> {
@@ -155,18 +157,20 @@ impl<A: Actor> Ref<A> {
         &self.0
     }
 
-    /// The identity of the incarnation.
+    /// Returns the pid of the incarnation.
     pub fn pid(&self) -> Pid {
         self.0.pid.clone()
     }
 
-    /// Puts a message into the mailbox, never waits (OTP `cast`). When the mailbox is full, its [`Overflow`] decides: the message is
-    /// refused, or the oldest one that waits makes room. No promise that it is handled: the actor may end first.
+    /// Queues a message without waiting (OTP `cast`).
+    ///
+    /// If the mailbox is full, its [`Overflow`] policy either rejects the message or evicts the oldest one. Success
+    /// does not guarantee that the message is handled, because the actor may exit first.
     pub fn tell<M: MessageTo<A>>(&self, message: M) -> Result<(), SendError> {
         self.0.tell(message).map_err(|(error, _)| error)
     }
 
-    /// As [`Ref::tell`], and gives the message back when it is not taken.
+    /// Like [`Ref::tell`], but returns the message if it is rejected.
     /// ```
     /// use phalanx_actors::testkit::simulate;
     /// use phalanx_actors::*;
@@ -184,21 +188,23 @@ impl<A: Actor> Ref<A> {
     ///     sim.system().start(SupervisorSpec::new("office", Strategy::OneForOne).child(printer)).await.unwrap();
     ///     let printer = sim.system().lookup::<Printer>("office/printer").unwrap();
     ///     printer.tell(Page(1)).unwrap();
-    ///     let Err(Rejected { error, message }) = printer.try_tell(Page(2)) else { panic!("it has room for one") };
+    ///     let Err(Rejected { error, message }) = printer.try_tell(Page(2)) else { panic!("the capacity is one") };
     ///     assert_eq!((error, message.0), (SendError::Full, 2));
-    ///     printer.send(message).await.unwrap(); // not lost: it waits for room now
+    ///     printer.send(message).await.unwrap(); // retry, waiting for capacity
     /// });
     /// ```
     pub fn try_tell<M: MessageTo<A>>(&self, message: M) -> Result<(), Rejected<M>> {
         self.0.tell(message).map_err(|(error, message)| Rejected { error, message })
     }
 
-    /// As [`Ref::tell`], but waits while the mailbox is full, if its [`Overflow`] says so. A task that sends without end gives its
-    /// thread back now and then, also when there is always room: it takes part in tokio's cooperative budget.
+    /// Like [`Ref::tell`], but waits while the mailbox is full if the policy is [`Overflow::Wait`].
+    ///
+    /// It takes part in tokio's cooperative scheduling, so a task that sends in a loop yields periodically even if the
+    /// mailbox is never full.
     pub async fn send<M: MessageTo<A>>(&self, message: M) -> Result<(), SendError> {
         tokio::task::coop::consume_budget().await;
         if !self.0.reserved() {
-            // Boxed, here and below, so that the future of the many for whom there is room is small.
+            // The slow paths are boxed, here and below, to keep the future small in the common case.
             return Box::pin(self.send_when_free(message)).await;
         }
         self.0.put(message, None, None);
@@ -219,15 +225,15 @@ impl<A: Actor> Ref<A> {
         }
     }
 
-    /// Waits for room in the mailbox, then for the answer (OTP `call` without a time limit). Dropped before it is ready, it takes the
-    /// question back: one that waits in the mailbox then is not handled.
+    /// Waits for mailbox capacity, then for the reply (OTP `call` without a timeout). Dropping the future cancels the
+    /// request: if it is still queued, it is not handled.
     pub async fn ask<M: MessageTo<A>>(&self, message: M) -> Result<M::Reply, AskError> {
         if !self.0.reserved() {
             return Box::pin(self.ask_when_free(message, None)).await;
         }
         let (tx, rx) = oneshot::channel();
         self.0.put(message, Some(tx), None);
-        // Not through `answered`: a future within the future is what one would measure.
+        // Not a call to `answered`, because the nested future has a measurable cost.
         if self.0.pid.watched() {
             return Box::pin(self.answered_watched(rx)).await;
         }
@@ -237,14 +243,15 @@ impl<A: Actor> Ref<A> {
         }
     }
 
-    /// As [`Ref::ask`], for at most `limit`. See [`Ref::ask_until`].
+    /// Like [`Ref::ask`], with a timeout of `limit`. See [`Ref::ask_until`].
     pub async fn ask_timeout<M: MessageTo<A>>(&self, message: M, limit: Duration) -> Result<M::Reply, AskError> {
         self.ask_until(message, Instant::now().checked_add(limit)).await
     }
 
-    /// As [`Ref::ask`], until `deadline` at most; `None` is without limit. The actor knows the deadline: a question whose deadline has
-    /// passed is not handled, and the handler of one finds it in [`Ctx::deadline`](crate::Ctx::deadline), so that the questions which
-    /// it asks in turn can have the same.
+    /// Like [`Ref::ask`], with an optional deadline.
+    ///
+    /// The deadline travels with the request. The actor skips a request whose deadline has passed, and a handler can
+    /// read [`Ctx::deadline`](crate::Ctx::deadline) to pass it on to its own requests.
     pub async fn ask_until<M: MessageTo<A>>(
         &self,
         message: M,
@@ -257,8 +264,8 @@ impl<A: Actor> Ref<A> {
         tokio::time::timeout_at(deadline, self.ask_due(message, deadline)).await.unwrap_or(Err(AskError::Timeout))
     }
 
-    /// As [`Ref::ask_until`] for those who have a clock already and drop the wait when it rings: the actor knows the deadline, but the wait
-    /// has no timer of its own.
+    /// Like [`Ref::ask_until`], but sets no timer. The actor still receives the deadline. Use it if you already have a
+    /// timer that drops this future.
     pub async fn ask_due<M: MessageTo<A>>(&self, message: M, deadline: Instant) -> Result<M::Reply, AskError> {
         if !self.0.reserved() {
             return Box::pin(self.ask_when_free(message, Some(deadline))).await;
@@ -282,7 +289,7 @@ impl<A: Actor> Ref<A> {
             return self.answered(rx).await;
         };
         let answerer = self.0.pid.mailbox().keep.then(|| Arc::new(watch::Sender::new(self.pid())));
-        // Before it is posted: it may be taken at once.
+        // Subscribe before posting, because the actor may take the message immediately.
         let taken = answerer.as_ref().filter(|_| self.0.pid.watched()).map(|answerer| answerer.subscribe());
         let letter = self.0.posted(message, Some(tx), deadline, answerer.clone());
         if self.0.post(ring, letter).is_err() {
@@ -294,17 +301,17 @@ impl<A: Actor> Ref<A> {
         }
     }
 
-    /// Asks it to stop. See [`Pid::stop`].
+    /// Asks the actor to stop. See [`Pid::stop`].
     pub fn stop(&self, reason: Exit) {
         self.0.pid.stop(reason);
     }
 
-    /// Ends it. See [`Pid::kill`].
+    /// Kills the actor. See [`Pid::kill`].
     pub fn kill(&self) {
         self.0.pid.kill();
     }
 
-    /// Waits for the answer of this incarnation.
+    /// Waits for the reply from this incarnation.
     async fn answered<R>(&self, answer: oneshot::Receiver<Answer<R>>) -> Result<R, AskError> {
         if self.0.pid.watched() {
             return Box::pin(self.answered_watched(answer)).await;
@@ -315,7 +322,7 @@ impl<A: Actor> Ref<A> {
         }
     }
 
-    /// What a thread that was left behind holds is not dropped, and the sender of the answer with it; so the exit counts, too.
+    /// Also waits for the exit, because an abandoned thread never drops the reply sender.
     async fn answered_watched<R>(&self, answer: oneshot::Receiver<Answer<R>>) -> Result<R, AskError> {
         let answer = tokio::select! {
             biased;
@@ -338,24 +345,27 @@ impl<A: Actor> Ref<A> {
     }
 }
 
-/// What an asker learns. `None`: there will be no answer, and nobody said why, so the one who had to answer has ended.
+/// Converts the channel's result. `None` means that the channel closed without a reply or an error, so the actor has
+/// exited.
 fn told<R>(answer: Result<Answer<R>, oneshot::error::RecvError>) -> Option<Result<R, AskError>> {
     Some(answer.ok()?.map_err(|why| *why))
 }
 
-/// Boxed: it is rare, and would make the future of every ask larger.
+/// Boxed because it is rare and would enlarge the future of every `ask`.
 fn ended(pid: Pid) -> BoxFuture<'static, AskError> {
     Box::pin(async move { AskError::Exited(pid.exited().await) })
 }
 
-/// The exit of whoever had to answer.
+/// Waits for the exit of the incarnation that owed the reply.
 async fn exited(answerer: &Answerer) -> AskError {
     let pid = answerer.borrow().clone();
     AskError::Exited(pid.exited().await)
 }
 
-/// Waits for the answer to a question that outlives the incarnation which was asked. `taken`, where the one that takes it may be left behind
-/// with its thread, and then drops nothing: changes when it does.
+/// Waits for the reply to a request in a kept mailbox.
+///
+/// `taken` is set if there is a watchdog, and changes when an incarnation takes the request. It is needed because an
+/// abandoned thread never drops the reply sender.
 async fn kept<R>(
     answer: oneshot::Receiver<Answer<R>>,
     answerer: Answerer,
@@ -363,7 +373,7 @@ async fn kept<R>(
 ) -> Result<R, AskError> {
     let answer = if let Some(mut taken) = taken {
         let exit = async {
-            // It cannot hang up: we hold it.
+            // The channel cannot close, because this function holds its sender.
             let _ = taken.changed().await;
             exited(&answerer).await
         };
@@ -394,7 +404,7 @@ impl<A: Actor> fmt::Debug for Ref<A> {
     }
 }
 
-/// A reference to whoever runs at a path; each call finds the present incarnation.
+/// A reference to the actor at a path. Each call resolves the current incarnation, so it stays valid across restarts.
 pub struct Named<A: Actor> {
     path: Arc<str>,
     system: Arc<Inner>,
@@ -406,12 +416,12 @@ impl<A: Actor> Named<A> {
         Named { path: path.into(), system, actor: PhantomData }
     }
 
-    /// The path.
+    /// Returns the path.
     pub fn path(&self) -> &str {
         &self.path
     }
 
-    /// The present incarnation; `None` while none runs, or when it is an actor of another type.
+    /// Returns the current incarnation, or `None` if none is running or the actor has a different type.
     pub fn resolve(&self) -> Option<Ref<A>> {
         self.system.lookup(&self.path)
     }
@@ -453,19 +463,19 @@ impl<A: Actor> Named<A> {
         self.resolve().ok_or(AskError::NoProc)?.ask_until(message, deadline).await
     }
 
-    /// The pid of the present incarnation.
+    /// Returns the pid of the current incarnation.
     pub fn pid(&self) -> Option<Pid> {
         self.resolve().map(|found| found.pid())
     }
 
-    /// Asks whoever runs here to stop. See [`Pid::stop`].
+    /// Asks the current incarnation to stop. See [`Pid::stop`].
     pub fn stop(&self, reason: Exit) {
         if let Some(found) = self.resolve() {
             found.stop(reason);
         }
     }
 
-    /// Ends whoever runs here. See [`Pid::kill`].
+    /// Kills the current incarnation. See [`Pid::kill`].
     pub fn kill(&self) {
         if let Some(found) = self.resolve() {
             found.kill();

@@ -1,7 +1,8 @@
-//! Who is where: every node of the tree by its path, with its live incarnation.
+//! The registry: every node of the tree by path, with its live incarnation.
 //!
-//! Must never call out while locked, nor use the nodes again while it refers to one: each part of them has a lock of its own. So every function
-//! refers to one at a time, and only copies leave. Written by supervisors and by ending actors, read by lookups and observers.
+//! The map is sharded, with one lock per shard. To avoid deadlocks, each function holds at most one entry at a time,
+//! returns only copies, and never runs user code under a lock. Supervisors and exiting actors write to the registry;
+//! lookups and observers read it.
 
 use crate::exit::Exit;
 use crate::far_future::later;
@@ -17,18 +18,19 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The typed mailbox of an actor, as `Arc<Inbox<A>>`; of a supervisor, its handle.
+/// An actor's mailbox as `Arc<Inbox<A>>`, or a supervisor's handle.
 pub(crate) type AnyInbox = Arc<dyn Any + Send + Sync>;
 
 #[derive(Default)]
 pub(crate) struct Registry {
-    /// Most messages begin with a look-up here, from many threads: those of different actors seldom meet.
+    /// Sharded, because most messages start with a lookup here, from many threads.
     nodes: DashMap<Arc<str>, Node>,
-    /// Shared by whoever changes a node, had alone by who needs all of them as they are at one moment. Look-ups pass by. Taken before a node.
+    /// Held shared to change a node, and exclusively to take a consistent snapshot. Lookups skip it. Lock it before a
+    /// node.
     whole: RwLock<()>,
-    /// By type name. Taken after a node.
+    /// Keyed by type name. Lock it after a node.
     totals: Mutex<HashMap<&'static str, Totals>>,
-    /// How many look. Changed only by who has the whole.
+    /// The number of observers. Changed only while `whole` is held exclusively.
     observers: AtomicUsize,
 }
 
@@ -38,14 +40,14 @@ struct Node {
     state: Life,
     since: Instant,
     restarts: u32,
-    /// The last one first. Shared with whoever looks at it just then.
+    /// Newest first. Shared with snapshots that are being read.
     exits: Option<Arc<VecDeque<Past>>>,
     /// Messages that earlier incarnations did not handle.
     dropped: u64,
     live: Option<(Pid, Option<AnyInbox>)>,
 }
 
-/// The end of an incarnation.
+/// The exit of an earlier incarnation.
 #[derive(Clone)]
 struct Past {
     id: u64,
@@ -55,7 +57,7 @@ struct Past {
 
 #[derive(Clone, Copy)]
 enum Life {
-    /// Starting or running: its pid knows which.
+    /// Starting or running. The pid records which.
     Begun,
     Restarting {
         due: Instant,
@@ -65,7 +67,7 @@ enum Life {
 }
 
 impl Registry {
-    /// A new incarnation is about to run at its path. False when another one lives there.
+    /// Registers a new incarnation at its path. Returns false if another one is alive there.
     pub(crate) fn enter(
         &self,
         pid: &Pid,
@@ -88,7 +90,7 @@ impl Registry {
         });
         let node = &mut *entered;
         match &mut node.live {
-            // A supervisor comes twice: before its spec is made, and then with it.
+            // A supervisor registers twice: before its spec is built, and again afterward.
             Some((live, own)) if live == pid => {
                 *own = inbox;
                 node.type_name = type_name;
@@ -116,7 +118,7 @@ impl Registry {
         self.update(pid, |node| node.state = Life::Stopping);
     }
 
-    /// The incarnation has ended. Nothing happens if it is not the one that lives at its path.
+    /// Records an exit. Does nothing unless `pid` is the live incarnation at its path.
     pub(crate) fn leave(&self, pid: &Pid, exit: &Exit) {
         let gone = self.update(pid, |node| {
             node.state = Life::Stopped;
@@ -125,10 +127,10 @@ impl Registry {
             node.dropped += pid.dropped();
             node.live.take()
         });
-        drop(gone); // outside the lock: the mailbox may hold messages whose Drop does anything
+        drop(gone); // outside the lock: the mailbox may hold messages whose Drop runs user code
     }
 
-    /// Nothing lives at the path, and something will. Returns how often it was started again before.
+    /// Marks the path as waiting for a restart. Returns the number of earlier restarts.
     pub(crate) fn restarting(&self, path: &str, delay: Duration) -> u32 {
         let due = later(Instant::now(), delay);
         let restarts = self.change(path, |node| {
@@ -148,12 +150,12 @@ impl Registry {
         });
     }
 
-    /// Messages that earlier incarnations left behind, and no later one will handle.
+    /// Counts messages that earlier incarnations left and that no later one will handle.
     pub(crate) fn dropped(&self, path: &str, messages: u64) {
         self.change(path, |node| node.dropped += messages);
     }
 
-    /// The path is no longer part of the tree.
+    /// Removes the path from the tree.
     pub(crate) fn forget(&self, path: &str) {
         let _shared = self.whole.read();
         self.nodes.remove_if(path, |_, node| node.live.is_none());
@@ -167,7 +169,7 @@ impl Registry {
         self.nodes.get(path)?.live.as_ref()?.1.clone()
     }
 
-    /// Whoever lives at the path, with its mailbox.
+    /// Returns the live incarnation at the path and its mailbox.
     pub(crate) fn found(&self, path: &str) -> Option<(Pid, AnyInbox)> {
         let node = self.nodes.get(path)?;
         let (pid, inbox) = node.live.as_ref()?;
@@ -178,7 +180,7 @@ impl Registry {
         self.copied(|_, node| Some(node.live.as_ref()?.0.clone()))
     }
 
-    /// All that live, with what they are.
+    /// Returns all live incarnations with their kind and type name.
     pub(crate) fn living(&self) -> Vec<(Pid, Kind, &'static str)> {
         self.copied(|_, node| Some((node.live.as_ref()?.0.clone(), node.kind, node.type_name)))
     }
@@ -187,23 +189,25 @@ impl Registry {
         Some(self.nodes.get(path)?.type_name)
     }
 
-    /// What lies below one of these paths, and does not live, is no longer part of the tree.
+    /// Removes the nodes below these paths that have no live incarnation.
     pub(crate) fn forget_below(&self, gone: &HashSet<&str>) {
         let _alone = self.whole.write();
         self.nodes.retain(|path, node| node.live.is_some() || !above(path).any(|above| gone.contains(above)));
     }
 
-    /// All nodes in the order of their paths. `running`: who has the arbiters' threads, and since how many milliseconds.
+    /// Returns all nodes, sorted by path. `running` lists the incarnations that are executing, each with its duration
+    /// in milliseconds.
     pub(crate) fn tree(&self, running: &[(u64, u64)]) -> Vec<ActorInfo> {
         let now = Instant::now();
-        // Texts are made, and measures taken, when nobody waits for the lock any more: a start or an end is not to take as long as that.
+        // Copy under the lock, then build strings and read statistics outside it, so that starts and exits are not
+        // delayed.
         let nodes = self.copied(|path, node| Some((path.clone(), node.seen())));
         let mut tree: Vec<ActorInfo> = nodes.iter().map(|(path, node)| node.info(path, now, running)).collect();
         tree.sort_unstable_by(|a, b| a.path.split('/').cmp(b.path.split('/')));
         tree
     }
 
-    /// Someone looks, at all that live and all that will.
+    /// Adds an observer, which enables measurement of all current and future incarnations.
     pub(crate) fn observe(&self) {
         let _alone = self.whole.write();
         self.observers.fetch_add(1, Relaxed);
@@ -226,37 +230,38 @@ impl Registry {
         }
     }
 
-    /// The accounts of all types that have ever ended.
+    /// Returns the totals of every actor type that has had an exit.
     pub(crate) fn totals(&self) -> HashMap<&'static str, Totals> {
         self.totals.lock().clone()
     }
 
-    /// Changes the node of an incarnation, if that is the one that lives at its path.
+    /// Updates the node of `pid`, if that is the live incarnation at its path.
     fn update<R>(&self, pid: &Pid, change: impl FnOnce(&mut Node) -> R) -> Option<R> {
         let lives = |node: &Node| node.live.as_ref().is_some_and(|(live, _)| live == pid);
         self.change(pid.path(), |node| lives(node).then(|| change(node))).flatten()
     }
 
-    /// Changes the node at a path, if there is one.
+    /// Updates the node at a path, if there is one.
     fn change<R>(&self, path: &str, change: impl FnOnce(&mut Node) -> R) -> Option<R> {
         let _shared = self.whole.read();
         self.nodes.get_mut(path).map(|mut node| change(&mut node))
     }
 
-    /// What is copied of each node, all at one moment.
+    /// Takes a consistent snapshot by applying `copy` to every node.
     fn copied<R>(&self, copy: impl Fn(&Arc<str>, &Node) -> Option<R>) -> Vec<R> {
         let _alone = self.whole.write();
         self.nodes.iter().filter_map(|node| copy(node.key(), node.value())).collect()
     }
 }
 
-/// The paths above one, nearest first.
+/// Iterates over the ancestors of a path, nearest first.
 pub(crate) fn above(path: &str) -> impl Iterator<Item = &str> {
     path.rmatch_indices('/').map(|(at, _)| &path[..at])
 }
 
 impl Node {
-    /// A copy that costs no texts. Not with the mailbox: it could be the last that holds it, and what waits there is the user's.
+    /// Returns a copy that allocates no strings. It omits the mailbox, because dropping the last reference to that
+    /// would run user code.
     fn seen(&self) -> Node {
         let live = self.live.as_ref().map(|(pid, _)| (pid.clone(), None));
         let Node { kind, type_name, state, since, restarts, ref exits, dropped, .. } = *self;
@@ -266,7 +271,7 @@ impl Node {
     fn past(&mut self, pid: &Pid, exit: &Exit) {
         let exits = Arc::make_mut(self.exits.get_or_insert_default());
         exits.truncate(LAST_EXITS - 1);
-        // Most have ended once, if ever.
+        // Most actors exit at most once.
         exits.reserve_exact(1);
         exits.push_front(Past { id: pid.id(), exit: exit.clone(), at: Instant::now() });
     }
@@ -327,7 +332,7 @@ mod tests {
         pid
     }
 
-    /// Whoever looks at the tree may have to wait for one of the actors in it.
+    /// A snapshot of the tree may have to wait for an actor's lock.
     #[test]
     fn who_starts_does_not_wait_for_who_looks_at_the_tree() {
         let registry = Arc::new(Registry::default());
@@ -335,7 +340,7 @@ mod tests {
         let slow = enter(&registry, 1, "slow");
         let (free, held) = channel::<()>();
         let (holds, held_now) = channel();
-        // Its account is locked as long as this lasts.
+        // Holds the lock on the actor's statistics.
         let holder = std::thread::spawn(move || {
             slow.stats(|_| {
                 holds.send(()).expect("waited for");

@@ -1,21 +1,21 @@
-//! Whose turn it is in a simulated system: drawn from a seed, so that races are found, and found again.
+//! Seeded scheduling for simulated systems, which makes races discoverable and reproducible.
 //!
-//! An actor, a supervisor or a starting job that is ready asks before its turn, and may be told to let others go first. Each actor has a
-//! pace of its own, so that some seeds know a very slow one. Messages are in the receiver's mailbox when `tell` returns, so nothing of
-//! one sender is ever reordered: only what real threads could do as well.
+//! Before each turn, an actor, supervisor or start job consults the schedule, which may make it yield. Each actor has
+//! its own pace, so some seeds produce a very slow actor. A message is in the receiver's mailbox when `tell` returns,
+//! so messages from one sender are never reordered, and every interleaving could also occur with real threads.
 //!
-//! Must never be asked by a system that is not simulated. Made by [`crate::SystemBuilder::seed`] and [`crate::testkit`].
+//! Only simulated systems have a schedule. It is created by [`crate::SystemBuilder::seed`] and [`crate::testkit`].
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 
-/// Of 16 turns, how many an actor of each pace gives back.
+/// How many of 16 turns an actor yields, for each pace.
 const PACES: [u64; 4] = [2, 8, 12, 15];
-/// The weyl constant of SplitMix64 (Steele, Lea, Flood 2014).
+/// The Weyl constant of SplitMix64 (Steele, Lea, Flood 2014).
 const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The order of turns of one simulation. One thread draws from it; it is atomic only because systems are `Sync`.
+/// The turn order of one simulation. Only one thread uses it; it is atomic because systems must be `Sync`.
 #[derive(Debug)]
 pub(crate) struct Schedule {
     seed: u64,
@@ -28,12 +28,12 @@ impl Schedule {
         Schedule { seed, drawn: AtomicU64::new(mix(seed)), trace: AtomicU64::new(0) }
     }
 
-    /// The next number of the sequence.
+    /// Returns the next pseudo-random number.
     pub(crate) fn draw(&self) -> u64 {
         mix(self.drawn.fetch_add(GOLDEN, Relaxed))
     }
 
-    /// Whether the actor with this number lets others go first.
+    /// Returns whether the actor with this id yields its turn.
     pub(crate) fn passes(&self, actor: u64) -> bool {
         let pace = PACES[(mix(self.seed ^ mix(actor)) % PACES.len() as u64) as usize];
         let passes = self.draw() % 16 < pace;
@@ -43,7 +43,7 @@ impl Schedule {
         passes
     }
 
-    /// Returns when it is this actor's turn.
+    /// Waits for this actor's turn.
     pub(crate) async fn turn(&self, actor: u64) {
         std::future::poll_fn(|cx| {
             if self.passes(actor) {
@@ -55,7 +55,7 @@ impl Schedule {
         .await;
     }
 
-    /// How many messages an actor handles in this turn: mostly one, so that others come in between.
+    /// Returns how many messages an actor handles in this turn. Usually one, so that other actors interleave.
     pub(crate) fn messages(&self, max: u32) -> u32 {
         match self.draw() % 8 {
             0 => max,
@@ -64,13 +64,13 @@ impl Schedule {
         }
     }
 
-    /// A number that stands for all turns so far and their order.
+    /// Returns a hash of all turns so far and their order.
     pub(crate) fn fingerprint(&self) -> u64 {
         self.trace.load(Relaxed)
     }
 }
 
-/// SplitMix64's finaliser.
+/// SplitMix64's finalizer.
 pub(crate) fn mix(z: u64) -> u64 {
     let z = z.wrapping_add(GOLDEN);
     let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

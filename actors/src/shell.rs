@@ -1,13 +1,13 @@
-//! The future that runs one incarnation of an actor: it polls actix's mailbox where a panic cannot escape, takes signals out of band, and
-//! reports one start at most and exactly one exit, whatever happens.
+//! The shell: the future that runs one incarnation of an actor. It polls the actix mailbox under a panic guard, handles
+//! signals out of band, and always reports at most one start and exactly one exit.
 //!
 //! ```text
 //!   New ──started──▶ Running ──stop, escalation, link──▶ Ending (own subtrees end) ──stopping──▶ gone
 //!                      └──────── panic, kill ──────────▶ Ending (subtrees are killed) ─────────▶ gone
 //! ```
-//! Of actix it uses the channel and the mailbox, not the `ContextFut` around them: that polls the actor once more when it is dropped, on
-//! whatever state a panic left, and is larger than all the rest. Must never run user code of an actor that a panic has ended. Made
-//! by [`WorkerFactory`], spawned on an arbiter.
+//! The shell uses actix's channel and mailbox, but not its `ContextFut`. That type is larger than everything else
+//! together, and polls the actor once more on drop, even after a panic has left the state inconsistent. The shell never
+//! runs an actor's callbacks after a panic. It is created by [`WorkerFactory`] and spawned on an arbiter.
 
 use crate::actor::{Actor, MessageTo};
 use crate::arbiter::{self, Arbiter, Heartbeat, Turn};
@@ -17,7 +17,7 @@ use crate::exit::Exit;
 use crate::inspect::Kind;
 use crate::inspect::TreeEvent;
 use crate::mailbox::{Parcel, Question, Ring};
-use crate::note::{Looked, Note};
+use crate::note::{Instrumented, Note};
 use crate::panic::{drop_guarded, guarded, guarded_inside, take_drop_panic};
 use crate::pid::{Entered, KILL, Name, Pid, ROOM, Registered, SIGNAL, STOP, SUBTREE, Signal, doing};
 use crate::refs::{Inbox, Ref};
@@ -33,24 +33,24 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::time::Instant;
 
-/// How many messages an actor handles before others of its arbiter get their turn: as many as tokio lets any task do.
+/// How many messages an actor handles before it yields. Equal to tokio's budget per task.
 const TURN_MESSAGES: u32 = 128;
-/// How many signals it takes in a turn: one that watches the dead again has another one each time.
+/// How many signals an actor handles per turn. An actor that keeps monitoring a dead process always has another one.
 const TURN_SIGNALS: u32 = 64;
 
-/// What an incarnation tells whoever started it.
+/// A report from an incarnation to its starter.
 #[derive(Debug)]
 pub(crate) enum Report {
     Started,
     Exited(Exit),
 }
 
-/// Carries reports, or none.
+/// The destination of reports, if any.
 #[derive(Default)]
 pub(crate) enum Reporter {
     #[default]
     None,
-    /// To the supervisor of a child: as there may be as many as there are pods, not a closure in a box.
+    /// The child's supervisor. Not a boxed closure, because there may be one child per pod.
     Child(ChildReporter),
     Call(Box<dyn FnMut(Report) + Send>),
 }
@@ -69,8 +69,8 @@ impl Reporter {
     }
 }
 
-/// The end of one incarnation: the registry, the watchers and whoever started it learn of it in this order, once. Dropped before the exit
-/// was reported, it reports that the thread is gone: no child is ever lost.
+/// Reports the exit of one incarnation exactly once: to the registry, then the watchers, then the starter. If it is
+/// dropped without a report, it reports that the thread is gone, so no exit is ever lost.
 pub(crate) struct ExitGuard {
     pid: Pid,
     system: Arc<Inner>,
@@ -82,12 +82,12 @@ impl ExitGuard {
         ExitGuard { pid, system }
     }
 
-    /// Of a pid that was made with its reporter.
+    /// Creates the guard for a pid that already has its reporter.
     pub(crate) fn of(pid: Pid, system: Arc<Inner>) -> Self {
         ExitGuard { pid, system }
     }
 
-    /// For what no supervisor started: its end is its end in the tree.
+    /// Marks a process that has no supervisor, so that its exit also removes it from the tree.
     pub(crate) fn rootless(self) -> Self {
         self.pid.set_rootless(true);
         self
@@ -103,21 +103,21 @@ impl ExitGuard {
     }
 
     pub(crate) fn exited(&mut self, exit: Exit) {
-        // Not so when its thread was left behind: then the watchdog has told, or will.
+        // The claim fails if the thread was abandoned. The watchdog reports the exit in that case.
         if self.pid.claim() {
             finish(&self.system, &self.pid, exit);
         }
     }
 }
 
-/// The end of an incarnation, by whoever has claimed it.
+/// Reports an exit. The caller must have claimed the pid.
 pub(crate) fn finish(system: &Inner, pid: &Pid, exit: Exit) {
     pid.set_ending();
     pid.close_backlog();
     let (path, id, dropped) = (pid.path(), pid.id(), pid.dropped());
     match &exit {
         Exit::ArbiterStuck { .. } => {
-            // There may be many, and one line has said it of all.
+            // There may be many such exits, and one log line has already covered them all.
             tracing::debug!(path, pid = id, %exit, dropped, "actor exited");
         }
         exit if exit.is_abnormal() && *exit != Exit::Killed => {
@@ -139,9 +139,9 @@ impl Drop for ExitGuard {
     }
 }
 
-/// What makes the incarnations of one child.
+/// Creates the incarnations of one child.
 pub(crate) trait Factory: Send + Sync {
-    /// Starts an incarnation on an arbiter. How that goes, `exit` reports.
+    /// Starts an incarnation on an arbiter. The outcome is reported through `exit`.
     fn start(self: Arc<Self>, pid: Pid, system: Arc<Inner>, arbiter: &Arbiter, exit: ExitGuard, restart: bool);
 }
 
@@ -153,7 +153,7 @@ impl<F> WorkerFactory<F> {
     }
 }
 
-/// What makes the states of an actor.
+/// Creates an actor's state.
 trait Make<A>: Send + Sync {
     fn make(&self) -> A;
 }
@@ -166,7 +166,7 @@ impl<A, F: Fn() -> A + Send + Sync> Make<A> for WorkerFactory<F> {
 
 impl<A: Actor, F: Fn() -> A + Send + Sync + 'static> Factory for WorkerFactory<F> {
     fn start(self: Arc<Self>, pid: Pid, system: Arc<Inner>, arbiter: &Arbiter, exit: ExitGuard, restart: bool) {
-        // Compiled once for each type of actor, not for each place that has one made.
+        // Compiled once per actor type rather than once per factory closure.
         Worker::<A>(self).start(pid, system, arbiter, exit, restart);
     }
 }
@@ -175,7 +175,7 @@ struct Worker<A>(Arc<dyn Make<A>>);
 
 impl<A: Actor> Worker<A> {
     fn start(self, pid: Pid, system: Arc<Inner>, arbiter: &Arbiter, mut exit: ExitGuard, restart: bool) {
-        // actix's own capacity does not matter: the account of the pid decides before it is asked.
+        // actix's capacity is irrelevant, because the pid's accounting enforces the bound first.
         let (sender, receiver) = channel::<Host<A>>(16);
         let ring = pid.mailbox().has_ring().then(|| ring::<A>(&pid));
         let inbox = Arc::new(Inbox::new(pid.clone(), actix::Addr::new(sender), ring));
@@ -183,7 +183,7 @@ impl<A: Actor> Worker<A> {
         if !system.registry.enter(&pid, Some(inbox.clone()), Kind::Worker, type_name, restart) {
             return exit.exited(Exit::Error(format!("`{}` is already running", pid.path())));
         }
-        // Looked at after it was entered, where the watchdog finds it: one of the two sees the other.
+        // Check after registering, so that either this check sees the abandonment or the watchdog sees the actor.
         if arbiter::abandoned() {
             return exit.exited(Exit::ArbiterGone);
         }
@@ -206,7 +206,7 @@ impl<A: Actor> Worker<A> {
     }
 }
 
-/// The ring of the incarnation before, or a new one.
+/// Returns the previous incarnation's ring, or a new one.
 fn ring<A: Actor>(pid: &Pid) -> Arc<Ring<A>> {
     if let Some(kept) = pid.backlog()
         && let Ok(ring) = kept.into_any().downcast()
@@ -220,24 +220,26 @@ fn ring<A: Actor>(pid: &Pid) -> Arc<Ring<A>> {
 
 // ---- actix's side ------------------------------------------------------------------------------------------------------------
 
-/// What actix takes for the actor. The state itself lies in the context, where the shell reaches it, too.
+/// The actor type that actix sees. The real state is in the context, where the shell can reach it too.
 pub(crate) struct Host<A>(PhantomData<fn(A)>);
 
 impl<A: Actor> actix::Actor for Host<A> {
     type Context = Engine<A>;
 }
 
-/// What actix takes for the context.
+/// The context type that actix sees.
 pub(crate) struct Engine<A: Actor> {
-    /// `None` only once the state was dropped.
+    /// `None` only after the state was dropped.
     actor: Option<Box<A>>,
     ctx: Ctx<A>,
-    /// A handler's, caught close to it: unwinding through actix costs more than all the rest of a restart.
+    /// A handler's panic. It is caught close to the handler, because unwinding through actix costs more than the rest
+    /// of a restart.
     panicked: Option<Box<Exit>>,
 }
 
 impl<A: Actor> Engine<A> {
-    /// Whether no message is to be handled now: the turn is over, the actor waits or ends, a signal is first, or its thread was left behind.
+    /// Returns whether message handling must pause: the turn is over, the actor is waiting or stopping, a signal is
+    /// pending, or the thread was abandoned.
     #[inline]
     pub(crate) fn busy(&self) -> bool {
         self.ctx.left == 0 || self.ctx.pid_ref().interrupted()
@@ -251,7 +253,7 @@ impl<A: Actor> Engine<A> {
         self.ctx.inbox()
     }
 
-    /// A message has reached the actor.
+    /// Delivers a message to the actor.
     #[inline]
     pub(crate) fn deliver<M: MessageTo<A>>(
         &mut self,
@@ -279,7 +281,7 @@ impl<A: Actor> Engine<A> {
         note: Option<Box<Note>>,
     ) {
         if deadline <= Instant::now() {
-            // Its asker will learn it from its own clock; perhaps that has no turn for a while.
+            // The caller's own timer would report this too, but it may not be polled for a while.
             question.refuse(AskError::Timeout);
             return self.ctx.pid_ref().count_dropped(1);
         }
@@ -295,20 +297,20 @@ impl<A: Actor> Engine<A> {
         let pid = ctx.pid_ref();
         pid.count_handled();
         pid.doing(std::any::type_name::<M>);
-        let looked = match Looked::wanted(pid, &note) {
+        let instrumented = match Instrumented::wanted(pid, &note) {
             false => None,
-            true => Some(Looked::enter(pid, note, std::any::type_name::<M>())),
+            true => Some(Instrumented::enter(pid, note, std::any::type_name::<M>())),
         };
         if let Some(panic) = guarded_inside(|| message.handled_by(actor, ctx).resolve(asker)) {
             *panicked = Some(panic);
-            // Nothing more is handled.
+            // Handle no further messages.
             ctx.left = 0;
         }
-        drop(looked);
+        drop(instrumented);
     }
 }
 
-/// actix asks for it, and nobody uses it: what an actor spawns is run by its own [`Ctx`].
+/// Required by actix but unused. An actor's futures are run by its own [`Ctx`].
 impl<A: Actor> ActorContext for Engine<A> {
     fn stop(&mut self) {}
     fn terminate(&mut self) {}
@@ -323,7 +325,7 @@ impl<A: Actor> AsyncContext<Host<A>> for Engine<A> {
     }
     fn wait<F: actix::ActorFuture<Host<A>, Output = ()> + 'static>(&mut self, _: F) {}
     fn waiting(&self) -> bool {
-        // The one question that matters: actix's mailbox asks it before it takes each message.
+        // The only method that matters: actix's mailbox calls it before taking each message.
         self.busy()
     }
     fn cancel_future(&mut self, _: SpawnHandle) -> bool {
@@ -334,7 +336,7 @@ impl<A: Actor> AsyncContext<Host<A>> for Engine<A> {
     }
 }
 
-/// For the types only: a parcel's content handles itself.
+/// Exists only to satisfy trait bounds. The envelope in a parcel dispatches itself.
 impl<A: Actor> actix::Handler<Parcel<A>> for Host<A> {
     type Result = ();
 
@@ -357,22 +359,22 @@ enum Phase {
     Ending(Box<Ending>),
 }
 
-/// Own subtrees are ending; then `stopping` is run if `in_order`.
+/// The actor's subtrees are stopping. Afterward, `stopping` runs if `in_order` is set.
 struct Ending {
     exit: Exit,
     in_order: bool,
-    /// Those that have not ended.
+    /// The subtrees that have not exited yet.
     subtrees: Vec<(u64, Pid)>,
 }
 
-/// What runs, until the actor has ended.
+/// The shell's state until the actor has exited.
 struct Run<A: Actor> {
     engine: Engine<A>,
     mailbox: Mailbox<Host<A>>,
 }
 
 struct Shell<A: Actor> {
-    /// Becomes the current pid of the thread and back again, turn by turn.
+    /// Moved into the thread's current pid for each turn, and back afterward.
     pid: Option<Pid>,
     registered: Registered,
     run: Option<Run<A>>,
@@ -395,7 +397,7 @@ impl<A: Actor> Shell<A> {
         Shell { pid, registered: Registered::default(), run, heartbeat, phase: Phase::New, exit }
     }
 
-    /// Runs user code outside of messages; a panic ends the actor.
+    /// Runs user code other than a message handler. A panic ends the actor.
     fn with(&mut self, doing: Name, f: impl FnOnce(&mut A, &mut Ctx<A>)) {
         if self.exit.pid.claimed() {
             return;
@@ -408,7 +410,7 @@ impl<A: Actor> Shell<A> {
         }
     }
 
-    /// Takes signals from outside. Ends the actor when one says so.
+    /// Handles pending signals, which may end the actor.
     fn signals(&mut self) {
         let requests = self.exit.pid.take_requests();
         if requests == 0 {
@@ -417,7 +419,7 @@ impl<A: Actor> Shell<A> {
         if requests & ROOM != 0 {
             self.exit.pid.offer_all_room();
         }
-        // Before a kill, which would wait for subtrees that have ended already.
+        // Handle these before a kill, which would otherwise wait for subtrees that have already exited.
         if requests & SUBTREE != 0 {
             while let Some((subtree, exit)) = self.exit.pid.next_subtree_exit() {
                 self.subtree_exited(subtree, exit);
@@ -445,14 +447,14 @@ impl<A: Actor> Shell<A> {
                     return;
                 }
                 if left == 0 {
-                    // In the next turn. A stop does not wait for those, or it could wait for ever.
+                    // Leave the rest for the next turn. A stop must not wait for them, or it could wait forever.
                     self.exit.pid.raise(SIGNAL);
                     break;
                 }
             }
         }
         if requests & STOP != 0 {
-            // What never started has nothing to stop in order.
+            // An actor that never started does not run `stopping`.
             let started = matches!(self.phase, Phase::Running);
             self.end(self.exit.pid.stop_reason(), started);
         }
@@ -475,15 +477,15 @@ impl<A: Actor> Shell<A> {
         if let Phase::Ending(ending) = &mut self.phase {
             ending.subtrees.retain(|(id, _)| *id != subtree);
         }
-        // One that was stopped by hand is no news; one that gave up takes its owner along.
+        // Ignore a subtree that was stopped manually. One that gave up ends its owner.
         if matches!(self.phase, Phase::New | Phase::Running) && exit.is_abnormal() {
             self.end(exit, true);
         }
     }
 
-    /// The end begins: no message is taken any more, the subtrees are stopped (or killed), last come first.
+    /// Begins the exit: closes the mailbox and stops or kills the subtrees, newest first.
     fn end(&mut self, exit: Exit, in_order: bool) {
-        // A kill, or a panic, comes during an end in order; nothing comes after those.
+        // A kill or a panic overrides a graceful stop. Nothing overrides those two.
         let mut subtrees = match std::mem::replace(&mut self.phase, Phase::New) {
             Phase::Ending(ending) if !ending.in_order => return self.phase = Phase::Ending(ending),
             Phase::Ending(ending) => ending.subtrees,
@@ -505,18 +507,18 @@ impl<A: Actor> Shell<A> {
         self.phase = Phase::Ending(Box::new(Ending { exit, in_order, subtrees }));
     }
 
-    /// A panic in a Drop spoils an end in order, and hides no earlier reason.
+    /// Drops the actor's state. A panic in `Drop` replaces a graceful exit reason, but never an abnormal one.
     fn drop_state(&mut self, exit: Exit) -> Exit {
         if let Some(Run { mut engine, mailbox }) = self.run.take() {
             engine.ctx.cancel_monitors();
             let _entered = Entered::new(&self.exit.pid);
             self.exit.pid.doing(doing::stop);
-            // One by one: two panics in one unwinding would abort the process.
+            // Drop one value at a time: two panics in one unwinding would abort the process.
             drop_guarded(engine.actor.take());
             drop_guarded(engine);
             drop_guarded(mailbox);
             self.exit.pid.close_backlog();
-            // Taken at once: on this thread others have their turn before this one has ended.
+            // Take the panic now, because other actors run on this thread before this one finishes exiting.
             if let Some(panic) = take_drop_panic().filter(|_| !exit.is_abnormal()) {
                 return panic;
             }
@@ -524,7 +526,7 @@ impl<A: Actor> Shell<A> {
         exit
     }
 
-    /// All subtrees have ended.
+    /// Completes the exit after all subtrees have exited.
     fn finish(&mut self) {
         let Phase::Ending(ending) = std::mem::replace(&mut self.phase, Phase::New) else { return };
         let Ending { mut exit, in_order, .. } = *ending;
@@ -538,7 +540,7 @@ impl<A: Actor> Shell<A> {
             {
                 exit = panic;
             }
-            // Subtrees that `stopping` started have nobody any more.
+            // Subtrees that were started in `stopping` no longer have an owner.
             for (_, pid) in engine.ctx.take_subtrees() {
                 pid.kill();
             }
@@ -547,7 +549,7 @@ impl<A: Actor> Shell<A> {
         self.exit.exited(exit);
     }
 
-    /// One turn of the actor itself: its messages, then what its own futures bring.
+    /// Runs one turn: first messages, then the results of the actor's futures.
     fn turn(&mut self, cx: &mut Context<'_>) {
         let Some(Run { engine, mailbox }) = &mut self.run else { return };
         let turn = match &self.exit.system.schedule {
@@ -555,11 +557,11 @@ impl<A: Actor> Shell<A> {
             Some(schedule) => schedule.messages(TURN_MESSAGES),
         };
         engine.ctx.left = if engine.ctx.holds() { 0 } else { turn };
-        // What others of this thread left behind is not this actor's.
+        // Discard a `Drop` panic left by another actor on this thread.
         take_drop_panic();
         let result = guarded(|| {
             mailbox.poll(&mut Host(PhantomData), engine, cx);
-            // What a panic left behind runs no more.
+            // Run nothing after a panic.
             if let Some(actor) = engine.actor.as_mut().filter(|_| engine.panicked.is_none()) {
                 engine.ctx.pid_ref().doing(doing::task);
                 engine.ctx.pump(actor, cx);
@@ -571,11 +573,11 @@ impl<A: Actor> Shell<A> {
         if let Some(panic) = engine.panicked.take() {
             return self.end(*panic, false);
         }
-        // Who waits is woken by what it waits for.
+        // A waiting actor is woken by the future that it waits for.
         if engine.ctx.left == 0 && !engine.ctx.waits() {
             cx.waker().wake_by_ref();
         }
-        // A Drop of the user's that panicked inside a guarded drop, such as a message's.
+        // A user `Drop`, such as a message's, panicked inside a guarded drop.
         if let Some(panic) = take_drop_panic() {
             return self.end(panic, false);
         }
@@ -590,7 +592,7 @@ impl<A: Actor> Future for Shell<A> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = self.get_mut();
-        // Dropping it is all that is left to do.
+        // On an abandoned thread, the shell only needs to be dropped.
         if this.heartbeat.abandoned() {
             return Poll::Ready(());
         }
@@ -613,7 +615,7 @@ impl<A: Actor> Future for Shell<A> {
 }
 
 impl<A: Actor> Shell<A> {
-    /// Signals, then messages, then the end as far as it goes without waiting.
+    /// Handles signals, then messages, then as much of the exit as is possible without waiting.
     fn advance(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.registered.renew(&self.exit.pid, cx.waker());
         if self.exit.system.killed() {
@@ -634,7 +636,7 @@ impl<A: Actor> Shell<A> {
             self.turn(cx);
         }
         if matches!(self.phase, Phase::Ending(_)) {
-            // Exits of subtrees that came meanwhile.
+            // Handle subtree exits that arrived in the meantime.
             self.signals();
             if matches!(&self.phase, Phase::Ending(ending) if ending.subtrees.is_empty()) {
                 self.finish();
@@ -647,7 +649,7 @@ impl<A: Actor> Shell<A> {
 
 impl<A: Actor> Drop for Shell<A> {
     fn drop(&mut self) {
-        // Its arbiter is gone, or the system was killed. The subtrees live on threads that may still run.
+        // The arbiter is gone or the system was killed. The subtrees may be on threads that are still running.
         let mut subtrees = match std::mem::replace(&mut self.phase, Phase::New) {
             Phase::Ending(ending) => ending.subtrees,
             Phase::New | Phase::Running => Vec::new(),
@@ -658,7 +660,7 @@ impl<A: Actor> Drop for Shell<A> {
         for (_, pid) in subtrees {
             pid.kill();
         }
-        // The guard behind it says why it ended.
+        // The exit guard, which drops next, reports the reason.
         self.drop_state(Exit::ArbiterGone);
     }
 }
@@ -670,7 +672,7 @@ mod tests {
     struct Idle;
     impl Actor for Idle {}
 
-    /// tokio rounds a task up to a multiple of 128 bytes, and with what it adds this one is just below 256; who makes it larger should know.
+    /// tokio rounds a task's size up to a multiple of 128 bytes. With tokio's overhead, the shell is just below 256.
     #[test]
     fn the_shell_of_an_actor_stays_small() {
         assert!(size_of::<Shell<Idle>>() <= 152, "{}", size_of::<Shell<Idle>>());

@@ -1,9 +1,9 @@
-//! One of its kind in the whole cluster: a subtree that runs while a lease is held, and is gone before another can get the lease.
+//! Cluster singletons: a subtree that runs only while its node holds a lease, and is gone before another node can
+//! acquire that lease.
 //!
-//! Each node that may run it has a [`Singleton`]; the [`Lease`], which whoever embeds this crate gives, decides who of them does. What the lease
-//! promises and what is promised in return is told at [`Lease`].
-//!
-//! Must never decide when to start or stop: that is [`crate::core::singleton`]'s. Put into a tree with [`Singleton::child`].
+//! Each eligible node runs a [`Singleton`], added to its tree with [`Singleton::child`]. The application supplies the
+//! [`Lease`], whose documentation states the contract. This module only drives [`crate::core::singleton`], which
+//! decides when to start and stop.
 
 use crate::actor::{Actor, Handler, Message, Replier, Reply};
 use crate::core::singleton::{Action, Answer, Event, Limits, Singleton as Core};
@@ -19,39 +19,50 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// How long the subtree may take to stop in order, unless the settings say otherwise.
+/// The default of [`SingletonSettings::stop`], in milliseconds.
 pub const SINGLETON_STOP_MS: u64 = 500;
-/// How long before the end of its lease it is killed, unless the settings say otherwise.
+/// The default of [`SingletonSettings::margin`], in milliseconds.
 pub const SINGLETON_MARGIN_MS: u64 = 200;
-/// Between two tries to get the lease, unless the settings say otherwise.
+/// The default of [`SingletonSettings::retry`], in milliseconds.
 pub const SINGLETON_RETRY_MS: u64 = 500;
-/// After this time an unanswered request to the lease is repeated, unless the settings say otherwise.
+/// The default of [`SingletonSettings::answer`], in milliseconds.
 pub const SINGLETON_ANSWER_MS: u64 = 500;
 
-/// What decides who runs a singleton: a row in a replicated store, an etcd lease, a lock service. One value stands for one candidate, and no
-/// two candidates may look the same to it: use the node *and* its incarnation.
+/// Decides which candidate runs a singleton. It can be backed by a row in a replicated store, an etcd lease or a lock
+/// service.
 ///
-/// It promises: what was granted to one candidate for `ttl` is granted to no other before `ttl` has passed since the grant was decided,
-/// unless it was released with the token of that grant. Each grant by [`Lease::acquire`] has a greater token than all before it. Requests
-/// may be lost, repeated, late and out of order.
+/// Each value represents one candidate. Candidates must be distinguishable, so identify them by node *and* incarnation.
 ///
-/// Then, at most one candidate's subtree runs at any moment, if monotonic clocks run equally fast and the margin of the [`SingletonSettings`] covers
-/// what a kill takes. A handler that never returns cannot be killed, and a machine that was suspended does not know it: for these, let
-/// the subtree write its token with all that it writes, and let the receivers refuse an older one than they have seen.
+/// # Contract
 ///
-/// Where the singleton should run is the lease's decision too: refuse whom it should not run on, and
-/// [`StandDown`] whom it should leave.
+/// - After granting the lease for `ttl`, the implementation must not grant it to another candidate until `ttl` has
+///   passed since that decision, unless the grant was released with its token.
+/// - Each grant from [`Lease::acquire`] must have a greater token than all earlier grants.
+/// - Requests may be lost, duplicated, delayed and reordered.
+///
+/// In return, at most one candidate's subtree runs at any moment, provided that monotonic clocks run at the same rate
+/// and [`SingletonSettings::margin`] covers the time that a kill takes.
+///
+/// A handler that never returns cannot be killed, and a suspended machine does not notice that time has passed. To be
+/// safe in those cases, use the token for fencing: include it in every write, and have receivers reject tokens older
+/// than the newest they have seen.
+///
+/// The lease also controls placement. Refuse candidates that should not run the singleton, and send [`StandDown`] to a
+/// holder that should give it up.
 pub trait Lease: Send + Sync + 'static {
-    /// Asks for the lease.
+    /// Requests the lease.
     fn acquire(&self) -> BoxFuture<'static, Result<Grant, LeaseError>>;
 
-    /// Asks for another full time of the grant with this token. [`LeaseError::Taken`] when it is not the present grant any more.
+    /// Extends the grant with this token by a full TTL. Fails with [`LeaseError::Taken`] if it is no longer the current
+    /// grant.
     fn renew(&self, token: u64) -> BoxFuture<'static, Result<Grant, LeaseError>>;
 
-    /// Gives the grant with this token back: nothing runs by it any more. Must not block, and may be lost. A grant with another token stays.
+    /// Releases the grant with this token after the subtree has stopped. Must not block, and must not affect a grant
+    /// with another token. The request may be lost.
     fn release(&self, token: u64);
 
-    /// Returns when the grant with this token is gone before its time: the subtree is killed at once. Never, unless overridden.
+    /// Resolves if the grant with this token is revoked before it expires, which kills the subtree immediately. By
+    /// default it never resolves.
     fn lost(&self, _token: u64) -> BoxFuture<'static, ()> {
         Box::pin(std::future::pending())
     }
@@ -60,36 +71,37 @@ pub trait Lease: Send + Sync + 'static {
 /// A lease that was granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grant {
-    /// Its number; a later grant has a greater one (a fencing token).
+    /// The fencing token. A later grant has a greater token.
     pub token: u64,
-    /// How long it is granted for.
+    /// How long the grant is valid.
     pub ttl: Duration,
 }
 
-/// A lease that was not granted.
+/// The reason why a lease was not granted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LeaseError {
-    /// Another has it, or this candidate is not to have it.
-    #[error("the lease is not to be had")]
+    /// Another candidate holds the lease, or this candidate is not eligible.
+    #[error("the lease is not available")]
     Taken {
-        /// When it is worth asking again; after the usual time when not known.
+        /// How long to wait before retrying. `None` means [`SingletonSettings::retry`].
         retry: Option<Duration>,
     },
-    /// Nobody could say.
+    /// The lease service could not be reached.
     #[error("the lease cannot be reached: {0}")]
     Unreachable(String),
 }
 
-/// The times of a [`Singleton`]. Its lease must be granted for longer than `stop` and `margin` together, and better for three times that.
+/// The timing of a [`Singleton`]. The lease's TTL must exceed `stop` plus `margin`, preferably by a factor of three.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SingletonSettings {
-    /// How long the subtree may take to stop in order; then it is killed.
+    /// How long the subtree may take to stop gracefully before it is killed.
     pub stop: Duration,
-    /// How long before the end of the lease it is killed at the latest: what a late timer, a busy thread and a kill may take together.
+    /// How long before the lease expires the subtree is killed, at the latest. It must cover a late timer, a busy
+    /// thread and the kill itself.
     pub margin: Duration,
-    /// Between two tries to get the lease.
+    /// The interval between attempts to acquire the lease.
     pub retry: Duration,
-    /// After this time without an answer a request counts as lost.
+    /// The timeout after which a lease request counts as lost and is repeated.
     pub answer: Duration,
 }
 
@@ -114,7 +126,7 @@ impl Default for SingletonSettings {
 /// use std::time::Duration;
 /// use tokio::time::Instant;
 ///
-/// /// A lease within one process: who has it, by which token, until when. Yours asks a store.
+/// /// An in-process lease: holder, token and expiry. A real one would use a store.
 /// #[derive(Clone, Default)]
 /// struct Table(Arc<Mutex<(Option<(&'static str, u64, Instant)>, u64)>>);
 /// struct Candidate(&'static str, Table);
@@ -170,8 +182,8 @@ impl Default for SingletonSettings {
 /// });
 /// ```
 ///
-/// It runs `<path>/<id of the subtree>` while it holds the lease. A subtree that gives up is the exit of
-/// its candidate, whose supervisor decides what then.
+/// While it holds the lease, the candidate runs the subtree at `<path>/<id of the subtree>`. If the subtree gives up,
+/// the candidate exits, and its own supervisor handles that exit.
 pub struct Singleton {
     lease: Arc<dyn Lease>,
     make: Make,
@@ -181,7 +193,7 @@ pub struct Singleton {
     timer: Option<TimerRef>,
     lost: Option<TimerRef>,
     subtree: Option<Running>,
-    /// Who waits until nothing runs here.
+    /// The [`StandDown`] callers that are waiting for the subtree to stop.
     standing_down: Vec<Replier<()>>,
 }
 
@@ -189,35 +201,37 @@ type Make = Arc<dyn Fn(u64) -> SupervisorSpec + Send + Sync>;
 
 struct Running {
     supervisor: SupervisorRef,
-    /// When it has to be killed: also while this actor ends, and after it has.
+    /// When the subtree must be killed. The deadline also applies while and after this actor exits.
     deadline: watch::Sender<Option<Instant>>,
 }
 
-/// Stop the subtree, give the lease back and do not ask for it for this long. Answered when nothing runs here any more. So a singleton is moved.
+/// Asks a [`Singleton`] to stop its subtree, release the lease and not request it again for this long. The reply is
+/// sent once the subtree has exited. Use it to move a singleton to another node.
 pub struct StandDown(pub Duration);
 
 impl Message for StandDown {
     type Reply = ();
 }
 
-/// What a candidate is at.
+/// Asks a [`Singleton`] for its [`SingletonState`].
 pub struct SingletonStatus;
 
 impl Message for SingletonStatus {
     type Reply = SingletonState;
 }
 
-/// The answer to [`SingletonStatus`].
+/// The reply to [`SingletonStatus`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SingletonState {
-    /// The token of the lease that it holds.
+    /// The token of the lease, if this candidate holds it.
     pub token: Option<u64>,
-    /// Whether its subtree runs and was not asked to stop.
+    /// Whether the subtree is running and has not been asked to stop.
     pub runs: bool,
 }
 
 impl Singleton {
-    /// A candidate as a child of a supervisor. `make` gets the token of the grant, and makes the subtree each time that the lease is got.
+    /// Returns the child specification of a candidate. Each time the lease is acquired, `make` is called with the
+    /// grant's token to build the subtree.
     pub fn child(
         id: impl Into<String>,
         settings: SingletonSettings,
@@ -285,7 +299,7 @@ impl Singleton {
     }
 
     fn ask(&self, request: u64, answer: BoxFuture<'static, Result<Grant, LeaseError>>, ctx: &mut Ctx<Self>) {
-        // Longer than this the core does not wait, and a future that is never ready must not stay.
+        // The core stops waiting after this timeout, so drop a future that never completes.
         let answer = tokio::time::timeout(self.settings.answer, answer);
         ctx.pipe(answer, move |singleton, answer, ctx| {
             let answer = match answer {
@@ -315,7 +329,7 @@ impl Singleton {
         tokio::task::spawn_local(kill_in_time(supervisor.pid(), watched));
         let pid = supervisor.pid();
         ctx.pipe(async move { pid.exited().await }, |singleton, exit, ctx| {
-            tracing::info!(path = ctx.path(), %exit, "singleton ended here");
+            tracing::info!(path = ctx.path(), %exit, "singleton stopped on this node");
             singleton.subtree = None;
             singleton.feed(Event::ChildExited, ctx);
         });
@@ -325,7 +339,7 @@ impl Singleton {
         self.lost = Some(
             ctx.pipe(self.lease.lost(token), move |singleton, (), ctx| singleton.feed(Event::Lost { token }, ctx)),
         );
-        tracing::info!(path = ctx.path(), token, "singleton runs here");
+        tracing::info!(path = ctx.path(), token, "singleton started on this node");
         self.subtree = Some(Running { supervisor, deadline });
     }
 
@@ -337,7 +351,8 @@ impl Singleton {
     }
 }
 
-/// Kills the subtree when its time is over. A task of its own: the actor takes no timers while it waits for the subtree to end.
+/// Kills the subtree at its deadline. This is a separate task because the actor handles no timers while it waits for
+/// the subtree to stop.
 async fn kill_in_time(subtree: Pid, mut deadline: watch::Receiver<Option<Instant>>) {
     loop {
         let at = *deadline.borrow_and_update();
@@ -352,7 +367,7 @@ async fn kill_in_time(subtree: Pid, mut deadline: watch::Receiver<Option<Instant
             _ = subtree.exited() => return,
             () = over => return subtree.kill(),
             changed = deadline.changed() => if changed.is_err() {
-                // The actor is gone, and with it the lease's renewal: the last deadline stands.
+                // The actor is gone, so the lease is no longer renewed and the last deadline is final.
                 if let Some(at) = at {
                     tokio::select! {
                         biased;
@@ -375,7 +390,7 @@ impl Actor for Singleton {
     }
 
     fn stopping(&mut self, _: &Exit, _: &mut Ctx<Self>) {
-        // The subtree has ended before this.
+        // The subtree has already exited.
         if let Some(Action::Release { token }) = self.core.ended() {
             self.release(token);
         }

@@ -1,6 +1,6 @@
-//! What a supervisor is told about its children (OTP: child specification, supervisor flags). Plain data and factories.
+//! Specifications of supervisors and their children (OTP child specifications and supervisor flags).
 //!
-//! Must never hold anything of a running actor. Written by whoever builds a tree; read by the supervisor.
+//! They hold only plain data and factories, never the state of a running actor.
 
 use crate::actor::Actor;
 use crate::inspect::Kind;
@@ -8,86 +8,89 @@ use crate::shell::{Factory, WorkerFactory};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a worker may take to stop before it is killed, unless its spec says otherwise (OTP: 5 s).
+/// The default time that a worker may take to stop before it is killed, in milliseconds. The same as in OTP.
 pub const WORKER_SHUTDOWN_MS: u64 = 5_000;
-/// How many messages a mailbox holds, unless the spec says otherwise. What happens when it is full: [`Overflow`].
+/// The default mailbox capacity, in messages. [`Overflow`] determines what happens when a mailbox is full.
 pub const MAILBOX_MESSAGES: usize = 1_024;
-/// The largest mailbox, in messages; a spec that asks for more gets this.
+/// The maximum mailbox capacity, in messages. Larger values are clamped to it.
 pub const MAILBOX_MAX_MESSAGES: usize = (1 << 31) - 1;
-/// How many restarts a supervisor allows within [`RESTART_PERIOD_MS`], unless its spec says otherwise (OTP: 1).
+/// The default number of restarts that a supervisor allows within [`RESTART_PERIOD_MS`]. The same as in OTP.
 pub const RESTART_INTENSITY: u32 = 1;
-/// The window in which restarts are counted, unless the spec says otherwise (OTP: 5 s).
+/// The default window in which restarts are counted, in milliseconds. The same as in OTP.
 pub const RESTART_PERIOD_MS: u64 = 5_000;
 
-/// When a child that has ended is started again (OTP `restart`).
+/// When a child is restarted after it exits (OTP `restart`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Restart {
     /// Always.
     #[default]
     Permanent,
-    /// Only after an abnormal exit, see [`crate::Exit::is_abnormal`].
+    /// Only after an abnormal exit. See [`crate::Exit::is_abnormal`].
     Transient,
-    /// Never; the child is forgotten when it ends.
+    /// Never. The child is removed from its supervisor when it exits.
     Temporary,
 }
 
 /// How a child is stopped (OTP `shutdown`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shutdown {
-    /// Killed at once.
+    /// Kill the child immediately.
     Brutal,
-    /// Asked to stop, and killed when it has not ended after this time.
+    /// Ask the child to stop, and kill it if it has not exited after this time.
     Timeout(Duration),
-    /// Asked to stop, and waited for however long it takes. The default for supervisors.
+    /// Ask the child to stop, and wait indefinitely. The default for supervisors.
     Infinity,
 }
 
-/// When the end of significant children is the end of their supervisor (OTP `auto_shutdown`).
+/// Whether a supervisor shuts down when its significant children exit (OTP `auto_shutdown`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum AutoShutdown {
-    /// It does not end by itself. Significant children are refused.
+    /// Never shut down automatically. Significant children are rejected.
     #[default]
     Never,
-    /// It stops, with all its children, when one significant child has ended for good.
+    /// Shut down when any significant child exits and is not restarted.
     AnySignificant,
-    /// It stops, with all its children, when the last significant child has ended for good.
+    /// Shut down when the last significant child exits and is not restarted.
     AllSignificant,
 }
 
-/// Which children share the fate of one that ended (OTP `strategy`).
+/// Which children are restarted when one exits (OTP `strategy`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Strategy {
     /// Only the child itself is restarted.
     #[default]
     OneForOne,
-    /// All are stopped in reverse order and started again in order.
+    /// All children are stopped in reverse order and restarted in order.
     OneForAll,
-    /// Those started after it are stopped in reverse order, and it and they are started again in order.
+    /// The children after it are stopped in reverse order. Then the child and those after it are restarted in order.
     RestForOne,
-    /// Like `OneForOne` for many children without order among them: they start and stop in parallel, and a child that ends for good
-    /// is forgotten (OTP `simple_one_for_one`, but children have ids and each its own spec).
+    /// Like `OneForOne`, for many unordered children. They start and stop in parallel, and a child that is not
+    /// restarted is removed. Similar to OTP's `simple_one_for_one`, but each child has its own id and spec.
     Dynamic,
 }
 
-/// How restarts of one child are delayed. OTP has no such thing; a child without it is restarted at once.
+/// Exponential backoff between the restarts of one child. OTP has no equivalent. A child without a backoff is restarted
+/// immediately.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Backoff {
-    /// Delay of the first restart. Zero restarts at once.
+    /// The delay of the first restart. Zero restarts immediately.
     pub initial: Duration,
-    /// Delay of the second restart.
+    /// The delay of the second restart.
     pub step: Duration,
-    /// What the delay is multiplied with for each further restart.
+    /// The factor by which the delay grows with each further restart.
     pub factor: f64,
-    /// The longest delay.
+    /// The maximum delay.
     pub max: Duration,
-    /// A child that ran this long before it ended starts over with `initial`.
+    /// The delay is reset to `initial` if the child ran this long before it exited.
     pub reset_after: Duration,
-    /// The delay is shortened by a random part of up to this share, 0.0 to 1.0, so that many children do not return at the same moment.
+    /// The largest fraction, from 0.0 to 1.0, by which a delay is randomly shortened, so that children do not all
+    /// restart at once.
     pub jitter: f64,
 }
 
 impl Default for Backoff {
-    /// At once, then 100 ms, doubling up to 30 s; a minute of running resets it; a tenth of jitter.
+    /// Restarts immediately, then after 100 ms, doubling up to 30 s, with 10% jitter. Resets after one minute of
+    /// running.
     fn default() -> Self {
         Backoff {
             initial: Duration::ZERO,
@@ -100,43 +103,44 @@ impl Default for Backoff {
     }
 }
 
-/// On which arbiter (thread) a child runs.
+/// The arbiter (thread) that a child runs on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Placement {
-    /// On its supervisor's arbiter: restarts need no wake-up of another thread.
+    /// The supervisor's arbiter, so that a restart does not have to wake another thread.
     #[default]
     Inherit,
-    /// On the arbiters of the system in turn.
+    /// The system's arbiters, round-robin.
     Spread,
-    /// On this arbiter, counted from 0 and taken modulo the number of arbiters.
+    /// The arbiter with this zero-based index, modulo the number of arbiters.
     Arbiter(usize),
 }
 
-/// What a full mailbox does with one more message.
+/// What happens when a message is sent to a full mailbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Overflow {
-    /// Who sends waits: `send` and `ask` until there is room. `tell`, which cannot wait, fails with [`crate::SendError::Full`].
+    /// `send` and `ask` wait for capacity. `tell`, which cannot wait, fails with [`crate::SendError::Full`].
     #[default]
     Wait,
-    /// Who sends is refused at once, so that nobody piles up behind a slow actor: `tell` and `send` fail with
-    /// [`crate::SendError::Full`], `ask` with [`crate::AskError::Full`].
+    /// The message is rejected immediately, so that senders do not pile up behind a slow actor. `tell` and `send` fail
+    /// with [`crate::SendError::Full`], and `ask` with [`crate::AskError::Full`].
     Fail,
-    /// The message that waits longest is dropped and counted, and the new one takes its room: for what is worth only its newest state.
-    /// Nothing waits and nothing is refused; who asked what was dropped learns [`crate::AskError::Dropped`].
+    /// The oldest queued message is dropped, and counted, to admit the new one. Use it when only the latest value
+    /// matters. Senders never wait and are never rejected. The caller of a dropped `ask` gets
+    /// [`crate::AskError::Dropped`].
     DropOldest,
 }
 
-/// The mailbox of an incarnation.
+/// The mailbox settings of an incarnation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Mailbox {
     pub(crate) messages: u32,
     pub(crate) overflow: Overflow,
-    /// Messages outlive a crash.
+    /// Whether queued messages survive a crash.
     pub(crate) keep: bool,
 }
 
 impl Mailbox {
-    /// A supervisor has none.
+    /// The settings of a supervisor, which has no mailbox.
     pub(crate) const NONE: Mailbox = Mailbox { messages: 0, overflow: Overflow::Wait, keep: false };
 
     pub(crate) fn new(messages: usize) -> Self {
@@ -144,13 +148,13 @@ impl Mailbox {
         Mailbox { messages: u32::try_from(messages).unwrap_or(u32::MAX >> 1), ..Mailbox::NONE }
     }
 
-    /// Whether the messages lie in a ring of ours, and not in actix's channel.
+    /// Returns whether messages are stored in a ring instead of the actix channel.
     pub(crate) fn has_ring(&self) -> bool {
         self.keep || self.overflow == Overflow::DropOldest
     }
 }
 
-/// The part of a child's specification that decisions need.
+/// The part of a child's specification that the core needs.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Policy {
     pub(crate) restart: Restart,
@@ -165,17 +169,17 @@ impl Policy {
     }
 }
 
-/// [`Placement::Inherit`] and [`Placement::Spread`], beyond all arbiters.
+/// Encodings of [`Placement::Inherit`] and [`Placement::Spread`], above any arbiter index.
 const INHERIT: u32 = u32::MAX;
 const SPREAD: u32 = u32::MAX - 1;
 
-/// One child of a supervisor.
+/// The specification of one child of a supervisor.
 #[derive(Clone)]
 pub struct ChildSpec {
     pub(crate) id: Arc<str>,
     pub(crate) policy: Policy,
     pub(crate) mailbox: Mailbox,
-    /// Smaller than what it stands for, as there may be as many as there are pods.
+    /// The [`Placement`], packed to save memory, because there may be one spec per pod.
     place: u32,
     pub(crate) start: Start,
 }
@@ -187,7 +191,7 @@ pub(crate) enum Start {
 }
 
 impl ChildSpec {
-    /// An actor. `make` is run for each incarnation, on the thread that the actor will live on.
+    /// Specifies an actor. `make` is called for each incarnation, on the thread that the actor will run on.
     pub fn actor<A: Actor>(id: impl Into<String>, make: impl Fn() -> A + Send + Sync + 'static) -> Self {
         ChildSpec {
             id: id.into().into(),
@@ -198,18 +202,19 @@ impl ChildSpec {
         }
     }
 
-    /// An actor that is made of what exists only once, such as a connection; so it is [`Restart::Temporary`], and must stay so: a second
-    /// incarnation would panic where it is made.
+    /// Specifies an actor built from a value that exists only once, such as a connection. Its restart type is
+    /// [`Restart::Temporary`] and must stay so, because creating a second incarnation panics.
     pub fn once<A: Actor>(id: impl Into<String>, make: impl FnOnce() -> A + Send + 'static) -> Self {
         let make = parking_lot::Mutex::new(Some(make));
         let make = move || match make.lock().take() {
             Some(make) => make(),
-            None => panic!("made by `ChildSpec::once`, it can be started only once"),
+            None => panic!("a child created by `ChildSpec::once` can be started only once"),
         };
         ChildSpec::actor(id, make).restart(Restart::Temporary)
     }
 
-    /// A subtree. `make` is run for each incarnation; the id given here is its name, not the one in the spec that `make` returns.
+    /// Specifies a subtree. `make` is called for each incarnation. The subtree's name is `id`; the id in the returned
+    /// spec is ignored.
     pub fn supervisor(id: impl Into<String>, make: impl Fn() -> SupervisorSpec + Send + Sync + 'static) -> Self {
         ChildSpec {
             id: id.into().into(),
@@ -220,58 +225,62 @@ impl ChildSpec {
         }
     }
 
-    /// When it is started again after it ended.
+    /// Sets when the child is restarted.
     pub fn restart(mut self, restart: Restart) -> Self {
         self.policy.restart = restart;
         self
     }
 
-    /// Whether its end can be its supervisor's, see [`AutoShutdown`] (OTP `significant`). Its end counts when it is not restarted after it:
-    /// any end of a temporary child, a normal one of a transient child; not an end that its supervisor brought about. A permanent child,
-    /// and any child of a supervisor that never shuts down for one, may not be significant.
+    /// Sets whether the child's exit can shut down its supervisor (OTP `significant`). See [`AutoShutdown`].
+    ///
+    /// An exit counts if no restart follows it: any exit of a temporary child, or a normal exit of a transient child.
+    /// An exit caused by the supervisor does not count. A permanent child cannot be significant, nor can a child of a
+    /// supervisor with [`AutoShutdown::Never`].
     pub fn significant(mut self, significant: bool) -> Self {
         self.policy.significant = significant;
         self
     }
 
-    /// How it is stopped.
+    /// Sets how the child is stopped.
     pub fn shutdown(mut self, shutdown: Shutdown) -> Self {
         self.policy.shutdown = shutdown;
         self
     }
 
-    /// How many messages its mailbox holds; at least one, at most [`MAILBOX_MAX_MESSAGES`]. Means nothing for a supervisor.
+    /// Sets the mailbox capacity, clamped to between 1 and [`MAILBOX_MAX_MESSAGES`]. Has no effect on a supervisor.
     pub fn mailbox(mut self, messages: usize) -> Self {
         self.mailbox.messages = Mailbox::new(messages).messages;
         self
     }
 
-    /// What its mailbox does when it is full. Means nothing for a supervisor.
+    /// Sets what happens when the mailbox is full. Has no effect on a supervisor.
     pub fn overflow(mut self, overflow: Overflow) -> Self {
         self.mailbox.overflow = overflow;
         self
     }
 
-    /// Messages that wait when an incarnation ends are there for the next one, in their order, and whoever asked waits on; without
-    /// this they are dropped. The message that was being handled does not come again: if it made the actor crash, it would do so each
-    /// time. When the supervisor does not start the child again, they are dropped after all. Means nothing for a supervisor.
+    /// Keeps queued messages, in order, for the next incarnation instead of dropping them at exit. Their callers keep
+    /// waiting.
+    ///
+    /// The message that was being handled is not redelivered, because it might crash the actor again. If the supervisor
+    /// does not restart the child, the kept messages are dropped. Has no effect on a supervisor.
     pub fn keep_mailbox(mut self) -> Self {
         self.mailbox.keep = true;
         self
     }
 
-    /// Delays its restarts.
+    /// Sets the backoff between restarts.
     pub fn backoff(mut self, backoff: Backoff) -> Self {
         self.policy.backoff = Some(Arc::new(backoff));
         self
     }
 
-    /// On which arbiter it runs.
+    /// Sets the arbiter that the child runs on.
     pub fn placement(mut self, placement: Placement) -> Self {
         self.place = match placement {
             Placement::Inherit => INHERIT,
             Placement::Spread => SPREAD,
-            // There are never so many threads; it is taken modulo their number anyway.
+            // No system has that many threads, and the index is taken modulo their number anyway.
             Placement::Arbiter(arbiter) => u32::try_from(arbiter).unwrap_or(0).min(SPREAD - 1),
         };
         self
@@ -285,12 +294,12 @@ impl ChildSpec {
         }
     }
 
-    /// Its name among its siblings.
+    /// Returns the child's id, which is unique among its siblings.
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// Actor or supervisor.
+    /// Returns whether the child is an actor or a supervisor.
     pub fn kind(&self) -> Kind {
         match self.start {
             Start::Actor(_) => Kind::Worker,
@@ -298,17 +307,17 @@ impl ChildSpec {
         }
     }
 
-    /// What was set with [`ChildSpec::restart`].
+    /// Returns the value set with [`ChildSpec::restart`].
     pub fn restart_type(&self) -> Restart {
         self.policy.restart
     }
 
-    /// What was set with [`ChildSpec::significant`].
+    /// Returns the value set with [`ChildSpec::significant`].
     pub fn is_significant(&self) -> bool {
         self.policy.significant
     }
 
-    /// What was set with [`ChildSpec::shutdown`].
+    /// Returns the value set with [`ChildSpec::shutdown`].
     pub fn shutdown_type(&self) -> Shutdown {
         self.policy.shutdown
     }
@@ -325,7 +334,7 @@ impl std::fmt::Debug for ChildSpec {
     }
 }
 
-/// A supervisor and the children that it starts with, in order.
+/// The specification of a supervisor and its initial children, in start order.
 ///
 /// ```
 /// use phalanx_actors::testkit::simulate;
@@ -335,10 +344,10 @@ impl std::fmt::Debug for ChildSpec {
 /// struct Worker(&'static str);
 /// impl Actor for Worker {}
 ///
-/// // Plain data: what runs, in which order, how it is restarted and stopped.
+/// // Plain data: what runs, in which order, and how it is restarted and stopped.
 /// fn shop() -> SupervisorSpec {
-///     SupervisorSpec::new("shop", Strategy::RestForOne) // those behind one that crashes start again with it
-///         .intensity(3, Duration::from_secs(10)) // a fourth crash in 10 s is the shop's own exit
+///     SupervisorSpec::new("shop", Strategy::RestForOne) // a crash also restarts the later children
+///         .intensity(3, Duration::from_secs(10)) // a fourth crash in 10 s ends the supervisor
 ///         .child(
 ///             ChildSpec::actor("stock", || Worker("stock"))
 ///                 .shutdown(Shutdown::Timeout(Duration::from_secs(2)))
@@ -358,7 +367,7 @@ impl std::fmt::Debug for ChildSpec {
 ///     let paths: Vec<String> = sim.system().tree().into_iter().map(|info| info.path).collect();
 ///     assert_eq!(paths, ["shop", "shop/audit", "shop/desks", "shop/desks/east", "shop/desks/west", "shop/stock"]);
 ///
-///     // Children come and go while it runs.
+///     // Children can be added and stopped at run time.
 ///     let desks = sim.system().supervisor("shop/desks").unwrap();
 ///     desks.start_child(ChildSpec::once("night", || Worker("night"))).await.unwrap();
 ///     desks.terminate_child("east").await.unwrap();
@@ -371,14 +380,14 @@ impl std::fmt::Debug for ChildSpec {
 pub struct SupervisorSpec {
     pub(crate) id: Arc<str>,
     pub(crate) strategy: Strategy,
-    /// Restarts allowed within the period; `None` is without limit.
+    /// The number of restarts allowed within the period. `None` means unlimited.
     pub(crate) intensity: Option<(u32, Duration)>,
     pub(crate) auto_shutdown: AutoShutdown,
     pub(crate) children: Vec<ChildSpec>,
 }
 
 impl SupervisorSpec {
-    /// A supervisor without children, with OTP's intensity of 1 restart in 5 s.
+    /// Creates a supervisor with no children and OTP's default intensity of 1 restart in 5 s.
     pub fn new(id: impl Into<String>, strategy: Strategy) -> Self {
         SupervisorSpec {
             id: id.into().into(),
@@ -389,19 +398,20 @@ impl SupervisorSpec {
         }
     }
 
-    /// Gives up at more than `restarts` restarts within `period`.
+    /// Makes the supervisor give up after more than `restarts` restarts within `period`.
     pub fn intensity(mut self, restarts: u32, period: Duration) -> Self {
         self.intensity = Some((restarts, period));
         self
     }
 
-    /// Restarts for ever. Wants a [`Backoff`] on its children.
+    /// Removes the restart limit. Give the children a [`Backoff`] to avoid a busy loop.
     pub fn unlimited(mut self) -> Self {
         self.intensity = None;
         self
     }
 
-    /// When it stops because its significant children have ended; never, unless set. Its exit is then [`crate::Exit::Shutdown`].
+    /// Sets whether the supervisor shuts down, with [`crate::Exit::Shutdown`], when its significant children exit. The
+    /// default is never.
     /// ```
     /// use phalanx_actors::testkit::simulate;
     /// use phalanx_actors::*;
@@ -417,7 +427,7 @@ impl SupervisorSpec {
     ///     let helper = sim.system().whereis("batch/helper").unwrap();
     ///     sim.system().whereis("batch/job").unwrap().stop(Exit::Normal); // its work is done
     ///     assert_eq!(batch.exited().await, Exit::Shutdown);
-    ///     assert_eq!(helper.exit(), Some(Exit::Shutdown)); // nobody needs its help any more
+    ///     assert_eq!(helper.exit(), Some(Exit::Shutdown)); // stopped with its supervisor
     /// });
     /// ```
     pub fn auto_shutdown(mut self, auto_shutdown: AutoShutdown) -> Self {
@@ -425,13 +435,13 @@ impl SupervisorSpec {
         self
     }
 
-    /// Adds a child, started after those added before.
+    /// Adds a child, which starts after the children added before it.
     pub fn child(mut self, child: ChildSpec) -> Self {
         self.children.push(child);
         self
     }
 
-    /// Its name.
+    /// Returns the supervisor's id.
     pub fn id(&self) -> &str {
         &self.id
     }

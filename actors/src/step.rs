@@ -1,15 +1,16 @@
-//! Steps of work that people know of, as spans: a request, an object that is made, a container that starts.
+//! Spans for user-visible steps of work, such as serving a request, creating an object or starting a container.
 //!
-//! Must never cost more than a look at one mark while nobody records them. Recorded by a `tracing` subscriber that wants [`STEP_SPANS`].
+//! They are recorded by a `tracing` subscriber that enables [`STEP_SPANS`]. Without one, a step costs a single check.
 
 use crate::trace::Trace;
 use std::fmt::Display;
 use tracing::{Level, Span};
 
-/// The target of the spans of [`Step`]s, at level `DEBUG`.
+/// The `tracing` target of the `DEBUG` spans of [`Step`]s.
 pub const STEP_SPANS: &str = "phalanx_actors::step";
 
-/// A step of a trace. It ends when it is dropped.
+/// A span for one step of a trace. It ends when it is dropped. The constructors return `None` if steps are not being
+/// recorded.
 #[derive(Debug)]
 pub struct Step {
     trace: Trace,
@@ -17,23 +18,24 @@ pub struct Step {
 }
 
 impl Step {
-    /// Whether somebody records such.
+    /// Returns whether a subscriber records steps.
     #[inline]
     pub fn wanted() -> bool {
         tracing::span_enabled!(target: STEP_SPANS, Level::DEBUG)
     }
 
-    /// The step that `trace` itself names, of which all others in it are parts. `about`: what is worked on. `cause`: what led to it, in another trace.
+    /// Opens the root step of a trace, with the span id of `trace` itself. `about` names the object being worked on,
+    /// and `cause` links to the span in another trace that led to this one.
     pub fn first(trace: Trace, name: &str, about: &str, cause: Option<Trace>) -> Option<Step> {
         Step::wanted().then(|| Step::open(trace, None, name, about, cause))
     }
 
-    /// A part of another step.
+    /// Opens a child step of `parent`.
     pub fn within(parent: Trace, name: &str, about: &str) -> Option<Step> {
         Step::wanted().then(|| Step::open(parent.child(), Some(parent), name, about, None))
     }
 
-    /// A part of what becomes of something that has a UUID, wherever that is done: see [`Trace::of_uuid`].
+    /// Opens a step in the trace of the object with this UUID, on any node. See [`Trace::of_uuid`].
     pub fn of_uuid(uuid: &str, name: &str, about: &str) -> Option<Step> {
         if !Step::wanted() {
             return None;
@@ -44,7 +46,7 @@ impl Step {
     fn open(trace: Trace, parent: Option<Trace>, name: &str, about: &str, cause: Option<Trace>) -> Step {
         let span = tracing::debug_span!(
             target: STEP_SPANS,
-            // Else a span around it would last until this one has ended.
+            // Otherwise an enclosing span would stay open until this one ends.
             parent: None::<tracing::span::Id>,
             "step",
             name = name,
@@ -58,12 +60,12 @@ impl Step {
         Step { trace, span }
     }
 
-    /// What its parts are within.
+    /// Returns the trace context to use as the parent of child steps.
     pub fn trace(&self) -> Trace {
         self.trace
     }
 
-    /// It did not succeed.
+    /// Marks the step as failed.
     pub fn fail(&self, why: &dyn Display) {
         self.span.record("error", tracing::field::display(why));
     }

@@ -1,12 +1,12 @@
-//! The driver of the supervisor core: carries its actions out, brings it what happens, answers commands.
+//! The supervisor's driver. It feeds events to the core, performs the core's actions and replies to commands.
 //!
-//! Must never decide: what is restarted, when, and in which order is `core::supervisor`'s. Started by [`crate::System`], by
-//! [`crate::Ctx::supervise`], and by another supervisor whose child it is.
+//! All decisions belong to `core::supervisor`. A driver is started by [`crate::System`], by [`crate::Ctx::supervise`]
+//! or by a parent supervisor.
 
 mod handle;
 
 pub use self::handle::{ChildCount, ChildInfo, SupervisorRef};
-use self::handle::{Command, Look, Post};
+use self::handle::{Command, Post, Query};
 use crate::arbiter::{self, Heartbeat, Turn};
 use crate::core::child::{Child, Spec};
 use crate::core::supervisor::{Action, Asker, Event, Inc, Key, Supervisor, Timer};
@@ -31,12 +31,12 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep};
 
-/// How many events a supervisor handles before others of its arbiter get their turn.
+/// How many events a supervisor handles before it yields.
 const TURN_EVENTS: u32 = 256;
-/// Questions, commands and timers.
+/// The number of round-robin input sources: queries, commands and timers.
 const SOURCES: usize = 3;
 
-/// Runs a supervisor on the present arbiter.
+/// Runs a supervisor on the current arbiter.
 pub(crate) fn launch(
     spec: SupervisorSpec,
     pid: Pid,
@@ -107,7 +107,7 @@ fn strategy_name(strategy: Strategy) -> &'static str {
     }
 }
 
-/// Brings to a supervisor what becomes of one incarnation of a child.
+/// Reports the start and exit of one incarnation of a child to its supervisor.
 pub(crate) struct ChildReporter {
     supervisor: Arc<Post>,
     key: Key,
@@ -116,7 +116,7 @@ pub(crate) struct ChildReporter {
 
 impl ChildReporter {
     pub(crate) fn tell(&self, report: Report) {
-        // The supervisor may be gone, when its arbiter is.
+        // The supervisor may be gone if its arbiter is.
         self.supervisor.put(|waiting| waiting.reports.push_back((self.key, self.inc, report)));
     }
 }
@@ -135,7 +135,7 @@ impl Spec for Data {
     }
 }
 
-/// For numbers that nobody else chooses.
+/// A fast hasher for integer keys that are generated internally.
 #[derive(Default)]
 struct NumberHasher(u64);
 
@@ -151,9 +151,9 @@ impl Hasher for NumberHasher {
     }
 }
 
-/// What a driver takes in turn.
+/// The next input for the driver.
 enum Next {
-    Look(Look),
+    Query(Query),
     Command(Command),
     Timer,
 }
@@ -163,7 +163,7 @@ enum Reply {
     Done(oneshot::Sender<Result<(), ChildError>>),
 }
 
-/// Room for how many actions a thread keeps from one event to the next: most events have fewer.
+/// The capacity of the action buffer that each thread reuses between events. Most events produce fewer actions.
 const ACTIONS_KEPT: usize = 16;
 thread_local!(static ACTIONS: Cell<Vec<Action<Data>>> = const { Cell::new(Vec::new()) });
 
@@ -179,12 +179,12 @@ struct Driver {
     next_asker: Asker,
     timers: BTreeMap<(Instant, u64), Timer>,
     next_timer: u64,
-    /// Which of the [`SOURCES`] is looked at first in the next step.
+    /// Which of the [`SOURCES`] is polled first in the next step.
     source: usize,
-    /// Set for the first timer, once there is one.
+    /// Sleeps until the earliest timer. Allocated on first use.
     sleep: Option<Pin<Box<Sleep>>>,
     epoch: Instant,
-    /// The whole system was.
+    /// Whether the whole system was killed.
     killed: bool,
     done: bool,
 }
@@ -245,7 +245,7 @@ impl Driver {
                 self.system.registry.forget(&path);
                 self.system.event(|| TreeEvent::Stopped { path });
                 drop_guarded(data);
-                // Not a panic of anyone who could exit with it.
+                // No actor is responsible for a `Drop` panic here, so discard it.
                 take_drop_panic();
             }
             Action::Timer { timer, after } => {
@@ -258,7 +258,7 @@ impl Driver {
                 self.done = true;
                 self.post.close();
                 self.drop_backlogs();
-                // The children are part of it: none of them is left in the tree.
+                // Remove the children from the tree together with their supervisor.
                 let paths: Vec<String> = self.core.children().map(|(_, child)| self.path_of(child.data.id())).collect();
                 for path in paths {
                     self.system.registry.forget(&path);
@@ -268,12 +268,12 @@ impl Driver {
         }
     }
 
-    /// The child will not be started again: the messages that its last incarnation left will be nobody's.
+    /// Drops the kept messages of a child that will not be restarted.
     fn drop_backlog(&self, pid: &Pid) {
         let Some(backlog) = pid.take_backlog() else { return };
         let dropped = backlog.abandon(Some(&pid.exit().unwrap_or(Exit::Killed)));
         self.system.registry.dropped(pid.path(), dropped as u64);
-        // Not a panic of anyone who could exit with it.
+        // No actor is responsible for a `Drop` panic here, so discard it.
         take_drop_panic();
     }
 
@@ -295,7 +295,7 @@ impl Driver {
         let reporter = Reporter::Child(ChildReporter { supervisor: self.post.clone(), key, inc });
         let pid = self.system.child_pid(path, data.spec.mailbox, reporter);
         let (start, placed) = (data.spec.start.clone(), data.spec.placed());
-        // At once, so that nothing that happens to the new incarnation loses what the old one left.
+        // Transfer the kept messages immediately, so that they survive whatever happens to the new incarnation.
         if let Some(backlog) = data.pid.replace(pid.clone()).and_then(|before| before.take_backlog()) {
             pid.set_backlog(backlog);
         }
@@ -309,7 +309,7 @@ impl Driver {
         match start {
             Start::Actor(factory) => factory.start(pid, system, &arbiter, exit, restart),
             Start::Supervisor(make) => {
-                // Its handle and its strategy come with its spec.
+                // The handle and the strategy are registered later, when the spec is built.
                 if !system.registry.enter(&pid, None, Kind::Supervisor, "supervisor", restart) {
                     return exit.exited(Exit::Error(format!("`{}` is already running", pid.path())));
                 }
@@ -336,7 +336,7 @@ impl Driver {
     fn reply(&mut self, asker: Asker, result: Result<Key, ChildError>, rest: &[Action<Data>]) {
         match self.askers.remove(&asker) {
             Some(Reply::Pid(tx)) => {
-                // A child that had nothing to do may have left the list already.
+                // A child whose start was ignored may already have been removed.
                 let pid = |key| self.child_pid(key).or_else(|| forgotten(key, rest));
                 drop(tx.send(result.and_then(|key| pid(key).ok_or(ChildError::NotFound))));
             }
@@ -381,7 +381,8 @@ impl Driver {
         [self.pid.path(), "/", id].concat()
     }
 
-    /// Handles one thing, if there is one. `posted`: something may wait. What is put there later wakes this, so it need not look for it again.
+    /// Handles one input, if there is one. `posted` indicates that the inbox may be non-empty. Later input wakes the
+    /// task, so an empty inbox is not checked again.
     fn step(&mut self, posted: &mut bool, cx: &mut Context<'_>) -> bool {
         let requests = self.pid.take_requests();
         if requests & KILL != 0 {
@@ -407,11 +408,11 @@ impl Driver {
             });
             return true;
         }
-        // In turn: none of these waits for as long as there is something of another.
+        // Poll the sources round-robin, so that none starves another.
         let busy = self.core.busy();
         let found = (self.source..).take(SOURCES).find_map(|source| {
             let next = match source % SOURCES {
-                0 => waiting.looks.pop_front().map(Next::Look),
+                0 => waiting.queries.pop_front().map(Next::Query),
                 1 if !busy => waiting.commands.pop_front().map(Next::Command),
                 2 if self.due() => Some(Next::Timer),
                 _ => None,
@@ -424,19 +425,19 @@ impl Driver {
         self.source = (source + 1) % SOURCES;
         match next {
             Next::Timer => return self.timer(cx),
-            Next::Look(look) => self.look(look),
+            Next::Query(query) => self.answer_query(query),
             Next::Command(command) => self.command(command),
         }
         self.post.room.add_permits(1);
         true
     }
 
-    /// Answers a question.
-    fn look(&self, look: Look) {
-        match look {
-            Look::Count(tx) => drop(tx.send(self.count())),
-            Look::Children(tx) => drop(tx.send(self.core.children().map(|(_, child)| info(child)).collect())),
-            Look::Spec(id, tx) => {
+    /// Answers a query.
+    fn answer_query(&self, query: Query) {
+        match query {
+            Query::Count(tx) => drop(tx.send(self.count())),
+            Query::Children(tx) => drop(tx.send(self.core.children().map(|(_, child)| info(child)).collect())),
+            Query::Spec(id, tx) => {
                 let found = self.core.find(&id).map(|(_, child)| child.data.spec.clone());
                 drop(tx.send(found.ok_or(ChildError::NotFound)));
             }
@@ -456,12 +457,12 @@ impl Driver {
         count
     }
 
-    /// Whether it is time for a timer.
+    /// Returns whether a timer is due.
     fn due(&self) -> bool {
         self.timers.first_key_value().is_some_and(|((due, _), _)| *due <= Instant::now())
     }
 
-    /// Handles the first timer if it is due; else sees to it that it wakes this.
+    /// Handles the earliest timer if it is due. Otherwise arranges for it to wake this task.
     fn timer(&mut self, cx: &mut Context<'_>) -> bool {
         let Some((&(due, n), &timer)) = self.timers.first_key_value() else {
             self.sleep = None;
@@ -478,14 +479,14 @@ impl Driver {
         }
         let ready = sleep.as_mut().poll(cx).is_ready();
         if ready {
-            // Polled again, a sleep that is over would be ready for ever.
+            // A completed sleep stays ready forever, so drop it.
             self.sleep = None;
         }
         ready
     }
 }
 
-/// The last incarnation of a child that is about to be forgotten.
+/// Returns the last incarnation of a child that is about to be removed.
 fn forgotten(key: Key, actions: &[Action<Data>]) -> Option<Pid> {
     actions.iter().find_map(|action| match action {
         Action::Forget { key: of, data } if *of == key => data.pid.clone(),
@@ -511,7 +512,7 @@ impl Future for Driver {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = self.get_mut();
-        // Dropping it is all that is left to do.
+        // On an abandoned thread, the driver only needs to be dropped.
         if this.heartbeat.abandoned() {
             return Poll::Ready(());
         }
@@ -558,7 +559,7 @@ impl Driver {
 impl Drop for Driver {
     fn drop(&mut self) {
         self.post.close();
-        // Its arbiter is gone; children on other arbiters must not outlive it.
+        // The arbiter is gone. Children on other arbiters must not outlive their supervisor.
         if !self.done {
             for (_, child) in self.core.children() {
                 if let Some(pid) = &child.data.pid {
@@ -574,7 +575,7 @@ impl Drop for Driver {
 mod tests {
     use super::*;
 
-    /// There may be as many children as there are pods; who makes one larger should know.
+    /// The size matters because there may be one child per pod.
     #[test]
     fn the_record_of_a_child_stays_small() {
         let sizes = (size_of::<ChildSpec>(), size_of::<Child<Data>>());

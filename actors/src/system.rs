@@ -1,6 +1,6 @@
 //! The actor system: the arbiters, the registry and the top-level supervisors of one node.
 //!
-//! Must never be a global: many systems live in one process. Made by whoever embeds the crate.
+//! A system is not a global, so one process can run many.
 
 use crate::actor::Actor;
 use crate::any::AnyRef;
@@ -28,7 +28,8 @@ use std::time::Duration;
 use tokio::sync::{broadcast, oneshot};
 use tokio::time::Instant;
 
-/// A node's actors. Clones are the same system; when the last one made by [`System::builder`] is dropped, its threads end.
+/// The actors of one node. Clones refer to the same system. Its threads stop when the handle from [`System::builder`]
+/// and all its clones are dropped.
 ///
 /// ```
 /// use phalanx_actors::*;
@@ -48,7 +49,7 @@ use tokio::time::Instant;
 /// let room = SupervisorSpec::new("room", Strategy::OneForOne).child(ChildSpec::actor("lamp", || Lamp));
 /// system.start(room).await?;
 ///
-/// // By path: whoever runs there whenever it is used. A `Ref` is one incarnation, and so is its `Pid`.
+/// // A `Named` follows restarts. A `Ref` and a `Pid` refer to one incarnation.
 /// let lamp: Named<Lamp> = system.named("room/lamp");
 /// let first: Ref<Lamp> = system.lookup("room/lamp").ok_or("no lamp")?;
 /// let pid: Pid = first.pid();
@@ -77,25 +78,25 @@ use tokio::time::Instant;
 #[derive(Clone)]
 pub struct System {
     pub(crate) inner: Arc<Inner>,
-    /// `None` in handles that actors hold: they would keep the system, and so themselves, alive.
+    /// `None` in handles that actors hold, to avoid a reference cycle.
     _owner: Option<Arc<Owner>>,
 }
 
 pub(crate) struct Inner {
     name: String,
     pub(crate) registry: Registry,
-    /// A thread that was left behind is replaced in its slot.
+    /// An abandoned thread is replaced in its slot.
     arbiters: RwLock<Vec<Arc<Arbiter>>>,
-    /// No threads: everything is on the `LocalSet` of whoever built it.
+    /// There are no threads: everything runs on the `LocalSet` that the system was built in.
     local: bool,
     pub(crate) watchdog: Option<Watchdog>,
     next_arbiter: AtomicUsize,
     next_pid: AtomicU64,
-    /// Made for the first subscriber: nobody pays for events that nobody reads.
+    /// Created for the first subscriber, so that events cost nothing until then.
     events: OnceLock<broadcast::Sender<TreeEvent>>,
-    /// In the order of their start.
+    /// In start order.
     tops: Mutex<Vec<Top>>,
-    /// Nothing more may be started at the top.
+    /// No more top-level supervisors may be started.
     down: AtomicBool,
     killed: AtomicBool,
     groups: Arc<Groups>,
@@ -103,18 +104,19 @@ pub(crate) struct Inner {
     pub(crate) schedule: Option<Arc<Schedule>>,
 }
 
-/// A supervisor at the top. It is started again only when its thread was left behind.
+/// A top-level supervisor. It is restarted only if its thread was abandoned.
 struct Top {
     pid: Pid,
-    /// What to start again; `None` without a watchdog. It may hold what the embedder wants back when the system has ended.
+    /// The spec for a restart, or `None` without a watchdog. It may hold user resources, which must be released when
+    /// the system stops.
     again: Option<SupervisorSpec>,
     restarts: Intensity,
     since: Instant,
-    /// Whoever started it knows that it is up, and does not wait for it any more.
+    /// Whether the caller of `start` has seen the start succeed.
     up: bool,
 }
 
-/// A supervisor at the top that will be started again.
+/// A top-level supervisor that will be restarted.
 pub(crate) struct TopRestart {
     pid: Pid,
     spec: SupervisorSpec,
@@ -130,32 +132,34 @@ impl Drop for Owner {
     }
 }
 
-/// Settings of a new [`System`].
+/// Configures a new [`System`].
 pub struct SystemBuilder {
     name: String,
     arbiters: usize,
     local: bool,
     schedule: Option<Arc<Schedule>>,
     watchdog: Option<Duration>,
-    /// Tests look by hand.
+    /// Tests drive the watchdog manually.
     watched_by_hand: bool,
 }
 
 impl SystemBuilder {
-    /// How many threads run actors; at least one, and one unless set.
+    /// Sets the number of threads that run actors. The default and the minimum are 1.
     pub fn arbiters(mut self, threads: usize) -> Self {
         self.arbiters = threads.max(1);
         self
     }
 
-    /// Everything runs on the tokio `LocalSet` that `build` is called in: no threads, and time can be simulated.
+    /// Runs everything on the tokio `LocalSet` that `build` is called in. This uses no threads and allows simulated
+    /// time.
     pub fn local(mut self) -> Self {
         self.local = true;
         self
     }
 
-    /// As [`SystemBuilder::local`]; and among the actors that are ready, chance decides whose turn it is, the same way for the same seed.
-    /// Finds races in tests, and costs some speed. [`crate::testkit::simulate`] brings the clock and the `LocalSet` with it.
+    /// Like [`SystemBuilder::local`], but schedules ready actors in a pseudo-random order determined by `seed`. This
+    /// finds races in tests, at some cost in speed. [`crate::testkit::simulate`] also sets up the clock and the
+    /// `LocalSet`.
     pub fn seed(self, seed: u64) -> Self {
         self.schedule(Arc::new(Schedule::new(seed)))
     }
@@ -165,15 +169,20 @@ impl SystemBuilder {
         self.local()
     }
 
-    /// Watches for actors that do not give their thread back within `limit`: that block, or never end. Such an actor is named in the log,
-    /// in [`TreeEvent::Stuck`] and in [`ActorInfo::stuck`], with the message that it handles. It and all others of its thread exit with
-    /// [`Exit::ArbiterStuck`] and are started on a fresh thread as their supervisors' specifications say; a supervisor at the top is started
-    /// again by the system, as often as its own intensity allows. The old thread runs nothing more than the code that is stuck.
+    /// Enables a watchdog that detects actors that block their thread for longer than `limit`.
     ///
-    /// Off unless set, because only who embeds it can know two things: how long a handler may take on its machines, and whether the
-    /// replacement of an actor may run while the one it replaces is still inside its handler, since Rust cannot end a thread. Choose a
-    /// limit far above the longest handler; 10 s is a good start. It takes one thread that looks eight times within the limit, and a few
-    /// nanoseconds for each turn of an actor. In local mode there is no thread for it: use [`crate::Watch`] from outside.
+    /// A stuck actor and its current message are reported in the log, in [`TreeEvent::Stuck`] and in
+    /// [`ActorInfo::stuck`]. The thread is abandoned: all its actors exit with [`Exit::ArbiterStuck`], and their
+    /// supervisors restart them on a new thread according to their specifications. The system itself restarts a
+    /// top-level supervisor, within that supervisor's restart intensity. The old thread runs nothing but the stuck
+    /// code.
+    ///
+    /// The watchdog is off by default, because only the application knows how long a handler may take, and whether a
+    /// replacement may run while the old incarnation is still inside its handler (Rust cannot kill a thread). Choose a
+    /// limit far above the slowest handler; 10 s is a good start.
+    ///
+    /// It costs one thread, which checks eight times per `limit`, and a few nanoseconds per turn. Local mode has no
+    /// watchdog thread; use [`crate::Watch`] from another thread instead.
     /// ```
     /// use phalanx_actors::*;
     /// use std::sync::mpsc::{Receiver, channel};
@@ -184,7 +193,7 @@ impl SystemBuilder {
     /// messages!(Job => ());
     /// impl Handler<Job> for Worker {
     ///     fn handle(&mut self, job: Job, _: &mut Ctx<Self>) -> Reply<()> {
-    ///         let _ = job.0.recv(); // holds up its thread
+    ///         let _ = job.0.recv(); // blocks the thread
     ///         ().into()
     ///     }
     /// }
@@ -198,9 +207,9 @@ impl SystemBuilder {
     /// assert!(worker.ask(Job(job)).await.is_err());
     /// assert!(matches!(worker.pid().exited().await, Exit::ArbiterStuck { doing, .. } if doing.ends_with("::Job")));
     /// while system.whereis("top/worker").is_none() {
-    ///     tokio::time::sleep(Duration::from_millis(1)).await; // it returns, on a fresh thread
+    ///     tokio::time::sleep(Duration::from_millis(1)).await; // it restarts on a new thread
     /// }
-    /// drop(free); // the old thread ends, too
+    /// drop(free); // lets the old thread exit
     /// system.shutdown().await;
     /// # Ok(())
     /// # }
@@ -216,16 +225,17 @@ impl SystemBuilder {
         self
     }
 
-    /// Starts the threads.
+    /// Builds the system and starts its threads.
     ///
-    /// The first call in a process installs a panic hook, the one thing of this crate that is process-wide: a panic of supervised code is not
-    /// printed, because its supervisor logs it as an exit, with its place; all other panics go to the hook that was there before. A hook
-    /// that is installed later, and does not call this one, prints them, and hides their places from the exits.
+    /// The first call in a process installs a panic hook, which is the crate's only process-wide state. The hook does
+    /// not print panics in supervised code, because the supervisor logs them as exits with their source location. It
+    /// passes all other panics to the previous hook. If you later install a hook that does not call this one,
+    /// supervised panics are printed and their exit reasons have no location.
     pub fn build(self) -> Result<System, BuildError> {
         install_hook();
         let watchdog = self.watchdog.filter(|_| !self.local).map(Watchdog::new);
         let arbiters = if self.local {
-            // tokio panics outside a LocalSet: an error of the embedder's, which deserves a sentence.
+            // tokio panics outside a `LocalSet`. Turn that into a descriptive error.
             let local = || Arbiter::local(self.schedule.clone());
             vec![crate::panic::guarded(local).map_err(|_| BuildError::NoLocalSet)?]
         } else {
@@ -257,7 +267,8 @@ impl SystemBuilder {
 }
 
 impl System {
-    /// A new system; `name` is the node's. What its panic hook does to the process is told at [`SystemBuilder::build`].
+    /// Returns a builder for a system with this node name. See [`SystemBuilder::build`] for the panic hook that it
+    /// installs.
     pub fn builder(name: impl Into<String>) -> SystemBuilder {
         SystemBuilder {
             name: name.into(),
@@ -273,14 +284,15 @@ impl System {
         System { inner, _owner: None }
     }
 
-    /// The node's name.
+    /// Returns the node's name.
     pub fn name(&self) -> &str {
         &self.inner.name
     }
 
-    /// Starts a top-level supervisor at the path `<id>` and waits until all its first children are up. When it gives up later, that is
-    /// logged and seen through [`SupervisorRef::pid`]; nobody restarts it, unless its thread was left behind: see
-    /// [`SystemBuilder::watchdog`].
+    /// Starts a top-level supervisor at the path `<id>` and waits until all its initial children have started.
+    ///
+    /// If the supervisor later gives up, the exit is logged and can be observed through [`SupervisorRef::pid`]. A
+    /// top-level supervisor is not restarted, unless its thread was abandoned (see [`SystemBuilder::watchdog`]).
     pub async fn start(&self, spec: SupervisorSpec) -> Result<SupervisorRef, StartError> {
         if self.inner.down.load(SeqCst) {
             return Err(StartError::SystemDown);
@@ -293,7 +305,7 @@ impl System {
         let (reporter, started) = up();
         {
             let mut tops = self.inner.tops.lock();
-            // Looked at again where a shutdown looks for what it has to stop.
+            // Check again under the lock that a shutdown takes to find the supervisors to stop.
             if self.inner.down.load(SeqCst) {
                 return Err(StartError::SystemDown);
             }
@@ -309,7 +321,7 @@ impl System {
             let _ = give.send(launch(spec, own, inner, exit, false));
         });
         let Ok(supervisor) = take.await else {
-            // Its thread was left behind before it came to it.
+            // The thread was abandoned before it ran the start.
             let down = self.inner.down.load(SeqCst);
             return Err(if down { StartError::SystemDown } else { StartError::Failed(pid.exited().await) });
         };
@@ -319,38 +331,38 @@ impl System {
         Err(StartError::Failed(pid.exited().await))
     }
 
-    /// Who runs at a path now.
+    /// Returns the pid of the process that is running at a path.
     pub fn whereis(&self, path: &str) -> Option<Pid> {
         self.inner.registry.find(path)
     }
 
-    /// The actor of type `A` that runs at a path now.
+    /// Returns a reference to the actor that is running at a path, if it has type `A`.
     pub fn lookup<A: Actor>(&self, path: &str) -> Option<Ref<A>> {
         self.inner.lookup(path)
     }
 
-    /// The process that runs at a path now, of whatever type; a supervisor too.
+    /// Returns a type-erased reference to the actor or supervisor that is running at a path.
     pub fn find(&self, path: &str) -> Option<AnyRef> {
         self.inner.registry.found(path).map(|(pid, inbox)| AnyRef::new(pid, inbox))
     }
 
-    /// A handle that does not keep the system alive, for what lives inside of it or beside it.
+    /// Returns a handle that does not keep the system alive, for use by its own actors and by related components.
     pub fn guest_handle(&self) -> System {
         System::guest(self.inner.clone())
     }
 
-    /// The supervisor that runs at a path now: how an actor reaches a dynamic supervisor that is its sibling.
+    /// Returns the supervisor that is running at a path. An actor can use this to reach a sibling dynamic supervisor.
     pub fn supervisor(&self, path: &str) -> Option<SupervisorRef> {
         let handle = self.inner.registry.inbox(path)?.downcast::<SupervisorRef>().ok()?;
         Some(SupervisorRef::clone(&handle))
     }
 
-    /// A reference to whoever runs at a path whenever it is used.
+    /// Returns a reference that resolves the path on each use, and so follows restarts.
     pub fn named<A: Actor>(&self, path: &str) -> Named<A> {
         Named::new(path, self.inner.clone())
     }
 
-    /// All actors and supervisors, in the order of their paths.
+    /// Returns a snapshot of all actors and supervisors, sorted by path.
     pub fn tree(&self) -> Vec<ActorInfo> {
         let watchdog = self.inner.watchdog.as_ref();
         let running = self.inner.arbiters().into_iter().enumerate().filter_map(|(slot, arbiter)| {
@@ -366,7 +378,8 @@ impl System {
         tree
     }
 
-    /// What the arbiters do at this moment. The same odd count at two looks: an actor blocks its neighbours.
+    /// Returns a snapshot of the arbiters. If two snapshots show the same odd turn count, one actor held that thread
+    /// the whole time.
     pub fn arbiters(&self) -> Vec<ArbiterInfo> {
         let look = |arbiter: &Arc<Arbiter>| {
             let (turns, running) = arbiter.heartbeat.look();
@@ -379,13 +392,13 @@ impl System {
         &self.inner.groups
     }
 
-    /// What changes in the tree from now on.
+    /// Subscribes to future changes of the tree.
     pub fn subscribe(&self) -> broadcast::Receiver<TreeEvent> {
         self.inner.events.get_or_init(|| broadcast::Sender::new(TREE_EVENTS)).subscribe()
     }
 
-    /// Measures queues and handlers of all actors while what is returned lives: [`ActorInfo::queue_oldest_ms`] and
-    /// [`ActorInfo::by_message`] are filled then.
+    /// Measures the queues and handlers of all actors until the returned [`Observer`] is dropped. This fills in
+    /// [`ActorInfo::queue_oldest_ms`] and [`ActorInfo::by_message`].
     /// ```
     /// use phalanx_actors::testkit::simulate;
     /// use phalanx_actors::*;
@@ -410,7 +423,7 @@ impl System {
     ///     sim.settle().await;
     ///     let handled = row(observer.tree());
     ///     assert!(handled.by_message[0].name.ends_with("::Toggle") && handled.by_message[0].count == 1);
-    ///     // The same accounts, by type of actor, for whatever recorder of the `metrics` crate is installed.
+    ///     // The same statistics per actor type, for the installed `metrics` recorder.
     ///     metrics::with_local_recorder(&metrics::NoopRecorder, || sim.system().record_metrics());
     ///     drop(observer);
     ///     assert!(row(sim.system().tree()).by_message.is_empty());
@@ -420,18 +433,21 @@ impl System {
         Observer::new(self.inner.clone())
     }
 
-    /// Records what there is to count with the recorder of the `metrics` crate; call it as often as metrics are read, as costly as
-    /// [`System::tree`]. Nothing is recorded otherwise. All have the labels `system` and `type` (of the actor):
+    /// Records the system's metrics with the recorder of the `metrics` crate.
     ///
-    /// | name, all with `phalanx_actors_` before | kind | counts |
+    /// Nothing is recorded unless you call this, so call it before each scrape. It costs about as much as
+    /// [`System::tree`]. Every metric has the prefix `phalanx_actors_` and the labels `system` and `type` (the actor
+    /// type).
+    ///
+    /// | Name | Kind | Meaning |
     /// |---|---|---|
-    /// | `running` | gauge | incarnations that live |
+    /// | `running` | gauge | live incarnations |
     /// | `messages_total` | counter | messages handled |
     /// | `restarts_total` | counter | restarts by supervisors |
-    /// | `exits_total` | counter | incarnations that ended, by `reason` |
-    /// | `queued_messages` | gauge | messages that wait, together |
-    /// | `queue_length` | histogram | messages that wait, of each actor |
-    /// | `queue_oldest_seconds` | gauge | age of the oldest message that waits, while observed |
+    /// | `exits_total` | counter | exits, by `reason` |
+    /// | `queued_messages` | gauge | total queued messages |
+    /// | `queue_length` | histogram | queued messages per actor |
+    /// | `queue_oldest_seconds` | gauge | age of the oldest queued message, while observed |
     /// | `handled_total` | counter | messages handled by `message`, while observed |
     /// | `busy_microseconds_total` | counter | time in handlers by `message`, while observed |
     /// | `waited_microseconds_total` | counter | time in mailboxes by `message`, while observed |
@@ -439,15 +455,15 @@ impl System {
         observe::record(&self.inner.name, &self.inner.registry);
     }
 
-    /// Stops the top-level supervisors, last come first, then the threads. It may be called more than once, and dropped: whoever calls
-    /// it waits for what still runs.
+    /// Stops the top-level supervisors in reverse start order, then the threads. It is safe to call more than once and
+    /// to cancel; every call waits for whatever is still running.
     ///
-    /// A handler that blocks its thread holds it up for as long as it blocks, because a thread cannot be ended from outside, whatever
-    /// [`Shutdown`](crate::Shutdown) says; unless there is a [watchdog](SystemBuilder::watchdog), which leaves such a thread behind.
-    /// [`System::kill`] waits for it only a short while.
+    /// A handler that blocks its thread delays the shutdown until it returns, regardless of
+    /// [`Shutdown`](crate::Shutdown), because a thread cannot be killed. A [watchdog](SystemBuilder::watchdog) avoids
+    /// this by abandoning the thread. [`System::kill`] waits only briefly for a blocked thread.
     pub async fn shutdown(&self) {
         self.inner.down.store(true, SeqCst);
-        // Each is known until it has exited: another call finds it, and waits for it, too.
+        // A supervisor stays in the list until it has exited, so that concurrent calls wait for it too.
         while let Some(pid) = self.inner.last_top() {
             pid.stop(Exit::Shutdown);
             pid.exited().await;
@@ -460,16 +476,16 @@ impl System {
         for arbiter in &arbiters {
             arbiter.stop();
         }
-        // In simulated time no other thread may have a say in what happens when.
+        // In simulated time, no other thread may influence the order of events.
         arbiters.retain(|arbiter| arbiter.has_thread());
         if arbiters.is_empty() {
             return;
         }
-        // Joining blocks, and the caller may share its thread with others.
+        // Joining blocks, and the caller may share its thread with other tasks.
         let _ = tokio::task::spawn_blocking(move || arbiters.iter().for_each(|arbiter| arbiter.join())).await;
     }
 
-    /// Ends everything at once, as if the process had died: nothing is asked, no `stopping` runs.
+    /// Kills everything immediately, as if the OS process had died. No `stopping` callback runs.
     pub fn kill(&self) {
         self.inner.kill();
         for arbiter in self.inner.arbiters() {
@@ -499,11 +515,11 @@ impl Inner {
         self.arbiters.read().clone()
     }
 
-    /// A fresh thread takes the place of one that was left behind.
+    /// Replaces an abandoned thread with a new one.
     pub(crate) fn replace_arbiter(&self, slot: usize) -> Result<(), BuildError> {
         let fresh = Arbiter::thread(format!("{}-actors-{slot}", self.name), true)?;
         self.arbiters.write()[slot] = fresh.clone();
-        // A kill may have stopped those that it found before.
+        // A concurrent kill may have stopped only the threads that existed before.
         if self.killed() {
             fresh.stop();
         }
@@ -517,34 +533,35 @@ impl Inner {
     fn forget_top(&self, pid: &Pid) {
         let mut tops = self.tops.lock();
         let top = tops.iter().position(|top| top.pid == *pid).map(|at| tops.remove(at));
-        // Outside of the lock, for its spec is the user's.
+        // Release the lock first, because dropping a spec runs user code.
         drop(tops);
         drop_guarded(top);
-        // Not a panic of anyone who could exit with it.
+        // No actor is responsible for a `Drop` panic here, so discard it.
         take_drop_panic();
     }
 
-    /// Whoever starts a supervisor at the top knows that it is up. False when its thread was left behind before.
+    /// Records that `start` has seen a top-level supervisor start. Returns false if its thread was abandoned first.
     fn top_is_up(&self, pid: &Pid) -> bool {
         let mut tops = self.tops.lock();
         let top = tops.iter_mut().find(|top| top.pid == *pid).filter(|_| !pid.claimed());
         top.map(|top| top.up = true).is_some()
     }
 
-    /// Those of the supervisors at the top that will be started again, in the order of their first start. All others of them are gone.
+    /// Returns the top-level supervisors among `victims` that will be restarted, in their original start order. The
+    /// others are gone for good.
     pub(crate) fn restarts_of(self: &Arc<Self>, victims: &[Pid]) -> Vec<TopRestart> {
         let mut again = Vec::new();
-        // Whoever shuts it down waits for the end of those that are known.
+        // During a shutdown nothing is restarted, and `shutdown` waits for the listed supervisors to exit.
         if self.down.load(SeqCst) {
             return again;
         }
         for top in self.tops.lock().iter_mut().filter(|top| top.up && victims.contains(&top.pid)) {
             let Some(spec) = top.again.clone() else { continue };
             if !top.restarts.allow(top.since.elapsed()) {
-                tracing::error!(path = top.pid.path(), "supervisor is not started again: too many restarts");
+                tracing::error!(path = top.pid.path(), "supervisor not restarted: too many restarts");
                 continue;
             }
-            // Its place in the tree stays, and counts the restart.
+            // Keep its node in the tree, which counts the restart.
             top.pid.set_rootless(false);
             let (reporter, started) = up();
             top.pid = self.pid(top.pid.arc_path().clone(), Mailbox::NONE);
@@ -554,7 +571,7 @@ impl Inner {
         again
     }
 
-    /// Starts a supervisor at the top again, and waits until it is up or has failed.
+    /// Restarts a top-level supervisor and waits until it has started or failed.
     pub(crate) async fn start_again(self: &Arc<Self>, restart: TopRestart, slot: usize) {
         let TopRestart { pid, spec, exit, started } = restart;
         let (inner, own) = (self.clone(), pid.clone());
@@ -563,28 +580,28 @@ impl Inner {
         });
         if started.await.is_err() {
             let exit = pid.exited().await;
-            tracing::error!(path = pid.path(), %exit, "supervisor could not be started again");
+            tracing::error!(path = pid.path(), %exit, "supervisor failed to restart");
         }
     }
 
     pub(crate) fn event(&self, event: impl FnOnce() -> TreeEvent) {
         if let Some(events) = self.events.get().filter(|events| events.receiver_count() > 0) {
-            // The last one may have gone meanwhile.
+            // The last subscriber may have gone in the meantime.
             let _ = events.send(event());
         }
     }
 
-    /// Whether all of it is to vanish as if its process had died.
+    /// Returns whether the system was killed.
     pub(crate) fn killed(&self) -> bool {
         self.killed.load(SeqCst)
     }
 
     fn kill(&self) {
         self.down.store(true, SeqCst);
-        // First, so that nothing is started while the others die.
+        // Set this first, so that nothing is restarted while the rest is killed.
         self.killed.store(true, SeqCst);
         let mut live = self.registry.live();
-        // In simulated time what happens must not hang on the order of a hash map.
+        // A simulation must not depend on the iteration order of a hash map.
         live.sort_unstable_by_key(Pid::id);
         for pid in live {
             pid.kill();
@@ -595,7 +612,8 @@ impl Inner {
         for arbiter in self.arbiters() {
             arbiter.stop();
         }
-        // Handles of actors outlive the system, and shall not keep what its specs hold. Outside of the lock, for that is the user's.
+        // Actors' handles outlive the system and must not keep the specs alive. Drop them outside the lock, because
+        // that runs user code.
         let tops = std::mem::take(&mut *self.tops.lock());
         drop_guarded(tops);
     }
@@ -604,9 +622,9 @@ impl Inner {
         self.registry.inbox(path)?.downcast::<Inbox<A>>().ok().map(Ref::from_inbox)
     }
 
-    /// The heartbeat of the arbiter that the caller runs on.
+    /// Returns the heartbeat of the current arbiter.
     pub(crate) fn heartbeat(&self) -> Arc<Heartbeat> {
-        // That of a thread that was left behind is in no slot any more.
+        // An abandoned thread's heartbeat is no longer in any slot.
         let own = if self.local { None } else { arbiter::heartbeat() };
         own.unwrap_or_else(|| self.arbiters.read()[0].heartbeat.clone())
     }
@@ -615,18 +633,19 @@ impl Inner {
         let arbiters = self.arbiters.read();
         let n = arbiters.len();
         let index = match placement {
-            // In local mode, and outside of all, the first.
+            // Use the first arbiter in local mode, or if the caller is not on an arbiter.
             Placement::Inherit => arbiters.iter().position(|arbiter| arbiter.is_current()).unwrap_or(0),
             Placement::Spread => self.next_arbiter.fetch_add(1, Relaxed) % n,
             Placement::Arbiter(i) => i % n,
         };
-        // One that is gone would only report that, again and again.
+        // Skip dead arbiters, where every start would fail.
         let alive = (0..n).map(|step| (index + step) % n).find(|i| arbiters[*i].is_alive());
         arbiters[alive.unwrap_or(index)].clone()
     }
 }
 
-/// For a supervisor at the top: who starts it learns that it is up, or by a hang-up that it will not be.
+/// Returns a reporter for a top-level supervisor, and a receiver that resolves when it has started or closes if it
+/// fails to.
 fn up() -> (Reporter, oneshot::Receiver<()>) {
     let (up, started) = oneshot::channel();
     let mut up = Some(up);
@@ -657,7 +676,7 @@ mod tests {
         let system = System::builder("t").arbiters(2).build().expect("system");
         system.start(spec()).await.expect("started");
         let b = system.whereis("s/b").expect("b");
-        // Not through an actor: those panics are caught. This one is the runtime's own death.
+        // Panic outside any actor, where nothing catches it, to kill the runtime itself.
         system.inner.arbiters()[1].run(|| {
             std::panic::resume_unwind(Box::new("dies"));
         });

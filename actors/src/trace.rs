@@ -1,7 +1,7 @@
-//! Whose work a piece of work is: the trace context of W3C Trace Context (level 1), carried from sender to receiver with each message.
+//! W3C Trace Context (level 1), propagated from sender to receiver with each message.
 //!
-//! Must never cost anything while nobody traces: without a current trace, a sender looks at one thread-local value. Read by
-//! [`crate::Ref`], entered by the shell around each handler, put into frames by whoever carries messages between machines.
+//! Without a current trace, a sender pays for one thread-local read. [`crate::Ref`] captures the trace, the shell
+//! enters it around each handler, and a transport carries it between machines.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::cell::Cell;
@@ -15,17 +15,18 @@ use std::task::{Context, Poll};
 
 /// The length of a `traceparent` of version 00, in bytes.
 pub const TRACEPARENT_LEN: usize = 55;
-/// The one flag that version 00 defines: whoever sent this may have recorded it.
+/// The only flag in version 00: the sender may have recorded the trace.
 const SAMPLED: u8 = 1;
 
 thread_local! {
     static CURRENT: Cell<Option<Trace>> = const { Cell::new(None) };
-    /// Whether there is one: all that most senders look at.
+    /// Whether a trace is current. Most senders read only this.
     static ANY: Cell<bool> = const { Cell::new(false) };
     static IDS: Cell<u64> = Cell::new(RandomState::new().build_hasher().finish());
 }
 
-/// One span of a trace (W3C `traceparent`). A message that is sent while one is current carries it; its handler runs in a child of it.
+/// The context of one span in a trace (W3C `traceparent`). A message carries the span that was current when it was
+/// sent, and its handler runs in a child of that span.
 ///
 /// ```
 /// use phalanx_actors::Trace;
@@ -44,7 +45,7 @@ pub struct Trace {
     sampled: bool,
 }
 
-/// A text is no `traceparent`.
+/// A string is not a valid `traceparent`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "not a W3C traceparent: expected `00-<32 hex digits>-<16 hex digits>-<2 hex digits>`, in lower case, no id all zero"
@@ -52,14 +53,14 @@ pub struct Trace {
 pub struct TraceError;
 
 impl Trace {
-    /// A new trace with its first span, sampled.
+    /// Starts a new, sampled trace and returns its root span.
     pub fn root() -> Self {
         let high = u128::from(random().get()) << 64;
         Trace { trace_id: NonZeroU128::from(random()) | high, span_id: random(), sampled: true }
     }
 
-    /// The trace of something that has a UUID, for all who know of it: the UUID is the trace's id, and its second half the first span's. `None` for
-    /// what is no UUID in lower case.
+    /// Derives a trace from a UUID, so that all code that knows an object's UUID shares one trace. The UUID is the
+    /// trace id, and its second half is the root span's id. Returns `None` unless `uuid` is a lowercase UUID.
     pub fn of_uuid(uuid: &str) -> Option<Self> {
         let digits: String = uuid.chars().filter(|letter| *letter != '-').collect();
         let id = if digits.len() == 32 { field(&digits, 0, 32).ok()? } else { return None };
@@ -67,50 +68,51 @@ impl Trace {
         Some(Trace { trace_id: NonZeroU128::new(id)?, span_id: NonZeroU64::new(half)?, sampled: true })
     }
 
-    /// A new span of the same trace.
+    /// Returns a new span in the same trace.
     pub fn child(&self) -> Self {
         Trace { span_id: random(), ..*self }
     }
 
-    /// The whole that the span is a part of.
+    /// Returns the id of the trace that the span belongs to.
     pub fn trace_id(&self) -> u128 {
         self.trace_id.get()
     }
 
-    /// The span itself; the parent of what it sends.
+    /// Returns the span's id, which is the parent id of the messages sent from it.
     pub fn span_id(&self) -> u64 {
         self.span_id.get()
     }
 
-    /// Whether whoever began the trace records it. Passed on as it came.
+    /// Returns whether the trace's originator records it. The flag is propagated unchanged.
     pub fn sampled(&self) -> bool {
         self.sampled
     }
 
-    /// The span that the caller works in: that of the handler that runs, or of the [`Trace::scope`] around it.
+    /// Returns the current span: that of the running handler, or of the enclosing [`Trace::scope`].
     pub fn current() -> Option<Trace> {
         CURRENT.with(Cell::get)
     }
 
-    /// Whether there is a current one.
+    /// Returns whether a trace is current.
     #[inline]
     pub(crate) fn any() -> bool {
         ANY.get()
     }
 
-    /// Runs `f` in this span: the messages that it sends, and the futures and timers that it gives to its actor, carry it on.
+    /// Runs `f` in this span. Messages that it sends, and futures and timers that it starts on its actor, inherit the
+    /// span.
     pub fn scope<T>(self, f: impl FnOnce() -> T) -> T {
         let _entered = Scope::enter(Some(self));
         f()
     }
 
-    /// As [`Trace::scope`], around each poll of a future.
+    /// Like [`Trace::scope`], applied to each poll of a future.
     pub fn scope_async<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
         Scoped { trace: self, future: Box::pin(future) }
     }
 }
 
-/// Makes a trace, or none, the current one of this thread until it is dropped.
+/// A guard that sets or clears the thread's current trace.
 pub(crate) struct Scope(Option<Trace>);
 
 impl Scope {
@@ -144,7 +146,7 @@ impl<F: Future> Future for Scoped<F> {
     }
 }
 
-/// Unlike any other with near certainty, and no secret: splitmix64 from a random start on each thread.
+/// Returns an id that is almost certainly unique but not secret: splitmix64, randomly seeded on each thread.
 fn random() -> NonZeroU64 {
     IDS.with(|state| {
         loop {
@@ -168,7 +170,7 @@ impl fmt::Display for Trace {
 impl FromStr for Trace {
     type Err = TraceError;
 
-    /// Accepts also later versions, of which it reads what version 00 has, as the recommendation asks.
+    /// Also accepts later versions and reads their version 00 fields, as the specification requires.
     fn from_str(text: &str) -> Result<Self, TraceError> {
         let version = field(text, 0, 2)?;
         let more = text.len() > TRACEPARENT_LEN;
@@ -189,7 +191,7 @@ impl FromStr for Trace {
     }
 }
 
-/// Hexadecimal digits in lower case; nothing else is allowed.
+/// Parses a field of lowercase hexadecimal digits, and rejects anything else.
 fn field(text: &str, from: usize, to: usize) -> Result<u128, TraceError> {
     let digits = text.get(from..to).ok_or(TraceError)?;
     if !digits.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) {
@@ -226,9 +228,9 @@ mod tests {
         assert_eq!(trace.to_string(), HEADER);
         let unsampled = HEADER.replace("-01", "-00");
         assert_eq!(unsampled.parse::<Trace>().expect("unsampled").to_string(), unsampled);
-        // Flags that version 00 does not define are not passed on.
+        // Flags that version 00 does not define are not propagated.
         assert_eq!(HEADER.replace("-01", "-ff").parse::<Trace>(), Ok(trace));
-        // A later version may have more behind a dash.
+        // A later version may append fields after a dash.
         assert_eq!(HEADER.replacen("00", "cc", 1).parse::<Trace>(), Ok(trace));
         assert_eq!(format!("{}-what-else", HEADER.replacen("00", "cc", 1)).parse::<Trace>(), Ok(trace));
     }

@@ -1,13 +1,16 @@
-//! Finds actors that do not give their thread back, leaves such a thread behind, and has all that lived on it started elsewhere.
+//! The watchdog. It detects actors that block their thread, abandons that thread, and has all its actors restarted on
+//! another.
 //!
 //! ```text
-//!   look ──the same turn for the limit──▶ abandon, agreed with the thread ──▶ a fresh arbiter takes its slot
-//!        ──▶ claim all that lived there ──▶ kill what lies below that on other threads, and wait for it
-//!        ──▶ report the exits, deepest first ──▶ supervisors elsewhere, or the system, start it all again
+//!   check ──same turn for the limit──▶ abandon, synchronized with the thread ──▶ a new arbiter takes its slot
+//!        ──▶ claim all its processes ──▶ kill their descendants on other threads, and wait for them
+//!        ──▶ report the exits, deepest first ──▶ supervisors on other threads, or the system, restart them
 //! ```
-//! Rust cannot end a thread, so the code that is stuck may go on for as long as it likes; but nothing else of that thread runs any more, and
-//! what it leaves is dropped there once it returns. Must never run an actor's code. Started by [`crate::SystemBuilder::build`] with a thread
-//! of its own, and only on request: what is abandoned may overlap with what replaces it, so whoever holds something exclusive must agree.
+//! Rust cannot kill a thread, so the stuck code keeps running. Nothing else runs on that thread again, and its actors
+//! are dropped there if the code returns. The watchdog itself never runs actor code.
+//!
+//! [`crate::SystemBuilder::build`] starts it on its own thread, but only on request: an abandoned actor can overlap
+//! with its replacement, which actors with exclusive resources must tolerate.
 
 use crate::arbiter::{Arbiter, Heartbeat};
 use crate::error::BuildError;
@@ -25,19 +28,21 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// How many threads a system leaves behind. When as many have not ended, the next actor that is stuck is named in the log only, and keeps
-/// its neighbours: each thread takes memory, and so many need another cure.
+/// The maximum number of abandoned threads that may exist at once, since each uses memory. At this limit, a stuck actor
+/// is only logged and continues to block the other actors on its thread.
 pub const STUCK_THREADS: usize = 16;
-/// How often it looks within its limit.
-const LOOKS: u32 = 8;
-/// The shortest time between two looks, in milliseconds.
-const LOOK_MIN_MS: u64 = 1;
+/// The number of checks per time limit.
+const CHECKS: u32 = 8;
+/// The minimum interval between checks, in milliseconds.
+const CHECK_MIN_MS: u64 = 1;
 
-/// Decides which arbiters are stuck, from what it is shown; reads no clock and asks nobody, so that it can be used also where a system
-/// has no thread for it: show it [`crate::System::arbiters`] from outside.
+/// Detects stuck arbiters from samples of their turn counts.
 ///
-/// An arbiter is stuck when it is in the same turn at all looks within the limit. A gap between two looks counts for no more than twice
-/// [`Watch::every`]: when the whole process was stopped for a while, nobody is to blame.
+/// It is pure and reads no clock, so it also works for a system without a watchdog thread: feed it
+/// [`crate::System::arbiters`] from another thread.
+///
+/// An arbiter is stuck if every check within the limit finds it in the same turn. A gap between two checks counts as at
+/// most twice [`Watch::interval`], so that a pause of the whole process is not blamed on an actor.
 #[derive(Debug)]
 pub struct Watch {
     limit: Duration,
@@ -49,34 +54,35 @@ pub struct Watch {
 struct Seen {
     turn: u64,
     busy: Duration,
-    said: bool,
+    reported: bool,
 }
 
 /// An arbiter that has been in one turn for too long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Overdue {
-    /// Its place in what was shown.
+    /// The arbiter's index in the sample.
     pub arbiter: usize,
-    /// Its count of turns.
+    /// The arbiter's turn count.
     pub turn: u64,
-    /// For how long it was seen in this turn.
+    /// How long the arbiter has been observed in this turn.
     pub busy: Duration,
 }
 
 impl Watch {
-    /// Turns may take as long as `limit`.
+    /// Creates a detector that allows turns of up to `limit`.
     pub fn new(limit: Duration) -> Self {
         Watch { limit, last: None, seen: Vec::new() }
     }
 
-    /// How often it wants to look.
-    pub fn every(&self) -> Duration {
-        (self.limit / LOOKS).max(Duration::from_millis(LOOK_MIN_MS))
+    /// Returns how often [`Watch::check`] should be called.
+    pub fn interval(&self) -> Duration {
+        (self.limit / CHECKS).max(Duration::from_millis(CHECK_MIN_MS))
     }
 
-    /// Looks at the counts of turns of all arbiters (odd: in a turn), always in the same order. Each turn is told of once.
-    pub fn look(&mut self, now: Duration, turns: impl IntoIterator<Item = u64>) -> Vec<Overdue> {
-        let gap = self.last.map_or(Duration::ZERO, |last| now.saturating_sub(last)).min(self.every() * 2);
+    /// Takes a sample of all arbiters' turn counts (odd during a turn), always in the same order, and returns the stuck
+    /// arbiters. Each stuck turn is reported once.
+    pub fn check(&mut self, now: Duration, turns: impl IntoIterator<Item = u64>) -> Vec<Overdue> {
+        let gap = self.last.map_or(Duration::ZERO, |last| now.saturating_sub(last)).min(self.interval() * 2);
         self.last = Some(now);
         let mut overdue = Vec::new();
         for (arbiter, turn) in turns.into_iter().enumerate() {
@@ -89,21 +95,33 @@ impl Watch {
                 continue;
             }
             seen.busy += gap;
-            if seen.busy >= self.limit && !std::mem::replace(&mut seen.said, true) {
+            if seen.busy >= self.limit && !std::mem::replace(&mut seen.reported, true) {
                 overdue.push(Overdue { arbiter, turn, busy: seen.busy });
             }
         }
         overdue
     }
 
-    /// Another arbiter has taken this place.
+    /// The former name of [`Watch::interval`].
+    #[deprecated(note = "renamed to `interval`")]
+    pub fn every(&self) -> Duration {
+        self.interval()
+    }
+
+    /// The former name of [`Watch::check`].
+    #[deprecated(note = "renamed to `check`")]
+    pub fn look(&mut self, now: Duration, turns: impl IntoIterator<Item = u64>) -> Vec<Overdue> {
+        self.check(now, turns)
+    }
+
+    /// Resets the state for an arbiter that was replaced.
     pub fn replaced(&mut self, arbiter: usize) {
         if let Some(seen) = self.seen.get_mut(arbiter) {
             *seen = Seen::default();
         }
     }
 
-    /// For how long an arbiter was seen in this turn.
+    /// Returns how long an arbiter has been observed in this turn.
     fn busy(&self, arbiter: usize, turn: u64) -> Duration {
         self.seen.get(arbiter).filter(|seen| seen.turn == turn).map_or(Duration::ZERO, |seen| seen.busy)
     }
@@ -116,7 +134,7 @@ pub(crate) struct Watchdog {
     left: Mutex<Vec<Left>>,
 }
 
-/// A thread that was left behind.
+/// An abandoned thread.
 struct Left {
     path: String,
     doing: &'static str,
@@ -133,12 +151,12 @@ impl Watchdog {
         self.stop.send_replace(true);
     }
 
-    /// For how long an arbiter was seen in this turn.
+    /// Returns how long an arbiter has been observed in this turn.
     pub(crate) fn busy(&self, arbiter: usize, turn: u64) -> Duration {
         self.watch.lock().busy(arbiter, turn)
     }
 
-    /// Who does not return, on threads that were left behind: its path and what it does.
+    /// Returns the path and activity of each actor that is still stuck on an abandoned thread.
     pub(crate) fn stuck(&self) -> Vec<(String, Current)> {
         let mut left = self.left.lock();
         left.retain(|left| !left.arbiter.has_ended());
@@ -146,11 +164,11 @@ impl Watchdog {
         left.iter().map(|left| (left.path.clone(), current(left))).collect()
     }
 
-    /// Looks at its system until that ends, on a thread of its own.
+    /// Starts the watchdog thread, which runs until the system stops.
     pub(crate) fn spawn(inner: &Arc<Inner>) -> Result<(), BuildError> {
         let Some(watchdog) = &inner.watchdog else { return Ok(()) };
         let name = format!("{}-watchdog", inner.name());
-        let (every, stopped) = (watchdog.watch.lock().every(), watchdog.stop.subscribe());
+        let (every, stopped) = (watchdog.watch.lock().interval(), watchdog.stop.subscribe());
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .build()
@@ -168,7 +186,7 @@ async fn run(inner: Weak<Inner>, every: Duration, mut stopped: watch::Receiver<b
     let began = Instant::now();
     let mut ticks = tokio::time::interval(every);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    // Dropped with this, they report what they have not reported yet.
+    // When the set is dropped, its tasks report their remaining exits.
     let mut condemned = tokio::task::JoinSet::new();
     loop {
         tokio::select! {
@@ -185,16 +203,16 @@ async fn run(inner: Weak<Inner>, every: Duration, mut stopped: watch::Receiver<b
     }
 }
 
-/// Looks once. What is stuck is left behind when this returns; its exits are reported by what this returns.
+/// Performs one check and abandons the stuck threads. The returned values report the exits of their actors.
 pub(crate) fn look(inner: &Arc<Inner>, now: Duration) -> Vec<Condemned> {
     let Some(watchdog) = &inner.watchdog else { return Vec::new() };
     let arbiters = inner.arbiters();
     let turns = arbiters.iter().map(|arbiter| arbiter.heartbeat.look().0);
-    let overdue = watchdog.watch.lock().look(now, turns);
+    let overdue = watchdog.watch.lock().check(now, turns);
     overdue.into_iter().filter_map(|overdue| condemn(inner, watchdog, overdue, &arbiters[overdue.arbiter])).collect()
 }
 
-/// Whatever happens: the thread that was left behind may go on.
+/// Unblocks the abandoned thread on drop, on every path.
 struct Sorting<'a>(&'a Heartbeat);
 
 impl Drop for Sorting<'_> {
@@ -222,7 +240,7 @@ fn condemn(inner: &Arc<Inner>, watchdog: &Watchdog, overdue: Overdue, arbiter: &
             type_name,
             doing,
             for_ms,
-            "actor does not give its thread back, and {STUCK_THREADS} threads are left behind already: restart the process"
+            "actor is blocking its thread, and {STUCK_THREADS} threads are already abandoned: restart the process"
         );
         return None;
     }
@@ -231,12 +249,12 @@ fn condemn(inner: &Arc<Inner>, watchdog: &Watchdog, overdue: Overdue, arbiter: &
     }
     let sorting = Sorting(&arbiter.heartbeat);
     if let Err(error) = inner.replace_arbiter(slot) {
-        tracing::error!(%error, "no thread in place of the one that is stuck: its actors go to the others, if there are any");
+        tracing::error!(%error, "cannot replace the stuck thread: its actors move to the remaining threads, if any");
     }
     watchdog.watch.lock().replaced(slot);
     arbiter.stop();
     let jobs = arbiter.close();
-    // From here on nothing is added to what lives there: see `abandoned` where something is entered into the registry.
+    // No process can be added to this thread from now on. See the `abandoned` checks that follow registration.
     let here = |pid: &Pid| pid.arbiter() == arbiter.id();
     let mut victims: Vec<Pid> = inner.registry.live().into_iter().filter(|pid| here(pid) && pid.claim()).collect();
     let paths: HashSet<&str> = victims.iter().map(Pid::path).collect();
@@ -254,7 +272,7 @@ fn condemn(inner: &Arc<Inner>, watchdog: &Watchdog, overdue: Overdue, arbiter: &
     let topmost: HashSet<u64> = victims.iter().filter(|pid| !below(pid.path())).map(Pid::id).collect();
     let restarts = inner.restarts_of(&victims);
     drop(sorting);
-    // Nothing of it has begun, and all of it is claimed, but for supervisors at the top that are just being started.
+    // None of these jobs has started, and all are claimed, except for top-level supervisors that are just starting.
     jobs.into_iter().for_each(drop_guarded);
     let neighbours = victims.len().saturating_sub(1);
     tracing::error!(
@@ -263,7 +281,7 @@ fn condemn(inner: &Arc<Inner>, watchdog: &Watchdog, overdue: Overdue, arbiter: &
         doing,
         for_ms,
         neighbours,
-        "actor does not give its thread back; all on it are started on another"
+        "actor is blocking its thread; restarting all actors of that thread on another"
     );
     if let Some(pid) = culprit {
         let (path, doing) = (path.clone(), doing.to_owned());
@@ -271,7 +289,7 @@ fn condemn(inner: &Arc<Inner>, watchdog: &Watchdog, overdue: Overdue, arbiter: &
     }
     let since = Instant::now().checked_sub(busy).unwrap_or_else(Instant::now);
     watchdog.left.lock().push(Left { path: path.clone(), doing, since, arbiter: arbiter.clone() });
-    // What an actor waits for lies below it. So whoever is deepest of all, on all threads, waits for nobody, and all end.
+    // A process waits only for its descendants. Going deepest first, on all threads, therefore cannot deadlock.
     victims.sort_by_key(|pid| (std::cmp::Reverse(above(pid.path()).count()), std::cmp::Reverse(pid.id())));
     Some(Condemned {
         inner: inner.clone(),
@@ -284,15 +302,15 @@ fn condemn(inner: &Arc<Inner>, watchdog: &Watchdog, overdue: Overdue, arbiter: &
     })
 }
 
-/// All that lived on a thread that was left behind. Dropped, it reports what was not reported yet without waiting any more.
+/// The processes of an abandoned thread. Dropping this reports the remaining exits without further waiting.
 pub(crate) struct Condemned {
     inner: Arc<Inner>,
     slot: usize,
     /// Deepest first.
     victims: VecDeque<Pid>,
-    /// Those of them whose supervisor lives on, or that have none.
+    /// The victims whose supervisor survives, or that have no supervisor.
     topmost: HashSet<u64>,
-    /// What lies below them on other threads. It is killed, and must have ended before its supervisor is started again.
+    /// The victims' descendants on other threads. They are killed, and must exit before their supervisor is restarted.
     outside: Vec<Pid>,
     restarts: Vec<TopRestart>,
     exit: Exit,
@@ -322,7 +340,8 @@ impl Condemned {
         }
     }
 
-    /// Its supervisor is lost, too: nobody else takes it out of the tree, or hands its messages to the next one.
+    /// Cleans up after a process whose supervisor was lost too, and so cannot remove it from the tree or pass on its
+    /// messages.
     fn forget(&self, pid: &Pid) {
         if let Some(backlog) = pid.take_backlog() {
             backlog.abandon(Some(&self.exit));

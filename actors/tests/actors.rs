@@ -1,4 +1,4 @@
-//! What is promised of single actors: panics, mailboxes, asks, monitors, links, own subtrees, fair turns, the end of a system.
+//! Guarantees of single actors: panics, mailboxes, asks, monitors, links, subtrees, fairness and system shutdown.
 
 use crate::support::*;
 use phalanx_actors::*;
@@ -75,7 +75,7 @@ async fn a_full_mailbox_refuses_tells_and_makes_senders_wait() {
     }
     assert_eq!(a.clone().tell(Do::Ping), Err(SendError::Full), "a clone brings no room of its own");
     assert_eq!(system.tree()[1].queue_len, 3);
-    // The second one begins when the first waits.
+    // The second future runs once the first is waiting.
     let (sent, ()) = tokio::join!(a.send(Do::Ping), async { drop(end) });
     sent.expect("waited");
     a.ask(Do::Ping).await.expect("waited");
@@ -138,7 +138,8 @@ async fn an_actors_own_subtree_ends_before_it_and_takes_it_along_when_it_gives_u
 #[test]
 fn a_flooded_actor_leaves_its_neighbours_their_turns() {
     const MESSAGES: u64 = 200_000;
-    // All on one thread, where it depends on nobody else's turns: between two answers the flooded actor has two of its own at most, of 128 messages.
+    // One thread makes this deterministic: between two replies, the flooded actor gets at most two turns of 128
+    // messages.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
     tokio::task::LocalSet::new().block_on(&runtime, async {
         let log = Log::default();
@@ -167,7 +168,7 @@ fn a_flooded_actor_leaves_its_neighbours_their_turns() {
 
 #[tokio::test]
 async fn a_task_that_sends_without_end_leaves_others_of_its_thread_their_turns() {
-    // Nobody makes room, and there is room for all: only the sender itself can give its thread back.
+    // The mailbox never fills, so the sender yields only through its cooperative budget.
     let log = Log::default();
     let system = system();
     let child = probe("a", &log).mailbox(usize::MAX);
@@ -262,7 +263,7 @@ async fn two_supervisors_of_one_name_do_not_run_together() {
     system.shutdown().await;
 }
 
-/// Handles each number after a while of simulated time, one at a time.
+/// Handles one number at a time, each after a simulated delay.
 struct OneAtATime(Vec<u64>);
 struct Take(u64);
 impl Message for Take {
@@ -294,7 +295,8 @@ fn an_actor_that_waits_leaves_its_messages_in_the_mailbox_and_can_be_stopped_mea
         for n in 1..=6 {
             actor.send(Take(n)).await.expect("sent");
         }
-        // One is being handled and three wait: the sixth found room when the second was taken out, a second after the first.
+        // One is being handled and three are queued. The sixth was admitted when the second was dequeued, a second
+        // after the first.
         assert_eq!(sim.elapsed(), Duration::from_secs(2));
         assert_eq!(actor.tell(Take(7)), Err(SendError::Full));
         let seen = actor.ask(Taken).await.expect("answered");

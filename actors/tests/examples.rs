@@ -1,4 +1,4 @@
-//! The examples do what they say: run as functions, so that they cost no further build.
+//! Checks the output of the examples. They are called as functions, which avoids building them separately.
 
 #[path = "../examples/connections.rs"]
 mod connections;
@@ -22,8 +22,8 @@ async fn a_pool_loses_one_job_with_a_crash_and_no_worker() {
 async fn the_source_of_a_pipeline_is_as_slow_as_its_last_stage() {
     let lines = pipeline::run().await.expect("runs");
     let taken: u64 = lines[0].rsplit(' ').next().and_then(|word| word.parse().ok()).expect("a number");
-    // What the last stage has not taken is in the other two stages' hands or in one of three mailboxes of four.
-    // One more may be taken and not counted yet.
+    // The remaining items are held by the other two stages or by three mailboxes of four. One more may be taken but not
+    // yet counted.
     assert!(taken >= 40 - 2 - 3 * 4 - 1, "{lines:?}");
     let sum: u64 = (1..=40).map(|n| n * n / 2).sum();
     assert_eq!(lines[1], format!("the sum of the squares, halved, is {sum}"));

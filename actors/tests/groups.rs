@@ -1,4 +1,5 @@
-//! Process groups hold what OTP's `pg` promises: members join and leave and are gone when they end, and who watches learns each change once.
+//! Process groups behave like OTP's `pg`: members join, leave and are removed on exit, and a watch reports each change
+//! once.
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -20,7 +21,7 @@ impl Message for Question {
     type Reply = u64;
 }
 
-/// Joins by itself, so that a restarted one is a member again.
+/// Joins the group on start, so that it rejoins after a restart.
 struct Worker(&'static str);
 impl Actor for Worker {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
@@ -117,7 +118,7 @@ fn a_watch_tells_each_join_and_each_leave_exactly_once_whoever_does_it_when() {
             supervisor.start_child(ChildSpec::actor(n.to_string(), || Worker("g"))).await.expect("started");
         }
         early.pid().stop(Exit::Normal);
-        // Crashes and restarts, in the order of the seed.
+        // Crashes and restarts, in an order determined by the seed.
         for _ in 0..10 {
             let _ = group.tell_one(Job(13));
         }
@@ -192,7 +193,7 @@ fn one_in_turn_is_told_and_who_is_full_or_ended_is_passed_over() {
         for join in [group.join(&a.actor()), group.join(&full), group.join(&b.actor())] {
             join.expect("joins");
         }
-        // No turn of it comes before this task waits.
+        // The actor cannot run until this task yields.
         full.tell(Job(1)).expect("room for one");
         for n in 0..6 {
             group.tell_one(Job(n)).expect("told");
@@ -219,7 +220,7 @@ fn all_are_told_and_one_in_turn_is_asked() {
         assert_eq!(jobs.tell_all(Job(5)), 2);
         assert_eq!((a.expect_message().await, b.expect_message().await), (Job(5), Job(5)));
 
-        // Another type, another group, whatever the name.
+        // A different message type gives a different group, even with the same name.
         let questions = sim.system().group::<Question>("g");
         assert_eq!(questions.ask_one(Question).await, Err(AskError::NoProc));
         let children = ["x", "y"].map(|id| ChildSpec::actor(id, || Worker("other")).restart(Restart::Temporary));
@@ -251,7 +252,7 @@ fn a_group_is_gone_when_nobody_is_in_it_or_holds_it() {
     });
 }
 
-/// Stands for an actor on another machine.
+/// Represents an actor on another machine.
 struct Elsewhere(Arc<AtomicU32>);
 impl Receive<Job> for Elsewhere {
     fn try_tell(&self, job: Job) -> Result<(), Rejected<Job>> {
@@ -289,7 +290,7 @@ fn receivers_elsewhere_are_members_as_long_as_their_membership_is_held() {
 
 #[test]
 fn members_that_come_and_go_on_many_threads_are_each_told_once() {
-    // Real threads: joins, ends and watches that meet.
+    // Real threads, so that joins, exits and watches race.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("runtime");
     runtime.block_on(async {
         let system = System::builder("t").arbiters(3).build().expect("system");
@@ -315,7 +316,7 @@ fn members_that_come_and_go_on_many_threads_are_each_told_once() {
     });
 }
 
-/// Writes down each job, and crashes at every fiftieth.
+/// Records each job, and crashes on every fiftieth.
 struct Crashing(Arc<Mutex<Vec<u32>>>);
 impl Actor for Crashing {}
 impl Handler<Job> for Crashing {
@@ -328,7 +329,7 @@ impl Handler<Job> for Crashing {
 
 #[test]
 fn what_an_actor_does_not_take_is_given_back_whole() {
-    // Real threads: the mailbox closes while others put messages in.
+    // Real threads, so that the mailbox closes while messages are being sent.
     const THREADS: u32 = 3;
     const JOBS: u32 = 2_000;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");

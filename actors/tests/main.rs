@@ -1,4 +1,5 @@
-//! All tests of the actors but `spans`, which needs a process of its own: one program, which is linked once, and whose tests wait at the same time.
+//! All integration tests except `spans`, which needs its own process. One binary links once and runs its tests
+//! concurrently.
 
 mod actors;
 mod examples;
@@ -7,7 +8,7 @@ mod messages;
 mod observe;
 mod otp_supervisor;
 mod panics;
+mod remote_pid;
 mod runtime;
-mod stand_in;
 mod support;
 mod testkit;

@@ -1,4 +1,4 @@
-//! What an observer of actors sees: traces that follow messages, queues and handlers, the past, metrics.
+//! Observability: trace propagation, queue and handler statistics, past exits and metrics.
 
 use crate::support::{Do, Log, probe, simulated, tell};
 use futures::FutureExt;
@@ -8,20 +8,20 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Hands what it is told to the next one, and reports the trace that it works under.
+/// Forwards each message to the next actor and reports its current trace.
 struct Relay {
     next: Option<Named<Relay>>,
     seen: mpsc::UnboundedSender<(&'static str, Option<Trace>)>,
 }
 
 enum Hand {
-    /// In the handler itself.
+    /// From the handler itself.
     On,
-    /// In a future of the actor's.
+    /// From a spawned future.
     Spawned,
-    /// With what a future brings.
+    /// From the callback of a piped future.
     Piped,
-    /// With a timer.
+    /// From a timer.
     Later,
 }
 
@@ -97,12 +97,12 @@ fn a_trace_follows_a_message_through_handlers_futures_pipes_and_timers() {
             assert_eq!((here.trace_id(), there.trace_id()), (trace.trace_id(), trace.trace_id()), "{how}");
             assert!(here.span_id() != trace.span_id() && there.span_id() != here.span_id(), "each handler is a span");
         }
-        // An ask carries it too, over an await.
+        // An ask also carries the trace, across an await.
         let trace = Trace::root();
         trace.scope_async(async { first.ask(Hand::On).await }).await.expect("handled");
         assert_eq!(seen.recv().await.expect("reported").1.map(|seen| seen.trace_id()), Some(trace.trace_id()));
         assert_eq!(seen.recv().await.expect("reported").1.map(|seen| seen.trace_id()), Some(trace.trace_id()));
-        // And what is sent outside of any is under none.
+        // A message sent outside any trace has none.
         first.tell(Hand::On).expect("told");
         assert_eq!(seen.recv().await.expect("reported"), ("handled", None));
         assert_eq!(seen.recv().await.expect("reported"), ("handled", None));
@@ -113,7 +113,7 @@ fn a_trace_follows_a_message_through_handlers_futures_pipes_and_timers() {
 
 // ---- queues and handlers -------------------------------------------------------------------------------------------------------
 
-/// Takes its time.
+/// An actor with a slow handler.
 struct Slow;
 impl Actor for Slow {}
 struct Spin(Duration);
@@ -215,14 +215,14 @@ async fn an_observer_sees_how_old_the_oldest_message_of_a_queue_is_and_what_is_h
     let after = std::time::Instant::now();
     std::thread::sleep(Duration::from_millis(20));
     slow.tell(Quick(2)).expect("told");
-    // Whatever the machine does meanwhile, the age lies between these two.
+    // Whatever the machine's load, the age lies between these two bounds.
     let at_least = after.elapsed().as_millis();
     let age = u128::from(row(&system, "s/slow").queue_oldest_ms.expect("two wait"));
     let at_most = before.elapsed().as_millis();
     assert!(at_least <= age && age <= at_most, "{at_least} {age} {at_most}");
     drop(free);
     slow.ask(Quick(3)).await.expect("handled");
-    // An answer is there before its handler has returned; the next one is not.
+    // A reply can arrive before its handler has returned, so wait for one more.
     slow.ask(Quick(4)).await.expect("handled");
     let seen = row(&system, "s/slow");
     assert_eq!((seen.queue_len, seen.queue_oldest_ms), (0, None));
@@ -237,7 +237,7 @@ fn messages_that_are_never_handled_leave_the_queue_of_an_observed_actor_too() {
     simulated(|system| async move {
         let observer = system.observe();
         let slow = slow(&system).await;
-        // Taken back while it waits: the stamp goes with the question when its turn comes, and the actor lives on.
+        // Canceled while queued: the timestamp is removed when the request is dequeued, and the actor keeps running.
         assert!(slow.ask(Quick(0)).now_or_never().is_none());
         assert_eq!(row(&system, "s/slow").queue_oldest_ms, Some(0));
         slow.ask(Quick(1)).await.expect("handled");
@@ -279,7 +279,7 @@ fn messages_that_are_pushed_out_or_left_behind_leave_the_queue_of_an_observed_ac
         slow.tell(Spin(Duration::ZERO)).expect("told");
         slow.tell(Quick(4)).expect("told");
         tokio::time::sleep(Duration::from_secs(1)).await;
-        // The next incarnation has handled what the first one left behind.
+        // The next incarnation has handled the messages that the first one left.
         let seen = row(&system, "s/slow");
         assert_eq!((seen.restarts, seen.messages, seen.queue_len, seen.queue_oldest_ms), (1, 1, 0, None));
         system.shutdown().await;
@@ -332,7 +332,7 @@ fn a_row_of_a_node_that_knows_less_can_be_read() {
 
 // ---- metrics -------------------------------------------------------------------------------------------------------------------
 
-/// Keeps what is recorded, by name and labels.
+/// Stores recorded values by name and labels.
 #[derive(Clone, Default)]
 struct Recorder(Arc<Mutex<BTreeMap<String, Vec<f64>>>>);
 
@@ -376,7 +376,7 @@ impl Recorder {
         Arc::new(Series(self.clone(), name))
     }
 
-    /// Records once, and takes what came.
+    /// Records the metrics once and returns them.
     fn take(&self, system: &System) -> BTreeMap<String, Vec<f64>> {
         metrics::with_local_recorder(self, || system.record_metrics());
         std::mem::take(&mut *self.0.lock().expect("no panic"))
@@ -431,7 +431,7 @@ fn metrics_are_recorded_on_demand_and_counters_never_fall() {
         assert_eq!(of("busy_microseconds_total system=t type=Probe message=Do").len(), 1);
         assert_eq!(of("waited_microseconds_total system=t type=Probe message=Do").len(), 1);
 
-        // What has ended, and what nobody observes any more, stays in the accounts.
+        // The totals still include actors that have exited or are no longer observed.
         tell(&system, "s/a", Do::Ping).await;
         drop(observer);
         supervisor.terminate_child("a").await.expect("terminated");

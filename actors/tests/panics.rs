@@ -1,4 +1,5 @@
-//! A panic anywhere is an exit, and nothing aborts the process: streams, ticks, signals, and the two panics at once that end one of plain actix.
+//! A panic anywhere is an exit and never aborts the process. Covers streams, ticks, signals, and a double panic that
+//! aborts plain actix.
 
 use crate::support::simulated;
 use futures::{StreamExt, stream};
@@ -215,10 +216,10 @@ fn an_endless_stream_leaves_its_actor_its_messages_and_can_be_cancelled() {
 
 // ---- beside plain actix --------------------------------------------------------------------------------------------------------
 
-/// In the process that may abort: whose actor panics.
+/// Tells the child process which implementation's actor should panic.
 const WHOSE: &str = "PHALANX_TEST_TWO_PANICS";
 
-/// State with a lock, as real ones have. The first panic poisons it, and whoever takes it after that panics again.
+/// State with a lock. The first panic poisons it, so the next attempt to lock it panics too.
 #[derive(Default)]
 struct Locked(Mutex<u64>);
 
@@ -304,11 +305,11 @@ fn two_panics_of_actix() {
     });
 }
 
-/// What is left of a process in which one actor panics twice: this test again, in a process of its own.
+/// Reruns this test in a child process where one actor panics twice, and returns the exit status.
 fn process(whose: &str) -> std::process::ExitStatus {
     let test = std::env::current_exe().expect("this test");
     let name = "panics::two_panics_at_once_abort_plain_actix_and_are_an_exit_here";
-    // A process that aborts shall leave no core behind.
+    // Disable core dumps, since the process may abort.
     let output = Command::new("sh")
         .args(["-c", "ulimit -c 0; exec \"$0\" \"$@\""])
         .arg(test)

@@ -1,4 +1,4 @@
-//! What is promised around the actors: time, tasks, panics in odd places, events, the end of a system, subtrees.
+//! Runtime guarantees: time, tasks, panics in unusual places, events, system shutdown and subtrees.
 
 mod ends;
 
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Runs a test in simulated time with several orders of turns, each by its seed.
+/// Runs a test in simulated time with several scheduling seeds.
 fn simulated<F: Future<Output = ()> + 'static>(test: impl Fn(System) -> F) {
     testkit::explore(0..8, |sim| test(sim.system().clone()));
 }
@@ -192,7 +192,7 @@ async fn panics_in_every_drop_at_once_neither_abort_the_process_nor_lose_an_aske
             "{error}"
         );
     }
-    // A panic in `stopping` is the exit of an actor that was to stop in order.
+    // A panic in `stopping` replaces the reason of a graceful stop.
     supervisor.start_child(ChildSpec::actor("n", || Minefield(Bomb)).restart(Restart::Temporary)).await.expect("up");
     let pid = system.whereis("s/n").expect("n");
     pid.stop(Exit::Shutdown);
@@ -215,7 +215,7 @@ fn a_panic_in_the_drop_of_one_actor_is_not_laid_to_its_neighbours() {
         system.start(SupervisorSpec::new("t", Strategy::OneForOne).child(child)).await.expect("started");
         let owner = system.whereis("t/o").expect("o");
         owner.kill();
-        // The state is gone in this owner's turn, and its subtree only later: the neighbour has its turn in between.
+        // The owner's state is dropped in this turn and its subtree exits later, so the neighbor runs in between.
         run(&any, |_| {}).await;
         assert_eq!(owner.exited().await, Exit::Killed);
         run(&any, |_| {}).await;
@@ -263,7 +263,7 @@ async fn a_panic_in_a_future_a_timer_or_a_factory_is_the_exit_with_its_place() {
     system.shutdown().await;
 }
 
-/// Panics in its start, as often as it is told to.
+/// Panics in `started` a given number of times.
 struct Fragile(Arc<AtomicU64>);
 impl Actor for Fragile {
     fn started(&mut self, _: &mut Ctx<Self>) -> Result<(), Exit> {
@@ -348,7 +348,7 @@ impl Message for Watch {
 impl Handler<Watch> for Watcher {
     fn handle(&mut self, watch: Watch, ctx: &mut Ctx<Self>) -> Reply<()> {
         let monitor = ctx.monitor(&watch.0);
-        // Ends before the monitor is taken back, so that its `down` is on its way.
+        // The target exits before the monitor is removed, so its `down` is already queued.
         watch.0.kill();
         if watch.1 {
             while watch.0.is_alive() {
@@ -395,7 +395,7 @@ fn subscribers_see_each_start_exit_and_restart_and_who_lags_is_told() {
         let supervisor =
             system.start(SupervisorSpec::new("s", Strategy::OneForOne).child(child)).await.expect("started");
         tell(&system, "s/a", Do::Panic).await;
-        // The asker learns of the exit before the supervisor has decided.
+        // The caller sees the exit before the supervisor has handled it.
         tokio::time::sleep(Duration::from_millis(1)).await;
         let restarting = system.tree().into_iter().find(|i| i.path == "s/a").expect("a");
         assert_eq!(restarting.state, State::Restarting { in_ms: 249 });
@@ -417,7 +417,7 @@ fn subscribers_see_each_start_exit_and_restart_and_who_lags_is_told() {
             });
         }
         assert_eq!(seen.join(", "), "+s/a, +s, !s/a, ~s/a 250 0, +s/a, -s/a normal, .s/a");
-        // A start and an exit each time.
+        // Each iteration produces a start and an exit.
         for _ in 0..=TREE_EVENTS / 2 {
             supervisor.restart_child("a").await.expect("up");
             supervisor.terminate_child("a").await.expect("down");
@@ -555,27 +555,27 @@ async fn after_an_unlink_no_exit_signal_comes_also_if_it_was_on_its_way() {
     let other = ChildSpec::actor("o", || Any).restart(Restart::Temporary).placement(Placement::Arbiter(1));
     let other = others.start_child(other).await.expect("up");
     let own = other.clone();
-    // In one handler, so that nothing is taken in between.
+    // All in one handler, so that no signal is handled in between.
     run(&any, move |ctx| {
         ctx.link(&own);
         own.kill();
         assert_eq!(futures::executor::block_on(own.exited()), Exit::Killed);
-        // Its links learn of it after those who wait for its exit.
+        // Links are notified after the callers of `exited`.
         std::thread::sleep(Duration::from_millis(20));
         ctx.unlink(&own);
-        // What is dead sends a signal at once.
+        // Linking to a dead process sends a signal immediately.
         ctx.link(&own);
         ctx.unlink(&own);
     })
     .await;
     run(&any, |_| {}).await;
-    // And a link made after that is one again.
+    // A link created afterward works as usual.
     any.tell(Run(Box::new(move |ctx| ctx.link(&other)))).expect("told");
     assert_eq!(any.pid().exited().await, Exit::NoProc);
     system.shutdown().await;
 }
 
-/// Watches again whatever has ended.
+/// Monitors a process again each time it is reported down.
 struct Again {
     downs: Arc<AtomicU64>,
 }

@@ -1,4 +1,5 @@
-//! A singleton runs on one of several systems, on none while its lease is unsure, and never on two; in simulated time, with one lease for all.
+//! A singleton runs on one of several systems, never on two, and on none while its lease is uncertain. The tests share
+//! one lease in simulated time.
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -15,7 +16,7 @@ const TTL: Duration = Duration::from_secs(3);
 const STOP: Duration = Duration::from_millis(400);
 const MARGIN: Duration = Duration::from_millis(100);
 
-/// The lease of all candidates, as a store would keep it, and the network to it.
+/// The shared lease record, as a store would keep it, and a simulated network to reach it.
 #[derive(Clone, Default)]
 struct Table(Arc<Mutex<Rows>>);
 
@@ -24,11 +25,11 @@ struct Rows {
     holder: Option<(&'static str, u64)>,
     until: Option<Instant>,
     last_token: u64,
-    /// Who does not reach the table.
+    /// The candidates that cannot reach the table.
     cut: BTreeSet<&'static str>,
-    /// How long a request and an answer take each.
+    /// The one-way delay of requests and replies.
     delay: Duration,
-    /// The token that was taken away last.
+    /// The most recently revoked token.
     revoked: watch::Sender<u64>,
 }
 
@@ -94,7 +95,7 @@ impl Lease for Candidate {
     }
 }
 
-/// Who runs now, and whether there were ever two.
+/// Tracks which instance is running, and whether two ever ran at once.
 #[derive(Clone, Default)]
 struct Stage(Arc<Mutex<OnStage>>);
 
@@ -106,7 +107,7 @@ struct OnStage {
 }
 
 impl Stage {
-    /// Who runs; there must never have been two.
+    /// Returns the running instance, and asserts that there have never been two.
     #[track_caller]
     fn now(&self) -> Option<(&'static str, u64)> {
         let stage = self.0.lock();
@@ -119,7 +120,7 @@ impl Stage {
     }
 }
 
-/// The singleton itself: on stage from its making to its drop, whatever ends it.
+/// The singleton actor. It counts as running from construction to drop, however it exits.
 struct Solo(&'static str, u64, Stage);
 
 impl Solo {
@@ -157,7 +158,7 @@ const SETTINGS: SingletonSettings = SingletonSettings {
     answer: Duration::from_millis(700),
 };
 
-/// A node that may run the singleton.
+/// Starts a node that is a candidate for the singleton.
 async fn node(sim: &Sim, name: &'static str, table: &Table, stage: &Stage) -> System {
     let system = sim.node(name);
     let stage = stage.clone();
@@ -185,7 +186,7 @@ fn one_of_two_runs_it_and_the_other_takes_over_when_its_node_stops_or_dies() {
         sim.advance(Duration::from_secs(60)).await;
         assert_eq!(stage.now(), Some(("a", 1)), "who has it keeps it");
 
-        // In order: the lease is given back, and the next try of the other gets it.
+        // After a graceful stop the lease is released, and the other node's next attempt acquires it.
         let stopped = sim.elapsed();
         a.shutdown().await;
         assert_eq!(stage.now(), None);
@@ -193,7 +194,7 @@ fn one_of_two_runs_it_and_the_other_takes_over_when_its_node_stops_or_dies() {
         assert_eq!(stage.node(), Some("b"));
         assert!(sim.elapsed() <= stopped + SETTINGS.retry);
 
-        // Not in order: the lease has to run out.
+        // After a crash the lease has to expire.
         let _c = node(&sim, "c", &table, &stage).await;
         sim.advance(Duration::from_secs(10)).await;
         b.kill();
@@ -344,7 +345,7 @@ fn whatever_is_cut_slowed_killed_or_moved_at_most_one_runs_and_one_does_afterwar
                 1 | 2 => drop(table.0.lock().cut.remove(name)),
                 3 => table.0.lock().delay = Duration::from_millis(sim.random(400)),
                 4 => {
-                    // The machine dies, and comes back.
+                    // The machine crashes and restarts.
                     nodes[at].kill();
                     sim.settle().await;
                     nodes[at] = node(&sim, name, &table, &stage).await;

@@ -1,6 +1,7 @@
-//! Spans that follow a message from sender to receiver, also between machines.
+//! Spans follow a message from sender to receiver, even between machines.
 //!
-//! One test, alone in its process: while it is the only one, a subscriber of one thread decides for all threads which spans are wanted.
+//! This test has its own process, because `tracing` lets a process's only subscriber decide which spans are enabled on
+//! all threads.
 
 mod support;
 
@@ -11,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use support::simulated;
 use tokio::sync::mpsc;
 
-/// Writes down the fields of each span that it is shown, and which span each event is in.
+/// Records the fields of each span, and the span of each event.
 #[derive(Clone, Default)]
 struct Spans {
     next: Arc<AtomicU64>,
@@ -53,7 +54,7 @@ impl tracing::Subscriber for Spans {
     }
 }
 
-/// Works, and hands the trace over to another machine's actor as a header of text.
+/// Passes the trace to an actor on another machine as a text header.
 struct Gate(Option<mpsc::UnboundedSender<String>>);
 impl Actor for Gate {}
 struct Work;
@@ -84,7 +85,7 @@ fn spans_follow_a_message_from_sender_to_receiver_and_to_another_machine() {
         };
         here.start(gate(Some(wire))).await.expect("started");
         there.start(gate(None)).await.expect("started");
-        // Under no trace: one begins with it.
+        // A message sent outside any trace starts a new one.
         here.named::<Gate>("s/gate").tell(Work).expect("told");
         let header = arriving.recv().await.expect("sent");
         let trace: Trace = header.parse().expect("a traceparent");

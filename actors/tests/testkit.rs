@@ -1,4 +1,4 @@
-//! The test kit holds what it promises: exact time, races found and replayed by seed, probes that see all and say what they miss.
+//! Tests of the test kit: exact time, races found and replayed by seed, and probes with their failure messages.
 
 use phalanx_actors::testkit::*;
 use phalanx_actors::*;
@@ -13,13 +13,13 @@ async fn start<A: Actor>(sim: &Sim, id: &str, make: impl Fn() -> A + Send + Sync
     sim.system().lookup(&format!("{id}/it")).expect("runs")
 }
 
-// ---- a real race: a cache filled by readers and cleared by a writer, with no version to tell old from new --------------------
+// ---- a real race: a cache filled by readers and cleared by a writer, without versions --------------------
 
-/// Where the truth is: a value and how often it was set.
+/// The source of truth: a value, and how often it was set.
 struct Store(u64);
 struct Cache {
     holds: Option<u64>,
-    /// The mended cache takes nothing that was read before it was cleared.
+    /// The fixed cache rejects values that were read before it was cleared.
     cleared: u64,
     mended: bool,
 }
@@ -98,7 +98,7 @@ impl Handler<Update> for Writer {
     }
 }
 
-/// One reads while one writes; afterwards the cache must not hold the old value.
+/// Runs a read concurrently with a write. Afterward the cache must not hold the old value.
 async fn read_while_written(sim: Sim, mended: bool) {
     let store = start(&sim, "store", || Store(1)).await;
     let cache = start(&sim, "cache", move || Cache { holds: None, cleared: 0, mended }).await;
@@ -166,7 +166,7 @@ fn without_a_seed_the_same_race_stays_hidden() {
 struct Number(u32, u32);
 messages!(Number);
 
-/// Tells numbers to a probe, one a turn.
+/// Sends numbers to a probe, one per turn.
 struct Counter(u32, Recipient<Number>);
 struct Next(u32);
 messages!(Next);
@@ -181,7 +181,7 @@ impl Handler<Next> for Counter {
     }
 }
 
-/// In which order the numbers of three senders arrive.
+/// Returns the order in which the numbers of three senders arrive.
 fn arrivals(seed: u64) -> (Vec<Number>, u64) {
     simulate(seed, |sim| async move {
         let mut probe = Probe::<Number>::start(sim.system(), "probe").await;
@@ -257,7 +257,7 @@ impl Handler<Boom> for Crash {
 
 // ---- time -----------------------------------------------------------------------------------------------------------------------
 
-/// Tells the time, in seconds since it started, at each of its ticks; and takes a while to say so.
+/// Reports the seconds since its start at each tick, yielding many times first.
 struct Clock(Recipient<At>);
 #[derive(Debug, PartialEq)]
 struct At(u64);
@@ -268,7 +268,7 @@ impl Actor for Clock {
         ctx.interval(Duration::from_secs(10), move |clock, ctx| {
             let to = clock.0.clone();
             ctx.spawn(async move {
-                // Given back to the runtime often: that must not let time pass.
+                // Yielding to the runtime must not advance the clock.
                 for _ in 0..100 {
                     tokio::task::yield_now().await;
                 }
@@ -391,7 +391,7 @@ fn a_failure_that_does_not_come_again_is_called_what_it_is() {
             async move { assert!(!first, "fickle") }
         });
     };
-    // Asked for one seed, it runs that alone and compares nothing.
+    // With a single seed from the environment, `explore` does not compare runs.
     if std::env::var(SEED_VARIABLE).is_err() {
         let text = message(catch_unwind(AssertUnwindSafe(fickle)).expect_err("fails"));
         assert!(text.contains("fickle") && text.contains("went another way"), "{text}");

@@ -15,7 +15,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use phalanx_actors::{Exit, ExitWatch, Pid, Proxy, StandIn};
+use phalanx_actors::{Exit, ExitWatch, Pid, Proxy, RemotePid};
 
 use crate::{
     decode,
@@ -110,9 +110,9 @@ pub(crate) struct Ties {
 #[derive(Debug, Default)]
 struct Near {
     /// By the path and the number there: a reference with a wrong path is none to the actor with its number.
-    stand_ins: HashMap<Key, Entry>,
+    remote_pids: HashMap<Key, Entry>,
     /// Which of them the peer reports, by our number of the watch.
-    watches: HashMap<u64, StandIn>,
+    watches: HashMap<u64, RemotePid>,
     /// How many stand-ins there have been.
     made: u64,
     /// Links that actors here have made with stand-ins.
@@ -148,7 +148,7 @@ type Key = (Arc<str>, u64);
 struct Entry {
     /// Tells one stand-in from the next for the same actor.
     serial: u64,
-    stand_in: StandIn,
+    remote_pid: RemotePid,
     watch: Option<u64>,
 }
 
@@ -168,9 +168,9 @@ impl Ties {
 
     /// The peer reports the end of what a watch is on.
     pub(crate) fn down(&self, id: u64, reason: &Exit) {
-        let stand_in = self.near.lock().as_mut().and_then(|near| near.watches.remove(&id));
-        if let Some(stand_in) = stand_in {
-            stand_in.exit(reason);
+        let remote_pid = self.near.lock().as_mut().and_then(|near| near.watches.remove(&id));
+        if let Some(remote_pid) = remote_pid {
+            remote_pid.exit(reason);
         }
     }
 
@@ -186,18 +186,18 @@ impl Ties {
         let near = self.near.lock().take();
         let far = std::mem::take(&mut *self.far.lock());
         drop(far);
-        let mut stand_ins: Vec<Entry> = near.map(|near| near.stand_ins.into_values().collect()).unwrap_or_default();
+        let mut remote_pids: Vec<Entry> = near.map(|near| near.remote_pids.into_values().collect()).unwrap_or_default();
         // In the order in which they were made.
-        stand_ins.sort_unstable_by_key(|entry| entry.serial);
-        for entry in stand_ins {
-            entry.stand_in.exit(&Exit::NoConnection);
+        remote_pids.sort_unstable_by_key(|entry| entry.serial);
+        for entry in remote_pids {
+            entry.remote_pid.exit(&Exit::NoConnection);
         }
     }
 
-    fn stand_in(&self, key: &Key) -> Option<(u64, StandIn)> {
+    fn remote_pid(&self, key: &Key) -> Option<(u64, RemotePid)> {
         let near = self.near.lock();
-        let Entry { serial, stand_in, .. } = near.as_ref()?.stand_ins.get(key)?;
-        Some((*serial, stand_in.clone()))
+        let Entry { serial, remote_pid, .. } = near.as_ref()?.remote_pids.get(key)?;
+        Some((*serial, remote_pid.clone()))
     }
 
     fn unlinked(&self, ends: LinkEnds) {
@@ -225,23 +225,29 @@ impl Link {
 
     /// The pid, its stand-in and the serial of that. `None` when the connection is lost, or holds as many watches as it may; what is not
     /// watched has links, which have a bound of their own.
-    fn pid(self: &Arc<Self>, path: &Arc<str>, id: u64, watched: bool, links_max: usize) -> Option<(Pid, StandIn, u64)> {
+    fn pid(
+        self: &Arc<Self>,
+        path: &Arc<str>,
+        id: u64,
+        watched: bool,
+        links_max: usize,
+    ) -> Option<(Pid, RemotePid, u64)> {
         let mut ties = self.ties.near.lock();
         let near = ties.as_mut()?;
         let key = (path.clone(), id);
         let known = near
-            .stand_ins
+            .remote_pids
             .get(&key)
-            .and_then(|entry| Some((entry.stand_in.pid()?, entry.stand_in.clone(), entry.serial)));
-        let (pid, stand_in, serial) = match known {
+            .and_then(|entry| Some((entry.remote_pid.pid()?, entry.remote_pid.clone(), entry.serial)));
+        let (pid, remote_pid, serial) = match known {
             Some(known) => known,
             None => {
                 near.made += 1;
                 let serial = near.made;
                 let to = ToPeer { link: Arc::downgrade(self), key: key.clone(), serial, links_max };
-                let (pid, stand_in) = Pid::stand_in(id, shown_path(path, &self.peer.node), Arc::new(to));
-                let entry = Entry { serial, stand_in: stand_in.clone(), watch: None };
-                if let Some(old) = near.stand_ins.insert(key.clone(), entry) {
+                let (pid, remote_pid) = Pid::remote(id, shown_path(path, &self.peer.node), Arc::new(to));
+                let entry = Entry { serial, remote_pid: remote_pid.clone(), watch: None };
+                if let Some(old) = near.remote_pids.insert(key.clone(), entry) {
                     // Nobody referred to it any more, and its proxy is about to say so, too late.
                     near.all_unlinked(old.serial);
                     if let Some(watch) = old.watch {
@@ -249,10 +255,10 @@ impl Link {
                         self.send_demonitor(watch);
                     }
                 }
-                (pid, stand_in, serial)
+                (pid, remote_pid, serial)
             }
         };
-        let entry = near.stand_ins.get_mut(&key);
+        let entry = near.remote_pids.get_mut(&key);
         if let Some(entry) = entry.filter(|entry| watched && entry.watch.is_none()) {
             let watch = self.next_monitor_id();
             // Sent under the lock, so that a Demonitor cannot overtake it.
@@ -266,19 +272,19 @@ impl Link {
                 return None;
             }
             entry.watch = Some(watch);
-            near.watches.insert(watch, stand_in.clone());
+            near.watches.insert(watch, remote_pid.clone());
         }
-        Some((pid, stand_in, serial))
+        Some((pid, remote_pid, serial))
     }
 
     /// Nobody refers to a stand-in any more, or it has exited.
-    fn forget_stand_in(&self, key: &Key, serial: u64) {
+    fn forget_remote_pid(&self, key: &Key, serial: u64) {
         let mut ties = self.ties.near.lock();
         let Some(near) = ties.as_mut() else {
             return;
         };
-        if near.stand_ins.get(key).is_some_and(|entry| entry.serial == serial)
-            && let Some(entry) = near.stand_ins.remove(key)
+        if near.remote_pids.get(key).is_some_and(|entry| entry.serial == serial)
+            && let Some(entry) = near.remote_pids.remove(key)
         {
             near.all_unlinked(serial);
             if let Some(watch) = entry.watch
@@ -309,7 +315,7 @@ impl Link {
             ))));
         }
         let max = node.limits.links;
-        let Some((_pid, stand_in, serial)) = self.pid(&path.into(), id, false, max) else {
+        let Some((_pid, remote_pid, serial)) = self.pid(&path.into(), id, false, max) else {
             // The connection is lost, and the actor there learns it.
             return Ok(None);
         };
@@ -321,7 +327,7 @@ impl Link {
             }
             near.theirs.insert(ends);
         }
-        if stand_in.linked(target) {
+        if remote_pid.linked(target) {
             return Ok(None);
         }
         self.ties.unlinked(ends);
@@ -335,7 +341,7 @@ impl Link {
             // The connection is lost, and the stand-in exits.
             return true;
         };
-        if near.stand_ins.get(&to.key).is_none_or(|entry| entry.serial != to.serial) {
+        if near.remote_pids.get(&to.key).is_none_or(|entry| entry.serial != to.serial) {
             // It has exited meanwhile, and tells so itself.
             return true;
         }
@@ -427,16 +433,16 @@ impl Link {
                 }
             }
             (signal::UNLINK, Some((from, from_pid))) => {
-                if let (Some(target), Some((serial, stand_in))) =
-                    (node.shared.any(taken.path, taken.pid), self.ties.stand_in(&(from.into(), from_pid)))
+                if let (Some(target), Some((serial, remote_pid))) =
+                    (node.shared.any(taken.path, taken.pid), self.ties.remote_pid(&(from.into(), from_pid)))
                 {
                     self.ties.unlinked((serial, target.pid().id()));
-                    stand_in.unlinked(target.pid());
+                    remote_pid.unlinked(target.pid());
                 }
             }
             (signal::EXIT, Some((from, from_pid))) => {
-                if let Some((_, stand_in)) = self.ties.stand_in(&(from.into(), from_pid)) {
-                    stand_in.exit(&read_exit(taken.reason));
+                if let Some((_, remote_pid)) = self.ties.remote_pid(&(from.into(), from_pid)) {
+                    remote_pid.exit(&read_exit(taken.reason));
                 }
             }
             (what, _) => {
@@ -454,8 +460,8 @@ fn shown_path(path: &str, node: &str) -> Arc<str> {
 
 /// A pid of an actor that is out of reach, or gone with the incarnation of its node.
 pub(crate) fn lost_pid(path: &str, pid: u64, node: &str, exit: &Exit) -> Pid {
-    let (pid, stand_in) = Pid::stand_in(pid, shown_path(path, node), Arc::new(ToNobody));
-    stand_in.exit(exit);
+    let (pid, remote_pid) = Pid::remote(pid, shown_path(path, node), Arc::new(ToNobody));
+    remote_pid.exit(exit);
     pid
 }
 
@@ -495,11 +501,11 @@ impl ToPeer {
 
     /// Ends a link of which the peer is not told: the other one is out of reach for it, and for nobody else.
     fn refuse(&self, link: &Link, by: &Pid) {
-        if let Some((_, stand_in)) = link.ties.stand_in(&self.key).filter(|(serial, _)| *serial == self.serial) {
-            stand_in.unlinked(by);
+        if let Some((_, remote_pid)) = link.ties.remote_pid(&self.key).filter(|(serial, _)| *serial == self.serial) {
+            remote_pid.unlinked(by);
         }
         let (path, pid) = &self.key;
-        let (_pid, nobody) = Pid::stand_in(*pid, shown_path(path, &link.peer.node), Arc::new(ToNobody));
+        let (_pid, nobody) = Pid::remote(*pid, shown_path(path, &link.peer.node), Arc::new(ToNobody));
         if nobody.linked(by) {
             nobody.exit(&Exit::NoConnection);
         }
@@ -535,7 +541,7 @@ impl Proxy for ToPeer {
 impl Drop for ToPeer {
     fn drop(&mut self) {
         if let Some(link) = self.link.upgrade() {
-            link.forget_stand_in(&self.key, self.serial);
+            link.forget_remote_pid(&self.key, self.serial);
         }
     }
 }

@@ -1,14 +1,13 @@
-//! The delay before each restart of one child, and before each new try of anything else: at once or short at first, then longer and longer,
-//! until it went well for a while.
+//! Exponential backoff, for the restarts of a child and for any other retry.
 //!
-//! Must never read a clock nor a random source: the caller gives both. Used by the supervisor core, and by whoever tries again.
+//! Pure: the caller supplies the time and the random number.
 
 use crate::spec::Backoff;
 use std::time::Duration;
 
 impl Backoff {
-    /// Pauses between tries of anything that may fail: `first`, then each twice as long, `max` at most. Whoever tries counts the failures, and
-    /// starts over when it went well.
+    /// Creates a backoff that starts at `first` and doubles up to `max`. The caller counts the failures and resets the
+    /// count after a success.
     /// ```
     /// use phalanx_actors::Backoff;
     /// use std::time::Duration;
@@ -16,7 +15,7 @@ impl Backoff {
     /// const PAUSES: Backoff = Backoff::doubling(Duration::from_millis(50), Duration::from_secs(2));
     /// let pauses = [0, 1, 2, 3, 99].map(|failures_before| PAUSES.delay(failures_before, 0.0).as_millis());
     /// assert_eq!(pauses, [50, 100, 200, 400, 2_000]);
-    /// // Up to half of it left to chance, so that a thousand who failed together do not come back together.
+    /// // Up to 50% jitter, so that clients that failed together do not retry together.
     /// let spread = Backoff { jitter: 0.5, ..PAUSES };
     /// assert_eq!([0.0, 0.5, 1.0].map(|chance| spread.delay(1, chance).as_millis()), [100, 75, 50]);
     /// ```
@@ -25,37 +24,38 @@ impl Backoff {
         Backoff { initial: first, step, factor: 2.0, max, reset_after, jitter: 0.0 }
     }
 
-    /// How long to wait when there were `earlier` delays since it last went well; 0 gives [`initial`](Self::initial). `chance`, a random number
-    /// in 0.0..1.0, takes that part of the [`jitter`](Self::jitter) off: 0.0 gives the whole delay. Pure, and whatever the numbers are, never
-    /// longer than [`max`](Self::max).
+    /// Returns the delay after `earlier` previous delays; 0 gives [`initial`](Self::initial).
+    ///
+    /// `chance` is a random number in 0.0..1.0 that selects how much of the [`jitter`](Self::jitter) is subtracted; 0.0
+    /// gives the full delay. The function is pure, and the result never exceeds [`max`](Self::max).
     pub fn delay(&self, earlier: u32, chance: f64) -> Duration {
         let base = match earlier {
             0 => self.initial.as_secs_f64(),
             n => self.step.as_secs_f64() * self.factor.max(1.0).powi((n - 1).min(i32::MAX as u32) as i32),
         };
         let longest = self.max.as_secs_f64();
-        // An overflow to infinity is cut here too; NaN (zero times infinity) becomes the maximum.
+        // This also caps infinity. NaN (zero times infinity) becomes the maximum.
         let capped = if base < longest { base } else { longest };
-        // A share that is no number is none.
+        // Treat NaN as zero.
         let part = |share: f64| if share.is_nan() { 0.0 } else { share.clamp(0.0, 1.0) };
-        // More than a `Duration` holds is as good as never.
+        // A value too large for a `Duration` becomes the maximum.
         Duration::try_from_secs_f64(capped * (1.0 - part(self.jitter) * part(chance))).unwrap_or(self.max)
     }
 }
 
-/// How often a child was restarted without having run well in between.
+/// The number of restarts of a child since its backoff was last reset.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Attempts(u32);
 
 impl Attempts {
-    /// The child ended after it had been up for `ran`.
+    /// Records that the child exited after running for `ran`.
     pub(crate) fn ended(&mut self, spec: &Backoff, ran: Duration) {
         if ran >= spec.reset_after {
             self.0 = 0;
         }
     }
 
-    /// The delay of the next restart; for `chance` see [`Backoff::delay`].
+    /// Returns the delay of the next restart. For `chance`, see [`Backoff::delay`].
     pub(crate) fn next_delay(&mut self, spec: &Backoff, chance: f64) -> Duration {
         let attempt = self.0;
         self.0 = self.0.saturating_add(1);
@@ -122,7 +122,7 @@ mod tests {
         assert_eq!(got, [50, 100, 200, 400, 800, 1_600, 2_000, 2_000].map(MS));
         assert_eq!(pauses.delay(u32::MAX, 0.0), MS(2_000));
         assert_eq!(Backoff::doubling(Duration::MAX, Duration::MAX).delay(3, 0.0), Duration::MAX);
-        // A longest pause that is shorter than the first is the longest all the same.
+        // The maximum applies even if it is shorter than the first delay.
         assert_eq!(Backoff::doubling(MS(50), MS(20)).delay(0, 0.0), MS(20));
     }
 }

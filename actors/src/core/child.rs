@@ -1,6 +1,6 @@
-//! One child as the core sees it: what was said about it, and where it is in its life.
+//! The core's record of one child: its specification and its lifecycle state.
 //!
-//! Must never decide: the transitions are the supervisor's. As small as can be: there may be as many as there are pods.
+//! State transitions belong to the supervisor. The record is kept small because there may be one per pod.
 
 use super::backoff::Attempts;
 use super::event::{Asker, Inc};
@@ -9,45 +9,46 @@ use crate::spec::Policy;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What decisions need of a child's specification, which the driver keeps.
+/// The parts of a child's specification that the core needs. The driver owns the specification.
 pub(crate) trait Spec {
-    /// Its name among its siblings.
+    /// The child's id, unique among its siblings.
     fn id(&self) -> &Arc<str>;
     fn policy(&self) -> &Policy;
 }
 
-/// Where a child is in its life.
+/// The lifecycle state of a child.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum ChildState {
-    /// Known, not running, and no one will start it.
+    /// Registered but not running, with no start pending.
     Idle,
-    /// To be started by the operation that runs.
+    /// Will be started by the current operation.
     Queued,
     Starting(Why),
     Running {
-        /// Of the supervisor's time, in nanoseconds: half as large as a `Duration`.
+        /// The supervisor's time, in nanoseconds. A `u64` is half the size of a `Duration`.
         since_ns: u64,
     },
-    /// Asked to stop or killed, its exit is awaited.
+    /// Was asked to stop or was killed, and has not exited yet.
     Stopping {
         forget: bool,
     },
-    /// Ended while an operation ran; handled after it.
+    /// Exited during an operation. The exit is handled when the operation ends.
     Dead {
         exit: Box<Exit>,
     },
-    /// Its restart timer runs. A restart that `failed` is counted when the timer fires, any other was counted before.
+    /// Waiting for its restart timer. The retry of a `failed` restart is counted when the timer fires; other restarts
+    /// were counted earlier.
     Waiting {
         failed: Option<Box<Exit>>,
     },
 }
 
-/// Who started a child that is not up yet.
+/// Why a child is being started.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Why {
-    /// The operation.
+    /// As part of the current operation.
     Op,
-    /// Its own crash.
+    /// After its own crash.
     Restart,
     /// `start_child`.
     New(Asker),
@@ -64,7 +65,7 @@ pub(crate) struct Child<D> {
 }
 
 impl ChildState {
-    /// It is up from now on.
+    /// Returns the state of a child that finished starting at `now`.
     pub(crate) fn running(now: Duration) -> Self {
         ChildState::Running { since_ns: u64::try_from(now.as_nanos()).unwrap_or(u64::MAX) }
     }
@@ -75,7 +76,7 @@ impl<D> Child<D> {
         Child { data, state, inc: 0, attempts: Attempts::default() }
     }
 
-    /// It has ended, and is to be up again: it waits for its restart, or the restart is not up yet.
+    /// Returns whether the child is waiting for a restart or is being restarted.
     pub(crate) fn restarting(&self) -> bool {
         match self.state {
             ChildState::Queued | ChildState::Dead { .. } | ChildState::Waiting { .. } => true,
@@ -84,7 +85,7 @@ impl<D> Child<D> {
         }
     }
 
-    /// An incarnation of it exists.
+    /// Returns whether an incarnation of the child exists.
     pub(crate) fn alive(&self) -> bool {
         matches!(self.state, ChildState::Starting(_) | ChildState::Running { .. } | ChildState::Stopping { .. })
     }

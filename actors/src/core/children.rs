@@ -1,14 +1,15 @@
-//! The children of a supervisor in the order in which they were added.
+//! A supervisor's children, in insertion order.
 //!
-//! Their keys only grow, and mostly none is missing, so that a child lies where its key says; a search tree was a tenth of each
-//! start. Must never move those that stay for each one that goes: the place of one that was removed stays empty until half of all are.
+//! Keys only increase and rarely have gaps, so a key usually gives the child's index directly. (A search tree took a
+//! tenth of the time of each start.) A removal leaves an empty slot instead of shifting the other children. The vector
+//! is compacted when half of the slots are empty.
 
 use super::child::Child;
 use super::event::Key;
 
 #[derive(Debug)]
 pub(crate) struct Children<D> {
-    /// In the order of the keys.
+    /// Sorted by key.
     places: Vec<Place<D>>,
     empty: usize,
 }
@@ -24,7 +25,7 @@ impl<D> Children<D> {
         Children { places: Vec::new(), empty: 0 }
     }
 
-    /// `key` is greater than all before.
+    /// Appends a child. `key` must be greater than all earlier keys.
     pub(crate) fn push(&mut self, key: Key, child: Child<D>) {
         debug_assert!(self.places.last().is_none_or(|last| last.key < key));
         self.places.push(Place { key, child: Some(Box::new(child)) });
@@ -48,7 +49,7 @@ impl<D> Children<D> {
         if self.empty * 2 > self.places.len() {
             self.empty = 0;
             self.places.retain(|place| place.child.is_some());
-            // Room for as many more, so that it is not given back and taken again.
+            // Keep spare capacity, to avoid shrinking and growing repeatedly.
             self.places.shrink_to(self.places.len() * 2);
         }
         Some(child)
@@ -62,20 +63,20 @@ impl<D> Children<D> {
         self.since_mut(0)
     }
 
-    /// Those with `from <= key < below`.
+    /// Iterates over the children with `from <= key < below`.
     pub(crate) fn range(&self, from: Key, below: Key) -> impl DoubleEndedIterator<Item = (Key, &Child<D>)> {
         let (from, below) = (self.first_from(from), self.first_from(below));
         let places = self.places.get(from..below).unwrap_or_default();
         places.iter().filter_map(|place| Some((place.key, place.child.as_deref()?)))
     }
 
-    /// Those with `from <= key`.
+    /// Iterates over the children with `from <= key`.
     pub(crate) fn since_mut(&mut self, from: Key) -> impl Iterator<Item = (Key, &mut Child<D>)> {
         let from = self.first_from(from);
         self.places[from..].iter_mut().filter_map(|place| Some((place.key, place.child.as_deref_mut()?)))
     }
 
-    /// The place of a key.
+    /// Returns the index of a key.
     #[inline]
     fn at(&self, key: Key) -> Option<usize> {
         let at = self.guess(key)?;
@@ -85,13 +86,13 @@ impl<D> Children<D> {
         self.places.binary_search_by_key(&key, |place| place.key).ok()
     }
 
-    /// Where it lies if no key before it is missing.
+    /// Returns the index that the key has if there is no gap before it.
     #[inline]
     fn guess(&self, key: Key) -> Option<usize> {
         usize::try_from(key.checked_sub(self.places.first()?.key)?).ok()
     }
 
-    /// The first place with this key or a greater one.
+    /// Returns the first index whose key is at least `key`.
     fn first_from(&self, key: Key) -> usize {
         match self.guess(key) {
             None => 0,
@@ -109,7 +110,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     proptest! {
-        /// Whatever is added and removed, it is what a search tree holds.
+        /// After any sequence of insertions and removals, the contents equal those of a search tree.
         #[test]
         fn it_holds_what_a_search_tree_holds(steps in proptest::collection::vec((any::<bool>(), any::<u64>()), 0..200)) {
             let (mut children, mut tree, mut next) = (Children::new(), BTreeMap::new(), 3);

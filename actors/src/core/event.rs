@@ -1,38 +1,38 @@
-//! What goes into the core and what comes out of it: the words that it and its driver share.
+//! The inputs (events) and outputs (actions) of the supervisor core.
 //!
-//! Must never hold anything that runs. Used by the supervisor core, its driver, and tests.
+//! Plain data, shared by the core, its driver and the tests.
 
 use crate::error::ChildError;
 use crate::exit::Exit;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A child of one supervisor. Grows with each child added, so its order is the order of start.
+/// Identifies a child within its supervisor. Keys increase as children are added, so key order is start order.
 pub(crate) type Key = u64;
-/// One start of a child. Events of an earlier incarnation are recognised by it and ignored.
+/// Identifies one incarnation of a child, so that events from an earlier incarnation can be ignored.
 pub(crate) type Inc = u64;
-/// Whoever waits for the answer to a command; chosen by the driver.
+/// Identifies the caller that waits for the result of a command. Chosen by the driver.
 pub(crate) type Asker = u64;
 
-/// What happened.
+/// An input to the core.
 #[derive(Debug)]
 pub(crate) enum Event<D> {
-    /// The supervisor itself starts: its first children are to be started in order.
+    /// The supervisor is starting and must start its initial children in order.
     Boot,
-    /// A child is up: its `started` returned.
+    /// A child's `started` returned successfully.
     Started {
         key: Key,
         inc: Inc,
     },
-    /// A child ended, for whatever reason, whether it was up or not.
+    /// A child exited for any reason, during or after its start.
     Exited {
         key: Key,
         inc: Inc,
         exit: Exit,
     },
-    /// A timer asked for with [`Action::Timer`] has run out.
+    /// A timer set with [`Action::Timer`] fired.
     Timer(Timer),
-    /// The supervisor is asked to end with this reason.
+    /// The supervisor is asked to stop with this reason.
     Stop(Exit),
     /// The supervisor is killed.
     Kill,
@@ -55,7 +55,7 @@ pub(crate) enum Event<D> {
 }
 
 impl<D> Event<D> {
-    /// Whether it matters when it happens. Not so for what someone asks for.
+    /// Returns whether handling the event needs the current time. Commands do not.
     pub(crate) fn timed(&self) -> bool {
         match self {
             Event::Boot | Event::Started { .. } | Event::Exited { .. } | Event::Timer(_) => true,
@@ -66,35 +66,35 @@ impl<D> Event<D> {
     }
 }
 
-/// What the driver has to do, in this order.
+/// An output of the core. The driver performs actions in order.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Action<D> {
-    /// Start an incarnation; answer with `Started`, and with exactly one `Exited` in the end.
+    /// Start an incarnation. The driver reports `Started` if the start succeeds, and eventually exactly one `Exited`.
     Start { key: Key, inc: Inc, restart: bool },
     /// Ask the child to stop.
     Stop { key: Key },
-    /// End the child at once.
+    /// Kill the child.
     Kill { key: Key },
-    /// The child does not run and will be started after the delay. News for the tree.
+    /// Publish that the child will be restarted after the delay.
     Restarting { key: Key, delay: Duration },
-    /// The child does not run and stays in the list. News for the tree.
+    /// Publish that the child is stopped but remains registered.
     Idle { key: Key },
-    /// The child left the list.
+    /// The child was removed from the list.
     Forget { key: Key, data: D },
-    /// Send `Event::Timer` after this time; zero means behind all events that wait now.
+    /// Deliver `Event::Timer` after this time. Zero means after all events that are already queued.
     Timer { timer: Timer, after: Duration },
-    /// Answer a command: the child that it concerned.
+    /// Reply to a command with the key of the affected child.
     Reply { asker: Asker, result: Result<Key, ChildError> },
-    /// All first children are up.
+    /// All initial children have started.
     Ready,
-    /// All children have ended; so does the supervisor. Nothing follows.
+    /// All children have exited, and the supervisor exits too. This is the last action.
     Exit(Exit),
 }
 
-/// Timers are never cancelled: one that comes too late is recognised and ignored.
+/// Timers are never canceled. The core recognizes and ignores stale ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Timer {
-    /// The child had its time to stop.
+    /// The child's shutdown timeout expired.
     StopTimeout { key: Key, inc: Inc },
     /// The child's restart is due.
     Restart { key: Key, inc: Inc },

@@ -1,11 +1,11 @@
-//! Restart intensity: how many restarts within a period are too many (OTP `intensity`, `period`).
+//! Restart intensity: the limit on restarts within a period (OTP `intensity` and `period`).
 //!
-//! Must never read a clock. Used by the supervisor core.
+//! Pure: the supervisor core passes in the time.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// The restarts of a supervisor within its window. Holds at most `limit + 1` times.
+/// The times of a supervisor's restarts within the window. Holds at most `limit + 1` entries.
 #[derive(Debug)]
 pub(crate) struct Intensity {
     limit: Option<(u32, Duration)>,
@@ -17,7 +17,8 @@ impl Intensity {
         Intensity { limit, restarts: VecDeque::new() }
     }
 
-    /// Counts a restart. False when it is one too many; a restart exactly one period old still counts, as in OTP.
+    /// Counts a restart and returns false if it exceeds the limit. As in OTP, a restart exactly one period old still
+    /// counts.
     pub(crate) fn allow(&mut self, now: Duration) -> bool {
         let Some((limit, period)) = self.limit else { return true };
         while self.restarts.front().is_some_and(|at| now.saturating_sub(*at) > period) {

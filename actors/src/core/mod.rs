@@ -1,11 +1,11 @@
-//! The decisions of supervision as functions of state, event and time: no runtime, no clock, no thread.
+//! The supervision logic as pure functions of state, event and time. It uses no runtime, clock or thread.
 //!
 //! ```text
 //!   child exits, start acks, timers, commands      ┌────────────┐     start / stop / kill a child
 //!   ──────────── Event, now ─────────────────────▶ │ Supervisor │ ──── Vec<Action> ──────────────▶  driver (supervisor.rs)
 //!                                                  └────────────┘     timers, replies, own exit
 //! ```
-//! Must never name tokio or actix. Called by the driver, and by tests without any runtime.
+//! This module must not depend on tokio or actix. The driver calls it, and tests call it without a runtime.
 
 pub(crate) mod backoff;
 pub(crate) mod child;

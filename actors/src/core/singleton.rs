@@ -1,4 +1,4 @@
-//! When a singleton may run: the lease, the child that lives by it, and the time left. Pure: events and a time in, actions out.
+//! The state machine that decides when a singleton may run. Pure: it takes events and the time, and returns actions.
 //!
 //! ```text
 //!            granted              renewed in time: on
@@ -8,45 +8,45 @@
 //!     │                Stopping ── until - margin, or stop is over ──▶ Killed
 //!     └──── child ended ──┴───────────────── child ended ───────────────┘
 //! ```
-//! The rule: a lease is ours from the moment at which we *sent* the request that was granted, for its time to live. Whoever grants it counts
-//! from a later moment, so it is free for another only after it has ended for us, however late the answer came (Gray and Cheriton 1989).
-//! Clocks must run equally fast; they need not show the same time.
+//! The holder counts a lease's TTL from the moment it *sent* the request that was granted. The grantor counts from a
+//! later moment. The lease therefore expires for the holder before it becomes available to another candidate, however
+//! late the reply arrived (Gray and Cheriton 1989). Clocks must run at the same rate, but need not be synchronized.
 //!
-//! Must never start a child that could not be stopped in time. Driven by [`crate::Singleton`].
+//! A child is never started unless it can be stopped in time. Driven by [`crate::Singleton`].
 
 use std::time::Duration;
 
-/// A request is repeated this many times within the time of a lease.
+/// How many times a lease is renewed within one TTL.
 const RENEWALS_PER_LEASE: u32 = 3;
 
-/// What the singleton's owner has decided.
+/// The singleton's timing settings.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
-    /// How long the child may take to stop in order.
+    /// How long the child may take to stop gracefully.
     pub(crate) stop: Duration,
-    /// How long before the end of the lease the child is killed: what a kill and a late timer may take.
+    /// How long before the lease expires the child is killed. Covers the time of a kill and of a late timer.
     pub(crate) margin: Duration,
-    /// Between two tries to get the lease, or to start the child.
+    /// The interval between attempts to acquire the lease or to start the child.
     pub(crate) retry: Duration,
-    /// After this time without an answer a request counts as lost.
+    /// The timeout after which a request counts as lost.
     pub(crate) answer: Duration,
 }
 
 pub(crate) enum Event {
     Boot,
-    /// Something may be due.
+    /// A deadline may have passed.
     Timer,
     Answer {
         request: u64,
         answer: Answer,
     },
-    /// The grant with this token is gone before its time.
+    /// The grant with this token was revoked before it expired.
     Lost {
         token: u64,
     },
-    /// The child has ended, for whatever reason.
+    /// The child exited, for any reason.
     ChildExited,
-    /// Let others have the lease for this long.
+    /// Release the lease and do not request it for this long.
     StandDown(Duration),
 }
 
@@ -56,7 +56,7 @@ pub(crate) enum Answer {
         token: u64,
         ttl: Duration,
     },
-    /// Another has it, until about then.
+    /// Another candidate holds the lease, until about the given time.
     Refused {
         retry: Option<Duration>,
     },
@@ -76,10 +76,10 @@ pub(crate) enum Action {
 #[derive(Clone, Copy, Debug)]
 struct Held {
     token: u64,
-    /// The lease is ours until then.
+    /// When the lease expires.
     until: Duration,
     renew_at: Duration,
-    /// It will not be renewed.
+    /// The lease will not be renewed.
     lost: bool,
 }
 
@@ -97,7 +97,7 @@ struct Pending {
     sent: Duration,
 }
 
-/// The decisions of one candidate.
+/// The state machine of one candidate.
 #[derive(Debug)]
 pub(crate) struct Singleton {
     limits: Limits,
@@ -105,9 +105,9 @@ pub(crate) struct Singleton {
     child: Child,
     pending: Option<Pending>,
     next_request: u64,
-    /// Not before then a lease is asked for.
+    /// The earliest time for the next lease request.
     next_try: Duration,
-    /// Not before then a child is started.
+    /// The earliest time for the next start of the child.
     next_start: Duration,
     down_until: Duration,
     actions: Vec<Action>,
@@ -128,7 +128,7 @@ impl Singleton {
         }
     }
 
-    /// What is to be done now that this happened. `now` never goes back.
+    /// Handles an event and returns the actions to perform. `now` must never decrease.
     pub(crate) fn on_event(&mut self, event: Event, now: Duration) -> Vec<Action> {
         match event {
             Event::Boot | Event::Timer => {}
@@ -136,7 +136,7 @@ impl Singleton {
             Event::Lost { token } => self.lost(token),
             Event::ChildExited => {
                 if matches!(self.child, Child::Running) {
-                    // By itself: not at once again, or it would be a busy loop.
+                    // The child exited on its own. Delay the next start to avoid a busy loop.
                     self.next_start = now.saturating_add(self.limits.retry);
                 }
                 self.child = Child::None;
@@ -147,7 +147,7 @@ impl Singleton {
         std::mem::take(&mut self.actions)
     }
 
-    /// When something is due next, if nothing else happens.
+    /// Returns the next deadline, assuming that no other event arrives.
     pub(crate) fn wake_at(&self, now: Duration) -> Option<Duration> {
         let held = self.held.as_ref();
         let moments = [
@@ -163,7 +163,7 @@ impl Singleton {
         moments.into_iter().flatten().filter(|at| *at > now).min()
     }
 
-    /// The last moment at which a child that runs has to be killed, whatever else happens.
+    /// Returns the time by which a running child must be killed.
     pub(crate) fn kill_at(&self) -> Option<Duration> {
         let lease = self.held.as_ref()?.until.saturating_sub(self.limits.margin);
         match self.child {
@@ -174,7 +174,7 @@ impl Singleton {
         }
     }
 
-    /// The token of the lease that is held.
+    /// Returns the token of the held lease.
     pub(crate) fn token(&self) -> Option<u64> {
         self.held.as_ref().map(|held| held.token)
     }
@@ -183,12 +183,12 @@ impl Singleton {
         matches!(self.child, Child::Running)
     }
 
-    /// Nothing runs and no lease is held.
+    /// Returns whether no child runs and no lease is held.
     pub(crate) fn idle(&self) -> bool {
         matches!(self.child, Child::None) && self.held.is_none()
     }
 
-    /// Its owner ends and the child has ended: the lease need not run out.
+    /// Called when the owner stops and the child has exited. Releases the lease instead of letting it expire.
     pub(crate) fn ended(&mut self) -> Option<Action> {
         self.held.take().filter(|held| !held.lost).map(|held| Action::Release { token: held.token })
     }
@@ -199,7 +199,7 @@ impl Singleton {
     }
 
     fn answered(&mut self, request: u64, answer: Answer, now: Duration) {
-        // An answer that nobody waits for any more is about a lease that may have been given back since.
+        // Ignore a stale reply: the lease that it refers to may have been released since.
         let Some(pending) = self.pending.take_if(|pending| pending.request == request) else { return };
         match (answer, &mut self.held) {
             (Answer::Granted { token, ttl }, held) => {
@@ -210,7 +210,7 @@ impl Singleton {
                         held.until = held.until.max(until);
                         held.renew_at = renew_at;
                     }
-                    // Another grant than the one that the child was started with: it ends with that.
+                    // The child was started under a different grant and must stop when that one ends.
                     Some(held) => held.lost = true,
                     None => *held = Some(Held { token, until, renew_at, lost: false }),
                 }
@@ -225,7 +225,7 @@ impl Singleton {
     fn lost(&mut self, token: u64) {
         let Some(held) = self.held.as_mut().filter(|held| held.token == token) else { return };
         held.lost = true;
-        // Another may run already: there is no time to ask.
+        // Another instance may already be running, so there is no time for a graceful stop.
         self.kill();
     }
 
@@ -239,7 +239,7 @@ impl Singleton {
     fn decide(&mut self, now: Duration) {
         self.child(now);
         self.lease(now);
-        // With what the lease has become.
+        // Restart under the current state of the lease.
         self.start(now);
         self.request(now);
     }

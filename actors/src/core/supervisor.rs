@@ -1,10 +1,11 @@
-//! The supervisor's decisions (OTP `supervisor`): who is started, stopped, killed, restarted, when, in which order, and when to give up.
+//! The supervisor's logic (OTP `supervisor`): which children to start, stop, kill and restart, in which order, and when
+//! to give up.
 //!
-//! A pure state machine. Must never wait, read a clock, or know what a child is: `D` is whatever the driver keeps for a child.
-//! No event costs more than O(log children), except those that concern all children (group restart, own end, the end of a significant
-//! child when all have to end).
+//! This is a pure state machine. It never waits or reads a clock, and it treats the driver's per-child data `D` as
+//! opaque. An event costs O(log children), unless it affects all children: a group restart, the supervisor's own exit,
+//! or the exit of a significant child under `AllSignificant`.
 //!
-//! Each child has its own state; what concerns several in order is an operation ([`Op`]):
+//! Each child has its own state. Ordered work on several children is an operation ([`Op`]):
 //! ```text
 //!   Boot ──▶ Idle ◀───────────────────────────────────────────────────────┐
 //!              │ one_for_all, rest_for_one                                │ all up, or one failed: tried again
@@ -12,7 +13,8 @@
 //!              │
 //!              └──▶ Closing (reverse, dynamic: all at once) ──▶ Done
 //! ```
-//! While an operation runs, exits of other children and retries are kept and handled after it, as OTP's are in the mailbox.
+//! Exits of other children and retries that arrive during an operation are deferred until it ends, just as they would
+//! wait in an OTP supervisor's mailbox.
 
 mod commands;
 
@@ -43,7 +45,7 @@ enum Phase {
     Starting { cursor: Key },
 }
 
-/// See the module's description.
+/// The state machine. See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Supervisor<D> {
     strategy: Strategy,
@@ -54,19 +56,19 @@ pub(crate) struct Supervisor<D> {
     op: Op,
     /// How many children are starting, running or stopping.
     alive: usize,
-    /// Those who asked for the termination of a child that is stopping.
+    /// The callers that wait for the termination of each stopping child.
     waiters: BTreeMap<Key, Vec<Asker>>,
-    /// Children that died, or whose retry came due, while an operation ran; in that order.
+    /// Children that exited, or whose retry came due, during an operation, in order of arrival.
     kept: VecDeque<(Key, Inc)>,
     next_key: Key,
     next_inc: Inc,
-    /// Counts group waits, to recognise late timers.
+    /// Counts group backoffs, to recognize stale timers.
     turn: u64,
     seed: u64,
 }
 
 impl<D: Spec> Supervisor<D> {
-    /// `seed` decides the jitter of backoffs and nothing else.
+    /// `seed` is used only for backoff jitter.
     pub(crate) fn new(
         strategy: Strategy,
         auto_shutdown: AutoShutdown,
@@ -90,7 +92,7 @@ impl<D: Spec> Supervisor<D> {
         }
     }
 
-    /// Adds a first child, before `Event::Boot`.
+    /// Adds an initial child. Call it before `Event::Boot`.
     pub(crate) fn add(&mut self, data: D) -> Result<(), ChildError> {
         self.check(&data)?;
         if self.ids.contains_key(data.id()) {
@@ -100,7 +102,7 @@ impl<D: Spec> Supervisor<D> {
         Ok(())
     }
 
-    /// Whether commands must wait because an operation runs. Stop and kill never wait.
+    /// Returns whether an operation is running, so that commands must wait. Stop and kill never wait.
     pub(crate) fn busy(&self) -> bool {
         match &self.op {
             Op::None | Op::Closing { .. } | Op::Done => false,
@@ -126,11 +128,11 @@ impl<D: Spec> Supervisor<D> {
         self.children.get_mut(key).map(|c| &mut c.data)
     }
 
-    /// Whether the child runs, or will be started again without being asked for.
+    /// Returns whether the child is running or will be restarted automatically.
     pub(crate) fn returns(&self, key: Key) -> bool {
         let Some(child) = self.children.get(key) else { return false };
         match self.op {
-            // Its members show as idle until all of them have ended.
+            // Members of the group appear idle until all of them have exited.
             Op::Group { from, phase: Phase::Stopping { .. }, .. } if key >= from => {
                 child.data.policy().restart != Restart::Temporary
             }
@@ -139,7 +141,7 @@ impl<D: Spec> Supervisor<D> {
         }
     }
 
-    /// Whether the restart of its group failed before its turn came, and will be tried again.
+    /// Returns whether a restart of the child's group failed before it reached this child, and will be retried.
     fn retried_with(&self, key: Key) -> bool {
         let below = match self.strategy {
             Strategy::OneForOne | Strategy::Dynamic => return false,
@@ -156,8 +158,8 @@ impl<D: Spec> Supervisor<D> {
         out
     }
 
-    /// `now` is the time since some fixed moment and never goes back; it means nothing for events that are not [timed](Event::timed). What is to
-    /// be done comes to what is in `out`.
+    /// Handles an event and appends the resulting actions to `out`. `now` is a monotonic time; it is ignored for events
+    /// that are not [timed](Event::timed).
     pub(crate) fn handle(&mut self, event: Event<D>, now: Duration, out: &mut Vec<Action<D>>) {
         match event {
             Event::Boot => self.proceed(now, out),
@@ -230,11 +232,11 @@ impl<D: Spec> Supervisor<D> {
                     }
                 }
             }
-            state => child.state = state, // not alive; cannot be, see above
+            state => child.state = state, // unreachable: the child is alive, as checked above
         }
     }
 
-    /// A child that was up has ended by itself, and no operation is in the way.
+    /// Handles the exit of a running child that the supervisor did not stop, when no operation blocks it.
     fn ended(&mut self, key: Key, exit: Exit, now: Duration, out: &mut Vec<Action<D>>) {
         let Some(child) = self.children.get_mut(key) else { return };
         child.state = ChildState::Idle;
@@ -253,7 +255,7 @@ impl<D: Spec> Supervisor<D> {
         }
     }
 
-    /// Whether the end of a significant child, which is told, is the supervisor's (OTP `do_auto_shutdown`).
+    /// Returns whether the exit of a significant child shuts the supervisor down (OTP `do_auto_shutdown`).
     fn shuts_down(&self) -> bool {
         match self.auto_shutdown {
             AutoShutdown::Never => false,
@@ -264,7 +266,7 @@ impl<D: Spec> Supervisor<D> {
         }
     }
 
-    /// A child ended before it was up.
+    /// Handles a child that exited before its start completed.
     fn start_failed(&mut self, key: Key, why: Why, exit: Exit, now: Duration, out: &mut Vec<Action<D>>) {
         match why {
             Why::New(asker) | Why::Again(asker) => {
@@ -285,7 +287,7 @@ impl<D: Spec> Supervisor<D> {
         }
     }
 
-    /// A child that was up has crashed: a restart is counted and set going, now or after its backoff.
+    /// Counts the restart of a crashed child and begins it, immediately or after the backoff.
     fn restart(&mut self, key: Key, exit: Exit, now: Duration, out: &mut Vec<Action<D>>) {
         let delay = self.delay(key);
         if self.counted(key, exit, now, out) {
@@ -293,8 +295,9 @@ impl<D: Spec> Supervisor<D> {
         }
     }
 
-    /// A restart has failed. The next try goes through the inbox, so that other events come between tries, and is counted when it is made
-    /// (OTP `try_again_restart`). After a backoff, which OTP has not, it is counted before: nobody waits only to give up.
+    /// Handles a failed restart. The retry goes through the inbox, so that other events are handled between attempts,
+    /// and is counted when it is made (OTP `try_again_restart`). With a backoff, which OTP does not have, the retry is
+    /// counted up front, so that the supervisor does not wait only to give up.
     fn restart_failed(&mut self, key: Key, exit: Exit, now: Duration, out: &mut Vec<Action<D>>) {
         let delay = self.delay(key);
         if !delay.is_zero() {
@@ -309,7 +312,7 @@ impl<D: Spec> Supervisor<D> {
         out.push(Action::Restarting { key, delay });
         out.push(Action::Timer { timer: Timer::Restart { key, inc }, after: delay });
         if matches!(self.op, Op::Group { .. }) {
-            // Those before it are up; those behind it have to wait until it was tried again.
+            // The children before it are running. Those after it wait for the retry.
             self.op = Op::None;
             for (key, child) in self.children.since_mut(key) {
                 if child.state == ChildState::Queued {
@@ -321,7 +324,7 @@ impl<D: Spec> Supervisor<D> {
         }
     }
 
-    /// Counts a restart. False when it is one too many: then the supervisor gives up.
+    /// Counts a restart. Returns false, and gives up, if it exceeds the restart intensity.
     fn counted(&mut self, key: Key, exit: Exit, now: Duration, out: &mut Vec<Action<D>>) -> bool {
         if self.intensity.allow(now) {
             return true;
@@ -357,12 +360,12 @@ impl<D: Spec> Supervisor<D> {
             Strategy::OneForAll => 0,
             Strategy::RestForOne => key,
         };
-        // A group that waits already and is larger keeps its size.
+        // If a larger group is already waiting, keep that group.
         let from = match self.op {
             Op::Group { from: earlier, phase: Phase::Waiting, .. } => from.min(earlier),
             _ => from,
         };
-        // The one that crashed is queued at once, so that it shows as restarting while the others stop.
+        // Queue the crashed child immediately, so that it appears as restarting while the others stop.
         child.state = ChildState::Queued;
         out.push(Action::Restarting { key, delay });
         self.op = Op::Group { from, phase: Phase::Stopping { cursor: self.next_key }, delay };
@@ -398,7 +401,7 @@ impl<D: Spec> Supervisor<D> {
 
     // ---- operations --------------------------------------------------------------------------------------------------------
 
-    /// Takes the operation as far as it goes without waiting, then handles what was kept meanwhile.
+    /// Advances the operation until it has to wait, then handles the deferred events.
     fn proceed(&mut self, now: Duration, out: &mut Vec<Action<D>>) {
         loop {
             match self.op {
@@ -468,7 +471,7 @@ impl<D: Spec> Supervisor<D> {
         }
     }
 
-    /// Handles the first thing that was kept. False when nothing is left.
+    /// Handles the first deferred event. Returns false if there is none.
     fn handle_kept(&mut self, now: Duration, out: &mut Vec<Action<D>>) -> bool {
         let Some((key, inc)) = self.kept.pop_front() else { return false };
         let Some(child) = self.children.get_mut(key).filter(|c| c.inc == inc) else { return true };
@@ -480,13 +483,14 @@ impl<D: Spec> Supervisor<D> {
                     self.set_going(key, Duration::ZERO, now, out);
                 }
             }
-            // Terminated, or started again by an operation, meanwhile.
+            // The child was terminated, or restarted by an operation, in the meantime.
             state => child.state = state,
         }
         true
     }
 
-    /// Starts the first queued child from `cursor` on, or finds the one that is being started. `None`: all are up.
+    /// Starts the first queued child at or after `cursor`, or returns the one that is starting. Returns `None` when all
+    /// are running.
     fn start_next(&mut self, cursor: Key, out: &mut Vec<Action<D>>) -> Option<Key> {
         let (key, queued) = self.children.range(cursor, self.next_key).find_map(|(key, child)| match child.state {
             ChildState::Queued => Some((key, true)),
@@ -499,7 +503,8 @@ impl<D: Spec> Supervisor<D> {
         Some(key)
     }
 
-    /// Asks the last living child in `from..below` to stop, or finds the one that is stopping. `None`: none lives.
+    /// Asks the last live child in `from..below` to stop, or returns the one that is stopping. Returns `None` when none
+    /// is alive.
     fn stop_last(&mut self, from: Key, below: Key, out: &mut Vec<Action<D>>) -> Option<Key> {
         let (key, stopping) = self
             .children
@@ -513,7 +518,7 @@ impl<D: Spec> Supervisor<D> {
         Some(key)
     }
 
-    /// All of the group have ended: queue them for the start. Temporary ones are not started again (OTP).
+    /// Queues a group for starting after all its members have exited. As in OTP, temporary children are not restarted.
     fn queue_group(&mut self, from: Key, delay: Duration, out: &mut Vec<Action<D>>) {
         let keys: Vec<Key> = self.children.range(from, self.next_key).map(|(key, _)| key).collect();
         for key in keys {
@@ -547,7 +552,7 @@ impl<D: Spec> Supervisor<D> {
         self.proceed(now, out);
     }
 
-    /// From now on nothing is started.
+    /// Begins the supervisor's shutdown. No child is started after this.
     fn begin_end(&mut self, reason: Exit, out: &mut Vec<Action<D>>) {
         self.op = Op::Closing { reason, cursor: self.next_key };
         self.kept.clear();
@@ -595,7 +600,7 @@ impl<D: Spec> Supervisor<D> {
         let Some(child) = self.children.get_mut(key) else { return };
         let mut forget = matches!(child.state, ChildState::Stopping { forget: true });
         if let ChildState::Starting(Why::New(asker) | Why::Again(asker)) = child.state {
-            // A child whose start was refused is not kept; one that was there before is.
+            // Remove a new child whose start was interrupted. Keep a child that was already registered.
             forget = matches!(child.state, ChildState::Starting(Why::New(_)));
             out.push(Action::Reply { asker, result: Err(ChildError::Stopped) });
         }
@@ -618,7 +623,7 @@ impl<D: Spec> Supervisor<D> {
         }
     }
 
-    /// A child does not run, and nobody will start it by itself.
+    /// Marks a child as stopped with no restart pending, or removes it if `forget` is set.
     fn leave(&mut self, key: Key, forget: bool, out: &mut Vec<Action<D>>) {
         if forget {
             self.forget(key, out);
@@ -631,7 +636,7 @@ impl<D: Spec> Supervisor<D> {
         matches!(self.op, Op::Closing { .. } | Op::Done)
     }
 
-    /// The next pseudo-random number in 0.0..1.0 (splitmix64, Steele et al. 2014).
+    /// Returns the next pseudo-random number in 0.0..1.0 (splitmix64, Steele et al. 2014).
     fn chance(&mut self) -> f64 {
         self.seed = self.seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.seed;

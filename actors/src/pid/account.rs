@@ -1,10 +1,10 @@
-//! The account of a mailbox: who gets room, how many messages wait, and what became of the others. actix's own bound grows with each sender, so this one
-//! decides.
+//! Mailbox accounting: capacity, queue length, and the counts of handled and dropped messages. This enforces the
+//! mailbox bound, because actix's own bound grows with the number of senders.
 //!
-//! Two numbers, each written by one side only: how many messages were given room ([`Places`], by the senders), and how many were taken out
-//! ([`Taken`], by the actor's own thread). Taking one out is therefore a plain store and not an exchange that waits for the memory, and
-//! the two sides do not write to one cache line. The senders keep beside their number how many more may come before they have
-//! to look at the other one.
+//! There are two counters, each written by one side only. Senders count admitted messages ([`Places`]), and the actor's
+//! thread counts dequeued messages ([`Taken`]). Dequeuing is therefore a plain store rather than an atomic
+//! read-modify-write, and the two sides never write to the same cache line. Senders also cache the remaining capacity,
+//! and read the actor's counter only when that runs out.
 
 use super::{Cell, DEAD, ENDING, Pid, ROOM};
 use crate::error::SendError;
@@ -14,14 +14,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicU32, AtomicU64};
 
-/// More than any mailbox holds.
+/// Larger than the capacity of any mailbox.
 const CLOSED: u32 = 1 << 31;
 
-/// The senders' side: the number of messages that were given room, which wraps around, and above it for how many more there is room at
-/// least, or [`CLOSED`].
+/// The senders' side. The low half is the wrapping count of admitted messages. The high half is a lower bound on the
+/// free capacity, or [`CLOSED`].
 pub(super) struct Places(AtomicU64);
 
-/// [`Places`] taken apart.
+/// The two halves of [`Places`].
 #[derive(Clone, Copy)]
 struct Split {
     given: u32,
@@ -48,20 +48,21 @@ impl Places {
     }
 }
 
-/// The actor's side. Written by its own thread alone.
+/// The actor's side. Written only by the actor's thread.
 #[derive(Default)]
 pub(super) struct Taken {
-    /// Messages that have left the mailbox; wraps around.
+    /// The wrapping count of dequeued messages.
     taken: AtomicU32,
     handled: AtomicU64,
 }
 
-/// How many wait for room.
+/// The number of senders waiting for capacity.
 #[derive(Default)]
 pub(super) struct Waiters(AtomicU32);
 
 impl Cell {
-    /// How many wait. The two sides are not looked at in one moment: none do when more were taken since than were given room then.
+    /// Returns the queue length. The two counters are not read atomically, so the result is 0 if the dequeued count is
+    /// ahead.
     fn queued(&self, places: Split) -> u32 {
         match places.given.wrapping_sub(self.taken.taken.load(Acquire)) {
             queued if queued < CLOSED => queued,
@@ -75,16 +76,16 @@ impl Pid {
         self.0.mailbox
     }
 
-    /// Takes room for one message.
+    /// Reserves capacity for one message.
     #[inline]
     pub(crate) fn reserve(&self) -> Result<(), SendError> {
         let places = &self.0.places.0;
         let mut word = places.load(Relaxed);
         loop {
             let Split { given, room } = Split::of(word);
-            // One look for both: neither none, nor closed.
+            // One comparison detects both "no capacity" and "closed".
             if room.wrapping_sub(1) >= CLOSED - 1 {
-                return self.reserve_by_looking();
+                return self.reserve_slow();
             }
             let next = Split { given: given.wrapping_add(1), room: room - 1 };
             match places.compare_exchange_weak(word, next.word(), SeqCst, Relaxed) {
@@ -94,10 +95,10 @@ impl Pid {
         }
     }
 
-    /// As [`Pid::reserve`], when the room that was known of has been given away.
+    /// The slow path of [`Pid::reserve`], for when the cached capacity is used up.
     #[cold]
     #[inline(never)]
-    fn reserve_by_looking(&self) -> Result<(), SendError> {
+    fn reserve_slow(&self) -> Result<(), SendError> {
         let max = self.0.mailbox.messages;
         let places = &self.0.places.0;
         let mut word = places.load(SeqCst);
@@ -105,14 +106,14 @@ impl Pid {
             let split = Split::of(word);
             let room = match split.room {
                 CLOSED => return Err(SendError::Closed),
-                // What was taken meanwhile only adds to it.
+                // Concurrent dequeues can only increase the capacity.
                 0 => max.saturating_sub(self.0.queued(split)),
                 room => room,
             };
             if room == 0 {
                 return Err(SendError::Full);
             }
-            // Another sender that found room has changed the word: the number of messages in it never comes again.
+            // No ABA problem: any other successful sender changed the word, and the admitted count does not repeat.
             let next = Split { given: split.given.wrapping_add(1), room: room - 1 };
             match places.compare_exchange(word, next.word(), SeqCst, SeqCst) {
                 Ok(_) => return Ok(()),
@@ -121,22 +122,24 @@ impl Pid {
         }
     }
 
-    /// Waits for room, if the mailbox makes senders wait; then it fails only when the actor ends.
+    /// Reserves capacity, waiting for it if the overflow policy is `Wait`. In that case it fails only if the actor
+    /// exits.
     ///
-    /// The actor takes messages out by plain stores, so it may miss at that moment that someone has begun to wait, and who waits may miss that there is room.
-    /// So who begins to wait says so ([`ROOM`]), and the actor then looks for both sides: it knows what it has taken, and by the
-    /// flag it has learned of everyone who raised it before. Whoever raises it later has the actor look once more.
+    /// The actor dequeues with plain stores, so it can miss a new waiter while that waiter misses the freed capacity.
+    /// To close this race, a waiter raises [`ROOM`], and the actor then rechecks for both sides: it knows its own
+    /// count, and the flag makes all earlier waiters visible to it. A waiter that raises the flag later triggers
+    /// another check.
     pub(crate) async fn reserve_when_free(&self) -> Result<(), SendError> {
         match self.reserve() {
             Err(SendError::Full) if self.0.mailbox.overflow == Overflow::Wait => {}
             done => return done,
         }
-        // Made before it is counted: who sees that someone waits finds where.
+        // Allocate before counting the waiter, so that a thread that sees the count also finds the `Notify`.
         let room = self.0.room.get_or_init(Box::default);
         let _waiting = Waiting::new(&self.0.waiters.0);
         loop {
             let mut room = std::pin::pin!(room.notified());
-            // Enabled before the next look, so that room made in between is not missed.
+            // Enable before the next check, so that capacity freed in between is not missed.
             room.as_mut().enable();
             match self.reserve() {
                 Err(SendError::Full) => {
@@ -148,7 +151,7 @@ impl Pid {
         }
     }
 
-    /// A message has left the mailbox. Called by the actor's thread alone.
+    /// Records that a message left the mailbox. Called only by the actor's thread.
     #[inline]
     pub(crate) fn release(&self) {
         let taken = &self.0.taken.taken;
@@ -158,7 +161,7 @@ impl Pid {
         }
     }
 
-    /// Someone has begun to wait for room, and there may be some. Called by the actor's thread alone.
+    /// Wakes waiting senders if there is capacity. Called only by the actor's thread.
     #[cold]
     pub(crate) fn offer_all_room(&self) {
         let waiting = self.0.waiters.0.load(Relaxed);
@@ -177,13 +180,13 @@ impl Pid {
         }
     }
 
-    /// From now on messages are refused; those that wait will not be handled by this incarnation.
+    /// Closes the mailbox. This incarnation will not handle the queued messages.
     pub(crate) fn set_ending(&self) {
         self.0.flags.fetch_or(ENDING, AcqRel);
         let close = |word| Some(Split { room: CLOSED, ..Split::of(word) }.word());
         let Ok(word) = self.0.places.0.fetch_update(SeqCst, SeqCst, close) else { return };
         let split = Split::of(word);
-        // What lies in a ring is counted when it is dropped, if it is.
+        // Messages in a ring are counted only if and when they are dropped.
         if split.room != CLOSED && !self.0.mailbox.has_ring() {
             self.count_dropped(self.0.queued(split).into());
         }
@@ -198,24 +201,24 @@ impl Pid {
         self.0.flags.load(Acquire) & (ENDING | DEAD) != 0
     }
 
-    /// A ring took a message for which no room was reserved.
+    /// Counts a message that a ring accepted without a reservation.
     pub(crate) fn count_queued(&self) {
         let count = |word| {
             let split = Split::of(word);
             Some(Split { given: split.given.wrapping_add(1), ..split }.word())
         };
-        // Never refused: it always gives a new word.
+        // Cannot fail: the closure always returns a new value.
         let _ = self.0.places.0.fetch_update(SeqCst, SeqCst, count);
     }
 
-    /// Messages of the incarnation before.
+    /// Counts the messages inherited from the previous incarnation.
     pub(crate) fn start_with(&self, messages: usize) {
         let given = u32::try_from(messages).unwrap_or(CLOSED - 1);
         let split = Split { given, room: self.0.mailbox.messages.saturating_sub(given) };
         self.0.places.0.store(split.word(), SeqCst);
     }
 
-    /// Called by the actor's thread alone.
+    /// Called only by the actor's thread.
     #[inline]
     pub(crate) fn count_handled(&self) {
         let handled = &self.0.taken.handled;
@@ -241,7 +244,7 @@ impl Pid {
         self.0.taken.handled.load(Relaxed)
     }
 
-    /// Messages that this incarnation accepted and did not handle.
+    /// Returns the number of messages that this incarnation accepted but did not handle.
     pub(crate) fn dropped(&self) -> u64 {
         self.0.dropped.load(Relaxed)
     }
@@ -256,7 +259,7 @@ impl Pid {
         self.0.control.lock().ties().backlog = Some(backlog);
     }
 
-    /// Takes from an incarnation that has ended what it leaves to the next one.
+    /// Takes the ring that an exited incarnation leaves to the next one.
     pub(crate) fn take_backlog(&self) -> Option<Arc<dyn Backlog>> {
         if !self.mailbox().has_ring() {
             return None;
@@ -264,7 +267,7 @@ impl Pid {
         self.0.control.lock().ties.as_mut()?.backlog.take()
     }
 
-    /// The incarnation has ended, its counts are final. A ring that is not kept is emptied.
+    /// Closes the ring at exit, which makes the counts final. A ring that is not kept is emptied.
     pub(crate) fn close_backlog(&self) {
         let mailbox = self.mailbox();
         if mailbox.keep {
@@ -345,7 +348,7 @@ mod tests {
             scope.spawn(|| {
                 while !done.load(SeqCst) {
                     if waiting.load(SeqCst) > 0 {
-                        // Before there is room: one more would be one too many.
+                        // Decrement before freeing capacity, or the count could exceed the limit.
                         waiting.fetch_sub(1, SeqCst);
                         pid.release();
                     }

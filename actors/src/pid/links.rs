@@ -1,6 +1,6 @@
-//! Links and monitors: who learns of whose end.
+//! Links and monitors.
 //!
-//! Must never lock two pids at the same time: others may link the same two the other way round.
+//! Never lock two pids at once: another thread may be linking the same two in the opposite order.
 
 use super::{MonitorRef, Pid, SIGNAL, Signal, Watcher};
 use crate::actor::Down;
@@ -8,8 +8,8 @@ use crate::exit::Exit;
 use std::collections::VecDeque;
 
 impl Pid {
-    /// `from`, to which this is linked, has exited. Nothing comes of it when the link was taken back meanwhile: looked at under the lock
-    /// under which it would be.
+    /// Delivers the exit of the linked process `from`. Does nothing if the link has been removed, which is checked
+    /// under the lock that `unlink` takes.
     pub(super) fn linked_exited(&self, from: &Pid, reason: &Exit) {
         let mut control = self.0.control.lock();
         if control.exit.is_some() {
@@ -49,7 +49,7 @@ impl Pid {
         self.raise(SIGNAL);
     }
 
-    /// `by` monitors this. One that has ended already is reported at once.
+    /// Registers `by` as a monitor of this process. If it has already exited, that is reported immediately.
     pub(crate) fn monitored_by(&self, by: &Pid) -> MonitorRef {
         let mut control = self.0.control.lock();
         if control.exit.is_none() {
@@ -64,12 +64,12 @@ impl Pid {
         monitor
     }
 
-    /// Links both ways. A second link between the same two changes nothing.
+    /// Links in both directions. Linking the same pair again has no effect.
     pub(crate) fn link(&self, other: &Pid) {
         if self == other {
             return;
         }
-        // First on this side: if the other one ends meanwhile, its signal finds the link here.
+        // Link this side first, so that the signal finds the link if the other process exits in the meantime.
         if !self.0.control.lock().add_link(other) {
             return;
         }
@@ -93,7 +93,7 @@ impl Pid {
         }
     }
 
-    /// No exit signal of `other` comes after this, not even one that is on its way.
+    /// Removes the link and discards any queued exit signal from `other`.
     pub(crate) fn unlink(&self, other: &Pid) {
         let linked = self.forget_link(other);
         let flushed = self.flush_exits(other);
@@ -104,7 +104,8 @@ impl Pid {
         drop(flushed);
     }
 
-    /// The exit signals of `other` that wait, for the caller to drop outside of the lock: they may hold the last reference to a pid.
+    /// Removes the queued exit signals from `other`. The caller must drop them outside the lock, because they may hold
+    /// the last reference to a pid.
     fn flush_exits(&self, other: &Pid) -> Vec<Signal> {
         let mut control = self.0.control.lock();
         let Some(ties) = &mut control.ties else { return Vec::new() };
@@ -117,7 +118,7 @@ impl Pid {
         gone
     }
 
-    /// Whether there was one.
+    /// Removes this side of a link and returns whether it existed.
     pub(crate) fn forget_link(&self, other: &Pid) -> bool {
         let mut control = self.0.control.lock();
         let Some(ties) = &mut control.ties else { return false };

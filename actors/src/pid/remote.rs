@@ -1,14 +1,14 @@
-//! What a pid offers to whoever carries messages between systems: its exit by a call, and standing in for a process elsewhere.
+//! The parts of [`Pid`] that a transport needs: exit callbacks, and support for [`crate::RemotePid`].
 //!
-//! Must never call out while locked. Used by [`crate::StandIn`], and by carriers through [`Pid::on_exit`].
+//! Callbacks never run while a lock is held.
 
 use super::{Cell, Pid, Signal, Watcher};
 use crate::exit::Exit;
-use crate::stand_in::Proxy;
+use crate::remote_pid::Proxy;
 use std::fmt;
 use std::sync::{Arc, Weak};
 
-/// A pid that does not keep what it names.
+/// A weak reference to a pid.
 #[derive(Clone)]
 pub(crate) struct WeakPid(Weak<Cell>);
 
@@ -18,8 +18,8 @@ impl WeakPid {
     }
 }
 
-/// A call that is due when a process ends ([`Pid::on_exit`]). Dropped, it is taken back.
-#[must_use = "dropping it takes the call back"]
+/// An exit callback registered with [`Pid::on_exit`]. Dropping it cancels the callback.
+#[must_use = "dropping it cancels the callback"]
 pub struct ExitWatch {
     pid: Pid,
     watch: u64,
@@ -38,8 +38,11 @@ impl fmt::Debug for ExitWatch {
 }
 
 impl Pid {
-    /// Calls `f` when it has ended, on the thread on which it ends: `f` must not block, and its panic is logged and
-    /// is nobody's exit. Dropping what this returns takes it back. `None`, and `f` is not called, when it has ended already.
+    /// Calls `f` when the process exits, on the thread where that happens. `f` must not block. If it panics, the panic
+    /// is logged and no actor exits.
+    ///
+    /// Dropping the returned value cancels the callback. Returns `None`, without calling `f`, if the process has
+    /// already exited.
     pub fn on_exit(&self, f: impl FnOnce(&Exit) + Send + 'static) -> Option<ExitWatch> {
         let mut control = self.0.control.lock();
         if control.exit.is_some() {
@@ -65,7 +68,7 @@ impl Pid {
         self.0.control.lock().ties.as_ref()?.proxy.clone()
     }
 
-    /// The process elsewhere for which this stands in has linked itself to `local`. False if that has ended.
+    /// Records that the remote process behind this pid linked itself to `local`. Returns false if `local` has exited.
     pub(crate) fn linked_from_elsewhere(&self, local: &Pid) -> bool {
         {
             let mut control = local.0.control.lock();
@@ -79,7 +82,7 @@ impl Pid {
             control.add_link(local);
             return true;
         }
-        // Lost meanwhile.
+        // The remote pid exited in the meantime.
         let reason = control.gone();
         drop(control);
         if local.forget_link(self) {

@@ -1,4 +1,4 @@
-//! The handle to a supervisor, and the way of commands, questions and reports to its driver.
+//! [`SupervisorRef`], and the inbox that carries commands, queries and reports to a supervisor's driver.
 
 use crate::core::supervisor::{Inc, Key};
 use crate::error::ChildError;
@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, TryAcquireError, oneshot};
 
-/// How many commands may wait at a supervisor; further callers wait for room.
+/// How many commands can be queued at a supervisor. Further callers wait.
 const COMMANDS_WAITING: usize = 1_024;
 
 /// A handle to a running supervisor.
@@ -25,29 +25,29 @@ impl std::fmt::Debug for SupervisorRef {
     }
 }
 
-/// One child, as [`SupervisorRef::which_children`] tells it.
+/// A child, as listed by [`SupervisorRef::which_children`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChildInfo {
-    /// Its id.
+    /// The child's id.
     pub id: String,
-    /// Its incarnation; `None` while it does not run.
+    /// The current incarnation, or `None` if the child is not running.
     pub pid: Option<Pid>,
     /// Actor or supervisor.
     pub kind: Kind,
-    /// It does not run now, and will be started again.
+    /// Whether the child is waiting to be restarted.
     pub restarting: bool,
 }
 
-/// The children of a supervisor, counted (OTP `count_children`).
+/// Counts of a supervisor's children (OTP `count_children`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChildCount {
-    /// All known.
+    /// All registered children, running or not.
     pub specs: usize,
-    /// Those that run.
+    /// Running children.
     pub active: usize,
-    /// Supervisors among all known.
+    /// Registered children that are supervisors.
     pub supervisors: usize,
-    /// Actors among all known.
+    /// Registered children that are actors.
     pub workers: usize,
 }
 
@@ -58,35 +58,35 @@ pub(super) enum Command {
     Delete(Arc<str>, oneshot::Sender<Result<(), ChildError>>),
 }
 
-/// A question about what is known now.
-pub(super) enum Look {
+/// A read-only query of the supervisor's state.
+pub(super) enum Query {
     Count(oneshot::Sender<ChildCount>),
     Children(oneshot::Sender<Vec<ChildInfo>>),
     Spec(Arc<str>, oneshot::Sender<Result<ChildSpec, ChildError>>),
 }
 
-/// What reaches a driver. Nothing is allocated while nothing waits: there may be as many supervisors as there are pods.
+/// A driver's inbox. It allocates nothing while it is empty, because there may be one supervisor per pod.
 pub(super) struct Post {
-    /// The supervisor's.
+    /// The supervisor's pid.
     pid: Pid,
     pub(super) waiting: Mutex<Waiting>,
-    /// Room for commands and questions.
+    /// Bounds the queued commands and queries.
     pub(super) room: Semaphore,
 }
 
 #[derive(Default)]
 pub(super) struct Waiting {
     closed: bool,
-    /// At most two of each incarnation.
+    /// At most two per incarnation.
     pub(super) reports: VecDeque<(Key, Inc, Report)>,
     pub(super) commands: VecDeque<Command>,
-    /// Answered also while commands must wait.
-    pub(super) looks: VecDeque<Look>,
+    /// Answered even while commands must wait.
+    pub(super) queries: VecDeque<Query>,
 }
 
 impl Waiting {
     pub(super) fn any(&self) -> bool {
-        !(self.reports.is_empty() && self.looks.is_empty() && self.commands.is_empty())
+        !(self.reports.is_empty() && self.queries.is_empty() && self.commands.is_empty())
     }
 }
 
@@ -95,7 +95,7 @@ impl Post {
         Arc::new(Post { pid, waiting: Mutex::default(), room: Semaphore::new(COMMANDS_WAITING) })
     }
 
-    /// False when the supervisor has ended; then nothing was put.
+    /// Queues an input. Returns false, and queues nothing, if the supervisor has exited.
     pub(super) fn put(&self, f: impl FnOnce(&mut Waiting)) -> bool {
         let mut waiting = self.waiting.lock();
         if waiting.closed {
@@ -107,67 +107,68 @@ impl Post {
         true
     }
 
-    /// Whoever waits for an answer, or for room, learns that there will be none.
+    /// Closes the inbox, which fails all callers that wait for a reply or for capacity.
     pub(super) fn close(&self) {
         let waiting = std::mem::replace(&mut *self.waiting.lock(), Waiting { closed: true, ..Waiting::default() });
-        drop(waiting); // outside the lock: specs hold what is the user's
+        drop(waiting); // outside the lock: dropping a spec runs user code
         self.room.close();
     }
 }
 
 impl SupervisorRef {
-    /// Its incarnation.
+    /// Returns the supervisor's pid.
     pub fn pid(&self) -> Pid {
         self.0.pid.clone()
     }
 
-    /// Its place in the tree.
+    /// Returns the supervisor's path in the tree.
     pub fn path(&self) -> &str {
         self.0.pid.path()
     }
 
-    /// Adds a child and starts it; answers when it is up. A child that fails to start is not kept.
+    /// Adds a child and waits until it has started. A child that fails to start is removed.
     pub async fn start_child(&self, spec: ChildSpec) -> Result<Pid, ChildError> {
         self.command(|reply| Command::Start(spec, reply)).await
     }
 
-    /// Stops a child, and answers when it has ended. It stays known, unless it is temporary or the supervisor dynamic.
+    /// Stops a child and waits until it has exited. The child stays registered, unless it is temporary or the
+    /// supervisor is dynamic.
     pub async fn terminate_child(&self, id: &str) -> Result<(), ChildError> {
         self.command(|reply| Command::Terminate(id.into(), reply)).await
     }
 
-    /// Starts a child that was terminated or ended for good.
+    /// Starts a registered child that was terminated, or that exited and was not restarted.
     pub async fn restart_child(&self, id: &str) -> Result<Pid, ChildError> {
         self.command(|reply| Command::Restart(id.into(), reply)).await
     }
 
-    /// Forgets a child that does not run.
+    /// Removes a child that is not running.
     pub async fn delete_child(&self, id: &str) -> Result<(), ChildError> {
         self.command(|reply| Command::Delete(id.into(), reply)).await
     }
 
-    /// All known children, in the order of their start.
+    /// Lists all registered children in start order.
     pub async fn which_children(&self) -> Result<Vec<ChildInfo>, ChildError> {
-        self.call(|waiting, reply| waiting.looks.push_back(Look::Children(reply))).await
+        self.call(|waiting, reply| waiting.queries.push_back(Query::Children(reply))).await
     }
 
-    /// The specification of a child (OTP `get_childspec`).
+    /// Returns the specification of a child (OTP `get_childspec`).
     pub async fn child_spec(&self, id: &str) -> Result<ChildSpec, ChildError> {
-        self.call(|waiting, reply| waiting.looks.push_back(Look::Spec(id.into(), reply))).await?
+        self.call(|waiting, reply| waiting.queries.push_back(Query::Spec(id.into(), reply))).await?
     }
 
-    /// How many children there are.
+    /// Counts the children.
     pub async fn count_children(&self) -> Result<ChildCount, ChildError> {
-        self.call(|waiting, reply| waiting.looks.push_back(Look::Count(reply))).await
+        self.call(|waiting, reply| waiting.queries.push_back(Query::Count(reply))).await
     }
 
-    /// Stops it with all its children, in reverse order, and answers when they have ended.
+    /// Stops the children in reverse order, then the supervisor, and waits until all have exited.
     pub async fn stop(&self) -> Exit {
         self.0.pid.stop(Exit::Shutdown);
         self.0.pid.exited().await
     }
 
-    /// Waits until it has ended, and says why.
+    /// Waits for the supervisor to exit and returns the reason.
     pub async fn exited(&self) -> Exit {
         self.0.pid.exited().await
     }
@@ -194,7 +195,7 @@ impl SupervisorRef {
         if !self.0.pid.watched() {
             return rx.await.map_err(|_| ChildError::SupervisorDown);
         }
-        // What a thread that was left behind holds is not dropped.
+        // Also wait for the exit, because an abandoned thread never drops the reply sender.
         tokio::select! {
             biased;
             answer = rx => answer.map_err(|_| ChildError::SupervisorDown),
@@ -202,7 +203,7 @@ impl SupervisorRef {
         }
     }
 
-    /// Nobody will answer any more: its thread was left behind.
+    /// Fails all pending and future commands after the supervisor's thread was abandoned.
     pub(crate) fn close(&self) {
         self.0.close();
     }

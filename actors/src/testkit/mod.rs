@@ -1,7 +1,8 @@
-//! For tests of actors: simulated time, an order of turns that is drawn from a seed, and probes that see what an actor sends.
+//! Tools for testing actors: simulated time, seeded scheduling, and probes that record what an actor sends.
 //!
-//! Everything of a simulation runs on one thread with one clock that moves only when nothing else can: an hour takes a millisecond, and
-//! the same seed gives the same history. What waits for something that never comes is found, too: the clock runs to the limit.
+//! A simulation runs on one thread. Its clock advances only when every task is idle, so an hour passes in a
+//! millisecond, and the same seed always gives the same history. A test that waits for something that never happens
+//! fails when the clock reaches its limit.
 //!
 //! ```
 //! use phalanx_actors::testkit::{Probe, explore};
@@ -33,8 +34,8 @@
 //! });
 //! ```
 //!
-//! Two things are outside of the seed: `tokio::select!` draws the order of its branches itself unless it is `biased`, and a hash map of
-//! the standard library has another order in each run.
+//! The seed does not control two things: the branch order of `tokio::select!` without `biased`, and the iteration order
+//! of the standard library's hash maps.
 
 mod probe;
 mod simulation;

@@ -1,6 +1,4 @@
-//! An actor that only writes down what it gets, and the test's end of it.
-//!
-//! Must never do anything with a message but keep it and answer. Made by tests.
+//! Probes: test actors that record what they receive and reply, and do nothing else.
 
 use crate::actor::{Actor, Down, Handler, Message, Reply};
 use crate::ctx::Ctx;
@@ -17,30 +15,30 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
-/// How long a probe waits for what is expected, in milliseconds; simulated time costs nothing.
+/// How long a probe waits for an expected event, in milliseconds. In simulated time the wait is free.
 pub const EXPECT_MS: u64 = 60_000;
-/// How much a probe keeps that the test has not looked at. When full, the probe's actor panics: the test forgot it.
+/// How many unread events a probe keeps. Its actor panics beyond that, because the test is not reading them.
 pub const PROBE_SEEN: usize = 65_536;
-/// How many commands of the test may wait at its actor; the test waits for each.
+/// The capacity of the command channel. The test waits for each command.
 const COMMANDS_WAITING: usize = 1;
 
-/// What a probe got, in order.
+/// An event that a probe received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Seen<M> {
     /// A message.
     Message(M),
-    /// Something that it monitors has ended.
+    /// A monitored process exited.
     Down(Down),
-    /// Something that it is linked to has ended.
+    /// A linked process exited.
     ExitSignal {
-        /// Who.
+        /// The process that exited.
         from: Pid,
-        /// Why.
+        /// The exit reason.
         reason: Exit,
     },
 }
 
-/// The test's end of an actor that handles messages of type `M` and keeps them.
+/// A test's handle to an actor that records messages of type `M`.
 pub struct Probe<M: Message> {
     actor: Ref<Recorder<M>>,
     seen: mpsc::Receiver<Seen<M>>,
@@ -65,20 +63,20 @@ impl<M: Message> Probe<M>
 where
     M::Reply: Default,
 {
-    /// A probe at the path `<name>/probe` that answers with the default of the reply.
+    /// Starts a probe at the path `<name>/probe` that replies with the reply type's default value.
     ///
     /// # Panics
-    /// When `name` is taken, or the system is down.
+    /// If `name` is taken or the system is shut down.
     pub async fn start(system: &System, name: &str) -> Self {
         Probe::answering(system, name, |_| M::Reply::default()).await
     }
 }
 
 impl<M: Message> Probe<M> {
-    /// A probe at the path `<name>/probe` that answers as `answers` says.
+    /// Starts a probe at the path `<name>/probe` that computes its replies with `answers`.
     ///
     /// # Panics
-    /// When `name` is taken, or the system is down.
+    /// If `name` is taken or the system is shut down.
     pub async fn answering(
         system: &System,
         name: &str,
@@ -95,27 +93,28 @@ impl<M: Message> Probe<M> {
         Probe { actor: actor.unwrap_or_else(|| panic!("probe `{name}` ended at once")), seen, commands }
     }
 
-    /// The actor, for whoever is to send to it.
+    /// Returns a reference to the probe's actor.
     pub fn actor(&self) -> Ref<Recorder<M>> {
         self.actor.clone()
     }
 
-    /// The same, known only by its type of message.
+    /// Returns the probe's actor as a [`Recipient`].
     pub fn recipient(&self) -> Recipient<M> {
         self.actor.recipient()
     }
 
-    /// The actor's incarnation.
+    /// Returns the pid of the probe's actor.
     pub fn pid(&self) -> Pid {
         self.actor.pid()
     }
 
-    /// Has it monitor `pid`: one [`Seen::Down`] comes.
+    /// Makes the probe monitor `pid`. Its exit produces one [`Seen::Down`].
     pub async fn monitor(&self, pid: &Pid) {
         self.command(|done| Command::Monitor(pid.clone(), done)).await;
     }
 
-    /// Links it to `pid`: one [`Seen::ExitSignal`] comes, and `pid` learns of the end of the probe.
+    /// Links the probe to `pid`. Its exit produces one [`Seen::ExitSignal`], and `pid` gets a signal if the probe
+    /// exits.
     pub async fn link(&self, pid: &Pid) {
         self.command(|done| Command::Link(pid.clone(), done)).await;
     }
@@ -128,10 +127,10 @@ impl<M: Message> Probe<M> {
 }
 
 impl<M: Message + fmt::Debug> Probe<M> {
-    /// Whatever comes next.
+    /// Waits for the next event.
     ///
     /// # Panics
-    /// When nothing comes within [`EXPECT_MS`], or the probe has ended.
+    /// If nothing arrives within [`EXPECT_MS`], or the probe has exited.
     #[track_caller]
     pub fn expect_any(&mut self) -> impl Future<Output = Seen<M>> + use<'_, M> {
         let caller = std::panic::Location::caller();
@@ -145,7 +144,7 @@ impl<M: Message + fmt::Debug> Probe<M> {
         }
     }
 
-    /// The next that comes, which must be a message.
+    /// Waits for the next event, and panics unless it is a message.
     #[track_caller]
     pub fn expect_message(&mut self) -> impl Future<Output = M> + use<'_, M> {
         let caller = std::panic::Location::caller();
@@ -158,7 +157,7 @@ impl<M: Message + fmt::Debug> Probe<M> {
         }
     }
 
-    /// The next that comes, which must be the `Down` of `pid`. Returns why it ended.
+    /// Waits for the next event, and panics unless it is the `Down` of `pid`. Returns the exit reason.
     #[track_caller]
     pub fn expect_down(&mut self, pid: &Pid) -> impl Future<Output = Exit> + use<'_, M> {
         let (caller, pid) = (std::panic::Location::caller(), pid.clone());
@@ -171,7 +170,7 @@ impl<M: Message + fmt::Debug> Probe<M> {
         }
     }
 
-    /// The next that comes, which must be the exit signal of `pid`. Returns why it ended.
+    /// Waits for the next event, and panics unless it is the exit signal of `pid`. Returns the exit reason.
     #[track_caller]
     pub fn expect_exit_signal(&mut self, pid: &Pid) -> impl Future<Output = Exit> + use<'_, M> {
         let (caller, pid) = (std::panic::Location::caller(), pid.clone());
@@ -184,7 +183,7 @@ impl<M: Message + fmt::Debug> Probe<M> {
         }
     }
 
-    /// Nothing has come that the test has not looked at. To be sure that nothing is on its way, let the simulation
+    /// Panics if the probe has an unread event. To be sure that nothing is in flight, let the simulation
     /// [`settle`](super::Sim::settle) or [`advance`](super::Sim::advance) first.
     #[track_caller]
     pub fn expect_nothing(&mut self) {
@@ -193,7 +192,7 @@ impl<M: Message + fmt::Debug> Probe<M> {
         }
     }
 
-    /// Nothing comes within `time`.
+    /// Panics if an event arrives within `time`.
     #[track_caller]
     pub fn expect_no_message(&mut self, time: Duration) -> impl Future<Output = ()> + use<'_, M> {
         let caller = std::panic::Location::caller();
@@ -205,10 +204,10 @@ impl<M: Message + fmt::Debug> Probe<M> {
     }
 }
 
-/// Waits until `pid` has ended, and says why.
+/// Waits for `pid` to exit and returns the reason.
 ///
 /// # Panics
-/// When it still runs after [`EXPECT_MS`].
+/// If it is still running after [`EXPECT_MS`].
 #[track_caller]
 pub fn expect_exit(pid: &Pid) -> impl Future<Output = Exit> + use<'_> {
     let caller = std::panic::Location::caller();
@@ -220,9 +219,9 @@ pub fn expect_exit(pid: &Pid) -> impl Future<Output = Exit> + use<'_> {
 
 impl<M: Message> Recorder<M> {
     fn keep(&self, seen: Seen<M>) {
-        // Closed, the test has dropped its probe.
+        // A closed channel means that the test has dropped its probe.
         if let Err(mpsc::error::TrySendError::Full(_)) = self.seen.try_send(seen) {
-            panic!("the test does not look at its probe: {PROBE_SEEN} wait there");
+            panic!("the test is not reading its probe: {PROBE_SEEN} events are unread");
         }
     }
 
@@ -240,7 +239,7 @@ impl<M: Message> Recorder<M> {
                 }
                 None => return,
             };
-            // The test may wait no more.
+            // The test may have stopped waiting.
             let _ = done.send(());
             Self::listen(commands, ctx);
         });

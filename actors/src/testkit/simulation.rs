@@ -1,11 +1,11 @@
-//! One simulation: a runtime with a clock of its own, the systems in it, and what happened.
+//! A simulation: a runtime with a simulated clock, the systems that run in it, and a journal of events.
 //!
 //! ```text
-//!  block_on ─▶ LocalSet (all actors, the test's body) ─▶ nothing is ready ─▶ someone waits for that: go on
-//!     ▲                                                                 └──▶ nobody does: the clock jumps to the next timer
+//!  block_on ─▶ LocalSet (all actors, the test's body) ─▶ nothing is ready ─▶ a task awaits `settle`: wake it
+//!     ▲                                                                 └──▶ otherwise: the clock jumps to the next timer
 //!     └───────────────────────────────────────────────────────────────────────────────────┘
 //! ```
-//! Must never do I/O or read the real clock: its runtime has neither.
+//! The runtime has no I/O driver and no real clock.
 
 use crate::inspect::TreeEvent;
 use crate::schedule::Schedule;
@@ -28,23 +28,23 @@ use tokio::sync::{broadcast, oneshot};
 use tokio::task::LocalSet;
 use tokio::time::Instant;
 
-/// Set to a number, it is the one seed that [`explore`] runs.
+/// The environment variable that makes [`explore`] run only the given seed.
 pub const SEED_VARIABLE: &str = "PHALANX_SEED";
-/// How long a test's body may take, in seconds of simulated time, unless [`Simulation::limit`] says otherwise.
+/// The default time limit of a test body, in simulated seconds. See [`Simulation::limit`].
 pub const SIMULATED_LIMIT_S: u64 = 86_400;
-/// How many lines a journal keeps; older ones are dropped first.
+/// How many lines a journal keeps. The oldest are dropped first.
 pub const JOURNAL_LINES: usize = 10_000;
-/// How many lines of its journal a failure shows.
+/// How many journal lines a failure prints.
 const FAILURE_LINES: usize = 40;
-/// How often what is left of a simulation is polled at its end, before it is dropped as it is.
+/// How many times the remaining tasks are polled at the end of a simulation before they are dropped.
 const LAST_POLLS: usize = 10_000;
-/// What a seed that does not repeat itself has to do with.
+/// The explanation for a failure that its seed does not reproduce.
 const OUTSIDE: &str = "the test depends on something outside of the simulation, such as a thread, the order of a hash map, or \
                        `tokio::select!` without `biased`";
-/// The test's body draws for its turns like an actor; no actor has this number.
+/// The schedule id of the test body, which takes turns like an actor. No actor has this id.
 const BODY: u64 = u64::MAX;
 
-/// Runs `body` to its end in simulated time, with the order of turns drawn from `seed`. See [`Simulation::run`].
+/// Runs `body` to completion in simulated time, with scheduling determined by `seed`. See [`Simulation::run`].
 pub fn simulate<T, F>(seed: u64, body: impl FnOnce(Sim) -> F) -> T
 where
     T: 'static,
@@ -53,9 +53,8 @@ where
     Simulation::new(seed).run(body)
 }
 
-/// Runs `body` once for each seed, and panics with the first seed that failed, after it has made sure that the seed fails in the same way
-/// again. With [`SEED_VARIABLE`] set in the environment, it runs
-/// that seed alone.
+/// Runs `body` once per seed. At the first failure, it checks that the seed reproduces the failure, then panics and
+/// reports the seed. If [`SEED_VARIABLE`] is set in the environment, only that seed is run.
 pub fn explore<F>(seeds: Range<u64>, body: impl Fn(Sim) -> F)
 where
     F: Future<Output = ()> + 'static,
@@ -72,7 +71,7 @@ where
     }
 }
 
-/// Runs `body` once for each seed until it panics, and says with which.
+/// Runs `body` once per seed and returns the first failure, if any.
 pub fn first_failure<F>(seeds: Range<u64>, body: impl Fn(Sim) -> F) -> Option<Failure>
 where
     F: Future<Output = ()> + 'static,
@@ -83,11 +82,11 @@ where
 /// A simulation that failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// Gives the same failure again.
+    /// The seed that reproduces the failure.
     pub seed: u64,
-    /// What the panic said.
+    /// The panic message.
     pub message: String,
-    /// What happened until then. See [`Sim::note`].
+    /// The journal up to the failure. See [`Sim::note`].
     pub journal: Vec<String>,
     /// See [`Sim::fingerprint`].
     pub fingerprint: u64,
@@ -107,7 +106,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Settings of a simulation.
+/// The settings of a simulation.
 #[derive(Clone, Copy, Debug)]
 pub struct Simulation {
     seed: u64,
@@ -115,19 +114,21 @@ pub struct Simulation {
 }
 
 impl Simulation {
-    /// With the usual limit.
+    /// Creates a simulation with the default time limit.
     pub fn new(seed: u64) -> Self {
         Simulation { seed, limit: Duration::from_secs(SIMULATED_LIMIT_S) }
     }
 
-    /// How long the body may take in simulated time. A body that waits for what never comes fails then.
+    /// Sets how long the body may take in simulated time. A body that waits forever fails at this limit.
     pub fn limit(mut self, limit: Duration) -> Self {
         self.limit = limit;
         self
     }
 
-    /// Runs `body` to its end: on a runtime of its own, without I/O, with a clock that moves when nothing else can. Then the systems
-    /// of the simulation are killed. A panic of the body goes on in the caller, after what happened was printed.
+    /// Runs `body` to completion, then kills the simulation's systems.
+    ///
+    /// The body runs on a new runtime without I/O, whose clock advances only when all tasks are idle. If it panics, the
+    /// journal is printed and the panic propagates to the caller.
     pub fn run<T, F>(self, body: impl FnOnce(Sim) -> F) -> T
     where
         T: 'static,
@@ -149,7 +150,7 @@ impl Simulation {
             .start_paused(true)
             .build()
             .expect("invariant: a runtime without I/O needs nothing of the system");
-        // The clock is the runtime's.
+        // Enter the runtime to read its clock.
         let _entered = runtime.enter();
         let schedule = Arc::new(Schedule::new(self.seed));
         let world = Rc::new(World {
@@ -162,7 +163,7 @@ impl Simulation {
         });
         let mut local = LocalSet::new();
         let limit = self.limit;
-        // Caught here: what the systems hold is dropped inside the runtime, whatever happened.
+        // Catch panics here, so that the systems are always dropped inside the runtime.
         let outcome = catch_unwind(AssertUnwindSafe(|| {
             runtime.block_on(drive(&mut local, &world, async {
                 let sim = Sim { system: world.node("sim"), world: world.clone() };
@@ -204,7 +205,7 @@ impl Simulation {
     }
 }
 
-/// The simulation that a test's body runs in.
+/// A test body's handle to its simulation.
 #[derive(Clone)]
 pub struct Sim {
     system: System,
@@ -215,7 +216,7 @@ struct World {
     seed: u64,
     began: Instant,
     schedule: Arc<Schedule>,
-    /// Those who wait until nothing is ready. At most one for each task of the test.
+    /// The tasks waiting for the simulation to become idle. At most one entry per task of the test.
     quiet: RefCell<Vec<oneshot::Sender<()>>>,
     nodes: RefCell<Vec<System>>,
     journal: Journal,
@@ -234,57 +235,58 @@ impl World {
 }
 
 impl Sim {
-    /// The system of the simulation.
+    /// Returns the simulation's default system.
     pub fn system(&self) -> &System {
         &self.system
     }
 
-    /// One more system on the same clock and schedule, as another node.
+    /// Creates another system with the same clock and schedule, to represent another node.
     pub fn node(&self, name: &str) -> System {
         self.world.node(name)
     }
 
-    /// What the simulation was started with.
+    /// Returns the simulation's seed.
     pub fn seed(&self) -> u64 {
         self.world.seed
     }
 
-    /// A number from 0 to below `bound`, drawn from the seed; 0 when `bound` is 0.
+    /// Returns a seeded pseudo-random number in `0..bound`, or 0 if `bound` is 0.
     pub fn random(&self, bound: u64) -> u64 {
         self.world.schedule.draw().checked_rem(bound).unwrap_or(0)
     }
 
-    /// Lets `time` pass: all that is due until then runs, in its order and at its time, and what it sets going, too.
+    /// Advances the clock by `time`. Every timer that comes due runs in order at its own time, along with the work that
+    /// it triggers.
     pub async fn advance(&self, time: Duration) {
         let target = Instant::now() + time;
         tokio::time::sleep_until(target).await;
         self.settle().await;
     }
 
-    /// Lets everything run that can run now, until all that is left waits for the clock.
+    /// Runs all ready tasks until everything is waiting for the clock.
     pub async fn settle(&self) {
         let (tx, rx) = oneshot::channel();
         self.world.quiet.borrow_mut().push(tx);
-        // Hung up when the simulation ends first.
+        // The channel closes if the simulation ends first.
         let _ = rx.await;
     }
 
-    /// Simulated time since the start.
+    /// Returns the simulated time since the start.
     pub fn elapsed(&self) -> Duration {
         self.world.began.elapsed()
     }
 
-    /// What happened: what the test notes, and all starts, exits and restarts of the simulation's systems.
+    /// Returns the journal: the test's notes, and all starts, exits and restarts in the simulation's systems.
     pub fn journal(&self) -> Journal {
         self.world.journal.clone()
     }
 
-    /// A line for the journal.
+    /// Adds a line to the journal.
     pub fn note(&self, line: impl fmt::Display) {
         self.world.journal.note(line);
     }
 
-    /// A number that stands for all turns so far, in their order. Two runs of one seed give the same.
+    /// Returns a hash of all turns so far and their order. Two runs with the same seed give the same value.
     pub fn fingerprint(&self) -> u64 {
         self.world.schedule.fingerprint()
     }
@@ -296,7 +298,7 @@ impl fmt::Debug for Sim {
     }
 }
 
-/// What happened in a simulation, line by line with its time. Clones are the same journal; actors may hold one.
+/// A timestamped log of a simulation. Clones refer to the same journal, and actors may hold one.
 #[derive(Clone, Default)]
 pub struct Journal(Arc<Mutex<Entries>>);
 
@@ -316,14 +318,14 @@ impl Journal {
         entries.push(&line);
     }
 
-    /// All lines, oldest first.
+    /// Returns all lines, oldest first.
     pub fn lines(&self) -> Vec<String> {
         let mut entries = self.0.lock();
         entries.catch_up();
         entries.lines.iter().cloned().collect()
     }
 
-    /// Writes down what happens in `system` from now on.
+    /// Starts recording the tree events of `system`.
     fn follow(&self, system: &System, began: Instant) {
         let mut news = system.subscribe();
         {
@@ -332,7 +334,7 @@ impl Journal {
             entries.followed.push((system.name().to_owned(), system.subscribe()));
         }
         let journal = self.clone();
-        // So that each line has the time of its event, also when nobody looks for long.
+        // Drain in a task, so that each line gets the time of its event even if the journal is read much later.
         tokio::task::spawn_local(async move {
             while !matches!(news.recv().await, Err(broadcast::error::RecvError::Closed)) {
                 journal.0.lock().catch_up();
@@ -377,7 +379,7 @@ fn describe(event: &TreeEvent) -> String {
 
 // ---- the loop ------------------------------------------------------------------------------------------------------------------
 
-/// Knows whether anything of the `LocalSet` was woken.
+/// A waker that records whether any task of the `LocalSet` was woken.
 #[derive(Default)]
 struct Stir {
     stirred: AtomicBool,
@@ -391,7 +393,8 @@ impl Wake for Stir {
     }
 }
 
-/// Polls `local` and, in it, `main`, until `main` is done. Whoever waits for quiet is answered when nothing is ready.
+/// Polls `local`, and `main` inside it, until `main` completes. Wakes the callers of `settle` whenever no task is
+/// ready.
 async fn drive<T>(local: &mut LocalSet, world: &World, main: impl Future<Output = T>) -> T {
     let stir = Arc::<Stir>::default();
     let waker = Waker::from(stir.clone());
@@ -403,7 +406,7 @@ async fn drive<T>(local: &mut LocalSet, world: &World, main: impl Future<Output 
             asked_runtime = false;
         }
         let mut inner = Context::from_waker(&waker);
-        // In the set, so that it can spawn there.
+        // Run inside the set, so that `main` can spawn on it.
         let mut entered = pin!(local.run_until(main.as_mut()));
         if let Poll::Ready(result) = entered.as_mut().poll(&mut inner) {
             return Poll::Ready(result);
@@ -416,7 +419,8 @@ async fn drive<T>(local: &mut LocalSet, world: &World, main: impl Future<Output 
                 asked_runtime = false;
                 world.quiet.borrow_mut().drain(..).for_each(|waiter| _ = waiter.send(()));
             } else {
-                // Tasks that yielded are woken by the runtime, and so are timers that are due. Woken ourselves, it does not move the clock.
+                // The runtime wakes tasks that yielded and timers that are due. Waking this task as well keeps it from
+                // advancing the clock.
                 asked_runtime = true;
                 cx.waker().wake_by_ref();
             }
@@ -426,7 +430,7 @@ async fn drive<T>(local: &mut LocalSet, world: &World, main: impl Future<Output 
     .await
 }
 
-/// Lets what was killed run out, as far as it does without waiting.
+/// Polls the killed tasks until they finish or would have to wait.
 async fn drive_out(local: &mut LocalSet) {
     let stir = Arc::<Stir>::default();
     let waker = Waker::from(stir.clone());

@@ -1,4 +1,4 @@
-//! The watchdog by hand: the tests show it the time, so nobody is stuck who should not be, however loaded the machine is.
+//! Watchdog tests. They supply the time themselves, so a loaded machine cannot cause false detections.
 
 use super::*;
 use crate::actor::{Actor, Down, Handler, Message, Reply};
@@ -23,10 +23,10 @@ fn s(seconds: u64) -> Duration {
 #[test]
 fn the_same_turn_at_all_looks_within_the_limit_is_stuck_and_told_once() {
     let mut watch = Watch::new(s(8));
-    assert_eq!(watch.every(), s(1));
+    assert_eq!(watch.interval(), s(1));
     let mut told = Vec::new();
     for now in 0..100 {
-        told.extend(watch.look(s(now), [2, 7, 7 + 2 * now]).into_iter().map(|overdue| (now, overdue)));
+        told.extend(watch.check(s(now), [2, 7, 7 + 2 * now]).into_iter().map(|overdue| (now, overdue)));
     }
     assert_eq!(told, [(8, Overdue { arbiter: 1, turn: 7, busy: s(8) })]);
 }
@@ -35,39 +35,39 @@ fn the_same_turn_at_all_looks_within_the_limit_is_stuck_and_told_once() {
 fn a_thread_that_is_idle_or_moves_on_is_never_stuck() {
     let mut watch = Watch::new(s(8));
     for now in 0..100 {
-        assert_eq!(watch.look(s(now), [4, 1 + 2 * (now / 8)]), []);
+        assert_eq!(watch.check(s(now), [4, 1 + 2 * (now / 8)]), []);
     }
 }
 
 #[test]
 fn a_pause_of_the_whole_process_condemns_nobody() {
     let mut watch = Watch::new(s(8));
-    assert_eq!(watch.look(s(0), [1]), []);
-    // An hour between two looks is the process's own, and counts as two seconds.
-    assert_eq!(watch.look(s(3600), [1]), []);
-    assert_eq!(watch.look(s(3605), [1]), []);
-    assert_eq!(watch.look(s(3606), [1]), []);
-    assert_eq!(watch.look(s(3607), [1]), []);
-    assert_eq!(watch.look(s(3608), [1]), []);
-    assert_eq!(watch.look(s(3609), [1]), [Overdue { arbiter: 0, turn: 1, busy: s(8) }]);
+    assert_eq!(watch.check(s(0), [1]), []);
+    // A gap of an hour is a pause of the process, and counts as two seconds.
+    assert_eq!(watch.check(s(3600), [1]), []);
+    assert_eq!(watch.check(s(3605), [1]), []);
+    assert_eq!(watch.check(s(3606), [1]), []);
+    assert_eq!(watch.check(s(3607), [1]), []);
+    assert_eq!(watch.check(s(3608), [1]), []);
+    assert_eq!(watch.check(s(3609), [1]), [Overdue { arbiter: 0, turn: 1, busy: s(8) }]);
 }
 
 #[test]
 fn a_fresh_thread_in_the_place_of_another_starts_over() {
     let mut watch = Watch::new(s(8));
     for now in 0..8 {
-        assert_eq!(watch.look(s(now), [1]), []);
+        assert_eq!(watch.check(s(now), [1]), []);
     }
     watch.replaced(0);
     for now in 8..16 {
-        assert_eq!(watch.look(s(now), [1]), [], "{now}");
+        assert_eq!(watch.check(s(now), [1]), [], "{now}");
     }
-    assert_eq!(watch.look(s(16), [1]).len(), 1);
+    assert_eq!(watch.check(s(16), [1]).len(), 1);
 }
 
 // ---- what it does --------------------------------------------------------------------------------------------------------------
 
-/// Counts its incarnations, and what was run of them.
+/// Counts an actor's incarnations and the callbacks that ran.
 #[derive(Default)]
 struct Tally {
     started: AtomicU64,
@@ -100,7 +100,7 @@ impl Actor for Worker {
     }
 }
 
-/// Which thread it runs on.
+/// Asks for the actor's thread.
 struct Where;
 impl Message for Where {
     type Reply = std::thread::ThreadId;
@@ -123,7 +123,7 @@ impl Handler<Monitor> for Worker {
     }
 }
 
-/// Does not return before the test lets it.
+/// Blocks the handler until the test releases it.
 struct Block {
     entered: blocking::Sender<()>,
     until: blocking::Receiver<()>,
@@ -146,7 +146,7 @@ struct House {
     told: mpsc::UnboundedReceiver<Exit>,
     tally: Arc<Tally>,
     tell: mpsc::UnboundedSender<Exit>,
-    /// Who does not return, by the will of the test.
+    /// The actors that the test is blocking.
     blocked: Vec<Pid>,
     now: Duration,
 }
@@ -175,7 +175,7 @@ impl House {
         self.system.lookup(path).expect("lives")
     }
 
-    /// Waits until an incarnation other than `old` is up there, and says on which thread.
+    /// Waits until an incarnation other than `old` runs at `path`, and returns its thread.
     async fn again(&self, path: &str, old: &Pid) -> std::thread::ThreadId {
         let again = async {
             loop {
@@ -190,7 +190,7 @@ impl House {
         tokio::time::timeout(LONG, again).await.expect("it is started again")
     }
 
-    /// Blocks an actor in its handler. It returns when the sender is dropped.
+    /// Blocks an actor in its handler until the returned sender is dropped.
     fn block(&mut self, path: &str, then_panic: bool) -> blocking::Sender<()> {
         let (entered, inside) = blocking::channel();
         let (free, until) = blocking::channel();
@@ -201,18 +201,18 @@ impl House {
         free
     }
 
-    /// Time passes, and the watchdog looks as often as it wants to.
+    /// Advances the time, with a watchdog check at each interval.
     fn look(&mut self) -> Vec<Condemned> {
         let mut condemned = Vec::new();
-        for _ in 0..=LOOKS {
+        for _ in 0..=CHECKS {
             self.settle();
             condemned.extend(look(&self.system.inner, self.now));
-            self.now += LIMIT / LOOKS;
+            self.now += LIMIT / CHECKS;
         }
         condemned
     }
 
-    /// Time passes here faster than any actor can work: each that is not blocked gives its thread back between two looks.
+    /// Waits for every unblocked actor to finish its turn, because test time passes faster than an actor can work.
     fn settle(&self) {
         let began = Instant::now();
         for arbiter in self.system.inner.arbiters() {
@@ -260,7 +260,7 @@ async fn a_system_of_one_thread_goes_on_when_an_actor_blocks_it() {
     let (slow, beside) = (house.live("s/slow").pid(), house.live("s/beside").pid());
     let mut events = house.system.subscribe();
     let free = house.block("s/slow", false);
-    // Asked before it was found, and never handled.
+    // Sent before the detection, and never handled.
     let waiting = tokio::spawn({
         let beside = house.live("s/beside");
         async move { beside.ask(Where).await }
@@ -281,7 +281,7 @@ async fn a_system_of_one_thread_goes_on_when_an_actor_blocks_it() {
     assert_eq!((beside.exit(), supervisor.exited().await), (Some(exit.clone()), exit.clone()));
     assert_eq!(waiting.await.expect("joined"), Err(AskError::Exited(exit.clone())), "an asker learns it");
     assert_eq!(supervisor.count_children().await, Err(crate::ChildError::SupervisorDown));
-    // All runs again, elsewhere, while the handler is still blocked.
+    // Everything runs again on another thread while the handler is still blocked.
     let there = house.worker("s/slow").ask(Where).await.expect("answered");
     assert_eq!(house.worker("s/beside").ask(Where).await, Ok(there));
     assert_eq!(house.counts(), [4, 0, 0]);
@@ -292,7 +292,7 @@ async fn a_system_of_one_thread_goes_on_when_an_actor_blocks_it() {
     assert_eq!(house.system.arbiters().len(), 1);
     assert!(house.system.arbiters()[0].alive);
 
-    // The handler returns at last: nothing of the old thread runs any more, and its states are dropped.
+    // When the handler finally returns, the old thread runs nothing more and drops its actors.
     drop(free);
     until(|| house.counts()[2] == 2).await;
     assert_eq!(house.counts(), [4, 0, 2]);
@@ -300,7 +300,7 @@ async fn a_system_of_one_thread_goes_on_when_an_actor_blocks_it() {
     house.system.shutdown().await;
     assert_eq!(house.counts(), [4, 2, 4]);
 
-    // Each incarnation has ended once, and the stuck one was named before it did.
+    // Each incarnation exited once, and the stuck one was reported before its exit.
     let mut exits = Vec::new();
     let mut stuck = Vec::new();
     while let Ok(event) = events.try_recv() {
@@ -338,7 +338,7 @@ async fn a_supervisor_elsewhere_starts_what_was_on_a_stuck_thread_on_another_and
         assert_ne!(house.again(pid.path(), pid).await, before);
     }
     assert!(supervisor.pid().is_alive() && other.pid().is_alive(), "who was not on the thread lives on");
-    // Its panic, after all, is nobody's exit any more.
+    // The handler's late panic causes no exit.
     drop(free);
     until(|| house.counts()[2] == 2).await;
     assert!(house.told.try_recv().is_err());
@@ -414,7 +414,7 @@ async fn an_asker_of_a_kept_mailbox_learns_the_exit_of_the_one_that_took_its_que
     house.replace().await;
     let lost = tokio::time::timeout(LONG, asked).await.expect("told").expect("joined");
     assert!(matches!(lost, Err(AskError::Exited(Exit::ArbiterStuck { .. }))), "{lost:?}");
-    // What the old incarnation does at last does not close the mailbox of the new one.
+    // The old incarnation's late cleanup does not close the new one's mailbox.
     house.again("s/kept", &kept.pid()).await;
     drop(free);
     until(|| house.counts()[2] == 1).await;
@@ -489,7 +489,7 @@ async fn a_supervisor_at_the_top_that_is_lost_too_often_is_given_up() {
     assert_eq!(house.system.tree(), [], "it left nothing behind");
     drop(blocked);
     until(|| house.counts()[2] == 2).await;
-    // The system itself is as good as new.
+    // The system itself is still usable.
     house.system.start(top().child(house.child("slow", 0))).await.expect("started");
     house.worker("s/slow").ask(Where).await.expect("answered");
     house.system.shutdown().await;
@@ -535,8 +535,8 @@ async fn no_more_threads_are_left_behind_than_the_limit() {
     until(|| house.counts()[2] == house.counts()[0]).await;
 }
 
-/// With the thread of its own. On a loaded machine an innocent actor may exceed the limit too: it is started again then, so nothing here
-/// depends on who is blamed first.
+/// Uses the real watchdog thread. On a loaded machine an innocent actor may also exceed the limit and be restarted, so
+/// the test does not depend on which is detected first.
 #[tokio::test]
 async fn a_watchdog_finds_a_stuck_actor_by_itself() {
     let system = System::builder("t").watchdog(Duration::from_secs(1)).build().expect("system");

@@ -1,7 +1,7 @@
-//! What is promised about messages, one test for each line of `docs/runtime-semantics.md`.
+//! Message guarantees, with one test for each guarantee in `docs/runtime-semantics.md`.
 //!
-//! They run in simulated time on one thread: there nobody runs while a test does not wait, so what a mailbox holds is known exactly. Those
-//! that want several threads are in `threads.rs`.
+//! The tests run on one thread in simulated time. No actor runs until the test yields, so the contents of each mailbox
+//! are known exactly. Multi-threaded tests are in `threads.rs`.
 
 mod threads;
 
@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::{Instant, advance};
 
-/// What was handled, in order, by all incarnations.
+/// The messages that all incarnations handled, in order.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u32>>>);
 
@@ -32,10 +32,10 @@ const DOWN: u32 = 1_000_001;
 const EXIT: u32 = 1_000_002;
 const STOPPING: u32 = 1_000_003;
 
-/// Writes down the notes that it gets.
+/// Records the notes that it receives.
 struct Clerk {
     log: Log,
-    /// Answers that it owes.
+    /// Deferred replies.
     owed: Vec<Replier<u32>>,
 }
 
@@ -62,7 +62,7 @@ impl Handler<Note> for Clerk {
     }
 }
 
-/// Makes it crash.
+/// Crashes the clerk.
 struct Crash;
 impl Message for Crash {
     type Reply = u32;
@@ -73,7 +73,7 @@ impl Handler<Crash> for Clerk {
     }
 }
 
-/// Is answered when the clerk ends, that is never.
+/// A request that the clerk defers and never answers.
 struct Owe;
 impl Message for Owe {
     type Reply = u32;
@@ -119,7 +119,7 @@ fn info(system: &System) -> ActorInfo {
     system.tree().into_iter().find(|info| info.path == CLERK).expect("known")
 }
 
-/// Waits until the next incarnation runs. In simulated time whoever waits lets all others go first.
+/// Waits until the next incarnation runs. In simulated time, a sleep lets all other tasks run first.
 async fn reborn(system: &System, old: &Ref<Clerk>) -> Ref<Clerk> {
     old.pid().exited().await;
     loop {
@@ -192,7 +192,7 @@ fn a_mailbox_that_drops_its_oldest_keeps_the_newest_and_tells_the_asker() {
     });
 }
 
-/// Counts how many of it exist.
+/// Counts its live instances.
 #[allow(dead_code)] // it is there to be dropped
 struct Counted(Arc<()>);
 impl Message for Counted {
@@ -242,8 +242,8 @@ fn who_waits_for_room_learns_that_the_actor_ended() {
 
 // ---- signals -----------------------------------------------------------------------------------------------------------------
 
-/// Fills the mailbox while its actor is in a handler, which then does what `f` says, with the pid of one that has ended. What was
-/// handled after that.
+/// Fills the mailbox while the actor is in a handler. The handler then calls `f` with the pid of an exited process.
+/// Returns the messages that were handled afterward.
 fn behind_a_full_mailbox(f: impl FnOnce(&mut Ctx<Clerk>, &Pid) + Send + 'static) -> Vec<u32> {
     let log = Log::default();
     let written = log.clone();
@@ -261,7 +261,7 @@ fn behind_a_full_mailbox(f: impl FnOnce(&mut Ctx<Clerk>, &Pid) + Send + 'static)
             f(ctx, &dead);
         });
         clerk.tell(stuck).expect("room");
-        // In simulated time, whatever can happen happens first.
+        // In simulated time, all ready work finishes before the sleep does.
         tokio::time::sleep(Duration::from_secs(1)).await;
     });
     written.take()
@@ -361,7 +361,7 @@ fn a_kept_mailbox_hands_its_messages_to_the_next_incarnation_in_order_without_th
     });
 }
 
-/// Puts a note into its own mailbox when it starts.
+/// Sends itself a note when it starts.
 struct Greeter(Log);
 impl Actor for Greeter {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
@@ -420,7 +420,7 @@ fn a_kept_mailbox_waits_out_a_backoff_and_starts_that_fail() {
     });
 }
 
-/// Writes 1,000 notes to the clerk when it is stopped.
+/// Sends the clerk 1,000 notes when it is stopped.
 struct LastWords;
 impl Actor for LastWords {
     fn stopping(&mut self, _: &Exit, ctx: &mut Ctx<Self>) {
@@ -441,7 +441,8 @@ fn a_kept_mailbox_outlives_a_stop_for_the_restart_of_its_group() {
             .child(clerk("crashes", &Log::default()));
         system.start(spec).await.expect("started");
         let old = system.lookup::<Clerk>(CLERK).expect("runs");
-        // Stopped in reverse: `last` fills the clerk's mailbox, and before the clerk has handled it all it is asked to stop, too.
+        // Children stop in reverse: `last` fills the clerk's mailbox, and the clerk is asked to stop before it has
+        // drained it.
         system.whereis("s/crashes").expect("runs").kill();
         let new = reborn(&system, &old).await;
         assert_eq!(new.ask(Note(1_000)).await, Ok(1_000));
@@ -454,8 +455,8 @@ fn a_kept_mailbox_outlives_a_stop_for_the_restart_of_its_group() {
     });
 }
 
-/// Leaves two notes and a question in the mailbox of a clerk that waits for its restart, then does what `f` says. What the asker
-/// learnt.
+/// Queues two notes and a request for a clerk that is waiting for its restart, then calls `f`. Returns the result of
+/// the request.
 fn left_behind<F: Future<Output = ()>>(f: impl FnOnce(System, SupervisorRef) -> F) -> Result<u32, AskError> {
     let mut learnt = None;
     simulated(|system| {
@@ -567,7 +568,7 @@ fn a_question_whose_deadline_has_passed_is_not_handled() {
             let log = Log::default();
             let child = clerk("clerk", &log);
             let (_s, clerk) = start(&system, if keep { child.keep_mailbox() } else { child }).await;
-            // Put into the mailbox, and not polled again: only the receiver's own look at the clock can tell.
+            // Queued and never polled again, so only the receiver's deadline check can detect the timeout.
             let mut asked = pin!(clerk.ask_timeout(Note(1), Duration::from_secs(1)));
             assert!(poll!(&mut asked).is_pending());
             advance(Duration::from_secs(2)).await;
@@ -612,7 +613,7 @@ fn an_ask_with_a_deadline_ends_with_it_while_it_waits_for_room_or_for_the_answer
         let mut waits = pin!(clerk.ask_timeout(Note(2), Duration::from_secs(1)));
         assert!(poll!(&mut waits).is_pending());
         advance(Duration::from_secs(2)).await;
-        // Room and deadline are there both: either is right, and a question that comes too late is not handled.
+        // Capacity and the deadline arrive together. Either result is valid, but a late request must not be handled.
         let answer = waits.await;
         clerk.ask(Note(3)).await.expect("answered");
         match answer {

@@ -1,4 +1,4 @@
-//! Order and counts, with senders and actors on several threads. What is asserted holds whoever comes first.
+//! Ordering and accounting with senders and actors on several threads. The assertions hold for every interleaving.
 
 use super::*;
 use std::collections::HashMap;
@@ -6,7 +6,8 @@ use std::sync::atomic::AtomicU64;
 
 // ---- order -------------------------------------------------------------------------------------------------------------------
 
-/// Sends `n` notes by tell, send and ask in turn; those of sender 2 are 2,000,000 and so on. Returns those that were accepted.
+/// Sends `n` notes, rotating through tell, send and ask. Sender 2 numbers them from 2,000,000, and so on. Returns the
+/// accepted notes.
 async fn sender(clerk: Named<Clerk>, id: u32, n: u32) -> Vec<u32> {
     let mut accepted = Vec::new();
     for i in 0..n {
@@ -19,7 +20,7 @@ async fn sender(clerk: Named<Clerk>, id: u32, n: u32) -> Vec<u32> {
                 }
             },
             1 => clerk.send(Note(note)).await.is_ok(),
-            // Refused or lost are both not answered, and what was lost is not among those handled.
+            // Rejected and lost requests both get no reply, and a lost one was not handled.
             _ => clerk.ask(Note(note)).await.is_ok(),
         };
         if done {
@@ -86,7 +87,7 @@ fn messages_to_a_path_stay_in_order_across_restarts_and_with_a_kept_mailbox_none
             start(&system, if keep { child.keep_mailbox() } else { child }).await;
             let clerk = system.named::<Clerk>(CLERK);
             for n in 1..=1_000 {
-                // Refused is not accepted: the clerk is between two incarnations.
+                // A rejected message was not accepted: the clerk is between incarnations.
                 while match n % 50 {
                     0 => clerk.send(Crash).await,
                     _ => clerk.send(Note(n)).await,
@@ -118,7 +119,7 @@ struct Counts {
     handled: AtomicU64,
 }
 
-/// Counts what is handled, and crashes now and then with something in its mailbox.
+/// Counts handled messages, and occasionally crashes with messages in its mailbox.
 struct Counter(Arc<Counts>);
 impl Actor for Counter {}
 struct One(u64);
@@ -161,8 +162,8 @@ async fn count(system: &System, overflow: Overflow, keep: bool) {
     for sender in (0..4).map(send).collect::<Vec<_>>() {
         sender.await.expect("sent");
     }
-    // Behind all that was sent, and then behind what the last crash left. One that is not answered may have been accepted, and dropped
-    // by a crash.
+    // Queue behind everything sent so far, and then behind what the last crash left. A request without a reply may have
+    // been accepted and then dropped by a crash.
     let (mut asked, mut answered) = (0, 0);
     while answered < 2 {
         asked += 1;
@@ -196,7 +197,7 @@ fn what_was_accepted_is_handled_or_counted_as_dropped_whatever_crashes_meanwhile
     }
 }
 
-/// Nobody is forgotten who waits, however close the last message's end and the wait come together.
+/// No waiting sender is missed, however closely its wait races with the last dequeue.
 #[test]
 fn all_who_wait_for_room_get_it_and_no_more_messages_wait_than_there_is_room_for() {
     const SENDERS: u32 = 8;

@@ -1,10 +1,10 @@
-//! Delays before restarts, which OTP has not.
+//! Restart backoff, which OTP does not have.
 
 use super::*;
 
 const STEP: Duration = Duration::from_secs(1);
 
-/// At once, then 1 s, 2 s, 4 s, 4 s; a run of 10 s resets it.
+/// Restarts immediately, then after 1 s, 2 s, 4 s, 4 s. Resets after running for 10 s.
 fn growing() -> Backoff {
     Backoff { initial: Duration::ZERO, step: STEP, factor: 2.0, max: STEP * 4, reset_after: STEP * 10, jitter: 0.0 }
 }

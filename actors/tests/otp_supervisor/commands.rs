@@ -1,4 +1,4 @@
-//! What can be asked of a running supervisor, and what it answers.
+//! Commands to a running supervisor, and their replies.
 
 use super::*;
 use crate::support::{probe, reborn};
@@ -153,13 +153,13 @@ fn a_supervisor_that_has_ended_answers_that() {
     });
 }
 
-/// While the restart of a child fails again and again, its supervisor does all else.
+/// Returns a supervisor with a child whose restart keeps failing. The supervisor must stay responsive.
 async fn hanging(bed: &Bed, strategy: Strategy) -> SupervisorRef {
     let spec = SupervisorSpec::new("s", strategy).unlimited();
     let sup = bed.start(["a", "b", "c"].iter().fold(spec, |spec, name| spec.child(bed.child(name)))).await;
     bed.fail("b", 100_000);
     bed.pid("s/b").kill();
-    // In simulated time nobody pauses for it: it is tried again at once.
+    // There is no delay between retries, so simulated time does not advance.
     while bed.log.len() < 10 {
         tokio::task::yield_now().await;
     }
@@ -201,7 +201,7 @@ fn while_the_restart_of_a_group_fails_again_and_again_its_child_can_be_terminate
             let sup = hanging(&bed, strategy).await;
             assert_eq!(sup.terminate_child("b").await, Ok(()));
             tokio::time::sleep(PAUSE).await;
-            // Nobody starts those behind it any more, as in OTP.
+            // As in OTP, the children after it are not started.
             assert_eq!(children(&sup).await, left, "{strategy:?}");
             sup.restart_child("c").await.expect("by hand");
             assert_eq!(sup.delete_child("b").await, Ok(()));
@@ -219,12 +219,12 @@ fn a_dynamic_child_whose_restart_fails_again_and_again_is_forgotten_when_termina
     });
 }
 
-/// More than a supervisor answers in one turn.
+/// More queries than a supervisor answers in one turn.
 const ASKERS: usize = 600;
 
 #[tokio::test]
 async fn questions_without_end_hold_up_neither_restarts_nor_commands() {
-    // Not in simulated time, which stands still as long as there is something to do.
+    // Uses real time, because simulated time stands still while there is work.
     let work = async {
         let system = System::builder("t").local().build().expect("a system");
         let log = Log::default();

@@ -1,4 +1,4 @@
-//! Many children without order among them (OTP `simple_one_for_one`, with ids).
+//! Dynamic supervisors, whose children are unordered (OTP `simple_one_for_one`, with ids).
 
 use super::*;
 use crate::support::{Do as Order, Probe, probe, system};

@@ -1,8 +1,8 @@
-//! Which ends are followed by a restart: three restart types, and the ways to end.
+//! Which exit reasons cause a restart, for each of the three restart types.
 
 use super::*;
 
-/// One child of this type ends in each of these ways: was it started again, and is it known still?
+/// Ends a child of this restart type with each reason, and checks whether it is restarted and stays registered.
 fn follows(restart: Restart, ways: Vec<Exit>, again: bool, known: bool) {
     bed(|bed| async move {
         for exit in ways {
@@ -123,7 +123,7 @@ fn links_and_monitors_to_the_dead_report_that_there_is_no_process() {
         bed.tell("s/b", Do::Trap).await;
         bed.tell("s/b", Do::Link(dead.clone())).await;
         assert_eq!(bed.log(), "exit s/a: no such process");
-        // One that does not trap exits dies of it.
+        // An actor that does not trap exits is ended by the link.
         let a = bed.tell("s/a", Do::Link(dead)).await;
         assert_eq!(a.exit(), Some(Exit::NoProc));
         assert_eq!(bed.log(), "+a");

@@ -1,4 +1,4 @@
-//! How many restarts are too many, and what happens then.
+//! Restart intensity, and what happens when it is exceeded.
 
 use super::*;
 
@@ -55,7 +55,7 @@ fn restarts_older_than_the_period_are_forgotten() {
         let period = Duration::from_secs(5);
         let spec = SupervisorSpec::new("s", Strategy::OneForOne).intensity(2, period).child(bed.child("a"));
         let sup = bed.start(spec).await;
-        // Never more than two within five seconds, ten times over.
+        // Ten rounds, with at most two restarts in any five seconds.
         for _ in 0..10 {
             bed.crash("s/a").await;
             tokio::time::sleep(Duration::from_millis(2_600)).await;

@@ -1,5 +1,5 @@
-//! The rules of OTP's `supervisor`, one test each, named for the rule; by theme. Nearly all run on one thread in simulated time, where a
-//! pause lets everything that can happen now happen first.
+//! The rules of OTP's `supervisor`, one test per rule, grouped by topic. Nearly all run on one thread in simulated
+//! time, where a short sleep lets all ready work finish first.
 
 mod backoff;
 mod commands;
@@ -20,17 +20,17 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Longer than anything takes that is not stuck.
+/// A timeout that only a stuck test reaches.
 const LONG: Duration = Duration::from_secs(60);
-/// The shortest pause of simulated time.
+/// The shortest sleep in simulated time.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// A system in simulated time, and what its subjects wrote down.
+/// A test fixture: a system in simulated time, and the log of its actors.
 #[derive(Clone)]
 struct Bed {
     system: System,
     log: Log,
-    /// How the next starts of a subject end, by its name; those beyond succeed.
+    /// The results of each actor's next starts, by name. Later starts succeed.
     starts: Arc<Mutex<HashMap<String, VecDeque<Exit>>>>,
 }
 
@@ -48,15 +48,15 @@ fn bed<F: Future<Output = ()>>(test: impl FnOnce(Bed) -> F) {
 }
 
 impl Bed {
-    /// A permanent worker. The log says `+a` when it is up, `-a` when it stops in order, `!a` when it fails to start, `~a` when it had
-    /// nothing to do.
+    /// Specifies a permanent worker. It logs `+a` when it starts, `-a` when it stops gracefully, `!a` when its start
+    /// fails, and `~a` when its start is ignored.
     fn child(&self, name: &str) -> ChildSpec {
         let (name, log, starts) = (name.to_owned(), self.log.clone(), self.starts.clone());
         let make = move || Subject { name: name.clone(), log: log.clone(), starts: starts.clone() };
         ChildSpec::actor(make().name, make)
     }
 
-    /// A supervisor at `s` with these permanent workers, up.
+    /// Starts a supervisor at `s` with these permanent workers.
     async fn sup(&self, strategy: Strategy, intensity: u32, names: &[&str]) -> SupervisorRef {
         let spec = SupervisorSpec::new("s", strategy).intensity(intensity, LONG);
         self.start(names.iter().fold(spec, |spec, name| spec.child(self.child(name)))).await
@@ -68,12 +68,12 @@ impl Bed {
         sup
     }
 
-    /// The next starts of a subject fail.
+    /// Makes the next starts of an actor fail.
     fn fail(&self, name: &str, times: usize) {
         self.next_starts(name, Exit::Error("no start".into()), times);
     }
 
-    /// The next start of a subject finds nothing to do.
+    /// Makes the next start of an actor return `Exit::Ignore`.
     fn ignore(&self, name: &str) {
         self.next_starts(name, Exit::Ignore, 1);
     }
@@ -91,12 +91,12 @@ impl Bed {
         self.system.whereis(path).is_some()
     }
 
-    /// The actor at this path ends so, and everything that follows from it happens.
+    /// Stops the actor at this path with this reason and lets the system settle.
     async fn ends(&self, path: &str, exit: Exit) -> Pid {
         self.tell(path, Do::Stop(exit)).await
     }
 
-    /// The actor at this path panics, and everything that follows from it happens.
+    /// Makes the actor at this path panic and lets the system settle.
     async fn crash(&self, path: &str) -> Pid {
         self.tell(path, Do::Panic).await
     }
@@ -113,7 +113,7 @@ impl Bed {
     }
 }
 
-/// The ids of the children, each with a `*` when it runs, a `?` when it is to be restarted.
+/// Returns the children's ids, marked `*` if running and `?` if restarting.
 async fn children(sup: &SupervisorRef) -> String {
     let children = sup.which_children().await.expect("it runs");
     let children = children.iter().map(|child| match (&child.pid, child.restarting) {
@@ -129,10 +129,10 @@ fn crashed() -> Exit {
     Exit::Error("crashed".into())
 }
 
-/// The table of rules is what a reader finds them by.
+/// Readers find the tests through the table of rules, so it must be complete.
 #[test]
 fn the_table_of_rules_names_every_test() {
-    let table = include_str!("../../README.md");
+    let table = include_str!("../../docs/supervision-rules.md");
     let files = [
         include_str!("backoff.rs"),
         include_str!("commands.rs"),
@@ -153,7 +153,7 @@ fn the_table_of_rules_names_every_test() {
     }
 }
 
-/// What a promise names as its test is there, wherever it is.
+/// Every test that a document cites must exist somewhere in the crate.
 #[test]
 fn every_test_that_the_documents_name_exists() {
     fn tests_below(folder: &Path, tests: &mut HashSet<String>) {
@@ -163,7 +163,7 @@ fn every_test_that_the_documents_name_exists() {
                 tests_below(&path, tests);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
                 let text = std::fs::read_to_string(&path).expect("text");
-                // Behind the attribute, and others of it; those of proptest lie a level deeper.
+                // Find the function after the attribute and any further attributes. Those in `proptest!` are indented.
                 let attributed = text.split("test]\n").skip(1);
                 let functions = attributed.filter_map(|rest| name(rest.trim_start().trim_start_matches("#[ignore]\n")));
                 tests.extend(functions.map(str::to_owned));
@@ -176,11 +176,12 @@ fn every_test_that_the_documents_name_exists() {
     tests_below(&package.join("tests"), &mut tests);
     assert!(tests.len() > 300, "{}", tests.len());
     let documents = [
-        ("README.md", include_str!("../../README.md"), 200),
+        ("docs/supervision-rules.md", include_str!("../../docs/supervision-rules.md"), 120),
+        ("docs/runtime-rules.md", include_str!("../../docs/runtime-rules.md"), 90),
         ("docs/runtime-semantics.md", include_str!("../../docs/runtime-semantics.md"), 30),
     ];
     for (document, text, least) in documents {
-        // Code that is set apart holds no names of tests, and would spoil the pairs.
+        // Skip code blocks: they contain no test names and would unbalance the backticks.
         let prose = text.split("```").step_by(2).collect::<Vec<_>>().join("");
         let is_test = |word: &&str| {
             word.matches('_').count() > 2
@@ -194,7 +195,7 @@ fn every_test_that_the_documents_name_exists() {
     }
 }
 
-/// The name of the function that a text begins with.
+/// Returns the name of the function at the start of `text`.
 fn name(text: &str) -> Option<&str> {
     let text = text.trim_start();
     let text = text.strip_prefix("async ").unwrap_or(text);

@@ -1,8 +1,8 @@
-//! Trees: what goes up, and what goes down.
+//! Nested supervisors: failures escalate upward, and stops propagate downward.
 
 use super::*;
 
-/// A supervisor as a child, with these children.
+/// Specifies a child supervisor with these children.
 fn sub(id: &'static str, intensity: u32, children: Vec<ChildSpec>) -> ChildSpec {
     ChildSpec::supervisor(id, move || {
         let spec = SupervisorSpec::new(id, Strategy::OneForOne).intensity(intensity, LONG);
@@ -55,7 +55,7 @@ fn a_crash_goes_up_no_further_than_it_must() {
     });
 }
 
-/// OTP's differs: there a supervisor that gave up has shut down, and is not restarted.
+/// This differs from OTP, where a supervisor that gave up exits with `shutdown` and is not restarted.
 #[test]
 fn a_transient_supervisor_that_gave_up_is_restarted() {
     bed(|bed| async move {

@@ -1,8 +1,8 @@
-//! Supervisors that end with their significant children.
+//! Supervisors that shut down when their significant children exit.
 
 use super::*;
 
-/// A supervisor that shuts down so, with `a` and `b` significant and transient, `p` permanent.
+/// Starts a supervisor with this auto-shutdown mode. `a` and `b` are significant and transient, and `p` is permanent.
 async fn sup(bed: &Bed, strategy: Strategy, auto: AutoShutdown) -> SupervisorRef {
     let significant = |name| bed.child(name).restart(Restart::Transient).significant(true);
     let spec = SupervisorSpec::new("s", strategy).intensity(9, LONG).auto_shutdown(auto);

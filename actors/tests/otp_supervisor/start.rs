@@ -1,4 +1,4 @@
-//! How supervisors and their children start, and fail to.
+//! Successful and failed starts of supervisors and their children.
 
 use super::*;
 
@@ -17,7 +17,7 @@ fn a_supervisor_without_children_starts_and_stops() {
 
 #[test]
 fn fifty_thousand_first_children_start_and_stop() {
-    // Each start costs the same, however many there are: with a search through all of them this would take minutes.
+    // Each start must take constant time. With a linear search this test would take minutes.
     const CHILDREN: usize = 50_000;
     struct Idle;
     impl Actor for Idle {}
@@ -168,7 +168,7 @@ fn a_specification_can_be_read_back_with_its_defaults() {
 #[test]
 fn a_child_that_ends_while_later_ones_start_is_handled_when_all_are_up() {
     bed(|bed| async move {
-        // It kills its elder sibling from its own start.
+        // This child kills its earlier sibling while it starts.
         let system = bed.system.clone();
         let assassin = ChildSpec::actor("b", move || {
             if let Some(pid) = system.whereis("s/a") {

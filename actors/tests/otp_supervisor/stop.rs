@@ -1,4 +1,4 @@
-//! How children are stopped: asked, given time, killed.
+//! Stopping children: the stop request, the timeout and the kill.
 
 use super::*;
 use crate::support::{Do as Order, Probe, probe, system};
@@ -60,7 +60,7 @@ fn the_exit_of_a_supervisor_is_the_reason_of_its_stop() {
 fn a_child_that_died_unnoticed_does_not_hold_up_the_end() {
     bed(|bed| async move {
         let sup = bed.sup(Strategy::OneForAll, 1, &["a", "b", "c"]).await;
-        // All at once: the supervisor learns of the kill while it stops the others, or before.
+        // The supervisor sees the kill before or while it stops the other children.
         bed.pid("s/b").kill();
         assert_eq!(sup.stop().await, Exit::Shutdown);
         assert!(!bed.log().contains('+'), "nobody is started for it");
@@ -71,7 +71,7 @@ fn a_child_that_died_unnoticed_does_not_hold_up_the_end() {
 async fn a_child_that_does_not_stop_in_time_is_killed() {
     let log = Log::default();
     let system = System::builder("t").arbiters(2).build().expect("system");
-    // A handler that holds its own thread; the supervisor has another.
+    // The handler blocks its own thread. The supervisor runs on another.
     let child = probe("a", &log).shutdown(Shutdown::Timeout(Duration::from_millis(1))).placement(Placement::Arbiter(1));
     let other =
         ChildSpec::supervisor("inner", move || SupervisorSpec::new("inner", Strategy::OneForOne).child(child.clone()))
@@ -81,7 +81,7 @@ async fn a_child_that_does_not_stop_in_time_is_killed() {
     let (end, ended) = std::sync::mpsc::channel::<()>();
     a.tell(Order::Hang(ended)).expect("told");
     std::thread::spawn(move || {
-        // Two thousand times its time to stop.
+        // Two thousand times the child's shutdown timeout.
         std::thread::sleep(Duration::from_secs(2));
         drop(end);
     });

@@ -1,4 +1,4 @@
-//! Who shares the fate of a child that crashed.
+//! Restart strategies: which siblings restart with a crashed child.
 
 use super::*;
 
@@ -54,7 +54,7 @@ fn a_child_that_was_added_is_the_last_of_its_group() {
     });
 }
 
-/// Those who ended for good, or were terminated by hand, are started again with their group, as in OTP.
+/// As in OTP, a group restart also starts children that had finished or were terminated manually.
 #[test]
 fn a_group_restart_starts_also_those_that_did_not_run() {
     bed(|bed| async move {
@@ -119,7 +119,7 @@ fn rest_for_one_is_tried_again_from_the_one_that_failed_to_restart() {
     });
 }
 
-/// A restart of `a`, `b` and `c` in which `b` fails, with a message for `c` left over.
+/// Sets up a restart of `a`, `b` and `c` in which `b` fails while a message for `c` is still queued.
 async fn left_over(bed: &Bed) -> SupervisorRef {
     let spec = SupervisorSpec::new("s", Strategy::RestForOne).unlimited().child(bed.child("a")).child(bed.child("b"));
     let sup = bed.start(spec.child(bed.child("c").keep_mailbox())).await;
@@ -158,7 +158,7 @@ fn a_kept_mailbox_is_dropped_when_the_restart_that_it_waits_for_will_not_be_made
 fn two_of_a_group_that_crash_at_once_are_one_restart() {
     bed(|bed| async move {
         let sup = bed.sup(Strategy::OneForAll, 1, &["a", "b", "c"]).await;
-        // Both are dead before the supervisor has its turn.
+        // Both are dead before the supervisor runs.
         bed.pid("s/a").kill();
         bed.pid("s/b").kill();
         tokio::time::sleep(PAUSE).await;

@@ -1,4 +1,4 @@
-//! How a whole system ends.
+//! Shutting down and killing a whole system.
 
 use super::*;
 
@@ -79,7 +79,7 @@ async fn a_second_shutdown_and_one_after_a_cancelled_first_stop_everything_in_or
         }
         let pids = ["s", "t", "s/sa", "t/ta"].map(|path| system.whereis(path).expect("lives"));
         log.take();
-        // The first has to wait for a handler that has begun; a stop would overtake it.
+        // The first shutdown must wait for a running handler. A stop would overtake a queued message.
         let (end, ended) = std::sync::mpsc::channel();
         system.named::<Probe>("t/ta").tell(Do::Hang(ended)).expect("told");
         while !system.tree().iter().any(|row| row.path == "t/ta" && row.messages == 1) {
@@ -90,7 +90,7 @@ async fn a_second_shutdown_and_one_after_a_cancelled_first_stop_everything_in_or
             drop(end);
             system.shutdown().await;
         } else {
-            // The last one begins when both others have.
+            // The last future runs after both shutdowns have started.
             tokio::join!(system.shutdown(), system.shutdown(), async { drop(end) });
         }
         assert_eq!(pids.map(|pid| pid.exit()), [const { Some(Exit::Shutdown) }; 4]);

@@ -1,4 +1,4 @@
-//! The actor that the tests put into trees: it writes down what happens to it, and misbehaves when told to. And simulated time.
+//! Test support: simulated time, and an actor that logs its lifecycle and misbehaves on request.
 
 #![allow(dead_code)] // each test binary uses a part of it
 
@@ -15,7 +15,7 @@ pub fn simulated<F: Future<Output = ()>>(test: impl FnOnce(System) -> F) {
         .block_on(&runtime, async { test(System::builder("t").local().build().expect("system")).await });
 }
 
-/// What happened, in order: `+a` started, `-a` stopped in order, `!a` failed to start.
+/// A log of lifecycle events: `+a` started, `-a` stopped gracefully, `!a` failed to start.
 #[derive(Clone, Default)]
 pub struct Log(Arc<Mutex<Vec<String>>>);
 
@@ -26,15 +26,15 @@ impl Log {
     pub fn push(&self, line: impl Into<String>) {
         self.lock().push(line.into());
     }
-    /// What was written since the last call.
+    /// Returns the lines logged since the last call.
     pub fn take(&self) -> String {
         std::mem::take(&mut *self.lock()).join(" ")
     }
-    /// How many lines were written since the last take.
+    /// Returns the number of lines logged since the last `take`.
     pub fn len(&self) -> usize {
         self.lock().len()
     }
-    /// Waits until `n` lines are there.
+    /// Waits until `n` lines have been logged.
     pub async fn wait(&self, n: usize) {
         let enough = async {
             while self.lock().len() < n {
@@ -45,10 +45,10 @@ impl Log {
     }
 }
 
-/// How many of its starts fail, and how.
+/// Controls how many of an actor's starts fail, and how.
 #[derive(Clone, Default)]
 pub struct Faults {
-    /// Starts that are to fail still.
+    /// The number of starts that will still fail.
     pub starts: Arc<Mutex<u32>>,
 }
 
@@ -64,7 +64,7 @@ pub enum Do {
     Stop(Exit),
     PanicInFuture,
     PanicInTimer,
-    /// Until the other end is dropped.
+    /// Blocks until the sender is dropped.
     Hang(Receiver<()>),
     Ping,
     Link(Pid),
@@ -146,12 +146,12 @@ pub fn system() -> System {
     System::builder("t").build().expect("a system")
 }
 
-/// Asks `path` to do something; what it answers does not matter.
+/// Sends a request to `path` and ignores the result.
 pub async fn tell(system: &System, path: &str, what: Do) {
     let _ = system.named::<Probe>(path).ask_timeout(what, Duration::from_secs(60)).await;
 }
 
-/// Waits until another incarnation than `old` runs at `path`.
+/// Waits until an incarnation other than `old` runs at `path`.
 pub async fn reborn(system: &System, path: &str, old: &Pid) -> Pid {
     let wait = async {
         loop {

@@ -1,4 +1,4 @@
-//! What a supervisor is told to do with one child by hand: start, terminate, restart, delete.
+//! Commands on a single child: start, terminate, restart and delete.
 
 use super::{Action, Asker, Key, Supervisor};
 use crate::core::child::{ChildState, Spec, Why};
@@ -11,7 +11,7 @@ const SIGNIFICANT_PERMANENT: &str =
     "a permanent child cannot be significant, since it always returns: make it transient";
 
 impl<D: Spec> Supervisor<D> {
-    /// A significant child is one whose end can be the supervisor's end (OTP `bad_combination`).
+    /// Rejects a significant child that is permanent, or whose supervisor has no auto-shutdown (OTP `bad_combination`).
     pub(super) fn check(&self, data: &D) -> Result<(), ChildError> {
         if data.policy().significant && self.auto_shutdown == AutoShutdown::Never {
             return Err(ChildError::BadCombination(SIGNIFICANT_NEVER));
@@ -27,7 +27,7 @@ impl<D: Spec> Supervisor<D> {
             _ if self.down() => Some(ChildError::SupervisorDown),
             (Err(refused), _) => Some(refused),
             (_, None) => None,
-            // OTP: what does not run is present, whether someone will start it again or not.
+            // As in OTP, a child that is not running counts as present, whether or not a restart is pending.
             (_, Some((_, child))) if child.restarting() || child.state == ChildState::Idle => {
                 Some(ChildError::AlreadyPresent)
             }
@@ -59,7 +59,7 @@ impl<D: Spec> Supervisor<D> {
                 out.push(Action::Reply { asker, result: Ok(key) });
                 self.leave(key, for_good, out);
                 if retried && matches!(self.strategy, Strategy::OneForAll | Strategy::RestForOne) {
-                    // Those who waited for its retry will not be started by it.
+                    // The siblings that were waiting for its retry will no longer be started.
                     let behind = self
                         .children
                         .range(key + 1, self.next_key)
@@ -87,7 +87,7 @@ impl<D: Spec> Supervisor<D> {
         }
     }
 
-    /// The child, if it is one that can be restarted or deleted by hand.
+    /// Returns the child's key if it can be restarted or deleted manually.
     fn idle(&self, id: &Arc<str>) -> Result<Key, ChildError> {
         let (key, child) = match self.find(id) {
             _ if self.down() => return Err(ChildError::SupervisorDown),

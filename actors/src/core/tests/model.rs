@@ -1,11 +1,13 @@
-//! The core against an independent model of OTP's `supervisor.erl`: whole trees of cores, driven together by a world that answers in
-//! simulated time, beside a model that is synchronous and recursive, without states or operations.
+//! Compares the core with an independent model of OTP's `supervisor.erl`.
 //!
-//! Both are given the same script; all starts, failed and ignored starts, stops, kills, exits with their reasons and times, all answers
-//! to commands and the final tree must be the same. More cases: `ACTORS_MODEL_CASES=1000000 cargo test -p phalanx-actors model_test`.
-//! Each day tries others: its number is the seed, which is printed when a case fails, and `ACTORS_MODEL_SEED=7` sets another. A case that
-//! fails is made smaller and printed; `ACTORS_MODEL_SCRIPT` takes the printed numbers and runs that case alone. The model itself is held
-//! against Erlang, where that is installed: `ACTORS_MODEL_OTP=300` compares so many scripts.
+//! One side is a tree of cores, driven by a simulated world in simulated time. The other is a synchronous, recursive
+//! model without states or operations. Both run the same script and must agree on all starts (including failed and
+//! ignored ones), stops, kills, exit reasons and times, command replies, and the final tree.
+//!
+//! - `ACTORS_MODEL_CASES=1000000 cargo test -p phalanx-actors tests::model` runs more cases.
+//! - The seed is the current day number and is printed on failure. `ACTORS_MODEL_SEED=7` overrides it.
+//! - A failing case is shrunk and printed. `ACTORS_MODEL_SCRIPT` takes the printed numbers and runs only that case.
+//! - `ACTORS_MODEL_OTP=300` checks the model itself against an installed Erlang, with that many scripts.
 
 mod otp;
 mod reference;
@@ -21,14 +23,14 @@ use proptest::prelude::*;
 use proptest::test_runner::{RngAlgorithm, TestError, TestRng, TestRunner};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Scripts of each test run.
+/// The number of scripts per test run.
 const MODEL_CASES: u32 = 30_000;
-/// Longest script, in steps.
+/// The maximum length of a script, in steps.
 const MODEL_STEPS: usize = 30;
-/// What the first supervisor and its trees are decoded from.
+/// How many numbers the initial supervision tree is decoded from.
 const MODEL_TREE: usize = 24;
 
-/// Something that both must agree on.
+/// An observation that the core and the model must agree on.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Seen {
     at_ms: u64,
@@ -42,15 +44,15 @@ enum What {
     NoStart,
     Ignored,
     Stopped,
-    /// By its supervisor, which goes on.
+    /// Killed by its supervisor, which keeps running.
     Killed,
-    /// With all that is beneath this supervisor, which was killed.
+    /// Killed together with everything under this supervisor.
     Swept(String),
-    /// A supervisor ended, for this reason.
+    /// A supervisor exited with this reason.
     Exit(String),
 }
 
-/// A child as `which_children` would tell it.
+/// A child as `which_children` would report it.
 #[derive(Clone, Debug, PartialEq)]
 enum Shown {
     Pid,
@@ -62,8 +64,8 @@ fn no_start() -> Exit {
     Exit::Error("no start".into())
 }
 
-/// What must be the same in two traces that tell the same: order matters between any two, except beneath different children of a dynamic
-/// supervisor, and among those that are killed together.
+/// Normalizes a trace for comparison. Order is significant, except between different children of a dynamic supervisor
+/// and among processes that are killed together.
 fn canonical(trace: &[Seen], dynamic: &BTreeSet<String>) -> BTreeMap<String, Vec<(u64, String, Option<What>)>> {
     let mut views: BTreeMap<String, Vec<(u64, String, Option<What>)>> = BTreeMap::new();
     let mut scopes = BTreeSet::new();
@@ -95,7 +97,7 @@ fn canonical(trace: &[Seen], dynamic: &BTreeSet<String>) -> BTreeMap<String, Vec
     views
 }
 
-/// Runs a script on both. The error says where they part.
+/// Runs a script on the core and on the model. The error describes where they diverge.
 fn run(script: &Script) -> Result<(), String> {
     let mut world = World::new(script.eager);
     let mut model = Model::new();
@@ -142,7 +144,7 @@ fn agree(world: &mut World, model: &mut Model) -> Result<(), String> {
     Ok(())
 }
 
-/// A number that looks like chance (splitmix64, Steele et al. 2014).
+/// Returns a pseudo-random number derived from `n` (splitmix64, Steele et al. 2014).
 fn mixed(n: u64) -> u64 {
     let z = n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -154,7 +156,7 @@ fn setting<T: std::str::FromStr>(name: &str, default: T) -> T {
     std::env::var(name).ok().and_then(|value| value.parse().ok()).unwrap_or(default)
 }
 
-/// The days since 1970.
+/// Returns the number of days since 1970.
 fn today() -> u64 {
     std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs() / 86_400)
 }

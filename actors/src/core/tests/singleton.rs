@@ -1,5 +1,5 @@
-//! Random histories of candidates and one lease: lost, repeated, late and reordered messages, stops that take too long, late timers, crashes.
-//! At most one child runs, at every moment; and when the faults end, one does.
+//! Random histories of several candidates and one lease, with lost, duplicated, delayed and reordered messages, slow
+//! stops, late timers and crashes. At most one child may run at any moment, and one must run after the faults end.
 
 use crate::core::singleton::{Action, Answer, Event, Limits, Singleton};
 use proptest::prelude::*;
@@ -10,7 +10,7 @@ use std::time::Duration;
 const TTL_MS: u64 = 3_000;
 const STOP_MS: u64 = 400;
 const MARGIN_MS: u64 = 200;
-/// The faults end then, and the history a while later.
+/// When the faults end. The history continues for a while after that.
 const FAULTS_MS: u64 = 30_000;
 const END_MS: u64 = FAULTS_MS + 5 * TTL_MS;
 
@@ -19,7 +19,7 @@ fn limits() -> Limits {
     Limits { stop: ms(STOP_MS), margin: ms(MARGIN_MS), retry: ms(300), answer: ms(700) }
 }
 
-/// What may go wrong, each in thousandths or milliseconds.
+/// Fault rates, in thousandths, and delays, in milliseconds.
 #[derive(Clone, Copy, Debug)]
 struct Faults {
     lost: u64,
@@ -27,7 +27,7 @@ struct Faults {
     delay_max_ms: u64,
     crash: u64,
     stand_down: u64,
-    /// How long a child that was killed, and a timer, take at most. Together they are to stay below the margin.
+    /// The longest time for a kill and the longest timer delay. Their sum should stay below the margin.
     kill_max_ms: u64,
     late_max_ms: u64,
     stop_max_ms: u64,
@@ -49,14 +49,14 @@ enum Happens {
         request: u64,
         ask: Ask,
     },
-    /// Its answer reaches the candidate: a token, or no.
+    /// The reply reaches the candidate: a token or a refusal.
     Answered {
         node: usize,
         life: u32,
         request: u64,
         token: Option<u64>,
     },
-    /// Only the last that was set counts.
+    /// Only the most recently set timer counts.
     Timer {
         node: usize,
         life: u32,
@@ -77,16 +77,16 @@ enum Happens {
 
 struct Node {
     core: Singleton,
-    /// A candidate that crashed and came back has another.
+    /// Changes each time the candidate crashes and restarts.
     life: u32,
     up: bool,
-    /// Its clock shows this much more.
+    /// How far the candidate's clock is ahead.
     skew_ms: u64,
     child: Option<u64>,
     timer: u64,
 }
 
-/// The lease itself, as a store would keep it.
+/// The lease record, as a store would keep it.
 #[derive(Default)]
 struct Table {
     holder: Option<(usize, u64)>,
@@ -155,7 +155,7 @@ impl World {
         self.next += 1;
     }
 
-    /// A message, with all that may happen to it.
+    /// Sends a message, subject to the faults.
     fn send(&mut self, what: Happens) {
         let copies = if self.chance(self.faults.lost) {
             0
@@ -261,7 +261,7 @@ impl World {
             }
             Happens::Chaos { node } if self.faulty() => {
                 if self.nodes[node].up && self.chance(self.faults.crash) {
-                    // The process dies, and what runs in it at the same moment.
+                    // The process dies, and its child dies with it.
                     let after = self.below(2 * TTL_MS);
                     let dead = &mut self.nodes[node];
                     (dead.up, dead.child, dead.life) = (false, None, dead.life + 1);
@@ -286,7 +286,7 @@ impl World {
         self.nodes[node].up && self.nodes[node].life == life
     }
 
-    /// How many run at once at most, until the end.
+    /// Runs the history and returns the largest number of children that ran at the same time.
     fn run(&mut self) -> usize {
         for node in 0..self.nodes.len() {
             self.feed(node, Event::Boot);
@@ -336,7 +336,7 @@ proptest! {
     }
 }
 
-/// A history in which everything goes wrong often.
+/// High rates of every fault.
 const ROUGH: Faults = Faults {
     lost: 300,
     repeated: 200,
@@ -361,7 +361,7 @@ fn the_histories_see_many_starts_and_kills() {
 
 #[test]
 fn a_kill_that_takes_longer_than_its_margin_is_seen_as_two_that_run() {
-    // So the check can fail.
+    // Shows that the check can fail.
     let slow = Faults { kill_max_ms: 4 * TTL_MS, stop_max_ms: 8 * TTL_MS, ..ROUGH };
     let most = (0..200).map(|seed| World::new(seed << 32, 3, slow).run()).max();
     assert!(most > Some(1));
@@ -376,7 +376,7 @@ fn granted(core: &mut Singleton, request: u64, now: u64) -> Vec<Action> {
     core.on_event(Event::Answer { request, answer }, ms(now))
 }
 
-/// Boots at 0, and is granted the lease at 50.
+/// Returns a core that booted at 0 ms and was granted the lease at 50 ms.
 fn running() -> Singleton {
     let mut core = Singleton::new(limits());
     assert_eq!(core.on_event(Event::Boot, ms(0)), [Action::Acquire { request: 0 }]);
@@ -389,7 +389,7 @@ fn the_lease_counts_from_the_moment_of_asking_and_the_child_is_stopped_and_kille
     let mut core = running();
     assert_eq!(core.kill_at(), Some(ms(TTL_MS - MARGIN_MS)));
     assert_eq!(core.on_event(Event::Timer, ms(1_000)), [Action::Renew { request: 1, token: 7 }]);
-    // No answer comes: asked again and again.
+    // Without a reply, the request is repeated.
     assert_eq!(core.on_event(Event::Timer, ms(1_700)), [Action::Renew { request: 2, token: 7 }]);
     assert_eq!(core.on_event(Event::Timer, ms(2_399)), []);
     assert_eq!(core.on_event(Event::Timer, ms(2_400)), [Action::Stop, Action::Renew { request: 3, token: 7 }]);
@@ -451,7 +451,7 @@ fn a_stop_that_begins_late_ends_no_later() {
     assert_eq!(core.kill_at(), Some(ms(TTL_MS - MARGIN_MS)));
     assert!(!core.on_event(Event::Timer, ms(2_799)).contains(&Action::Kill));
     assert!(core.on_event(Event::Timer, ms(2_800)).contains(&Action::Kill));
-    // Who stands down has time to stop, but not until the end of the lease.
+    // A candidate that stands down gets its stop timeout, not the rest of the lease.
     let mut core = running();
     core.on_event(Event::StandDown(ms(10_000)), ms(100));
     assert_eq!(core.on_event(Event::Timer, ms(499)), []);

@@ -1,4 +1,4 @@
-//! The core against its own invariants: whatever happens, in whatever order.
+//! Checks the core's invariants under arbitrary events in arbitrary order.
 
 use crate::core::child::Spec;
 use crate::core::supervisor::*;
@@ -28,17 +28,17 @@ fn child(id: &str, restart: Restart) -> Data {
     Data(id.into(), Policy { restart, ..Policy::new(Shutdown::Timeout(Duration::from_millis(100))) })
 }
 
-/// A world that does what the core says, and checks that it may be said.
+/// A fake driver that performs the core's actions and checks that each is valid.
 struct World {
     core: Supervisor<Data>,
     strategy: Strategy,
     now: Duration,
-    /// Living incarnations, with whether they are up and whether they were asked to stop.
+    /// Live incarnations, with whether each has started and whether it was asked to stop.
     living: BTreeMap<Key, (Inc, bool, bool)>,
-    /// Those of them that were terminated by a command.
+    /// The live incarnations that were terminated by a command.
     by_hand: BTreeSet<Key>,
     timers: Vec<(Duration, Timer)>,
-    /// Commands that were given, and how often each was answered.
+    /// The number of replies to each command.
     answers: Vec<u32>,
     exit: Option<Exit>,
 }
@@ -98,7 +98,7 @@ impl World {
         }
     }
 
-    /// One step, chosen by two numbers.
+    /// Performs one step, selected by two numbers.
     fn step(&mut self, what: u8, which: usize) {
         self.now += Duration::from_millis(u64::from(what) * 3);
         let keys: Vec<Key> = self.living.keys().copied().collect();
@@ -132,7 +132,7 @@ impl World {
         }
     }
 
-    /// One command, chosen by two numbers, when the supervisor takes one.
+    /// Issues one command, selected by two numbers, if the supervisor accepts commands.
     fn command(&mut self, what: u8, which: usize) {
         if self.core.busy() || self.exit.is_some() {
             return;
@@ -149,7 +149,7 @@ impl World {
         });
     }
 
-    /// Lets everything go its way until nothing moves.
+    /// Completes all pending work without further faults.
     fn settle(&mut self) {
         for _ in 0..10_000 {
             if self.exit.is_some() {
@@ -178,7 +178,7 @@ impl World {
     }
 }
 
-/// Those that may be are significant.
+/// Makes the child significant if that is allowed.
 fn significant(auto_shutdown: AutoShutdown, mut child: Data) -> Data {
     child.1.significant = auto_shutdown != AutoShutdown::Never && child.1.restart != Restart::Permanent;
     child
@@ -205,7 +205,8 @@ fn restarts() -> impl proptest::strategy::Strategy<Value = Vec<Restart>> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 4_000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// After any history the supervisor settles: either it has ended and no child lives, or every permanent child is up.
+    /// After any history the supervisor settles: either it has exited and no child is alive, or every permanent child
+    /// is running.
     #[test]
     fn permanent_children_run_or_the_supervisor_has_ended(
         strategy in strategy(),
@@ -230,7 +231,7 @@ proptest! {
         }
     }
 
-    /// A stop always ends it, with everything below, whatever it was doing; and whoever asked for something has been answered once.
+    /// A stop always ends the supervisor and all its children, and every command gets exactly one reply.
     #[test]
     fn a_stop_always_ends_it_and_everybody_is_answered(
         strategy in strategy(),
@@ -259,12 +260,12 @@ proptest! {
     }
 }
 
-/// Feeds one event and returns what is to be done, without who and when.
+/// Feeds one event to the core and returns the actions.
 fn act(core: &mut Supervisor<Data>, event: Event<Data>) -> Vec<Action<Data>> {
     core.on_event(event, Duration::ZERO)
 }
 
-/// A supervisor whose first children are all up; child `i` has key `i` and incarnation `i + 1`.
+/// Returns a supervisor whose initial children are all running. Child `i` has key `i` and incarnation `i + 1`.
 fn up(strategy: Strategy, restarts: &[Restart]) -> Supervisor<Data> {
     let mut core = Supervisor::new(strategy, AutoShutdown::Never, Some((3, PERIOD)), 1);
     for (i, restart) in restarts.iter().enumerate() {
@@ -391,7 +392,7 @@ fn a_retry_that_comes_due_while_another_group_restarts_is_made_after_that() {
     act(&mut core, Event::Exited { key: 0, inc: 1, exit: crash() });
     act(&mut core, Event::Exited { key: 0, inc: 2, exit: crash() });
     let retry = Timer::Restart { key: 0, inc: 2 };
-    // Before it is tried again, another is added behind it, and crashes.
+    // Before the retry, another child is added after it and crashes.
     act(&mut core, Event::StartChild { data: child("new", Restart::Permanent), asker: 1 });
     act(&mut core, Event::Started { key: 1, inc: 3 });
     let restarted = act(&mut core, Event::Exited { key: 1, inc: 3, exit: crash() });
@@ -423,7 +424,7 @@ fn a_retry_is_counted_when_it_is_made() {
     act(&mut core, Event::Started { key: 0, inc: 1 });
     act(&mut core, Event::Exited { key: 0, inc: 1, exit: Exit::Killed });
     act(&mut core, Event::Exited { key: 0, inc: 2, exit: Exit::Error("no".into()) });
-    // The next would be one too many; it is not made, since the child was terminated before it.
+    // The next retry would exceed the intensity, but it is never made because the child is terminated first.
     act(&mut core, Event::TerminateChild { id: "c0".into(), asker: 1 });
     assert_eq!(act(&mut core, Event::Timer(Timer::Restart { key: 0, inc: 2 })), []);
     assert_eq!(core.children().count(), 1, "it goes on");

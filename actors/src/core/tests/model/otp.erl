@@ -1,5 +1,5 @@
-%% Runs scripts that the model ran on Erlang/OTP's own supervisor, and tells where the two part. Each term of the file is a tree, what was
-%% seen of its start, and steps with what was seen of each: starts and stops in order, answers, and the children of each supervisor.
+%% Replays the model's scripts on Erlang/OTP's own supervisor and reports the differences. Each term in the file holds a tree, the
+%% observations of its start, and steps with their observations: starts, graceful stops, replies, and each supervisor's children.
 -module(otp).
 -export([main/1, init/1, start/2]).
 
@@ -23,7 +23,7 @@ script({Tree, Boot, Steps}) ->
         _ -> ok
     end.
 
-%% All mail of a step is in the mailbox before the supervisor takes the first.
+%% All messages of a step reach the mailbox before the supervisor handles the first.
 step({Acts, Seen}) ->
     Sups = [P || Path <- lists:usort([element(2, A) || A <- Acts]), {_, P} <- ets:lookup(paths, Path)],
     [sys:suspend(P) || P <- Sups],
@@ -71,7 +71,7 @@ answer({reply, {error, {shutdown, _}}}) -> no_start;
 answer({reply, {error, {{shutdown, _}, _}}}) -> no_start;
 answer({error, _}) -> down.
 
-%% Nobody runs, and nobody has mail, so many times in a row.
+%% Waits until no process is running or has messages, this many times in a row.
 quiet(0) -> ok;
 quiet(N) ->
     timer:sleep(2),

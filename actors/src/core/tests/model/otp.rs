@@ -1,7 +1,8 @@
-//! Scripts on Erlang/OTP itself: what the model says is compared with what `supervisor` does in a real node (`otp.erl`).
+//! Compares the model with the real `supervisor` in an Erlang node (`otp.erl`).
 //!
-//! Only what OTP has, and what takes no time: no dynamic supervisors, backoffs, slow stops; supervisors end only by themselves. There the
-//! model says, as OTP does, that a supervisor that gave up has shut down.
+//! Scripts are limited to features that OTP has and that take no time: no dynamic supervisors, backoffs or slow stops,
+//! and supervisors exit only on their own. In this mode the model follows OTP in reporting a supervisor that gave up as
+//! `shutdown`.
 
 use super::reference::Model;
 use super::script::{Act, Command, Kind, Node, Outcome, Script, Step, Sup};
@@ -11,7 +12,7 @@ use crate::spec::{AutoShutdown, Restart, Shutdown, Strategy};
 use std::process::Command as Process;
 use std::sync::Arc;
 
-/// Runs scripts in a node of Erlang and says how many there were and how many differ; fails when any does.
+/// Runs the scripts in an Erlang node and reports how many ran and how many differ. Fails if any differs.
 pub(super) fn compare(scripts: impl Iterator<Item = Script>) -> Result<String, String> {
     let dir = std::env::temp_dir().join(format!("phalanx-otp-{}", std::process::id()));
     let said = (|| {
@@ -28,7 +29,7 @@ pub(super) fn compare(scripts: impl Iterator<Item = Script>) -> Result<String, S
     if said.trim_end().ends_with(", 0 differ") { Ok(said) } else { Err(said) }
 }
 
-/// The script as a term of Erlang, with what the model saw.
+/// Formats the script and the model's observations as an Erlang term.
 fn told(script: &Script) -> String {
     let top = plain_sup(&script.top);
     let mut model = Model::new();
@@ -72,7 +73,7 @@ fn plain(node: &Node) -> Arc<Node> {
     Arc::new(Node { id: node.id.clone(), policy, kind })
 }
 
-/// `None`: a supervisor is killed, which OTP does differently.
+/// Returns `None` for the kill of a supervisor, which OTP handles differently.
 fn plain_act(act: Act, model: &Model) -> Option<Act> {
     match act {
         Act::Ends(path, _) if model.shown().any(|(sup, _)| sup == path) => None,
@@ -143,7 +144,7 @@ fn act(act: &Act) -> String {
     }
 }
 
-/// What the model saw since the last time, as `otp.erl` would tell it.
+/// Returns the model's observations since the last call, in the format of `otp.erl`.
 fn seen(model: &mut Model) -> String {
     let trace = std::mem::take(&mut model.trace).into_iter().filter_map(|seen| {
         let what = match seen.what {
@@ -151,7 +152,7 @@ fn seen(model: &mut Model) -> String {
             What::NoStart => "no_start",
             What::Ignored => "ignored",
             What::Stopped => "stopped",
-            // Whoever is killed writes nothing down.
+            // A killed process logs nothing.
             What::Killed | What::Swept(_) | What::Exit(_) => return None,
         };
         Some(format!("{{{what},{:?}}}", seen.path))

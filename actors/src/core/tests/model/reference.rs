@@ -1,8 +1,9 @@
-//! OTP's supervisors as functions that call each other and return when all is done, as `supervisor.erl` does: what takes time moves the
-//! clock. Written from OTP's rules; backoff, which OTP has not, is the crate's own.
+//! A reference model of OTP supervisors. Like `supervisor.erl`, it consists of functions that call each other and
+//! return when they are done; anything that takes time advances the clock. It is written from OTP's rules, plus this
+//! crate's backoff.
 //!
-//! It differs from OTP where the crate does: a supervisor that gave up has an abnormal exit; children of a dynamic one have ids and specs
-//! of their own; of several retries that wait for one child, the last counts.
+//! It differs from OTP where the crate does: a supervisor that gave up exits abnormally, children of a dynamic
+//! supervisor have their own ids and specs, and only the last of several pending retries of one child counts.
 
 use super::script::{Act, Command, Kind, Node, Outcome, PERIOD_MS, Sup};
 use super::{Seen, Shown, What, is_dynamic, no_start};
@@ -18,17 +19,17 @@ pub(super) struct Model {
     pub(super) now: u64,
     pub(super) trace: Vec<Seen>,
     pub(super) answers: BTreeMap<usize, String>,
-    /// As OTP's do; ours says in its exit that it gave up.
+    /// Exit with `shutdown` when giving up, as OTP does. This crate's exit reason says that the supervisor gave up.
     pub(super) gives_up_in_order: bool,
-    /// The paths at which a dynamic supervisor ever ran.
+    /// Every path at which a dynamic supervisor has run.
     pub(super) dynamic: BTreeSet<String>,
-    /// The supervisors that run.
+    /// The running supervisors.
     sups: BTreeMap<String, Proc>,
     outcomes: VecDeque<Outcome>,
-    /// Backoffs that run: when, and then in the order in which they began.
+    /// Pending backoffs, ordered by due time and then by creation.
     agenda: BTreeMap<(u64, u64), Due>,
     asked: usize,
-    /// Numbers children, retries, waits.
+    /// The source of ids for children, retries and waits.
     counter: u64,
 }
 
@@ -37,7 +38,7 @@ struct Proc {
     children: Vec<Child>,
     restarts: Vec<u64>,
     mailbox: VecDeque<Mail>,
-    /// A group that waits out a backoff: its first child, and which wait it is.
+    /// The group that is in backoff: its first child and the id of the wait.
     group: Option<(u64, u64)>,
 }
 
@@ -63,7 +64,7 @@ impl Child {
 #[derive(PartialEq)]
 enum Slot {
     Undefined,
-    /// Dead, and its exit is in the mailbox, if not alive.
+    /// Has a pid. If it is not alive, its exit is waiting in the mailbox.
     Pid {
         alive: bool,
     },
@@ -72,11 +73,11 @@ enum Slot {
         retry: u64,
         last: Exit,
     },
-    /// A backoff of its own runs.
+    /// Waiting for its own backoff.
     Waiting {
         wait: u64,
     },
-    /// To be started with its group.
+    /// Will be started with its group.
     Queued,
 }
 
@@ -91,7 +92,7 @@ enum Due {
     Group { path: String, wait: u64 },
 }
 
-/// It was not done when it should have been.
+/// The deadline passed before the work was done.
 struct Late;
 
 impl Model {
@@ -114,7 +115,7 @@ impl Model {
         let _ = self.start_sup("r", top);
     }
 
-    /// The path of a supervisor that runs.
+    /// Returns the path of a running supervisor.
     pub(super) fn sup(&self, n: usize) -> String {
         self.sups.keys().nth(n % self.sups.len()).cloned().unwrap_or_default()
     }
@@ -151,14 +152,14 @@ impl Model {
         }
     }
 
-    /// All take their mail until there is none.
+    /// Lets every supervisor process its mailbox until all are empty.
     pub(super) fn run(&mut self) {
         while let Some(path) = self.sups.iter().find(|(_, sup)| !sup.mailbox.is_empty()).map(|(path, _)| path.clone()) {
             self.take(path);
         }
     }
 
-    /// The supervisors that run, by their paths, with their children.
+    /// Returns the path and the children of each running supervisor.
     pub(super) fn shown(&self) -> impl Iterator<Item = (&str, Vec<(&str, Shown)>)> {
         self.sups.iter().map(|(path, sup)| (path.as_str(), sup.children.iter().map(Child::shown).collect::<Vec<_>>()))
     }
@@ -182,7 +183,7 @@ impl Model {
         }
     }
 
-    /// A supervisor ends by itself, or because of a stranger: that is an exit for its own supervisor.
+    /// Ends a supervisor that its parent did not stop, and reports the exit to the parent.
     fn ends(&mut self, path: String, reason: Exit) {
         for mail in std::mem::take(&mut self.proc(&path).mailbox) {
             if let Mail::Command(asker, _) = mail {
@@ -203,7 +204,7 @@ impl Model {
         self.take(parent.to_owned());
     }
 
-    /// `handle_info({'EXIT', ..})`. What is returned here and below: the supervisor ends, for this reason.
+    /// `handle_info({'EXIT', ..})`. Here and below, `Some` is the reason with which the supervisor exits.
     fn exited(&mut self, path: &str, serial: u64, exit: Exit) -> Option<Exit> {
         let now = self.now;
         let at = self.at(path, serial)?;
@@ -337,7 +338,7 @@ impl Model {
             Strategy::OneForAll => 0,
             Strategy::RestForOne => serial,
         };
-        // Larger, if a larger group waits already.
+        // Extend the group if a larger one is already waiting.
         let from = self.sups[path].group.map_or(from, |(waits, _)| from.min(waits));
         self.set(path, at, Slot::Undefined);
         for at in (0..self.sups[path].children.len()).rev() {
@@ -363,7 +364,7 @@ impl Model {
             match self.start(path, &node) {
                 Ok(pid) => self.set(path, at, pid),
                 Err(exit) => {
-                    // Those behind it are not started.
+                    // The children after it are not started.
                     for child in &mut self.proc(path).children {
                         if child.pid == Slot::Queued {
                             child.pid = Slot::Undefined;
@@ -446,7 +447,7 @@ impl Model {
 
     // ---- starts and stops --------------------------------------------------------------------------------------------------------
 
-    /// `Undefined`: it had nothing to do.
+    /// Returns `Undefined` if the start was ignored.
     fn start(&mut self, path: &str, node: &Node) -> Result<Slot, Exit> {
         let path = format!("{path}/{}", node.id);
         match &node.kind {
@@ -491,7 +492,8 @@ impl Model {
         Ok(Slot::Pid { alive: true })
     }
 
-    /// A supervisor stops its children and ends. All must be done before `deadline`; else it is where it is then.
+    /// Stops a supervisor's children and then the supervisor. If `deadline` passes first, it stays in the state it has
+    /// reached.
     fn close(&mut self, path: &str, reason: &Exit, deadline: u64) -> Result<(), Late> {
         let count = self.sups[path].children.len();
         if self.is_dynamic(path) {
@@ -517,7 +519,7 @@ impl Model {
         Ok(())
     }
 
-    /// `do_terminate`: asks the child, and kills it when its time is over, if there is so much time.
+    /// `do_terminate`: asks the child to stop and kills it after its timeout, unless `deadline` comes first.
     fn stop(&mut self, path: &str, at: usize, deadline: u64) -> Result<(), Late> {
         let now = self.now;
         let sup = self.proc(path);
@@ -554,7 +556,7 @@ impl Model {
         };
         if done.is_err() {
             self.now = own.min(deadline);
-            // Of two that run out together, the one set first fires first.
+            // Of two timers that expire together, the one set first fires first.
             if deadline <= own {
                 return Err(Late);
             }
@@ -567,7 +569,7 @@ impl Model {
         Ok(())
     }
 
-    /// A supervisor is killed, and all beneath it with it.
+    /// Kills a supervisor and everything under it.
     fn kill(&mut self, path: &str) {
         self.sweep(path, path);
     }
@@ -586,7 +588,7 @@ impl Model {
 
     // ---- single steps ------------------------------------------------------------------------------------------------------------
 
-    /// `del_child`: what is temporary leaves the list, what is not stays in it without a pid.
+    /// `del_child`: removes a temporary child. Any other child stays in the list without a pid.
     fn delete(&mut self, path: &str, at: usize) {
         if self.is_dynamic(path) || self.sups[path].children[at].node.policy.restart == Restart::Temporary {
             self.proc(path).children.remove(at);

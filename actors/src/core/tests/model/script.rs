@@ -1,4 +1,5 @@
-//! Scripts: a tree of supervisors and what happens to it, decoded from numbers, so that a smaller number is a simpler script.
+//! Test scripts: a supervision tree and a sequence of events. They are decoded from numbers such that a smaller number
+//! gives a simpler script.
 
 use super::reference::Model;
 use crate::exit::Exit;
@@ -6,14 +7,14 @@ use crate::spec::{AutoShutdown, Backoff, Policy, Restart, Shutdown, Strategy};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The restarts of all supervisors are counted within this time.
+/// The restart intensity period of every supervisor.
 pub(super) const PERIOD_MS: u64 = 5_000;
-/// A worker that takes so long to stop is deaf.
+/// The stop time of a worker that ignores stop requests.
 const DEAF_MS: u64 = 1_000_000;
-/// No sum of the others in here is one of these: it would be open whether a child stopped in time.
+/// No sum of the other durations equals one of these, so it is always clear whether a child stopped in time.
 const TIMEOUTS_MS: [u64; 2] = [510, 1_270];
 const SLOW_MS: [u64; 6] = [0, 0, 0, 300, 700, DEAF_MS];
-/// How deep supervisors are nested beneath the first.
+/// The maximum nesting depth below the root supervisor.
 const DEPTH: usize = 3;
 
 #[derive(Debug)]
@@ -37,7 +38,7 @@ pub(super) enum Kind {
     Sup(Arc<Sup>),
 }
 
-/// How the start of a worker goes.
+/// The result of a worker's start.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Outcome {
     Up,
@@ -47,24 +48,24 @@ pub(super) enum Outcome {
 
 #[derive(Debug)]
 pub(super) struct Script {
-    /// See the world.
+    /// See the `world` module.
     pub(super) eager: bool,
     pub(super) top: Arc<Sup>,
     pub(super) steps: Vec<Step>,
 }
 
-/// A step names supervisors and children by their place among those that there are then.
+/// A step refers to supervisors and children by their index among those that exist at that point.
 #[derive(Debug)]
 pub(super) enum Step {
-    /// All this is in the supervisor's mailbox before it takes the first.
+    /// All of these reach the supervisor's mailbox before it handles the first.
     Mail {
         sup: usize,
         mail: Vec<Mail>,
     },
-    /// How the next starts of workers go.
+    /// The results of the next worker starts.
     Outcomes(Vec<Outcome>),
     Wait(u64),
-    /// A supervisor is stopped by someone who is not its supervisor.
+    /// A supervisor is stopped by a caller other than its parent.
     Stop {
         sup: usize,
         reason: Exit,
@@ -80,10 +81,10 @@ pub(super) enum Mail {
     Delete(usize),
 }
 
-/// What a step means in a given tree.
+/// A step, resolved against a concrete tree.
 #[derive(Clone, Debug)]
 pub(super) enum Act {
-    /// This one ends by itself; a supervisor is killed.
+    /// A worker exits on its own, or a supervisor is killed.
     Ends(String, Exit),
     Command(String, Command),
     Outcomes(Vec<Outcome>),
@@ -108,7 +109,7 @@ impl Step {
             Step::Mail { sup, mail } => {
                 let path = model.sup(*sup);
                 let ids = model.ids(&path);
-                // One place more than there are children: one that is not known.
+                // One extra index stands for an unknown child.
                 let id = |n: &usize| ids.get(n % (ids.len() + 1)).cloned().unwrap_or_else(|| "nobody".into());
                 let command = |command| Act::Command(path.clone(), command);
                 mail.iter()
@@ -125,7 +126,7 @@ impl Step {
     }
 }
 
-/// Choices taken from one number; when it is used up, each is the first.
+/// Draws choices from one number. Once it is exhausted, every choice is the first option.
 struct Picks(u64);
 
 impl Picks {
@@ -144,7 +145,8 @@ impl Picks {
 impl Script {
     pub(super) fn decode(tree: &[u64], steps: &[u64]) -> Script {
         let mut tape = tree.iter().copied();
-        // Either stops take time or restarts do: the model does one thing at a time, and would let a backoff pass while it waits.
+        // Either stops or restarts take time, never both: the model is sequential and would miss a backoff while it
+        // waits for a stop.
         let mut picks = Picks(tape.next().unwrap_or(0));
         let backoff = picks.below(3) == 2;
         let eager = picks.below(2) == 1;
@@ -182,7 +184,7 @@ fn sup(tape: &mut impl Iterator<Item = u64>, depth: usize, backoff: bool) -> Arc
         let mut picks = Picks(tape.next().unwrap_or(0));
         let below = (depth < DEPTH && picks.below(10) > 6).then(|| sup(tape, depth + 1, backoff));
         let mut node = node(format!("c{n}"), &mut picks, below, backoff);
-        // What is refused is tried with commands; here it would only end everything.
+        // Invalid specs are tested through commands. Here they would only end the script.
         node.policy.significant &= node.policy.restart != Restart::Permanent && auto_shutdown != AutoShutdown::Never;
         Arc::new(node)
     });
@@ -237,7 +239,7 @@ fn step(mut picks: Picks, backoff: bool) -> Step {
             Step::Outcomes((0..count).map(|_| picks.of(&all)).collect())
         }
         26..=29 => Step::Wait(picks.of(&[100, 400, 1_000, 2_500, 5_001])),
-        // The first ends the script, so it shall not come often.
+        // Stopping the root ends the script, so keep that rare.
         30 => Step::Stop { sup: sup.max(1), reason: exit(&mut picks) },
         _ => Step::Stop { sup, reason: exit(&mut picks) },
     }

@@ -1,5 +1,7 @@
-//! A world for cores: carries out what they say, in simulated time. It runs the deepest first. To a supervisor that waits for a child it
-//! brings nothing else, as if it were blocked as OTP's is; or, when it is eager, also what the core has to keep until then.
+//! A simulated driver for a tree of cores. It performs their actions in simulated time, deepest supervisor first.
+//!
+//! A supervisor that waits for a child receives no other events, like a blocked OTP supervisor. In eager mode it also
+//! receives the events that the core has to defer.
 
 use super::script::{Act, Command, Kind, Node, Outcome, PERIOD_MS, Sup};
 use super::{Seen, Shown, What, is_dynamic, no_start};
@@ -28,7 +30,7 @@ pub(super) struct World {
     pub(super) now: u64,
     pub(super) trace: Vec<Seen>,
     pub(super) answers: BTreeMap<usize, String>,
-    /// The paths at which a dynamic supervisor ever ran.
+    /// Every path at which a dynamic supervisor has run.
     pub(super) dynamic: BTreeSet<String>,
     sups: BTreeMap<String, Proc>,
     workers: BTreeMap<String, Worker>,
@@ -36,7 +38,7 @@ pub(super) struct World {
     eager: bool,
     timers: BTreeMap<(u64, u64), Due>,
     asked: usize,
-    /// Numbers processes, mail, timers.
+    /// The source of ids for processes, mail and timers.
     counter: u64,
 }
 
@@ -44,9 +46,9 @@ struct Proc {
     core: Supervisor<Data>,
     pid: u64,
     of: Option<Of>,
-    /// The supervisor with which it was killed.
+    /// The supervisor that it was killed with.
     swept: Option<String>,
-    /// What it waits for, and what may not wait.
+    /// Events that the supervisor is waiting for, and events that cannot be deferred.
     urgent: VecDeque<(u64, Event<Data>)>,
     inbox: VecDeque<(u64, Event<Data>)>,
 }
@@ -57,7 +59,7 @@ struct Worker {
     stops_in_ms: u64,
 }
 
-/// Whose child it is.
+/// Identifies a process as the child of a supervisor.
 #[derive(Clone)]
 struct Of {
     path: String,
@@ -132,7 +134,7 @@ impl World {
         }
     }
 
-    /// Until nothing moves. Time passes only as long as somebody waits for a child.
+    /// Runs until the world is idle. Time advances only while a supervisor waits for a child.
     pub(super) fn run(&mut self) {
         loop {
             while self.deliver(0) {}
@@ -143,7 +145,7 @@ impl World {
         }
     }
 
-    /// The supervisors that run, by their paths, with their children.
+    /// Returns the path and the children of each running supervisor.
     pub(super) fn shown(&self) -> impl Iterator<Item = (&str, Vec<(&str, Shown)>)> {
         self.sups.iter().map(|(path, sup)| {
             let children = sup.core.children().map(|(_, child)| {
@@ -161,12 +163,12 @@ impl World {
 
     // ---- mail --------------------------------------------------------------------------------------------------------------------
 
-    /// Gives one of those at this depth or deeper one thing, if there is one.
+    /// Delivers one event, if there is one, to a supervisor at this depth or deeper.
     fn deliver(&mut self, deeper_than: usize) -> bool {
         let next = self
             .sups
             .iter()
-            // Most have nothing to take, so that is asked first.
+            // Most supervisors have no event, so check that first.
             .filter_map(|(path, sup)| sup.next(self.eager).map(|number| (Reverse(depth(path)), number, path)))
             .filter(|(Reverse(depth), ..)| *depth >= deeper_than)
             .min()
@@ -307,7 +309,7 @@ impl World {
             let swept = self.sups[path].swept.clone().unwrap_or(child.clone());
             return if kill { self.kill(&child, swept) } else { self.urge(&child, Event::Stop(Exit::Shutdown)) };
         }
-        // It may have ended by itself just before.
+        // The worker may have just exited on its own.
         let Some(worker) = self.workers.get(&child) else { return };
         if !kill && worker.stops_in_ms > 0 {
             let (due, pid) = (self.now + worker.stops_in_ms, worker.pid);
@@ -373,7 +375,7 @@ fn depth(path: &str) -> usize {
     path.bytes().filter(|byte| *byte == b'/').count()
 }
 
-/// It waits for no child.
+/// Returns whether the supervisor is not waiting for any child.
 fn settled(sup: &Proc) -> bool {
     !sup.core.children().any(|(_, child)| waited_for(&child.state))
 }
@@ -383,7 +385,7 @@ fn waited_for(state: &ChildState) -> bool {
 }
 
 impl Proc {
-    /// The number of what it takes next.
+    /// Returns the sequence number of the next event to deliver.
     fn next(&self, eager: bool) -> Option<u64> {
         if let Some((number, _)) = self.urgent.front() {
             return Some(*number);

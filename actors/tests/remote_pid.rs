@@ -1,11 +1,11 @@
-//! Stand-ins for processes elsewhere, and what else routes messages between systems: any pid can be watched from outside, any
-//! actor found whatever its type. Everything runs on one thread, so what has happened is known when the calls return.
+//! The API for transports: remote pids, exit callbacks and type-erased lookups. Everything runs on one thread, so the
+//! state is settled when each call returns.
 
 use crate::support::{Do, Log, Probe, probe};
 use phalanx_actors::*;
 use std::sync::{Arc, Mutex};
 
-/// Writes down what is asked of the process.
+/// Records the calls to the proxy.
 #[derive(Clone, Default)]
 struct Asked(Arc<Mutex<Vec<String>>>);
 
@@ -19,9 +19,9 @@ impl Asked {
     }
 }
 
-struct Carrier(Asked);
+struct RecordingProxy(Asked);
 
-impl Proxy for Carrier {
+impl Proxy for RecordingProxy {
     fn stop(&self, reason: Exit) {
         self.0.push(format!("stop:{reason}"));
     }
@@ -39,19 +39,19 @@ impl Proxy for Carrier {
     }
 }
 
-impl Drop for Carrier {
+impl Drop for RecordingProxy {
     fn drop(&mut self) {
         self.0.push("dropped".into());
     }
 }
 
-fn stand_in() -> (Pid, StandIn, Asked) {
+fn remote_pid() -> (Pid, RemotePid, Asked) {
     let asked = Asked::default();
-    let (pid, stand_in) = Pid::stand_in(7, "p@far", Arc::new(Carrier(asked.clone())));
-    (pid, stand_in, asked)
+    let (pid, remote_pid) = Pid::remote(7, "p@far", Arc::new(RecordingProxy(asked.clone())));
+    (pid, remote_pid, asked)
 }
 
-/// Probes `t/a` and `t/b` on this thread.
+/// Starts the probes `t/a` and `t/b` on this thread.
 async fn scene() -> (System, Log) {
     let log = Log::default();
     let system = System::builder("t").local().build().expect("a system");
@@ -71,22 +71,22 @@ async fn local(test: impl Future<Output = ()>) {
 }
 
 #[tokio::test]
-async fn the_exit_of_a_stand_in_reaches_all_its_watchers_and_links_once() {
+async fn the_exit_of_a_remote_pid_reaches_all_its_watchers_and_links_once() {
     local(async {
         let (system, log) = scene().await;
-        let (pid, stand_in, _) = stand_in();
+        let (pid, remote_pid, _) = remote_pid();
         ask(&system, "t/a", Do::Monitor(pid.clone())).await;
         ask(&system, "t/a", Do::TrapAndLink(pid.clone())).await;
         let mut exited = Box::pin(pid.exited());
         assert!(futures::poll!(&mut exited).is_pending());
-        stand_in.exit(&Exit::NoConnection);
-        stand_in.exit(&Exit::Killed);
+        remote_pid.exit(&Exit::NoConnection);
+        remote_pid.exit(&Exit::Killed);
         assert_eq!(exited.await, Exit::NoConnection);
         assert_eq!((pid.is_alive(), pid.exit()), (false, Some(Exit::NoConnection)));
         ask(&system, "t/a", Do::Ping).await;
         let no_connection = Exit::NoConnection.to_string();
         assert_eq!(log.take(), format!("down:p@far:{no_connection} exit:p@far:{no_connection}"));
-        // Whoever comes later learns that nobody can tell.
+        // A later monitor gets `NoConnection`.
         ask(&system, "t/a", Do::Monitor(pid.clone())).await;
         ask(&system, "t/a", Do::TrapAndLink(pid.clone())).await;
         ask(&system, "t/a", Do::Ping).await;
@@ -97,11 +97,11 @@ async fn the_exit_of_a_stand_in_reaches_all_its_watchers_and_links_once() {
 }
 
 #[tokio::test]
-async fn a_stand_in_that_exited_for_another_reason_is_no_such_process_to_those_who_come_later() {
+async fn a_remote_pid_that_exited_for_another_reason_is_no_such_process_to_those_who_come_later() {
     local(async {
         let (system, log) = scene().await;
-        let (pid, stand_in, _) = stand_in();
-        stand_in.exit(&Exit::Normal);
+        let (pid, remote_pid, _) = remote_pid();
+        remote_pid.exit(&Exit::Normal);
         ask(&system, "t/a", Do::Monitor(pid.clone())).await;
         ask(&system, "t/a", Do::TrapAndLink(pid)).await;
         ask(&system, "t/a", Do::Ping).await;
@@ -113,10 +113,10 @@ async fn a_stand_in_that_exited_for_another_reason_is_no_such_process_to_those_w
 }
 
 #[tokio::test]
-async fn what_is_asked_of_a_stand_in_is_handed_to_its_carrier() {
+async fn what_is_asked_of_a_remote_pid_is_handed_to_its_proxy() {
     local(async {
         let (system, _log) = scene().await;
-        let (pid, stand_in, asked) = stand_in();
+        let (pid, remote_pid, asked) = remote_pid();
         pid.stop(Exit::Shutdown);
         pid.kill();
         assert_eq!(asked.take(), [format!("stop:{}", Exit::Shutdown), "kill".into()]);
@@ -129,7 +129,7 @@ async fn what_is_asked_of_a_stand_in_is_handed_to_its_carrier() {
         a.stop(Exit::Error("tired".into()));
         a.exited().await;
         assert_eq!(asked.take(), ["exited:t/a:tired"]);
-        stand_in.exit(&Exit::Error("gone".into()));
+        remote_pid.exit(&Exit::Error("gone".into()));
         let b = system.whereis("t/b").expect("runs");
         assert_eq!(b.exited().await, Exit::Error("gone".into()));
         assert_eq!(asked.take(), ["dropped"], "and what it ends is no news to it");
@@ -142,18 +142,18 @@ async fn what_is_asked_of_a_stand_in_is_handed_to_its_carrier() {
 async fn a_link_from_elsewhere_is_one_like_any_other_and_is_not_reported_back() {
     local(async {
         let (system, log) = scene().await;
-        let (pid, stand_in, asked) = stand_in();
+        let (pid, remote_pid, asked) = remote_pid();
         let (a, b) = (system.whereis("t/a").expect("runs"), system.whereis("t/b").expect("runs"));
-        assert!(stand_in.linked(&a) && stand_in.linked(&b));
-        stand_in.unlinked(&b);
+        assert!(remote_pid.linked(&a) && remote_pid.linked(&b));
+        remote_pid.unlinked(&b);
         assert!(asked.take().is_empty());
         a.kill();
         a.exited().await;
         assert_eq!(asked.take(), [format!("exited:t/a:{}", Exit::Killed)]);
-        assert!(!stand_in.linked(&a), "it has ended");
-        stand_in.exit(&Exit::Killed);
+        assert!(!remote_pid.linked(&a), "it has ended");
+        remote_pid.exit(&Exit::Killed);
         ask(&system, "t/b", Do::Ping).await;
-        // Linked to what is lost already: the actor hears of it all the same.
+        // An actor that links to an already lost pid still gets the exit signal.
         ask(&system, "t/b", Do::TrapAndLink(pid.clone())).await;
         ask(&system, "t/b", Do::Ping).await;
         assert_eq!(log.take(), format!("exit:p@far:{}", Exit::NoProc));
@@ -163,18 +163,18 @@ async fn a_link_from_elsewhere_is_one_like_any_other_and_is_not_reported_back() 
 }
 
 #[tokio::test]
-async fn a_stand_in_lives_as_long_as_somebody_refers_to_it_and_its_carrier_hears_the_end() {
+async fn a_remote_pid_lives_as_long_as_somebody_refers_to_it_and_its_proxy_is_dropped_with_it() {
     local(async {
         let (system, _log) = scene().await;
-        let (pid, stand_in, asked) = stand_in();
+        let (pid, remote_pid, asked) = remote_pid();
         ask(&system, "t/a", Do::Monitor(pid.clone())).await;
         drop(pid);
-        assert!(stand_in.pid().is_some(), "its monitor refers to it");
+        assert!(remote_pid.pid().is_some(), "its monitor refers to it");
         let a = system.whereis("t/a").expect("runs");
         a.kill();
         a.exited().await;
         tokio::task::yield_now().await;
-        assert!(stand_in.pid().is_none());
+        assert!(remote_pid.pid().is_none());
         assert_eq!(asked.take(), ["dropped"]);
         system.shutdown().await;
     })
