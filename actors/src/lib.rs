@@ -41,7 +41,7 @@
 //! | send it messages | [`Ref`], [`Named`], [`Recipient`], [`Group`] |
 //! | run one instance per cluster | [`Singleton`] |
 //! | inspect the tree | [`System::tree`], [`ActorInfo`], [`TreeEvent`] |
-//! | test in simulated time | [`testkit`] |
+//! | test in simulated time | `testkit` (a default feature) |
 //!
 //! [`docs::runtime_semantics`] describes the guarantees on ordering, backpressure and delivery.
 //!
@@ -86,6 +86,7 @@ mod spec;
 mod step;
 mod supervisor;
 mod system;
+#[cfg(feature = "testkit")]
 pub mod testkit;
 mod trace;
 mod watchdog;
