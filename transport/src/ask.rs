@@ -1,5 +1,5 @@
-//! One ask or open under way, from the asker's side: waits for the link, writes the request on a stream of its own, reads
-//! the reply. Dropped, it cancels: the stream is reset and the handler on the other side stops.
+//! The caller's side of an ask or a stream open: wait for the link, write the request on a new stream, and read the
+//! reply. Dropping a request resets the stream, which cancels the remote handler.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,31 +24,31 @@ use crate::{
     ties::read_exit,
 };
 
-/// Longest deadline: what is longer is cut to it, so that arithmetic on instants holds.
+/// The longest allowed timeout. Longer ones are clamped, so that `Instant` arithmetic cannot overflow.
 pub(crate) const DEADLINE_MAX: Duration = Duration::from_secs(30 * 24 * 3_600);
 
-/// The instant at which so much time has passed, which may come from a peer.
+/// Returns the deadline `within` from now. The duration may come from a peer, so it is clamped.
 pub(crate) fn deadline_in(within: Duration) -> Instant {
     Instant::now() + within.min(DEADLINE_MAX)
 }
 
-/// One ask or open under way.
+/// An ask or stream open in progress.
 pub(crate) struct Request {
     own: Arc<Node>,
     node: String,
     path: String,
     message: Envelope<'static>,
     deadline: Instant,
-    /// The span that it is asked in.
+    /// The caller's trace context.
     trace: Option<Trace>,
-    /// Whether it waits for a connection.
+    /// Whether to wait for a connection.
     waits: bool,
-    /// The boot of the node and the pid there, when one incarnation is meant.
+    /// The node's incarnation and the actor's pid, if the request targets one incarnation.
     target: Option<(u64, u64)>,
 }
 
 impl Request {
-    /// A request that ends in `within` from now. An open has no message's name.
+    /// Creates a request that times out after `within`. A stream open has no message name.
     pub(crate) fn new(own: &Arc<Node>, node: &str, path: &str, message: Envelope<'static>, within: Duration) -> Self {
         Self {
             own: own.clone(),
@@ -62,7 +62,7 @@ impl Request {
         }
     }
 
-    /// As `new`, until a deadline; `None` is as far as there is one.
+    /// Like `new`, with a deadline. `None` means the longest allowed timeout.
     pub(crate) fn until(
         own: &Arc<Node>,
         node: &str,
@@ -74,19 +74,19 @@ impl Request {
         Self::new(own, node, path, message, within)
     }
 
-    /// Does not wait for a connection.
+    /// Makes the request fail instead of waiting for a connection.
     pub(crate) fn at_once(mut self) -> Self {
         self.waits = false;
         self
     }
 
-    /// To one incarnation; does not wait for a connection.
+    /// Targets one incarnation. The request does not wait for a connection.
     pub(crate) fn of_incarnation(mut self, node: u64, pid: u64) -> Self {
         self.target = Some((node, pid));
         self.at_once()
     }
 
-    /// Sends the encoded message and gives the encoded reply.
+    /// Sends the encoded message and returns the encoded reply.
     pub(crate) async fn run(self, body: Bytes) -> Result<Bytes, AskError> {
         let node = self.own.clone();
         if !node.is_running() {
@@ -104,10 +104,10 @@ impl Request {
         self.outcome(status, reply)
     }
 
-    /// The way of a peer's ask, without the network.
+    /// Handles an ask to this node like a peer's, but without the network.
     async fn ask_own(&self, body: Bytes) -> Result<(u8, Bytes), AskError> {
         let node = self.own.clone();
-        // For the limits' sake alone: what is too large for a peer is too large here.
+        // Apply the same size limits as for a peer.
         check_sent(&self.path, self.message.name)?;
         encode(Kind::Ask, &self.frame(&body, None), node.limits.frame_bytes)?;
         let (version_min, pid) = (self.message.version_min, self.pid());
@@ -115,7 +115,7 @@ impl Request {
         let (path, Envelope { name, version, .. }) = (self.path.clone(), self.message);
         let deadline_ms = self.remaining_ms();
         let runtime = node.handlers.clone();
-        // On the handlers' runtime, as a peer's would be; cancelled with this future.
+        // Run on the handlers' runtime, like a peer's ask. Dropping this future cancels it.
         let mut handling = Cancelling(runtime.spawn(async move {
             let more = Some(More { version_min, pid, trace: trace.as_deref() });
             let ask = Ask { path: &path, name, version, deadline_ms, body: &body, more };
@@ -148,7 +148,7 @@ impl Request {
             let more = more.ok_or_else(|| AskError::Unsupported { node: self.node.clone() })?;
             check_sent(&self.path, self.message.name)?;
             let frame = encode(Kind::Ask, &self.frame(body, more), limits.frame_bytes)?;
-            // One of many goes with the next packets of the transport's thread.
+            // If other asks are in flight, let the transport thread batch this one with them.
             let alone = link.asks.available_permits() + 1 == limits.asks_in_flight as usize;
             let reply = if alone {
                 exchange(&self.own, link, frame.into(), true).await
@@ -184,7 +184,7 @@ impl Request {
                         Ok(())
                     }
                 });
-                // Logged there already.
+                // The failure was already logged.
                 let _ = handled.await;
             });
             return Ok(near);
@@ -205,7 +205,7 @@ impl Request {
         timeout_at(self.deadline, opening).await.unwrap_or_else(|_| Err(self.timed_out()))
     }
 
-    /// The link to the node, waited for until the deadline.
+    /// Returns the link to the node, waiting for it until the deadline.
     async fn link(&self) -> Result<Arc<Link>, AskError> {
         let node = &self.own;
         if !self.waits {
@@ -256,14 +256,14 @@ impl Request {
         Ok(reply)
     }
 
-    /// Why there is no reply.
+    /// Converts a failure to read the reply into an error.
     fn unread(&self, link: &Link, error: ReadFrameError) -> AskError {
         match error {
             ReadFrameError::Frame(error) => AskError::BadReply { path: self.path.clone(), reason: error.to_string() },
-            // Whoever handles it ends it a little later.
+            // The remote side resets the stream shortly after the deadline.
             ReadFrameError::Gone if self.deadline <= Instant::now() => self.timed_out(),
             ReadFrameError::Gone if link.conn.close_reason().is_none() => {
-                AskError::BadReply { path: self.path.clone(), reason: "the stream was broken off".into() }
+                AskError::BadReply { path: self.path.clone(), reason: "the stream was aborted".into() }
             }
             ReadFrameError::Gone => self.no_connection(),
         }
@@ -298,7 +298,7 @@ impl Request {
 
     fn remaining_ms(&self) -> u64 {
         let remaining = self.deadline.saturating_duration_since(Instant::now());
-        // Rounded up: the asker's own clock ends the ask, the other side's only frees what is left of it.
+        // Round up, so that the caller's timer fires first and the remote timer only cleans up.
         u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX).saturating_add(1)
     }
 
@@ -315,7 +315,7 @@ impl Request {
     }
 }
 
-/// Writes an ask on a stream of its own and reads the reply. Dropped, it resets the stream.
+/// Writes an ask on a new stream and reads the reply. Dropping the future resets the stream.
 async fn exchange(own: &Node, link: &Link, ask: Bytes, at_once: bool) -> Result<(u8, Bytes), ReadFrameError> {
     let writing = async {
         let (send, recv) = link.conn.open_bi().await.map_err(|_| ReadFrameError::Gone)?;
@@ -334,18 +334,18 @@ async fn exchange(own: &Node, link: &Link, ask: Bytes, at_once: bool) -> Result<
     Ok(reply)
 }
 
-/// An encoded ask, and who waits for its reply.
+/// An encoded ask and the channel for its reply.
 pub(crate) type Asking = (Bytes, oneshot::Sender<Result<(u8, Bytes), ReadFrameError>>);
 
-/// Asks for others, on the transport's own thread: so many askers do not fight with it for the connection, and what they ask goes out in
-/// the same packets. Bounded by the asks in flight.
+/// Performs asks on the transport thread, so that callers do not contend for the connection and their requests share
+/// packets. The queue is bounded by the limit on asks in flight.
 pub(crate) async fn run_asks(c: Context, mut asking: mpsc::UnboundedReceiver<Asking>) {
     while let Some((ask, mut answer)) = asking.recv().await {
         let c = c.clone();
         tokio::spawn(async move {
             let reply = tokio::select! {
                 biased;
-                // Nobody waits for it any more.
+                // The caller has stopped waiting.
                 () = answer.closed() => return,
                 reply = exchange(&c.node, &c.link, ask, false) => reply,
             };
@@ -354,7 +354,7 @@ pub(crate) async fn run_asks(c: Context, mut asking: mpsc::UnboundedReceiver<Ask
     }
 }
 
-/// A task that is aborted when nobody waits for it any more.
+/// A task that is aborted when this handle is dropped.
 struct Cancelling<T>(JoinHandle<T>);
 
 impl<T> Drop for Cancelling<T> {

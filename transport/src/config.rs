@@ -1,5 +1,4 @@
-//! What a transport is started with: who it is, whom it trusts, and every limit and time that it keeps.
-//! Nothing here does I/O.
+//! The configuration of a transport: identity, trust roots, limits and timeouts. This module does no I/O.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -22,8 +21,8 @@ use crate::{
 
 /// A node's certificate chain (leaf first) and the key of the leaf.
 ///
-/// The leaf carries the DNS name that [`server_name`](crate::server_name) gives for the node, and both extended key
-/// usages, server and client authentication, for a node dials as well as accepts.
+/// The leaf must contain the DNS name that [`server_name`](crate::server_name) returns for the node. It needs both
+/// extended key usages, server and client authentication, because a node both dials and accepts connections.
 pub struct Identity {
     /// Leaf first, then intermediates; the root is not needed.
     pub cert_chain: Vec<CertificateDer<'static>>,
@@ -39,7 +38,7 @@ impl Clone for Identity {
 
 impl std::fmt::Debug for Identity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // The key is left out on purpose: configurations end up in logs.
+        // Omit the key, because configurations end up in logs.
         f.debug_struct("Identity").field("cert_chain", &self.cert_chain.len()).finish_non_exhaustive()
     }
 }
@@ -49,42 +48,41 @@ impl std::fmt::Debug for Identity {
 pub struct TransportConfig {
     /// Cluster name: one RFC 1123 label. Peers of another cluster are refused.
     pub cluster: String,
-    /// This node's name: an RFC 1123 subdomain, as Kubernetes demands of node names.
+    /// This node's name: an RFC 1123 subdomain, as Kubernetes requires for node names.
     pub node: NodeName,
-    /// Number of this boot of the node; must grow with each boot. A peer keeps the newest that it has seen and refuses
-    /// older ones.
+    /// This node's boot number, which must increase with each restart. Peers remember the newest incarnation they have
+    /// seen and refuse older ones.
     pub incarnation: u64,
     /// UDP address to bind; port 0 picks a free one.
     pub bind: SocketAddr,
     /// This node's certificate and key.
     pub identity: Identity,
-    /// Roots that a peer's certificate must lead to: the cluster's CA, or two during a rotation.
+    /// The roots that a peer's certificate must chain to: the cluster's CA, or two CAs during a rotation.
     pub trust: Vec<CertificateDer<'static>>,
-    /// Bounds of queues, frames and streams.
+    /// Limits on queues, frames and streams.
     pub limits: Limits,
     /// Timeouts and intervals.
     pub timings: Timings,
-    /// Runtime on which message and stream handlers run; `None` takes the runtime that `start` is called on.
+    /// The runtime for message and stream handlers. `None` uses the runtime that `start` is called on.
     pub handlers: Option<Handle>,
-    /// Runtime on which the endpoint itself runs; `None` starts a thread of its own, named `transport`, so that no busy
-    /// handler delays a lease. A simulation gives its own single-threaded runtime.
+    /// The runtime for the QUIC endpoint. `None` starts a dedicated thread named `transport`, so that a busy handler
+    /// cannot delay urgent traffic such as leases. A simulation supplies its own single-threaded runtime.
     pub driver: Option<Handle>,
-    /// Newest protocol version to speak. Lower than [`PROTOCOL_VERSION`] while nodes that do not know that are to come back
-    /// after an upgrade.
+    /// The newest protocol version to use. Set it below [`PROTOCOL_VERSION`] while an upgrade may still be rolled back.
     pub protocol_max: u8,
-    /// Where packets go: UDP, or a simulated network.
+    /// The network: UDP, or a simulated one.
     pub network: Arc<dyn Network>,
-    /// Who is not let in, from the start; see [`Transport::set_revoked`](crate::Transport::set_revoked).
+    /// The initially revoked nodes and certificates. See [`Transport::set_revoked`](crate::Transport::set_revoked).
     pub revoked: Revoked,
-    /// The wall clock that certificates are held against. A simulation gives its own.
+    /// The wall clock that certificates are checked against. A simulation supplies its own.
     pub clock: Arc<dyn TimeProvider>,
-    /// What the transport's own randomness comes from (jitter of dials, QUIC's ids, which packets faults hit); `None`
-    /// takes the operating system's. Only for simulations: a seed that is known makes connection ids predictable.
+    /// The seed for dial jitter, QUIC connection ids and fault injection. `None` uses the operating system's
+    /// randomness. Set it only in simulations, because a known seed makes connection ids predictable.
     pub seed: Option<u64>,
 }
 
 impl TransportConfig {
-    /// A configuration with default limits and times.
+    /// Creates a configuration with the default limits and timeouts.
     pub fn new(
         cluster: impl Into<String>,
         node: impl Into<NodeName>,
@@ -113,52 +111,55 @@ impl TransportConfig {
     }
 }
 
-/// Bounds; the field's documentation says what happens at the bound.
+/// Resource limits. Each field describes what happens when its limit is reached.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Largest frame, sent or taken, in bytes (tells, asks, replies, stream headers). A larger message is
-    /// `TooLarge` at the sender; a peer that announces more loses its connection.
+    /// The maximum size of a frame (a tell, ask, reply or stream header), in bytes. Sending a larger message fails with
+    /// `TooLarge`. A peer that announces a larger frame is disconnected.
     pub frame_bytes: usize,
-    /// Tells waiting to be written to one peer; more are `SendError::Full`.
+    /// The number of tells queued for one peer. Further tells fail with `SendError::Full`.
     pub outbox_messages: usize,
-    /// Bytes waiting to be written to one peer; more are `SendError::Full`.
+    /// The bytes queued for one peer. Further tells fail with `SendError::Full`.
     pub outbox_bytes: usize,
-    /// Control tells waiting to be written to one peer; more are `SendError::Full`.
+    /// The number of control tells queued for one peer. Further ones fail with `SendError::Full`.
     pub control_outbox_messages: usize,
-    /// Tells from one peer waiting for the handler of one path. When full the lane waits `inbox_wait_ms`, then what
-    /// comes for that path is dropped, counted and logged until there is room again.
+    /// The number of tells from one peer queued for the handler of one path. When the inbox is full, the lane waits for
+    /// `inbox_wait_ms`. After that, tells for that path are dropped, counted and logged until there is capacity again.
     pub inbox_messages: usize,
-    /// Bytes waiting there; the same happens.
+    /// The bytes in one such inbox. Overflow is handled as for `inbox_messages`.
     pub inbox_bytes: usize,
-    /// Bytes of tells from one peer waiting for all handlers together, with what each costs to keep; the same happens.
+    /// The bytes in all inboxes of one peer, including overhead per message. Overflow is handled as for
+    /// `inbox_messages`.
     pub inboxes_bytes: usize,
-    /// Asks in flight to one peer; further ones wait, at most until their deadline.
+    /// The number of asks in flight to one peer. Further asks wait until their deadline.
     pub asks_in_flight: u32,
-    /// Bytes of requests from one peer being read or handled; further requests wait unread.
+    /// The bytes of requests from one peer that are being read or handled. Further requests wait unread.
     pub ask_bytes: usize,
-    /// Bytes of replies to one peer that wait until it takes them; a reply beyond that is not kept, its asker is told so
-    /// (`AskError::Remote`). And bytes of replies from one peer that are being read; further ones wait unread, at most until
-    /// the deadline of their asks.
+    /// The bytes of replies per peer, in each direction.
+    ///
+    /// An outgoing reply that would exceed the limit is discarded, and its caller gets `AskError::Remote`. An incoming
+    /// reply beyond the limit waits unread until the deadline of its ask.
     pub reply_bytes: usize,
-    /// Open streams to one peer; further ones wait, at most `open_stream_ms`.
+    /// The number of open streams to one peer. Further opens wait for up to `open_stream_ms`.
     pub streams_open: u32,
-    /// Monitors held on one peer; a further one is down at once with `NoConnection`.
+    /// The number of monitors on one peer. Further monitors fire immediately with `NoConnection`.
     pub monitors: usize,
-    /// Members of groups that are taken of one peer, of all groups together; further ones are not seen here, with a line in the log,
-    /// until the node is connected anew and has fewer.
+    /// The number of group members accepted from one peer, over all groups. Further members are ignored, with a log
+    /// message, until the peer reconnects with fewer.
     pub group_members: usize,
-    /// Links that actors here have made with actors of one peer; a further one is down at once with `NoConnection`. And links that
-    /// a peer has made with actors here; one that makes more loses its connection.
+    /// The number of actor links per peer, in each direction. A further local link fires immediately with
+    /// `NoConnection`. A peer that creates more is disconnected.
     pub links: usize,
-    /// Nodes remembered; a node beyond that is refused.
+    /// The number of known nodes. Further nodes are refused.
     pub peers: usize,
-    /// Inbound handshakes going on; further ones are turned away. From half of it, a dialer must prove its address.
+    /// The number of inbound handshakes in progress. Further ones are refused. Above half of this limit, a dialer must
+    /// first validate its address.
     pub handshakes: usize,
-    /// The same for those from one IP address, so that one machine cannot take the places of all others.
+    /// The same limit per IP address, so that one machine cannot occupy all handshake slots.
     pub handshakes_per_address: usize,
-    /// Bytes a peer may have sent on one stream that its reader has not taken; the sender waits.
+    /// The bytes that a peer may send on one stream before they are read. The sender then waits.
     pub stream_window_bytes: u32,
-    /// Datagram bytes waiting to be sent to one peer; the oldest are dropped.
+    /// The bytes of datagrams queued for one peer. The oldest are dropped.
     pub datagram_bytes: usize,
 }
 
@@ -188,26 +189,28 @@ impl Default for Limits {
     }
 }
 
-/// What a monitor costs on the side that is watched, in bytes: its entries in two tables, and a task.
+/// The memory cost of a monitor on the monitored side, in bytes: two table entries and a task.
 const MONITOR_BYTES: usize = 1 << 10;
 
-/// What a member of a group on another node costs here, in bytes: its recipient, and its entries in two tables.
+/// The memory cost of a remote group member, in bytes: its recipient and two table entries.
 const MEMBER_BYTES: usize = 512;
 
-/// What a stream costs beside its data, in bytes: its task and QUIC's state.
+/// The memory overhead of a stream, in bytes: its task and QUIC state.
 const STREAM_BYTES: usize = 16 << 10;
 
 impl Limits {
-    /// The most memory that one peer can make this node hold, in bytes, whatever it sends and whatever it does not read:
-    /// what arrived and is not taken, requests and replies, tells that wait, what is told to it, monitors, links, members of groups. A node whose
-    /// certificate is not of the cluster holds nothing but a place among the `handshakes`.
+    /// Returns an upper bound on the memory that one peer can make this node use, in bytes, whatever it sends or fails
+    /// to read.
     ///
-    /// Not in it: what handlers keep themselves, one message up to 16 KiB for each path that is served here, and for each actor that does not
-    /// take them 1,024 exits of what was linked to it.
+    /// The bound covers unread input, requests and replies, queued tells in both directions, monitors, links and group
+    /// members. A client without a certificate of the cluster can occupy only handshake slots.
+    ///
+    /// It excludes memory that handlers retain, one message of up to 16 KiB per served path, and up to 1,024
+    /// undelivered link exits per actor.
     pub fn peer_bytes_max(&self) -> usize {
-        // What it sent and we do not read, what we sent and it does not acknowledge.
+        // Received but unread data, and sent but unacknowledged data.
         let windows = self.unread_bytes().saturating_add(self.unacknowledged_bytes());
-        // What waits to be written, what waits for credit, and the control lane.
+        // Tells waiting to be written, tells waiting for credit, and the control lane.
         let lanes = 2 * self.frame_bytes + self.outbox_bytes * (2 + URGENT_FACTOR);
         let streams = self.bidi_streams() as usize * STREAM_BYTES;
         let monitors = self.monitors * MONITOR_BYTES;
@@ -231,21 +234,20 @@ impl Limits {
         .fold(0, usize::saturating_add)
     }
 
-    /// The streams a peer may have open: the hello's, one for each ask and each body, and a few that are just closing.
+    /// Returns how many streams a peer may open: one for the hello, one per ask and per body, and a few that are
+    /// closing.
     pub(crate) fn bidi_streams(&self) -> u32 {
         const STREAMS_CLOSING: u32 = 64;
         self.asks_in_flight.saturating_add(self.streams_open).saturating_add(STREAMS_CLOSING)
     }
 
-    /// Bytes that a peer may have sent on all its streams and nobody here has taken: what the streams add up to. With less,
-    /// requests that wait for others to be handled, or bodies that nobody reads, could take up what those others need to
-    /// come to their end, and what an exit needs to be told.
+    /// Returns the connection's receive window, which is the sum of all stream windows. With a smaller one, waiting
+    /// requests or unread bodies could use up the window that running requests and exit signals need to make progress.
     pub(crate) fn unread_bytes(&self) -> usize {
         (self.bidi_streams() as usize + 1).saturating_mul(self.stream_window_bytes as usize)
     }
 
-    /// Bytes that a peer may leave unacknowledged; further ones wait to be sent. Room for every body and both lanes, and for
-    /// as many replies as may be waiting.
+    /// Returns the connection's send window: enough for every body, both lanes, and all replies that may be queued.
     pub(crate) fn unacknowledged_bytes(&self) -> usize {
         (self.streams_open as usize)
             .saturating_add(2)
@@ -257,34 +259,35 @@ impl Limits {
 /// Timeouts and intervals, all in milliseconds.
 #[derive(Clone, Debug)]
 pub struct Timings {
-    /// A silent peer is sent a packet this often.
+    /// The interval of keep-alive packets on an idle connection.
     pub keep_alive_ms: u64,
-    /// A peer from which nothing came for so long is lost. A killed process is only seen by this: nothing else is sent.
+    /// A peer is lost after this long without a packet. This is how a killed process is detected.
     pub idle_timeout_ms: u64,
-    /// A dial (handshake and hello together) is given up after this. It takes two to four round trips, and more where a packet is lost. A dial that
-    /// gets no answer at all ends with the idle timeout.
+    /// The timeout of a dial, including handshake and hello. A dial takes two to four round trips, or more with packet
+    /// loss. A dial that gets no response at all ends at the idle timeout.
     pub connect_timeout_ms: u64,
-    /// First pause between dials; doubles with each failure.
+    /// The initial delay between dials. It doubles with each failure.
     pub backoff_initial_ms: u64,
-    /// Longest pause between dials.
+    /// The maximum delay between dials.
     pub backoff_max_ms: u64,
-    /// A request must be complete this long after its stream was opened.
+    /// How long a peer may take to send a complete request after opening its stream.
     pub request_read_ms: u64,
-    /// `open_stream` gives up after this.
+    /// The timeout of `open_stream`.
     pub open_stream_ms: u64,
-    /// How long a full inbox holds up its lane before it starts to drop.
+    /// How long a full inbox blocks its lane before messages are dropped.
     pub inbox_wait_ms: u64,
-    /// A lookup of an actor gives up after this.
+    /// The timeout of an actor lookup.
     pub lookup_ms: u64,
-    /// `close` waits this long for what was already told to be written out.
+    /// How long `close` waits for queued tells to be written.
     pub close_flush_ms: u64,
-    /// Certificates, the peers' and our own, are held against the wall clock this often: one that has expired costs its
-    /// connection at most so much later.
+    /// The interval at which local and peer certificates are checked for expiry. A connection is closed at most this
+    /// long after its certificate expires.
     pub certificate_check_ms: u64,
 }
 
 impl Timings {
-    /// The pauses between dials. Half of each is left to chance, so that a thousand nodes do not dial a restarted one in step; none is zero.
+    /// Returns the backoff between dials. It has 50% jitter, so that many nodes do not dial a restarted one at once,
+    /// and is never zero.
     pub(crate) fn between_dials(&self) -> Backoff {
         let first = Duration::from_millis(self.backoff_initial_ms.max(1));
         Backoff { jitter: 0.5, ..Backoff::doubling(first, first.max(Duration::from_millis(self.backoff_max_ms))) }
@@ -313,8 +316,8 @@ impl Default for Timings {
 mod tests {
     use super::*;
 
-    /// Programs may name all fields, so one more would break them: what is new is set on the transport that runs, as by
-    /// [`set_renew_after`](crate::Transport::set_renew_after).
+    /// Users may name every field in a struct literal, so adding one is a breaking change. Add new settings as methods
+    /// of the running transport, like [`set_renew_after`](crate::Transport::set_renew_after).
     const _: fn(TransportConfig) = |config| {
         let TransportConfig {
             cluster: _,

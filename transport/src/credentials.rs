@@ -1,11 +1,13 @@
-//! Who this node is and whom it lets in, while it runs: another certificate, other roots, revoked nodes, and what has
-//! expired, each with its effect on the connections that are up. Must never let a connection live on that would be refused
-//! if it were made now. Issues nothing: whoever embeds the transport has the CA.
+//! Run-time changes to the node's identity, trust roots and revocations, certificate expiry, and their effect on open
+//! connections.
+//!
+//! The invariant: no connection stays open that would be refused if it were made now. The transport issues no
+//! certificates; the application owns the CA.
 //!
 //! ```text
-//!  set_trust, set_revoked, the clock ──► every link: would its certificate be taken now? ──no──► closed, Down
+//!  set_trust, set_revoked, the clock ──► every link: would its certificate be accepted now? ──no──► closed, Down
 //!  set_identity ──► checked ──► handshakes from now on, and each link gets the new certificate (see `standing`)
-//!  renewal (pure) ──due──► the hook of renew_with ──► set_identity, or again after a pause
+//!  renewal (pure) ──due──► the hook of renew_with ──► set_identity, or a retry after a delay
 //! ```
 
 use std::{
@@ -38,18 +40,18 @@ use crate::{
     transport::Transport,
 };
 
-/// Identity events that a slow subscriber may lag behind before it misses some.
+/// How many identity events a subscriber may lag behind before it misses some.
 const EVENTS_MAX: usize = 64;
 
-/// The hook of `renew_with` must answer within this.
+/// The timeout of the `renew_with` callback.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// SHA-256 of a certificate's DER. Written as 64 hexadecimal digits.
+/// The SHA-256 hash of a certificate's DER encoding. It is formatted and parsed as 64 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint(pub [u8; 32]);
 
 impl Fingerprint {
-    /// That of a certificate.
+    /// Computes the fingerprint of a certificate.
     pub fn of(certificate: &CertificateDer<'_>) -> Self {
         let digest = ring::digest::digest(&ring::digest::SHA256, certificate);
         let mut bytes = [0; 32];
@@ -70,16 +72,16 @@ impl fmt::Debug for Fingerprint {
     }
 }
 
-/// Text that is no fingerprint.
+/// A string is not a valid [`Fingerprint`].
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
-#[error("{0:?} is no fingerprint: 64 hexadecimal digits are wanted")]
-pub struct NoFingerprint(String);
+#[error("{0:?} is not a fingerprint: expected 64 hexadecimal digits")]
+pub struct ParseFingerprintError(String);
 
 impl FromStr for Fingerprint {
-    type Err = NoFingerprint;
+    type Err = ParseFingerprintError;
 
-    fn from_str(text: &str) -> Result<Self, NoFingerprint> {
-        let none = || NoFingerprint(text.into());
+    fn from_str(text: &str) -> Result<Self, ParseFingerprintError> {
+        let none = || ParseFingerprintError(text.into());
         let mut bytes = [0; 32];
         if text.len() != 2 * bytes.len() || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
             return Err(none());
@@ -91,40 +93,41 @@ impl FromStr for Fingerprint {
     }
 }
 
-/// Who is not let in, whatever CA has signed the certificate. A whole set, so that whoever embeds the transport can hand
-/// over what the cluster's record says, at the start and whenever it changes.
+/// The nodes and certificates to refuse, regardless of which CA signed them. It is a complete set, so that an
+/// application can pass in the cluster's current list at startup and on every change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Revoked {
-    /// Nodes by name, with every certificate that they have or get.
+    /// Nodes by name. This covers all their current and future certificates.
     pub nodes: BTreeSet<NodeName>,
-    /// Single certificates (a node's, or an intermediate CA's), for instance because the key was lost. The node comes back
-    /// with another one.
+    /// Individual certificates of nodes or intermediate CAs, for example after a key was lost. The node can reconnect
+    /// with a new certificate.
     pub certificates: BTreeSet<Fingerprint>,
 }
 
 type Renew = Arc<dyn Fn() -> BoxFuture<'static, Result<Identity, String>> + Send + Sync>;
 
 pub(crate) struct Credentials {
-    /// Held while something changes, so that two changes do not undo each other.
+    /// Serializes changes, so that one cannot overwrite another.
     changing: Mutex<()>,
     tls: RwLock<Arc<Tls>>,
     revoked: RwLock<Revoked>,
-    /// Certificates of these nodes that begin up to this second belong to machines that had the names before.
+    /// For each node, a time in Unix seconds. Certificates that start at or before it belong to an earlier machine with
+    /// that name.
     outdated: RwLock<BTreeMap<NodeName, u64>>,
     renewal: Mutex<Renewal>,
     renew: Mutex<Option<Renew>>,
-    /// Wakes the loop: there is a hook now, or the clock was set.
+    /// Wakes the check loop after a callback was set or the clock changed.
     wake: Notify,
     events: broadcast::Sender<IdentityEvent>,
-    /// Identities that there have been.
+    /// The number of identities used so far.
     identities: AtomicU64,
     clock: Clock,
 }
 
 impl Credentials {
-    /// `dice` is from 0 to 1.
-    pub(crate) fn new(tls: Tls, revoked: Revoked, clock: Clock, dice: f64) -> Self {
-        let renewal = Renewal::new(tls.window(), RENEW_AFTER, now_secs(&clock), dice);
+    /// `chance` is a random number from 0 to 1.
+    pub(crate) fn new(tls: Tls, revoked: Revoked, clock: Clock, chance: f64) -> Self {
+        let renewal = Renewal::new(tls.window(), RENEW_AFTER, now_secs(&clock), chance);
         Self {
             changing: Mutex::default(),
             tls: RwLock::new(Arc::new(tls)),
@@ -139,7 +142,7 @@ impl Credentials {
         }
     }
 
-    /// Which identity handshakes use that begin now.
+    /// Returns the number of the identity that new handshakes use.
     pub(crate) fn identity_number(&self) -> u64 {
         self.identities.load(Ordering::SeqCst)
     }
@@ -152,7 +155,7 @@ impl Credentials {
         now_secs(&self.clock)
     }
 
-    /// Whether the node is revoked by name.
+    /// Fails if the node is revoked by name.
     pub(crate) fn check_name(&self, node: &str) -> Result<(), Refusal> {
         if self.revoked.read().nodes.contains(node) {
             return Err(Refusal::Revoked(node.into()));
@@ -160,8 +163,8 @@ impl Credentials {
         Ok(())
     }
 
-    /// Whether a connection with `node`, which presented this certificate, may be, now. Asked under the peer's lock before
-    /// a link is put in place, so that no change of trust falls between the handshake and the link.
+    /// Checks whether `node` may be connected with this certificate now. Called under the peer's lock before a link is
+    /// installed, so that a trust change between handshake and installation is not missed.
     pub(crate) fn admit(
         &self,
         cluster: &str,
@@ -189,15 +192,15 @@ impl Credentials {
         tls.verify(chain, side, &server_name(cluster, node)).map_err(|e| Refusal::Tls(e.to_string()))
     }
 
-    /// Lets go of the hook, which may hold the transport that holds it.
+    /// Drops the renewal callback, which may hold the transport and so form a reference cycle.
     pub(crate) fn clear(&self) {
         let renew = self.renew.lock().take();
-        // Dropped outside of the lock, with whatever it owns.
+        // Drop the callback outside the lock.
         drop(renew);
     }
 
     fn say(&self, event: IdentityEvent) {
-        // Nobody may be listening.
+        // There may be no subscriber.
         let _ = self.events.send(event);
     }
 }
@@ -229,11 +232,12 @@ impl Node {
             let mut renewal = self.credentials.renewal.lock();
             *renewal = renewal.of(tls.window(), self.credentials.now_secs(), self.random.fraction());
         }
-        tracing::info!(expires_secs, "this node has another certificate");
-        // After this every handshake that begins uses the new one.
+        tracing::info!(expires_secs, "this node's certificate was replaced");
+        // Every handshake that starts after this uses the new identity.
         self.credentials.identities.fetch_add(1, Ordering::SeqCst);
         for slot in self.peers() {
-            // Under the peer's lock: a link is either in place by now, or sees that there is a new one when it is put there.
+            // Take the peer's lock: a link is either installed already, or will see the new identity when it is
+            // installed.
             let _state = slot.lock();
             if let Some(link) = slot.link() {
                 link.show_identity(&tls.identity);
@@ -243,11 +247,11 @@ impl Node {
         Ok(())
     }
 
-    /// Looks at every link again, or only at those where something has expired.
+    /// Rechecks all links, or only those with an expired certificate.
     fn recheck(&self, expired_only: bool) {
         let now_secs = self.credentials.now_secs();
         for slot in self.peers() {
-            // Without the lock first: nothing is to be done for nearly all.
+            // Check without the lock first, because nearly all links need no action.
             let Some(link) = slot.link() else {
                 continue;
             };
@@ -257,7 +261,7 @@ impl Node {
         }
     }
 
-    /// Ends the link to this peer if it may not be any more.
+    /// Closes the link to this peer if it is no longer allowed.
     pub(crate) fn recheck_peer(&self, slot: &Arc<PeerSlot>) {
         let now_secs = self.credentials.now_secs();
         let mut state = slot.lock();
@@ -276,8 +280,8 @@ impl Node {
         };
         tracing::warn!(node = %slot.name, "closing the connection to {}: {reason}", slot.name);
         link.cast_out(CloseCode::Refused, reason.clone(), &text);
-        // Here and now, not when the connection's task comes round to it: once the call that caused it returns, monitors
-        // have fired and nothing of the peer's is handled any more.
+        // Do this now, not in the connection's task, so that when the calling method returns, monitors have fired and
+        // no more of the peer's messages are handled.
         slot.lose(&mut state, &link, &reason, &self.registry, &self.events);
     }
 
@@ -292,7 +296,7 @@ impl Node {
                 && let Some(slot) = self.peer(name)
             {
                 let mut state = slot.lock();
-                // Who is connected is the next machine already. Else its boots are counted from the beginning.
+                // A connected peer is already the new machine. Otherwise, forget the old machine's incarnations.
                 if slot.link().is_none() {
                     state.forget_boots();
                 }
@@ -305,13 +309,13 @@ impl Node {
             let _changing = self.credentials.changing.lock();
             let mut revoked = self.credentials.revoked.read().clone();
             change(&mut revoked);
-            // One's own name is not a peer's: a node does not lock itself out.
+            // Ignore the node's own name, so that it cannot lock itself out.
             revoked.nodes.remove(&self.me.node);
             *self.credentials.revoked.write() = revoked;
         }
         self.recheck(false);
         for slot in self.peers() {
-            // Whoever has been let in again is dialed now.
+            // Dial reinstated peers immediately.
             let mut state = slot.lock();
             if slot.link().is_none() && state.addr.is_some() && self.credentials.check_name(&slot.name).is_ok() {
                 state.nudged = true;
@@ -321,7 +325,7 @@ impl Node {
     }
 }
 
-/// Holds certificates against the clock, and has our own renewed, until the transport ends.
+/// Checks certificates for expiry and renews this node's own, until the transport stops.
 pub(crate) async fn watch(node: Arc<Node>) {
     let mut phase = node.phase.subscribe();
     let every = Duration::from_millis(node.timings.certificate_check_ms.max(1));
@@ -334,7 +338,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
         match step {
             Some(Step::Renew { first }) => begin_renewal(&node, first),
             Some(Step::Expired) => {
-                tracing::error!("this node's certificate has expired: peers refuse it until it gets another one");
+                tracing::error!("this node's certificate has expired: peers refuse it until it gets a new one");
                 node.credentials.say(IdentityEvent::Expired);
             }
             None => {}
@@ -355,13 +359,14 @@ fn begin_renewal(node: &Arc<Node>, first: bool) {
         credentials.say(IdentityEvent::Due { expires_secs });
     }
     let Some(renew) = credentials.renew.lock().clone() else {
-        // Whoever listens to the events renews it; the attempt stays open until there is a hook or an identity.
+        // Without a callback, an event subscriber must renew. The attempt stays open until a callback or an identity is
+        // set.
         return;
     };
     let node = node.clone();
     let handlers = node.handlers.clone();
     node.driver.clone().spawn(async move {
-        // The embedder's code runs where its handlers run; its panic is a failure of this attempt.
+        // Run the callback on the handlers' runtime. A panic fails this attempt.
         let asked = handlers.spawn(async move { std::panic::AssertUnwindSafe(renew()).catch_unwind().await });
         let aborted = asked.abort_handle();
         let answer = match tokio::time::timeout(RENEW_TIMEOUT, asked).await {
@@ -382,39 +387,43 @@ fn begin_renewal(node: &Arc<Node>, first: bool) {
     });
 }
 
-/// Certificates, trust and revocation, while the transport runs.
+/// Certificates, trust and revocation at run time.
 impl Transport {
-    /// Uses another certificate and key for handshakes from now on. Connections that are up live on, and no
-    /// message is lost: on each of them the new certificate is shown and proven to the peer, and takes the place of the
-    /// one that the connection was made with.
+    /// Replaces this node's certificate and key.
+    ///
+    /// New handshakes use the new identity. Open connections stay up and lose no messages: on each, the node presents
+    /// the new certificate and proves that it has the key.
     ///
     /// # Errors
-    /// It is not for this node, has expired, is not signed by a root that is trusted here, or its key does not fit. Then
-    /// nothing changes.
+    /// If the certificate is not for this node, has expired, or is not signed by a trusted root, or if the key does not
+    /// match. Nothing changes in that case.
     pub fn set_identity(&self, identity: Identity) -> Result<(), IdentityError> {
         self.node.set_identity(identity)
     }
 
-    /// Trusts these roots from now on, and no others. A connection whose peer has shown no certificate that leads to one of
-    /// them is closed (`LossReason::Untrusted`) before this returns.
+    /// Replaces the trusted roots. Before this returns, every connection whose peer has no certificate that chains to
+    /// one of them is closed with `LossReason::Untrusted`.
     ///
-    /// The CA is rotated in three steps, each on every node before the next begins: `set_trust` with the old CA and the
-    /// new one, `set_identity` with a certificate of the new CA, `set_trust` with the new CA alone.
+    /// To rotate the CA, complete each of these steps on every node before starting the next:
+    ///
+    /// 1. `set_trust` with the old and the new CA.
+    /// 2. `set_identity` with a certificate from the new CA.
+    /// 3. `set_trust` with only the new CA.
     ///
     /// # Errors
-    /// A root cannot be read, there is none, or this node's own certificate does not lead to one of them. Then nothing
-    /// changes.
+    /// If `trust` is empty, a root cannot be parsed, or this node's own certificate does not chain to one of the roots.
+    /// Nothing changes in that case.
     pub fn set_trust(&self, trust: Vec<CertificateDer<'static>>) -> Result<(), IdentityError> {
         self.node.change(|old| (old.identity.clone(), trust))?;
         self.node.recheck(false);
         Ok(())
     }
 
-    /// The connected nodes that have shown no certificate which leads to one of these roots: those that
-    /// [`set_trust`](Self::set_trust) would lose now. For who drops a CA soon after its nodes have got others.
+    /// Returns the connected nodes that [`set_trust`](Self::set_trust) would disconnect with these roots. Use it to
+    /// check that all peers have presented new certificates before you remove a CA.
     ///
     /// # Errors
-    /// A root cannot be read, or there is none.
+    /// If `trust` is empty or a root cannot be parsed.
     pub fn untrusted_with(&self, trust: Vec<CertificateDer<'static>>) -> Result<Vec<NodeName>, IdentityError> {
         let credentials = &self.node.credentials;
         let tls = Tls::new(credentials.tls().identity.clone(), trust, credentials.clock.clone())?;
@@ -426,58 +435,63 @@ impl Transport {
         Ok(peers.iter().filter(|slot| is_untrusted(slot)).map(|slot| slot.name.clone()).collect())
     }
 
-    /// Lets in neither these nodes nor these certificates from now on, and whoever is not in the set again. Connections
-    /// with them are closed before this returns (`LossReason::Revoked`): monitors on them have fired, and nothing that they
-    /// sent and that has not begun is handled. The other side learns the reason. A revoked node is not dialed either.
+    /// Replaces the set of revoked nodes and certificates. Anything not in the new set is reinstated.
+    ///
+    /// Before this returns, the affected connections are closed with `LossReason::Revoked`, their monitors have fired,
+    /// and no further message from them starts being handled. The peer is sent the reason. Revoked nodes are not
+    /// dialed.
     pub fn set_revoked(&self, revoked: Revoked) {
         self.node.set_revoked(|now| *now = revoked);
     }
 
-    /// Adds one node to the revoked ones.
+    /// Revokes one node by name.
     pub fn revoke(&self, node: &str) {
         self.node.set_revoked(|now| {
             now.nodes.insert(node.into());
         });
     }
 
-    /// Lets one node in again.
+    /// Removes one node from the revoked set.
     pub fn reinstate(&self, node: &str) {
         self.node.set_revoked(|now| {
             now.nodes.remove(node);
         });
     }
 
-    /// For names that go from one machine to another: certificates of these nodes that begin up to that second (since 1970) do not count
-    /// from now on, whoever signed them. Connections that were made with one are closed before this returns, as by
-    /// [`set_revoked`](Self::set_revoked), and the next machine may count its boots from the beginning. The whole set takes the place of the
-    /// one before. One's own name is for the peers to judge.
+    /// Rejects the certificates of machines whose node name has been reassigned.
+    ///
+    /// For each listed node, a certificate whose validity starts at or before the given Unix time is refused, whichever
+    /// CA signed it. Connections that use one are closed before this returns, as with
+    /// [`set_revoked`](Self::set_revoked). The new machine may restart its incarnation numbers. The map replaces the
+    /// previous one. An entry for this node has no local effect.
     pub fn set_outdated(&self, until_secs: BTreeMap<NodeName, u64>) {
         self.node.set_outdated(until_secs);
     }
 
-    /// Who is revoked now.
+    /// Returns the revoked nodes and certificates.
     pub fn revoked(&self) -> Revoked {
         self.node.credentials.revoked.read().clone()
     }
 
-    /// The last second in which this node's certificate counts, since 1970 by the wall clock.
+    /// Returns the last second in which this node's certificate is valid, as a Unix time.
     pub fn identity_expires_secs(&self) -> u64 {
         self.node.credentials.tls().window().not_after_secs
     }
 
-    /// Changes of this node's certificate, and the need of one, from now on.
+    /// Subscribes to changes, renewal requests and the expiry of this node's certificate.
     pub fn identity_events(&self) -> broadcast::Receiver<IdentityEvent> {
         self.node.credentials.events.subscribe()
     }
 
-    /// Holds all certificates against the clock soon, and not only at its next turn
-    /// ([`Timings::certificate_check_ms`](crate::Timings::certificate_check_ms)): for who knows that the clock was set.
-    pub fn look_at_clock(&self) {
+    /// Triggers a check of all certificates against the clock, without waiting for
+    /// [`Timings::certificate_check_ms`](crate::Timings::certificate_check_ms). Call it after the clock was changed.
+    pub fn check_certificates(&self) {
         self.node.credentials.wake.notify_one();
     }
 
-    /// Sets the part of its life, from 0 to 1, after which this node's certificate is renewed, give or take a fifteenth of that
-    /// life. Without this it is two thirds; less leaves more for a node that is off for long.
+    /// Sets the fraction of the certificate's lifetime, from 0 to 1, after which it is renewed, with a jitter of one
+    /// fifteenth of the lifetime. The default is two thirds. A smaller value lets a node stay offline longer without
+    /// expiring.
     pub fn set_renew_after(&self, part: f64) {
         let credentials = &self.node.credentials;
         {
@@ -487,12 +501,14 @@ impl Transport {
         credentials.wake.notify_one();
     }
 
-    /// Has the certificate renewed by itself from now on: at two thirds of its life, or as
-    /// [`set_renew_after`](Self::set_renew_after) says (give or take a fifteenth of it, so that nodes do not all
-    /// come at once), `renew` is asked for a new identity, which is then set as by
-    /// [`set_identity`](Self::set_identity). What fails, or takes more than a minute, is tried again: after a second, then
-    /// with pauses that double up to ten minutes, and that get shorter again as the end comes near. `renew` runs on the
-    /// handlers' runtime.
+    /// Enables automatic certificate renewal.
+    ///
+    /// `renew` is called on the handlers' runtime after two thirds of the certificate's lifetime, or the fraction from
+    /// [`set_renew_after`](Self::set_renew_after). A jitter of one fifteenth of the lifetime keeps nodes from renewing
+    /// at once. The result is installed as with [`set_identity`](Self::set_identity).
+    ///
+    /// An attempt that fails or takes more than a minute is retried. The delay starts at one second, doubles up to ten
+    /// minutes, and shortens again as expiry approaches.
     pub fn renew_with<F, Fut>(&self, renew: F)
     where
         F: Fn() -> Fut + Send + Sync + 'static,
@@ -501,11 +517,17 @@ impl Transport {
         let credentials = &self.node.credentials;
         *credentials.renew.lock() = Some(Arc::new(move || Box::pin(renew())));
         {
-            // An attempt that was due without a hook begins now.
+            // If a renewal came due before there was a callback, start it now.
             let mut renewal = credentials.renewal.lock();
             *renewal = renewal.of(renewal.window(), credentials.now_secs(), self.node.random.fraction());
         }
         credentials.wake.notify_one();
+    }
+
+    /// The former name of [`check_certificates`](Self::check_certificates).
+    #[deprecated(note = "renamed to `check_certificates`")]
+    pub fn look_at_clock(&self) {
+        self.check_certificates();
     }
 }
 

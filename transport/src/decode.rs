@@ -1,6 +1,7 @@
-//! Reads what a neighbouring version has written: MessagePack arrays in which a struct may have more fields than this build
-//! knows (they are skipped, at any depth), or fewer (serde's `default` fills them). rmp-serde refuses the first on its own.
-//! Must never panic, whatever the bytes.
+//! Lenient MessagePack decoding, for compatibility between versions.
+//!
+//! Structs are encoded as arrays. Extra trailing fields are skipped at any depth, which rmp-serde alone would reject,
+//! and serde's `default` fills in missing ones. Decoding must never panic, whatever the input.
 
 use std::fmt;
 
@@ -9,7 +10,7 @@ use serde::de::{
     Visitor,
 };
 
-/// How deep a value may be nested, the same as serde_json's limit: a peer's brackets must not use up a thread's stack.
+/// The maximum nesting depth, the same as serde_json's, so that a peer cannot overflow the stack.
 const DEPTH_MAX: usize = 128;
 
 /// Reads a value from its MessagePack encoding.
@@ -19,10 +20,10 @@ pub(crate) fn from_slice<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, r
     T::deserialize(Lenient(&mut deserializer))
 }
 
-/// Wraps each of serde's roles, so that every sequence passes through `visit_seq` below.
+/// Wraps each of serde's traits, so that every sequence passes through `visit_seq` below.
 struct Lenient<T>(T);
 
-/// As `Lenient`, of a struct without fields: one that has got fields since is still it.
+/// Like `Lenient`, for a unit struct, to which a newer version may have added fields.
 struct LenientUnit<V>(V);
 
 impl<'de, V: Visitor<'de>> Visitor<'de> for LenientUnit<V> {
@@ -59,7 +60,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Lenient<V> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<V::Value, A::Error> {
         let value = self.0.visit_seq(Lenient(&mut seq))?;
-        // What a newer version has appended.
+        // Skip the fields that a newer version appended.
         while seq.next_element::<IgnoredAny>()?.is_some() {}
         Ok(value)
     }
@@ -314,7 +315,7 @@ mod tests {
 
     #[test]
     fn brackets_without_end_are_an_error_and_use_up_no_stack() {
-        // Arrays of one element, and an appended field made of them.
+        // Nested one-element arrays, alone and as an appended field.
         for start in [vec![], vec![0x92, 1]] {
             let bytes: Vec<u8> = start.into_iter().chain(std::iter::repeat_n(0x91, 1 << 20)).collect();
             assert!(from_slice::<(u8,)>(&bytes).is_err());

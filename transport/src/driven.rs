@@ -1,13 +1,14 @@
-//! QUIC's tasks, which any thread may poll: whoever has written something on a connection can send its packets there and then,
-//! instead of waking the transport's thread for it. That saves a question, and its answer, the way over one more thread each.
+//! QUIC driver tasks that any thread may poll. A thread that writes to a connection can send the packets itself instead
+//! of waking the transport thread, which saves one thread hop each for a request and its reply.
 //!
 //! ```text
-//!            woken, nobody polls            polled                  woken while polled
+//!            woken while idle               polled                  woken while polled
 //!   IDLE ──────▶ its task on the runtime ────▶ RUNNING ────────────────▶ AGAIN
 //!     ▲     └──▶ inside `at_once`: here  ──────┘  │                        │
 //!     └───────────────────────────────────────────┴──── polled once more ──┘
 //! ```
-//! Must never be polled by two threads at a time, nor lose what woke it. Spawned by `network`; polled here by `ask` and `link`.
+//! A task is never polled by two threads at once and never loses a wakeup. `network` spawns the tasks; `ask` and `link`
+//! poll them inline.
 
 use std::{
     cell::RefCell,
@@ -31,34 +32,35 @@ const AGAIN: u8 = 2;
 
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// One of QUIC's tasks.
+/// A QUIC driver task.
 pub(crate) struct Driven {
-    /// Locked by whoever has made it `RUNNING`. `None` once it has ended.
+    /// Locked by the thread that set the state to `RUNNING`. `None` after the task has finished.
     future: Mutex<Option<Task>>,
     state: AtomicU8,
     ended: AtomicBool,
-    /// Of its task on the runtime.
+    /// The waker of the runtime task.
     task: AtomicWaker,
 }
 
-/// Its task on the runtime, with which it ends: QUIC keeps what wakes it, and so it would keep itself.
+/// Held by the runtime task, and drops the future with it. QUIC stores the future's waker, which would otherwise form a
+/// reference cycle.
 struct Owner(Arc<Driven>);
 
 impl Drop for Owner {
     fn drop(&mut self) {
         let future = self.0.future.lock().take();
-        // Outside of the lock, with whatever it owns.
+        // Drop the future outside the lock.
         drop(future);
     }
 }
 
 thread_local! {
-    /// What was woken inside `at_once`; `None` outside.
+    /// The tasks that were woken inside `at_once`. `None` outside it.
     static WOKEN: RefCell<Option<Vec<Arc<Driven>>>> = const { RefCell::new(None) };
 }
 
 impl Driven {
-    /// Runs it on a runtime, where it is polled unless somebody else does.
+    /// Spawns the task on a runtime, which polls it unless another thread does.
     pub(crate) fn spawn(runtime: &Handle, future: Task) {
         let driven = Arc::new(Driven {
             future: Mutex::new(Some(future)),
@@ -69,14 +71,14 @@ impl Driven {
         let owner = Owner(driven);
         runtime.spawn(poll_fn(move |cx| {
             let Owner(driven) = &owner;
-            // Before it is polled: who polls it now wakes this task afterwards, if there is more to do.
+            // Register before polling, so that a thread that is polling now can wake this task if work remains.
             driven.task.register(cx.waker());
             driven.poll();
             if driven.ended.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
         }));
     }
 
-    /// Polls it here, or has whoever does so now see to it that it is polled again.
+    /// Polls the task, or asks the thread that is currently polling it to poll again.
     fn poll(self: &Arc<Self>) {
         if !self.begin() {
             return;
@@ -85,7 +87,7 @@ impl Driven {
             let mut future = self.future.lock();
             let waker = Waker::from(self.clone());
             let polled = future.as_mut().map(|future| {
-                // As on a runtime, a panic is the end of the task, and of nobody else's.
+                // As on a runtime, a panic ends only this task.
                 catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(&mut Context::from_waker(&waker))))
             });
             let ended = !matches!(polled, Some(Ok(Poll::Pending)));
@@ -102,7 +104,7 @@ impl Driven {
         }
     }
 
-    /// Whether the caller is to poll it.
+    /// Returns whether the caller should poll the task.
     fn begin(&self) -> bool {
         loop {
             let Err(state) = self.state.compare_exchange(IDLE, RUNNING, Ordering::AcqRel, Ordering::Acquire) else {
@@ -114,7 +116,7 @@ impl Driven {
         }
     }
 
-    /// Has whoever polls it now poll it again. False if nobody does.
+    /// Asks the thread that is polling the task to poll again. Returns false if there is none.
     fn note(&self) -> bool {
         match self.state.compare_exchange(RUNNING, AGAIN, Ordering::AcqRel, Ordering::Acquire) {
             Ok(_) | Err(AGAIN) => true,
@@ -141,9 +143,9 @@ impl Wake for Driven {
     }
 }
 
-/// Runs `f`, and polls what it wakes of QUIC before this returns.
+/// Runs `f`, then polls the QUIC tasks that it woke.
 fn at_once<R>(f: impl FnOnce() -> R) -> R {
-    /// Also when `f` panics.
+    /// Cleans up even if `f` panics.
     struct Leave;
     impl Drop for Leave {
         fn drop(&mut self) {
@@ -163,7 +165,7 @@ fn at_once<R>(f: impl FnOnce() -> R) -> R {
     f()
 }
 
-/// As the future, and what its polls write on a connection is sent before they return.
+/// Wraps a future so that data it writes to a connection is sent before each poll returns.
 pub(crate) async fn sending_at_once<F: Future>(future: F) -> F::Output {
     let mut future = pin!(future);
     poll_fn(|cx| at_once(|| future.as_mut().poll(cx))).await
@@ -177,13 +179,13 @@ mod tests {
 
     use super::*;
 
-    /// Counts how often it was polled, and how many threads did so at the same time.
+    /// Counts polls, and how many threads polled at the same time.
     #[derive(Default)]
     struct Polled {
         times: AtomicUsize,
         inside: AtomicUsize,
         most: AtomicUsize,
-        /// Work to do, and done.
+        /// Units of work requested and completed.
         wanted: AtomicUsize,
         done: AtomicUsize,
         waker: Mutex<Option<Waker>>,
@@ -209,7 +211,7 @@ mod tests {
             );
         }
 
-        /// As QUIC does: something is written, and whoever sends it is woken.
+        /// Imitates QUIC: queues data and wakes the task that sends it.
         fn write(&self) {
             self.wanted.fetch_add(1, Ordering::SeqCst);
             if let Some(waker) = self.waker.lock().take() {
@@ -237,7 +239,7 @@ mod tests {
         let (runtime, polled) = (runtime(), Arc::<Polled>::default());
         polled.spawn(runtime.handle());
         until(|| polled.times.load(Ordering::SeqCst) == 1);
-        // The only worker has come back from polling it: else it would be the one to poll again.
+        // Wait until the only worker has finished polling the task, or that worker would do the next poll.
         runtime.block_on(runtime.spawn(async {})).expect("it runs");
         at_once(|| {
             polled.write();
@@ -282,7 +284,7 @@ mod tests {
         assert!(polled.waker.lock().is_some() && Arc::strong_count(&polled) == 2);
         runtime.shutdown_timeout(Duration::from_secs(10));
         until(|| Arc::strong_count(&polled) == 1);
-        // Nobody is polled any more.
+        // The task is no longer polled.
         at_once(|| polled.write());
         assert_eq!(polled.times.load(Ordering::SeqCst), 1);
     }

@@ -1,5 +1,7 @@
-//! The node's QUIC endpoint: what its tasks and handles share, and the answers to what peers ask. `accept` lets others in, `dial` calls them.
-//! Runs on the transport's runtime; who may be connected is decided in `hello`, what happens to a link in `peer`.
+//! The node's QUIC endpoint: the state that its tasks and handles share, and the dispatch of peers' requests.
+//!
+//! It runs on the transport's runtime. `accept` and `dial` establish connections, `hello` decides which are allowed,
+//! and `peer` tracks each peer's link.
 
 mod accept;
 mod dial;
@@ -48,26 +50,26 @@ use crate::{
     watch,
 };
 
-/// Refusals logged in one second; more are only counted.
+/// How many refusals are logged per second. Further ones are only counted.
 const REFUSALS_LOGGED_PER_SECOND: u32 = 20;
 
-/// Bytes that a dialer may send before its handshake is taken up; more is dropped.
+/// The bytes buffered for a dialer before its handshake is accepted. More is dropped.
 const INCOMING_BYTES: u64 = 16 << 10;
 
 /// QUIC's range of TLS alerts (RFC 9001, section 4.8).
 const TLS_ALERTS: std::ops::RangeInclusive<u64> = 0x100..=0x1ff;
 
-/// How far the transport is on its way out.
+/// The shutdown phase of the transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
     Running,
-    /// Nothing new; what was taken is written out.
+    /// Accepts no new messages, and flushes the queued ones.
     Closing,
-    /// As if the process had died.
+    /// Behaves as if the process had died.
     Dead,
 }
 
-/// One node: everything that its tasks and its handles share.
+/// The state of one node, shared by its tasks and handles.
 pub(crate) struct Node {
     pub(crate) me: Me,
     pub(crate) limits: Limits,
@@ -84,13 +86,13 @@ pub(crate) struct Node {
     pub(crate) groups: Arc<Groups>,
     pub(crate) events: broadcast::Sender<PeerEvent>,
     pub(crate) phase: watch::Sender<Phase>,
-    /// The same number, to look at with each message.
+    /// A copy of the phase that is cheap to read for each message.
     phase_now: AtomicU8,
-    /// Inboxes of messages to our own name.
+    /// The inboxes for messages that this node sends to itself.
     pub(crate) own_inboxes: Arc<Inboxes>,
-    /// Under one lock, for there is a bound to how many there are.
+    /// Under a single lock, so that the peer limit can be enforced.
     peers: RwLock<HashMap<NodeName, Arc<PeerSlot>>>,
-    /// Changes when a peer becomes known, for those who wait for one.
+    /// Changes when a peer is added.
     pub(crate) peers_known: watch::Sender<()>,
     handshakes: Handshakes,
     next_dial: AtomicU64,
@@ -103,7 +105,7 @@ impl std::fmt::Debug for Node {
     }
 }
 
-/// What a node is made of, beside what it makes itself.
+/// The components that a node is constructed from.
 pub(crate) struct Parts {
     pub(crate) me: Me,
     pub(crate) limits: Limits,
@@ -155,7 +157,7 @@ impl Node {
         self.phase_now.load(Ordering::Acquire) == Phase::Dead as u8
     }
 
-    /// Goes on to a later phase. False if it is there already, or beyond.
+    /// Advances to a later phase. Returns false if the node has already reached or passed it.
     pub(crate) fn enter(&self, phase: Phase) -> bool {
         self.phase.send_if_modified(|now| {
             let later = *now < phase;
@@ -171,7 +173,7 @@ impl Node {
         Peer { node: self.me.node.clone(), incarnation: self.me.incarnation }
     }
 
-    /// Does something with a peer and the link to it that is up, without holding on to them.
+    /// Calls `f` with the current link to a peer, without cloning it.
     pub(crate) fn with_link<R>(&self, node: &str, f: impl FnOnce(&Link) -> R) -> Option<R> {
         self.peers.read().get(node)?.with_link(f)
     }
@@ -186,7 +188,7 @@ impl Node {
         peers
     }
 
-    /// The slot of a node, made if need be; `None` when too many are known.
+    /// Returns a node's slot, creating it if necessary. Returns `None` at the peer limit.
     pub(crate) fn peer_or_new(&self, node: &str) -> Option<Arc<PeerSlot>> {
         if let Some(slot) = self.peer(node) {
             return Some(slot);
@@ -209,7 +211,7 @@ impl Node {
         Some(slot)
     }
 
-    /// Starts the dial loop of a peer that has an address, unless it runs.
+    /// Starts the dial loop of a peer that has an address, unless it is already running.
     pub(crate) fn ensure_dialing(self: &Arc<Self>, slot: &Arc<PeerSlot>, state: &mut SlotState) {
         if !state.dialing && self.is_running() {
             state.dialing = true;
@@ -218,7 +220,8 @@ impl Node {
         slot.wake.notify_one();
     }
 
-    /// Who takes a message to a path: what is served there, else the actor that runs there; with a pid, that incarnation.
+    /// Finds the receiver of a message: the handler served at the path, or else the actor there. With a pid, only that
+    /// incarnation.
     fn taker(&self, path: &str, message: &Envelope<'_>, pid: Option<u64>) -> Result<Taker, Failure> {
         if pid.is_none()
             && let Some(served) = self.registry.message(path, message)
@@ -229,14 +232,14 @@ impl Node {
         Ok(Taker::Actor(hand_over, actor))
     }
 
-    /// Whether anybody takes a tell.
+    /// Returns whether a tell has a receiver.
     pub(crate) fn serves(&self, tell: &Tell<'_>) -> bool {
         let version_min = tell.more.map_or(tell.version, |more| more.version_min);
         let message = Envelope { name: tell.name, version: tell.version, version_min };
         self.taker(tell.path, &message, tell.more.and_then(|more| more.pid)).is_ok()
     }
 
-    /// Who takes tells to a path.
+    /// Returns the receiver of tells to a path.
     pub(crate) fn teller(
         &self,
         path: &str,
@@ -251,7 +254,8 @@ impl Node {
         }
     }
 
-    /// Handles one ask, ours or a peer's: a status and the encoded reply or the error's text. Whoever waits for it ends it at its deadline.
+    /// Handles a local or remote ask, and returns a status with the encoded reply or error text. The caller must drop
+    /// the future at the deadline.
     pub(crate) async fn answer(self: &Arc<Self>, peer: Peer, ask: &Ask<'_>, body: Bytes) -> (u8, Bytes) {
         let deadline = deadline_in(Duration::from_millis(ask.deadline_ms));
         let version_min = ask.more.map_or(ask.version, |more| more.version_min);
@@ -291,7 +295,7 @@ impl Node {
             .into()
     }
 
-    /// Gives a datagram to its handler, here and now; false if it has none.
+    /// Calls a datagram's handler inline. Returns false if there is none.
     pub(crate) fn take_datagram(&self, peer: &Peer, datagram: Bytes) -> bool {
         let Some((path, body)) = parse_datagram(&datagram) else {
             return false;
@@ -328,7 +332,7 @@ impl Node {
         config
     }
 
-    /// Whether a connection may be with the node of this slot; asked under its lock before the link is put in place.
+    /// Checks whether this connection is allowed. Called under the slot's lock, before the link is installed.
     fn admit(&self, slot: &PeerSlot, conn: &Connection, side: Side) -> Result<(), Refusal> {
         self.credentials.admit(&self.me.cluster, &slot.name, &presented(conn), side)
     }
@@ -338,7 +342,7 @@ impl Node {
     }
 }
 
-/// Whoever takes a message.
+/// The receiver of a message.
 enum Taker {
     Served(MessageHandler),
     Actor(HandOver, AnyRef),
@@ -349,7 +353,7 @@ pub(crate) fn server_config(tls: &Tls, quic: &Arc<quinn::TransportConfig>, limit
     config.transport_config(quic.clone());
     config.max_incoming(limits.handshakes);
     config.incoming_buffer_size(INCOMING_BYTES).incoming_buffer_size_total(INCOMING_BYTES * limits.handshakes as u64);
-    // A peer's address is how faults find it; a peer that moves dials anew.
+    // Fault injection identifies a peer by its address, so a peer that moves must reconnect.
     config.migration(false);
     config
 }
@@ -366,7 +370,7 @@ fn inboxes(handlers: &Handle, limits: &Limits, timings: &Timings) -> Arc<Inboxes
     ))
 }
 
-/// Version, length of the path, path, body.
+/// Encodes a datagram as version, path length, path and body.
 pub(crate) fn encode_datagram(path: &str, body: &[u8]) -> Option<Bytes> {
     let path_bytes = u16::try_from(path.len()).ok()?;
     let mut datagram = Vec::with_capacity(3 + path.len() + body.len());
@@ -401,14 +405,14 @@ fn new_link(
     Arc::new(Link::new(node, slot, peer, origin, protocol, conn.clone()))
 }
 
-/// The peer of a handshake that began with an identity which is not ours any more learns the new one.
+/// Presents the current identity if it has changed since the handshake began.
 fn show_newer_identity(node: &Node, link: &Link, began_with: u64) {
     if node.credentials.identity_number() != began_with {
         link.show_identity(&node.credentials.tls().identity);
     }
 }
 
-/// The certificates that the other side has presented in the handshake, leaf first.
+/// Returns the certificates that the peer presented in the handshake, leaf first.
 pub(crate) fn presented(conn: &Connection) -> Vec<CertificateDer<'static>> {
     conn.peer_identity()
         .and_then(|identity| identity.downcast::<Vec<CertificateDer<'static>>>().ok())
@@ -431,7 +435,7 @@ async fn read_hello<T: serde::de::DeserializeOwned>(
     frame.read().map_err(refuse)
 }
 
-/// A handshake that failed over certificates or protocols, as against one that got no answer.
+/// Returns the refusal if a handshake failed because of certificates or protocols, rather than a lack of response.
 fn tls_refusal(error: &ConnectionError) -> Option<Refusal> {
     match error {
         ConnectionError::TransportError(error) if TLS_ALERTS.contains(&u64::from(error.code)) => {
@@ -444,7 +448,7 @@ fn tls_refusal(error: &ConnectionError) -> Option<Refusal> {
     }
 }
 
-/// Ends every link; each one's loss is reported as usual.
+/// Closes every link. Each loss is reported as usual.
 pub(crate) fn close_links(node: &Node, code: CloseCode, text: &str) {
     for slot in node.peers() {
         if let Some(link) = slot.link() {

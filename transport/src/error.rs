@@ -1,4 +1,4 @@
-//! One error enum for each operation; a variant's text does not repeat its source.
+//! Error types, one per operation. Messages do not repeat their source error.
 
 use std::{io, net::SocketAddr};
 
@@ -10,57 +10,57 @@ pub enum StartError {
     /// The UDP address cannot be bound.
     #[error("cannot bind UDP {addr}: is another node running there?")]
     Bind {
-        /// Address asked for.
+        /// The requested address.
         addr: SocketAddr,
-        /// What the system said.
+        /// The error from the operating system.
         source: io::Error,
     },
     /// The certificate, key or trust roots cannot be used.
     #[error("cannot use the node's TLS identity: {reason}")]
     Identity {
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
-    /// A cluster or node name that cannot stand in a certificate.
+    /// A cluster or node name is not valid in a certificate.
     #[error(
-        "invalid {what} name {name:?}: lowercase letters, digits and '-' (node names also '.'), at most 63 characters a label"
+        "invalid {what} name {name:?}: lowercase letters, digits and '-' (node names also '.'), at most 63 characters per label"
     )]
     InvalidName {
         /// `cluster` or `node`.
         what: &'static str,
-        /// The name given.
+        /// The invalid name.
         name: String,
     },
-    /// No handlers' runtime was configured and `start` was called outside of one.
+    /// `start` was called outside a tokio runtime, and no runtime for handlers was configured.
     #[error("no tokio runtime for handlers: call start() on one, or set `handlers`")]
     NoRuntime,
-    /// The transport's thread or runtime cannot be made.
+    /// The transport's thread or runtime cannot be created.
     #[error("cannot start the transport's thread")]
     Thread(#[source] io::Error),
 }
 
-/// Why another certificate, key or set of roots was not taken. What was in use stays in use.
+/// Why a new identity or set of trust roots was rejected. The previous one stays in use.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum IdentityError {
-    /// The certificate is for another name: peers would refuse it.
+    /// The certificate is for a different name, so peers would refuse it.
     #[error("the certificate is not for node {expected}: {presented}")]
     Name {
-        /// This node.
+        /// This node's name.
         expected: String,
-        /// Whom it is for.
+        /// The name in the certificate.
         presented: String,
     },
-    /// The certificate leads to none of the roots, has expired, or lacks a key usage: peers would refuse it. When the CA
-    /// changes, first every node trusts both, then every node gets its new certificate, then the old CA is dropped.
+    /// The certificate does not chain to a trusted root, has expired, or lacks a key usage, so peers would refuse it.
+    /// See [`Transport::set_trust`](crate::Transport::set_trust) for the order of steps in a CA rotation.
     #[error("peers with the same roots would not trust this node's certificate: {reason}")]
     Untrusted {
-        /// What TLS says.
+        /// The TLS error.
         reason: String,
     },
-    /// It cannot be read, or the key does not fit the certificate.
+    /// A certificate or key cannot be parsed, or the key does not match the certificate.
     #[error("{reason}")]
     Unusable {
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
 }
@@ -71,22 +71,22 @@ impl From<IdentityError> for StartError {
     }
 }
 
-/// Why an ask (or `open_stream`) has no answer. Except for `NoProc` and `UnknownMessage` the request may or may not
-/// have been handled.
+/// Why an ask or `open_stream` failed. Except for `NoProc` and `UnknownMessage`, the request may or may not have been
+/// handled.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum AskError {
-    /// The path's handler does not understand the bytes of this message.
+    /// The handler cannot decode the message.
     #[error("{path} cannot read the message: {reason}")]
     BadMessage {
-        /// Path asked.
+        /// The target path.
         path: String,
         /// Decoding error.
         reason: String,
     },
-    /// The answer cannot be read.
+    /// The reply cannot be read.
     #[error("cannot read the answer of {path}: {reason}")]
     BadReply {
-        /// Path asked.
+        /// The target path.
         path: String,
         /// Decoding error.
         reason: String,
@@ -94,68 +94,68 @@ pub enum AskError {
     /// This transport is closed.
     #[error("the transport is closed")]
     Closed,
-    /// No connection to the node by the deadline, or it was lost while waiting.
+    /// There was no connection to the node before the deadline, or it was lost during the request.
     #[error("no connection to node {node}")]
     NoConnection {
-        /// Node asked.
+        /// The target node.
         node: String,
     },
-    /// Nothing is served there.
+    /// Nothing is served at the path.
     #[error("no process at {path} on node {node}")]
     NoProc {
-        /// Node asked.
+        /// The target node.
         node: String,
-        /// Path asked.
+        /// The target path.
         path: String,
     },
-    /// No connection by the deadline, because one side refused it.
+    /// There was no connection before the deadline, because one side refused it.
     #[error("node {node} cannot be reached: {reason}")]
     Refused {
-        /// Node asked.
+        /// The target node.
         node: String,
         /// Why the last dial was refused.
         reason: String,
     },
-    /// The actor ended before it answered.
+    /// The actor exited before it replied.
     #[error("{path} on node {node} ended before it answered: {exit}")]
     Exited {
-        /// Node asked.
+        /// The target node.
         node: String,
-        /// Path asked.
+        /// The target path.
         path: String,
-        /// Why it ended.
+        /// The exit reason.
         exit: phalanx_actors::Exit,
     },
     /// The actor dropped its [`Replier`](phalanx_actors::Replier).
-    #[error("{path} on node {node} chose not to answer")]
+    #[error("{path} on node {node} dropped the request without replying")]
     NoReply {
-        /// Node asked.
+        /// The target node.
         node: String,
-        /// Path asked.
+        /// The target path.
         path: String,
     },
-    /// An actor runs there, and is not of the type that was asked for.
+    /// The actor at the path has a different type than requested.
     #[error("{path} on node {node} is a {found}")]
     OtherType {
-        /// Node asked.
+        /// The target node.
         node: String,
-        /// Path asked.
+        /// The target path.
         path: String,
         /// [`RemoteActor::NAME`](crate::RemoteActor::NAME) of the actor there.
         found: String,
     },
-    /// The handler answered with an error.
+    /// The handler returned an error.
     #[error("{0}")]
     Remote(String),
     /// The deadline passed.
     #[error("no answer from {path} on node {node} in time")]
     Timeout {
-        /// Node asked.
+        /// The target node.
         node: String,
-        /// Path asked.
+        /// The target path.
         path: String,
     },
-    /// The message does not fit a frame.
+    /// The message does not fit in a frame.
     #[error("message of {bytes} bytes is over the limit of {limit}: send it on a stream")]
     TooLarge {
         /// Size of the encoded message.
@@ -166,16 +166,16 @@ pub enum AskError {
     /// The message cannot be encoded.
     #[error("cannot encode the message: {0}")]
     Unencodable(String),
-    /// The node runs a version that knows no references to actors.
-    #[error("node {node} knows no references to actors: upgrade it")]
+    /// The node's protocol version does not support actor references.
+    #[error("node {node} does not support actor references: upgrade it")]
     Unsupported {
-        /// Node asked.
+        /// The target node.
         node: String,
     },
-    /// The path is served, but not this message in this version.
+    /// The path is served, but not for this message or this version of it.
     #[error("{path} does not know message {name} version {version}")]
     UnknownMessage {
-        /// Path asked.
+        /// The target path.
         path: String,
         /// [`Remote::NAME`](crate::Remote::NAME).
         name: String,
@@ -187,91 +187,92 @@ pub enum AskError {
 /// Why a system was not attached.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum AttachError {
-    /// A transport has one system: actors' numbers are unique within one.
-    #[error("this transport has an actor system already")]
+    /// A transport can have only one system, because actor ids are unique only within a system.
+    #[error("this transport already has an actor system")]
     Attached,
 }
 
-/// Why a group was not spread.
+/// Why a group could not be distributed.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub enum SpreadError {
+pub enum DistributeError {
     /// This transport is closed.
     #[error("the transport is closed")]
     Closed,
     /// The name is too long.
     #[error("a group's name of {bytes} bytes is over the limit of {limit}")]
     Name {
-        /// Its length.
+        /// The length of the name.
         bytes: usize,
-        /// The longest that is spread.
+        /// The maximum length.
         limit: usize,
     },
-    /// No system is [attached](crate::Transport::attach), whose groups could be spread.
+    /// No actor system is [attached](crate::Transport::attach).
     #[error("no actor system is attached")]
     NoSystem,
-    /// A group of this name is spread for another type, whose messages have the same name: another node could not tell them apart.
-    #[error("group {group} is spread for another type named {message}")]
+    /// A group with this name is already distributed for a different type with the same message name, so other nodes
+    /// could not tell them apart.
+    #[error("group {group} is already distributed for another type named {message}")]
     OtherType {
-        /// Its name.
+        /// The group's name.
         group: String,
-        /// [`Remote::NAME`](crate::Remote::NAME) of both.
+        /// The [`Remote::NAME`](crate::Remote::NAME) of both types.
         message: String,
     },
-    /// So many are spread already.
-    #[error("{0} groups are spread already")]
+    /// The limit on distributed groups has been reached.
+    #[error("{0} groups are already distributed")]
     TooMany(usize),
 }
 
-/// A message that was not taken, with the reason.
+/// A message that was not accepted, with the reason.
 #[derive(Debug)]
 pub struct Rejected<M> {
-    /// Why.
+    /// Why the message was rejected.
     pub error: SendError,
-    /// What was to be told.
+    /// The rejected message.
     pub message: M,
 }
 
-/// Why a tell or datagram was not taken. `Ok` means taken, not arrived: delivery is at most once.
+/// Why a tell or datagram was not accepted. Success means queued, not delivered: delivery is at most once.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum SendError {
     /// This transport is closed.
     #[error("the transport is closed")]
     Closed,
-    /// The peer takes messages more slowly than they are told; try later.
+    /// The peer is receiving messages more slowly than they are sent. Retry later.
     #[error("outbox to node {node} is full")]
     Full {
-        /// Node told.
+        /// The target node.
         node: String,
     },
-    /// The node is not connected now.
+    /// The node is not connected.
     #[error("no connection to node {node}")]
     NoConnection {
-        /// Node told.
+        /// The target node.
         node: String,
     },
-    /// The actor has ended, or its node has been restarted.
+    /// The actor has exited, or its node has restarted.
     #[error("no process at {path} on node {node}")]
     NoProc {
-        /// Node told.
+        /// The target node.
         node: String,
-        /// Path told.
+        /// The target path.
         path: String,
     },
-    /// The message does not fit a frame, or the datagram a packet.
+    /// The message does not fit in a frame, or the datagram does not fit in a packet.
     #[error("message of {bytes} bytes is over the limit of {limit}")]
     TooLarge {
         /// Size of the encoded message.
         bytes: usize,
-        /// The limit that it breaks.
+        /// The limit that it exceeds.
         limit: usize,
     },
     /// The message cannot be encoded.
     #[error("cannot encode the message: {0}")]
     Unencodable(String),
-    /// The node runs a version that knows no references to actors.
-    #[error("node {node} knows no references to actors: upgrade it")]
+    /// The node's protocol version does not support actor references.
+    #[error("node {node} does not support actor references: upgrade it")]
     Unsupported {
-        /// Node told.
+        /// The target node.
         node: String,
     },
 }

@@ -1,4 +1,4 @@
-//! What a transport tells about its peers: who they are, whether they are up, and why not.
+//! Events and status about peers and about this node's certificate.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -8,41 +8,41 @@ use thiserror::Error;
 /// A node's name, unique in its cluster.
 pub type NodeName = Arc<str>;
 
-/// Who sent a message: the name in its verified certificate, and which boot of it.
+/// The authenticated sender of a message.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Peer {
     /// Node name from the certificate.
     pub node: NodeName,
-    /// Boot number from the hello.
+    /// The node's boot number, from its hello.
     pub incarnation: u64,
 }
 
-/// A change of a peer. For one node `Up` and `Down` alternate, starting with `Up`.
+/// A change in a peer's connection. For each node, `Up` and `Down` alternate, starting with `Up`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerEvent {
-    /// The connection was lost; every monitor on that node has fired, and its members have left all groups.
+    /// The connection was lost. Every monitor on that node has already fired, and its members have left all groups.
     Down {
-        /// Which node.
+        /// The peer's name.
         node: NodeName,
-        /// Which boot of it.
+        /// The peer's boot number.
         incarnation: u64,
-        /// Why.
+        /// Why the connection was lost.
         reason: LossReason,
     },
-    /// A connection was refused, by us or by them.
+    /// Either side refused a connection.
     Refused {
-        /// Which node, where its name is known.
+        /// The peer's name, if known.
         node: Option<NodeName>,
-        /// Where it is.
+        /// The peer's address.
         addr: SocketAddr,
-        /// Why.
+        /// Why the connection was refused.
         reason: Refusal,
     },
-    /// Both sides are authenticated and have said hello; messages flow.
+    /// Both sides are authenticated and have exchanged hellos. Messages can be sent.
     Up {
-        /// Which node.
+        /// The peer's name.
         node: NodeName,
-        /// Which boot of it.
+        /// The peer's boot number.
         incarnation: u64,
     },
 }
@@ -50,108 +50,108 @@ pub enum PeerEvent {
 /// Why an established connection ended.
 #[derive(Clone, Debug, Error, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LossReason {
-    /// The peer closed it in order.
+    /// The peer closed the connection gracefully.
     #[error("closed by the peer: {0}")]
     ClosedByPeer(String),
     /// This transport was closed.
     #[error("this transport was closed")]
     Closing,
-    /// Nothing was heard for the idle timeout: killed, cut off, or stalled.
+    /// No packet arrived within the idle timeout. The peer was killed, partitioned or stalled.
     #[error("nothing heard for the idle timeout")]
     IdleTimeout,
-    /// One side broke the protocol.
+    /// One side violated the protocol.
     #[error("protocol error: {0}")]
     Protocol(String),
-    /// `remove_peer`, or `set_peer` with another address.
+    /// `remove_peer` was called, or `set_peer` with a different address.
     #[error("peer removed or moved")]
     Removed,
-    /// The peer came back with another connection: it restarted, or had lost this one.
+    /// The peer reconnected, because it restarted or had lost this connection.
     #[error("replaced by a newer connection")]
     Replaced,
-    /// The node, or its certificate, was revoked here.
+    /// This node revoked the peer or its certificate.
     #[error("revoked")]
     Revoked,
-    /// The peer's certificate counts no more: it has expired, or its CA is trusted no longer.
+    /// The peer's certificate has expired, or its CA is no longer trusted.
     #[error("its certificate is not trusted any more: {0}")]
     Untrusted(String),
 }
 
-/// Why a connection was refused before it was up.
+/// Why a connection was refused before it was established.
 #[derive(Clone, Debug, Error, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The other side refused us; its words.
+    /// The peer refused this node, with this message.
     #[error("the peer refused: {0}")]
     ByPeer(String),
-    /// A certificate of our CA, but for no node, or not for a node of this cluster.
+    /// The certificate is from a trusted CA but does not name a node of this cluster.
     #[error("certificate names no node of cluster {cluster}: {presented}")]
     CertificateName {
-        /// Our cluster.
+        /// This node's cluster.
         cluster: String,
         /// Names in the certificate.
         presented: String,
     },
-    /// The hello names another cluster.
+    /// The hello names a different cluster.
     #[error("belongs to cluster {theirs}, this is {ours}")]
     Cluster {
-        /// Our cluster.
+        /// This node's cluster.
         ours: String,
-        /// Their cluster.
+        /// The peer's cluster.
         theirs: String,
     },
-    /// The hello did not come in time or was not a hello.
+    /// The hello was late or invalid.
     #[error("no valid hello: {0}")]
     Hello(String),
-    /// The hello names another node than the certificate, or the name is our own.
+    /// The name in the hello differs from the one in the certificate, or is this node's own.
     #[error("calls itself {claimed}, expected {expected}")]
     Name {
-        /// Name that was to be.
+        /// The expected name.
         expected: String,
-        /// Name that it gave.
+        /// The name in the hello.
         claimed: String,
     },
-    /// The node, or its certificate, is revoked here.
+    /// This node has revoked the peer or its certificate.
     #[error("node {0} is revoked")]
     Revoked(String),
-    /// A newer boot of this node has been seen.
+    /// A newer incarnation of the peer has already been seen.
     #[error("incarnation {theirs} is stale: {newest} has been seen")]
     StaleIncarnation {
-        /// Incarnation refused.
+        /// The refused incarnation.
         theirs: u64,
-        /// Newest one seen.
+        /// The newest incarnation seen.
         newest: u64,
     },
-    /// TLS refused: unknown issuer, name mismatch, expired certificate...
+    /// TLS rejected the certificate, for example for an unknown issuer, a name mismatch or expiry.
     #[error("TLS: {0}")]
     Tls(String),
-    /// `Limits::peers` nodes are known already.
+    /// The limit of `Limits::peers` known nodes has been reached.
     #[error("more than {0} peers")]
     TooManyPeers(usize),
     /// No protocol version in common.
     #[error("speaks protocol versions {their_min} to {their_max}, this node {our_min} to {our_max}")]
     Version {
-        /// Oldest we speak.
+        /// The oldest version that this node supports.
         our_min: u8,
-        /// Newest we speak.
+        /// The newest version that this node supports.
         our_max: u8,
-        /// Oldest they speak.
+        /// The oldest version that the peer supports.
         their_min: u8,
-        /// Newest they speak.
+        /// The newest version that the peer supports.
         their_max: u8,
     },
 }
 
 impl Refusal {
-    /// The certificate that a node has shown counts no more; it may come back with another one.
+    /// The refusal of one revoked certificate. The node may reconnect with a different one.
     pub(crate) fn of_certificate(node: &str) -> Self {
         Self::Revoked(format!("{node} (this certificate)"))
     }
 
-    /// Whether the other side has said that the certificate which `node`, this node, has shown is revoked there.
+    /// Returns whether the peer refused this node, named `node`, because it has revoked this node's certificate.
     pub fn revokes_ours(&self, node: &str) -> bool {
         matches!(self, Self::ByPeer(text) if *text == Self::of_certificate(node).to_string())
     }
 
-    /// The newest incarnation of this node that the other side has seen, if it has refused `ours` for being older.
+    /// If the peer refused incarnation `ours` as stale, returns the newest incarnation of this node that it has seen.
     pub fn newer_than(&self, ours: u64) -> Option<u64> {
         let Self::ByPeer(text) = self else { return None };
         let newest = text.strip_prefix(&format!("incarnation {ours} is stale: "))?;
@@ -159,68 +159,68 @@ impl Refusal {
     }
 }
 
-/// A change of this node's own certificate, or a need of one. Times are the wall clock's, in seconds since 1970.
+/// An event about this node's own certificate. Times are Unix times in seconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IdentityEvent {
-    /// Another certificate is in use.
+    /// A new certificate is in use.
     Changed {
-        /// The last second in which it counts.
+        /// The last second in which it is valid.
         expires_secs: u64,
     },
-    /// About two thirds of the certificate's life are over: give it another one now
-    /// ([`Transport::renew_with`](crate::Transport::renew_with) does so by itself).
+    /// The certificate is due for renewal, by default after about two thirds of its lifetime.
+    /// [`Transport::renew_with`](crate::Transport::renew_with) renews it automatically.
     Due {
-        /// The last second in which it counts.
+        /// The last second in which it is valid.
         expires_secs: u64,
     },
-    /// The certificate has expired. Peers refuse this node, and close the connections that they have with it.
+    /// The certificate has expired. Peers refuse this node and close their connections to it.
     Expired,
-    /// The hook of `renew_with` gave no usable identity; it is asked again.
+    /// The `renew_with` callback did not return a usable identity and will be retried.
     RenewalFailed {
-        /// Why.
+        /// Why the renewal failed.
         reason: String,
-        /// When it is asked again.
+        /// The delay until the next attempt.
         retry_in_secs: u64,
-        /// The last second in which the certificate in use counts.
+        /// The last second in which the current certificate is valid.
         expires_secs: u64,
     },
 }
 
-/// What is known of one peer, for status displays.
+/// The status of one peer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PeerInfo {
     /// Node name.
     pub node: NodeName,
-    /// Where it is dialed, or where it came from.
+    /// The address that is dialed, or that the peer connected from.
     pub addr: Option<SocketAddr>,
     /// Connection state.
     pub state: PeerState,
-    /// Newest boot seen.
+    /// The newest incarnation seen.
     pub incarnation: Option<u64>,
     /// Smoothed round-trip time, while connected.
     pub rtt_ms: Option<f64>,
     /// Tells, asks, replies and datagrams sent.
     pub sent_messages: u64,
-    /// The same, received.
+    /// Tells, asks, replies and datagrams received.
     pub received_messages: u64,
     /// UDP payload bytes sent.
     pub sent_bytes: u64,
     /// UDP payload bytes received.
     pub received_bytes: u64,
-    /// Messages from it that were dropped here: nothing served at the path, or its inbox was full.
+    /// Messages from the peer that were dropped because the path was not served or its inbox was full.
     pub dropped_messages: u64,
 }
 
 /// State of the connection to a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerState {
-    /// Up.
+    /// The connection is up.
     Connected,
     /// Being dialed for the first time.
     Connecting,
-    /// Lost or not reached; dialed again and again if it was set.
+    /// The connection was lost or could not be made. A peer added with `set_peer` is redialed.
     Down {
-        /// Why.
+        /// Why the peer is down.
         reason: String,
     },
 }

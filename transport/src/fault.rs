@@ -1,5 +1,7 @@
-//! Fault injection: which packets to and from which peers are cut, delayed, lost, reordered or doubled. The chaos commands and the tests set
-//! it; the socket asks it for each packet. Holds rules only, touches no packet. Costs one atomic load when nothing is set.
+//! Fault injection rules: which packets are cut, delayed, dropped, reordered or duplicated, per peer and direction.
+//!
+//! Chaos commands and tests set the rules, and `fault_socket` applies them. With no rule set, the cost is one atomic
+//! load per packet.
 
 use std::{
     collections::HashMap,
@@ -15,10 +17,10 @@ use parking_lot::Mutex;
 
 use crate::event::NodeName;
 
-/// Which way, seen from this node.
+/// The direction of traffic, as seen from this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
-    /// Both ways.
+    /// Both directions.
     Both,
     /// From the peer to this node.
     In,
@@ -26,12 +28,12 @@ pub enum Direction {
     Out,
 }
 
-/// Whom a fault concerns.
+/// The peers that a fault applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// Everybody, also addresses that belong to no known node.
+    /// All peers, including addresses that belong to no known node.
     All,
-    /// One node, wherever it is or comes from.
+    /// One node, at any of its addresses.
     Node(NodeName),
 }
 
@@ -53,96 +55,129 @@ impl From<NodeName> for Target {
     }
 }
 
-/// Handle to a transport's faults. Faults are on the wire: streams, datagrams and handshakes suffer alike. A message to
-/// one's own node name never leaves the process and suffers nothing.
+/// A handle for injecting faults into a transport. Faults apply to packets, so they affect streams, datagrams and
+/// handshakes alike. Messages to the node's own name never leave the process and are not affected.
 #[derive(Clone, Debug)]
 pub struct Faults {
     pub(crate) table: Arc<FaultTable>,
 }
 
 impl Faults {
-    /// Loses every packet in that direction, until healed.
+    /// Drops every packet in that direction until the fault is healed.
     pub fn cut(&self, target: impl Into<Target>, direction: Direction) {
-        self.table.change(target.into(), direction, |way| way.cut = true);
+        self.table.change(target.into(), direction, |impairment| impairment.cut = true);
     }
 
-    /// Holds every packet to and from the target for `delay` (so the round trip grows by twice that); zero ends it.
+    /// Delays every packet to and from the target by `delay`, which adds twice that to the round trip. Zero removes the
+    /// fault.
     pub fn delay(&self, target: impl Into<Target>, delay: Duration) {
-        self.delay_way(target, Direction::Both, delay);
+        self.delay_direction(target, Direction::Both, delay);
     }
 
-    /// As [`delay`](Self::delay), in one direction.
-    pub fn delay_way(&self, target: impl Into<Target>, direction: Direction, delay: Duration) {
-        self.table.change(target.into(), direction, |way| way.delay = delay);
+    /// Like [`delay`](Self::delay), in the given direction.
+    pub fn delay_direction(&self, target: impl Into<Target>, direction: Direction, delay: Duration) {
+        self.table.change(target.into(), direction, |impairment| impairment.delay = delay);
     }
 
-    /// Loses each packet to and from the target with this probability (0.0 to 1.0); zero ends it.
+    /// Drops each packet to and from the target with this probability (0.0 to 1.0). Zero removes the fault.
     pub fn drop(&self, target: impl Into<Target>, probability: f64) {
-        self.drop_way(target, Direction::Both, probability);
+        self.drop_direction(target, Direction::Both, probability);
     }
 
-    /// As [`drop`](Self::drop), in one direction.
-    pub fn drop_way(&self, target: impl Into<Target>, direction: Direction, probability: f64) {
-        self.table.change(target.into(), direction, |way| {
-            way.loss = probability.clamp(0.0, 1.0);
+    /// Like [`drop`](Self::drop), in the given direction.
+    pub fn drop_direction(&self, target: impl Into<Target>, direction: Direction, probability: f64) {
+        self.table.change(target.into(), direction, |impairment| {
+            impairment.loss = probability.clamp(0.0, 1.0);
         });
     }
 
-    /// Holds each packet to and from the target with this probability (0.0 to 1.0) for a random while of at most `by`, so
-    /// that later ones overtake it; zero ends it.
+    /// With this probability (0.0 to 1.0), delays a packet to or from the target by a random time of up to `by`, so
+    /// that later packets overtake it. Zero removes the fault.
     pub fn reorder(&self, target: impl Into<Target>, probability: f64, by: Duration) {
-        self.reorder_way(target, Direction::Both, probability, by);
+        self.reorder_direction(target, Direction::Both, probability, by);
     }
 
-    /// As [`reorder`](Self::reorder), in one direction.
-    pub fn reorder_way(&self, target: impl Into<Target>, direction: Direction, probability: f64, by: Duration) {
-        self.table.change(target.into(), direction, |way| {
-            way.reorder = probability.clamp(0.0, 1.0);
-            way.reorder_by = if probability > 0.0 { by } else { Duration::ZERO };
+    /// Like [`reorder`](Self::reorder), in the given direction.
+    pub fn reorder_direction(&self, target: impl Into<Target>, direction: Direction, probability: f64, by: Duration) {
+        self.table.change(target.into(), direction, |impairment| {
+            impairment.reorder = probability.clamp(0.0, 1.0);
+            impairment.reorder_by = if probability > 0.0 { by } else { Duration::ZERO };
         });
     }
 
-    /// Delivers each packet to and from the target with this probability (0.0 to 1.0) twice, the second time a random
-    /// while of at most 10 ms (or the `by` of [`reorder`](Self::reorder), if longer) later; zero ends it.
+    /// Duplicates each packet to and from the target with this probability (0.0 to 1.0). The copy follows after a
+    /// random time of up to 10 ms, or up to the `by` of [`reorder`](Self::reorder) if that is longer. Zero removes the
+    /// fault.
     pub fn duplicate(&self, target: impl Into<Target>, probability: f64) {
-        self.duplicate_way(target, Direction::Both, probability);
+        self.duplicate_direction(target, Direction::Both, probability);
     }
 
-    /// As [`duplicate`](Self::duplicate), in one direction.
-    pub fn duplicate_way(&self, target: impl Into<Target>, direction: Direction, probability: f64) {
-        self.table.change(target.into(), direction, |way| way.duplicate = probability.clamp(0.0, 1.0));
+    /// Like [`duplicate`](Self::duplicate), in the given direction.
+    pub fn duplicate_direction(&self, target: impl Into<Target>, direction: Direction, probability: f64) {
+        self.table.change(target.into(), direction, |impairment| impairment.duplicate = probability.clamp(0.0, 1.0));
     }
 
-    /// What packets to and from everybody suffer now, for status displays: whether a direction is cut, and for how long they are held at most.
-    pub fn of_all(&self) -> (bool, Duration) {
+    /// Summarizes the faults set for [`Target::All`]: whether either direction is cut, and the longer of the two
+    /// delays.
+    pub fn global_status(&self) -> (bool, Duration) {
         let Rule { inward, outward } = self.table.rules.lock().all;
         (inward.cut || outward.cut, inward.delay.max(outward.delay))
     }
 
-    /// Ends the faults of one node, or, with [`Target::All`], every fault there is.
+    /// Removes the faults of one node, or all faults if the target is [`Target::All`].
     pub fn heal(&self, target: impl Into<Target>) {
         self.table.heal(target.into());
     }
+
+    /// The former name of [`delay_direction`](Self::delay_direction).
+    #[deprecated(note = "renamed to `delay_direction`")]
+    pub fn delay_way(&self, target: impl Into<Target>, direction: Direction, delay: Duration) {
+        self.delay_direction(target, direction, delay);
+    }
+
+    /// The former name of [`drop_direction`](Self::drop_direction).
+    #[deprecated(note = "renamed to `drop_direction`")]
+    pub fn drop_way(&self, target: impl Into<Target>, direction: Direction, probability: f64) {
+        self.drop_direction(target, direction, probability);
+    }
+
+    /// The former name of [`reorder_direction`](Self::reorder_direction).
+    #[deprecated(note = "renamed to `reorder_direction`")]
+    pub fn reorder_way(&self, target: impl Into<Target>, direction: Direction, probability: f64, by: Duration) {
+        self.reorder_direction(target, direction, probability, by);
+    }
+
+    /// The former name of [`duplicate_direction`](Self::duplicate_direction).
+    #[deprecated(note = "renamed to `duplicate_direction`")]
+    pub fn duplicate_way(&self, target: impl Into<Target>, direction: Direction, probability: f64) {
+        self.duplicate_direction(target, direction, probability);
+    }
+
+    /// The former name of [`global_status`](Self::global_status).
+    #[deprecated(note = "renamed to `global_status`")]
+    pub fn of_all(&self) -> (bool, Duration) {
+        self.global_status()
+    }
 }
 
-/// What happens to packets in one direction.
+/// The faults that apply in one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct Way {
+pub(crate) struct Impairment {
     pub(crate) cut: bool,
     pub(crate) delay: Duration,
     pub(crate) loss: f64,
-    /// How likely a packet is held for up to `reorder_by`.
+    /// The probability that a packet is delayed by up to `reorder_by`.
     pub(crate) reorder: f64,
     pub(crate) reorder_by: Duration,
     pub(crate) duplicate: f64,
 }
 
-impl Way {
+impl Impairment {
     fn is_clear(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Both faults at once: cut if either cuts, delays add up, the rest is independent.
+    /// Combines two sets of faults: either can cut, delays add up, and probabilities are independent.
     fn with(self, other: Self) -> Self {
         let either = |a: f64, b: f64| 1.0 - (1.0 - a) * (1.0 - b);
         Self {
@@ -158,12 +193,12 @@ impl Way {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Rule {
-    inward: Way,
-    outward: Way,
+    inward: Impairment,
+    outward: Impairment,
 }
 
 impl Rule {
-    fn way(&self, outward: bool) -> Way {
+    fn impairment(&self, outward: bool) -> Impairment {
         if outward { self.outward } else { self.inward }
     }
 }
@@ -172,7 +207,7 @@ impl Rule {
 struct Rules {
     all: Rule,
     nodes: HashMap<NodeName, Rule>,
-    /// Where nodes are, as set and as seen.
+    /// Each node's configured and observed addresses.
     addresses: HashMap<NodeName, Addresses>,
     owners: HashMap<SocketAddr, NodeName>,
 }
@@ -192,32 +227,33 @@ pub(crate) struct FaultTable {
 }
 
 impl FaultTable {
-    /// Whether any packet needs a second look.
+    /// Returns whether any fault is set.
     pub(crate) fn is_active(&self) -> bool {
         self.active.load(Ordering::Relaxed)
     }
 
-    /// Nothing goes out or in any more, for good: the process is as if it had died.
+    /// Permanently blocks all traffic, as if the process had died.
     pub(crate) fn die(&self) {
         self.dead.store(true, Ordering::Relaxed);
         self.active.store(true, Ordering::Release);
     }
 
-    /// What happens to a packet to (`outward`) or from `addr`.
-    pub(crate) fn way(&self, addr: SocketAddr, outward: bool) -> Way {
+    /// Returns the faults for a packet to (`outward`) or from `addr`.
+    pub(crate) fn impairment(&self, addr: SocketAddr, outward: bool) -> Impairment {
         if self.dead.load(Ordering::Relaxed) {
-            return Way { cut: true, ..Way::default() };
+            return Impairment { cut: true, ..Impairment::default() };
         }
         let rules = self.rules.lock();
-        let all = rules.all.way(outward);
+        let all = rules.all.impairment(outward);
         let node = rules.owners.get(&canonical(addr)).and_then(|owner| rules.nodes.get(owner));
         match node {
-            Some(rule) => all.with(rule.way(outward)),
+            Some(rule) => all.with(rule.impairment(outward)),
             None => all,
         }
     }
 
-    /// Whether the node is cut in either direction. Asked at the hello, when an unknown address gets its name.
+    /// Returns whether the node is cut in either direction. Checked at the hello, when an unknown address is
+    /// identified.
     pub(crate) fn cuts(&self, node: &str) -> bool {
         if !self.is_active() {
             return false;
@@ -227,17 +263,17 @@ impl FaultTable {
         cut(&rules.all) || rules.nodes.get(node).is_some_and(cut)
     }
 
-    /// `set_peer` gave the node this address (or none).
+    /// Records or clears the address from `set_peer`.
     pub(crate) fn place(&self, node: &NodeName, addr: Option<SocketAddr>) {
         self.rules.lock().locate(node, |a| a.set = addr);
     }
 
-    /// A connection of the node is at this address.
+    /// Records the remote address of a connection to the node.
     pub(crate) fn see(&self, node: &NodeName, addr: SocketAddr) {
         self.rules.lock().locate(node, |a| a.seen = Some(addr));
     }
 
-    fn change(&self, target: Target, direction: Direction, mut change: impl FnMut(&mut Way)) {
+    fn change(&self, target: Target, direction: Direction, mut change: impl FnMut(&mut Impairment)) {
         let mut rules = self.rules.lock();
         let rule = match target {
             Target::All => &mut rules.all,
@@ -269,7 +305,7 @@ impl FaultTable {
     fn refresh(&self, rules: &Rules) {
         let clear = |rule: &Rule| rule.inward.is_clear() && rule.outward.is_clear();
         let active = !clear(&rules.all) || rules.nodes.values().any(|rule| !clear(rule));
-        // `die` may have come first and must win; it is never undone.
+        // A concurrent `die` must take precedence, because it is permanent.
         self.active.store(active || self.dead.load(Ordering::Relaxed), Ordering::Release);
     }
 }
@@ -295,7 +331,7 @@ impl Rules {
     }
 }
 
-/// A dual-stack socket shows IPv4 peers as mapped IPv6 addresses.
+/// Converts IPv4-mapped IPv6 addresses, which a dual-stack socket reports, to IPv4.
 pub(crate) fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
@@ -333,32 +369,32 @@ mod tests {
         faults.table.see(&node, addr(2));
         faults.cut("n2", Direction::Out);
         for port in [1, 2] {
-            assert!(faults.table.way(addr(port), true).cut);
-            assert!(!faults.table.way(addr(port), false).cut);
+            assert!(faults.table.impairment(addr(port), true).cut);
+            assert!(!faults.table.impairment(addr(port), false).cut);
         }
-        assert!(!faults.table.way(addr(3), true).cut);
+        assert!(!faults.table.impairment(addr(3), true).cut);
         faults.table.see(&node, addr(3));
-        assert!(faults.table.way(addr(3), true).cut);
-        assert!(!faults.table.way(addr(2), true).cut);
+        assert!(faults.table.impairment(addr(3), true).cut);
+        assert!(!faults.table.impairment(addr(2), true).cut);
     }
 
     #[test]
     fn cutting_all_cuts_unknown_addresses_too() {
         let faults = faults();
         faults.cut(Target::All, Direction::Both);
-        assert!(faults.table.way(addr(9), true).cut && faults.table.way(addr(9), false).cut);
+        assert!(faults.table.impairment(addr(9), true).cut && faults.table.impairment(addr(9), false).cut);
     }
 
     #[test]
     fn what_everybody_suffers_is_told_and_what_one_node_does_is_not() {
         let faults = faults();
         faults.cut("n2", Direction::Both);
-        assert_eq!(faults.of_all(), (false, Duration::ZERO));
+        assert_eq!(faults.global_status(), (false, Duration::ZERO));
         faults.cut(Target::All, Direction::In);
-        faults.delay_way(Target::All, Direction::Out, Duration::from_millis(5));
-        assert_eq!(faults.of_all(), (true, Duration::from_millis(5)));
+        faults.delay_direction(Target::All, Direction::Out, Duration::from_millis(5));
+        assert_eq!(faults.global_status(), (true, Duration::from_millis(5)));
         faults.heal(Target::All);
-        assert_eq!(faults.of_all(), (false, Duration::ZERO));
+        assert_eq!(faults.global_status(), (false, Duration::ZERO));
     }
 
     #[test]
@@ -367,9 +403,9 @@ mod tests {
         faults.table.place(&"n2".into(), Some(addr(1)));
         faults.drop(Target::All, 0.5);
         faults.drop("n2", 0.5);
-        assert_eq!(faults.table.way(addr(1), true).loss, 0.75);
+        assert_eq!(faults.table.impairment(addr(1), true).loss, 0.75);
         faults.heal("n2");
-        assert_eq!(faults.table.way(addr(1), true).loss, 0.5);
+        assert_eq!(faults.table.impairment(addr(1), true).loss, 0.5);
     }
 
     #[test]
@@ -377,6 +413,6 @@ mod tests {
         let faults = faults();
         faults.table.die();
         faults.heal(Target::All);
-        assert!(faults.table.is_active() && faults.table.way(addr(1), true).cut);
+        assert!(faults.table.is_active() && faults.table.impairment(addr(1), true).cut);
     }
 }

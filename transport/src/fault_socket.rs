@@ -1,5 +1,5 @@
-//! A socket that suffers the faults of a [`FaultTable`]: it stands between QUIC and the real (or simulated) socket.
-//! With no fault set it passes everything through after one atomic load.
+//! A socket wrapper that applies the faults of a [`FaultTable`] between QUIC and the real or simulated socket. With no
+//! fault set, it passes packets through after one atomic load.
 
 use std::{
     cmp::Reverse,
@@ -27,14 +27,15 @@ use tokio::{
 };
 
 use crate::{
-    fault::{FaultTable, Way},
+    fault::{FaultTable, Impairment},
     random::Random,
 };
 
-/// A packet that is doubled comes again after a random while of at most this, or longer if packets are reordered by more.
+/// The maximum delay of a duplicate packet, unless the reordering delay is longer.
 const DUPLICATE_AFTER_MAX: Duration = Duration::from_millis(10);
 
-/// Packets held back at once, each way together; further ones are lost, as in a router whose queue is full.
+/// The maximum number of delayed packets, in both directions together. Further ones are dropped, as by a router with a
+/// full queue.
 const DELAYED_PACKETS_MAX: usize = 16_384;
 
 #[derive(Debug)]
@@ -47,16 +48,16 @@ pub(crate) struct FaultSocket {
     arrived: Arc<Arrived>,
 }
 
-/// What becomes of the segments of one buffer.
+/// The result of applying faults to the segments of one buffer.
 #[derive(Debug, Default)]
-struct Fates {
-    /// Bytes at the front that go on together.
+struct Outcomes {
+    /// The bytes at the front of the buffer that pass through now.
     kept: usize,
-    /// Segments that go alone and later.
+    /// Segments that are delivered separately, after a delay.
     held: Vec<(Duration, Vec<u8>)>,
 }
 
-/// Delayed packets from the network whose time has come.
+/// Delayed inbound packets that are now due.
 #[derive(Debug, Default)]
 struct Arrived {
     count: AtomicUsize,
@@ -67,7 +68,7 @@ struct Arrived {
 #[derive(Debug)]
 struct Delayed {
     due: Instant,
-    /// Packets of equal delay keep their order.
+    /// Keeps packets with the same due time in order.
     sequence: u64,
     packet: Packet,
 }
@@ -87,7 +88,7 @@ impl FaultSocket {
     ) -> Self {
         let (delayed, line) = mpsc::channel(DELAYED_PACKETS_MAX);
         let arrived = Arc::new(Arrived::default());
-        // Ends when the socket, and with it the sender, is gone.
+        // The task ends when the socket, which owns the sender, is dropped.
         driver.spawn(delay_line(line, inner.clone(), arrived.clone()));
         Self { inner, table, random, delayed, sequence: AtomicU64::new(0), arrived }
     }
@@ -95,62 +96,62 @@ impl FaultSocket {
     fn hold(&self, delay: Duration, packet: Packet) {
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
         let due = Instant::now() + delay;
-        // Full is loss, see DELAYED_PACKETS_MAX.
+        // A full queue drops the packet. See `DELAYED_PACKETS_MAX`.
         let _ = self.delayed.try_send(Delayed { due, sequence, packet });
     }
 
-    /// Applies the faults to one received buffer; returns how many bytes of it are left to deliver now.
+    /// Applies the faults to one received buffer and returns how many bytes remain to be delivered now.
     fn filter(&self, buffer: &mut [u8], meta: &RecvMeta) -> usize {
-        let way = self.table.way(meta.addr, false);
-        if way.cut {
+        let impairment = self.table.impairment(meta.addr, false);
+        if impairment.cut {
             return 0;
         }
-        let Fates { kept, held } = self.fates(&mut buffer[..meta.len], meta.stride, &way);
+        let Outcomes { kept, held } = self.outcomes(&mut buffer[..meta.len], meta.stride, &impairment);
         for (delay, segment) in held {
             let meta = RecvMeta { len: segment.len(), stride: segment.len(), ..*meta };
             self.hold(delay, Packet::In(meta, segment));
         }
-        if kept > 0 && !way.delay.is_zero() {
+        if kept > 0 && !impairment.delay.is_zero() {
             let held = RecvMeta { len: kept, ..*meta };
-            self.hold(way.delay, Packet::In(held, buffer[..kept].to_vec()));
+            self.hold(impairment.delay, Packet::In(held, buffer[..kept].to_vec()));
             return 0;
         }
         kept
     }
 
-    /// Decides what becomes of each segment: lost, held by itself, doubled, or passed on with the others, which move to the
+    /// Decides whether each segment is dropped, delayed, duplicated or passed through. Those that pass are moved to the
     /// front.
-    fn fates(&self, contents: &mut [u8], stride: usize, way: &Way) -> Fates {
-        let mut fates = Fates::default();
-        if stride == 0 || (way.loss <= 0.0 && way.reorder <= 0.0 && way.duplicate <= 0.0) {
-            fates.kept = contents.len();
-            return fates;
+    fn outcomes(&self, contents: &mut [u8], stride: usize, impairment: &Impairment) -> Outcomes {
+        let mut outcomes = Outcomes::default();
+        if stride == 0 || (impairment.loss <= 0.0 && impairment.reorder <= 0.0 && impairment.duplicate <= 0.0) {
+            outcomes.kept = contents.len();
+            return outcomes;
         }
         let mut at = 0;
         while at < contents.len() {
             let end = (at + stride).min(contents.len());
             let segment = at..end;
             at = end;
-            if self.random.happens(way.loss) {
+            if self.random.happens(impairment.loss) {
                 continue;
             }
-            if self.random.happens(way.duplicate) {
-                let after = DUPLICATE_AFTER_MAX.max(way.reorder_by).mul_f64(self.random.fraction());
-                fates.held.push((way.delay + after, contents[segment.clone()].to_vec()));
+            if self.random.happens(impairment.duplicate) {
+                let after = DUPLICATE_AFTER_MAX.max(impairment.reorder_by).mul_f64(self.random.fraction());
+                outcomes.held.push((impairment.delay + after, contents[segment.clone()].to_vec()));
             }
-            if self.random.happens(way.reorder) {
-                let by = way.reorder_by.mul_f64(self.random.fraction());
-                fates.held.push((way.delay + by, contents[segment].to_vec()));
+            if self.random.happens(impairment.reorder) {
+                let by = impairment.reorder_by.mul_f64(self.random.fraction());
+                outcomes.held.push((impairment.delay + by, contents[segment].to_vec()));
                 continue;
             }
             let bytes = segment.len();
-            contents.copy_within(segment, fates.kept);
-            fates.kept += bytes;
+            contents.copy_within(segment, outcomes.kept);
+            outcomes.kept += bytes;
         }
-        fates
+        outcomes
     }
 
-    /// Hands over packets that were delayed; as many as there are buffers.
+    /// Delivers delayed packets, at most one per buffer.
     fn take_arrived(&self, buffers: &mut [IoSliceMut<'_>], metas: &mut [RecvMeta]) -> usize {
         let mut queue = self.arrived.queue.lock();
         let mut taken = 0;
@@ -158,7 +159,7 @@ impl FaultSocket {
             let Some((arrived, contents)) = queue.pop_front() else {
                 break;
             };
-            // Buffers have the size that the same socket filled before, so a packet always fits one.
+            // The buffers are as large as those that the packet was first received into, so it always fits.
             let len = contents.len().min(buffer.len());
             buffer[..len].copy_from_slice(&contents[..len]);
             *meta = RecvMeta { len, ..arrived };
@@ -178,16 +179,16 @@ impl AsyncUdpSocket for FaultSocket {
         if !self.table.is_active() {
             return self.inner.try_send(transmit);
         }
-        let way = self.table.way(transmit.destination, true);
-        if way.cut {
+        let impairment = self.table.impairment(transmit.destination, true);
+        if impairment.cut {
             return Ok(());
         }
-        if way == Way::default() {
+        if impairment == Impairment::default() {
             return self.inner.try_send(transmit);
         }
         let mut contents = transmit.contents.to_vec();
         let stride = transmit.segment_size.unwrap_or(contents.len());
-        let Fates { kept, held } = self.fates(&mut contents, stride, &way);
+        let Outcomes { kept, held } = self.outcomes(&mut contents, stride, &impairment);
         for (delay, contents) in held {
             let (destination, ecn) = (transmit.destination, transmit.ecn);
             self.hold(delay, Packet::Out { destination, ecn, contents, segment_size: None });
@@ -197,9 +198,9 @@ impl AsyncUdpSocket for FaultSocket {
             return Ok(());
         }
         let segment_size = transmit.segment_size.filter(|size| kept > *size);
-        if !way.delay.is_zero() {
+        if !impairment.delay.is_zero() {
             self.hold(
-                way.delay,
+                impairment.delay,
                 Packet::Out { destination: transmit.destination, ecn: transmit.ecn, contents, segment_size },
             );
             return Ok(());
@@ -226,7 +227,8 @@ impl AsyncUdpSocket for FaultSocket {
                     return Poll::Ready(Ok(taken));
                 }
             }
-            // Registered always, since the first delayed packet may arrive after this poll; the same waker costs nothing.
+            // Always register, because the first delayed packet may arrive after this poll. Registering the same waker
+            // again is free.
             {
                 let mut waker = self.arrived.waker.lock();
                 if !waker.as_ref().is_some_and(|w| w.will_wake(cx.waker())) {
@@ -277,13 +279,13 @@ impl AsyncUdpSocket for FaultSocket {
     }
 }
 
-/// Holds packets until they are due, in order of time, then of arrival.
+/// Holds packets until they are due, ordered by due time and then by arrival.
 async fn delay_line(mut line: mpsc::Receiver<Delayed>, socket: Arc<dyn AsyncUdpSocket>, arrived: Arc<Arrived>) {
     let mut held: BinaryHeap<Reverse<Delayed>> = BinaryHeap::new();
     loop {
         let next_due = held.peek().map(|Reverse(first)| first.due);
         tokio::select! {
-            // What is due goes first; it empties the line of it, so what comes new has its turn.
+            // Due packets go first. They are drained, so new packets are not starved.
             biased;
             () = async { sleep_until(next_due.unwrap_or_else(Instant::now)).await }, if next_due.is_some() => {
                 let now = Instant::now();
@@ -318,7 +320,7 @@ fn release(packet: Packet, socket: &dyn AsyncUdpSocket, arrived: &Arrived) {
             }
         }
         Packet::Out { destination, ecn, contents, segment_size } => {
-            // A full socket buffer is loss; QUIC repairs it.
+            // A full socket buffer drops the packet, and QUIC retransmits it.
             let _ = socket.try_send(&Transmit { destination, ecn, contents: &contents, segment_size, src_ip: None });
         }
     }
@@ -354,7 +356,7 @@ mod tests {
         FaultSocket::new(inner, Arc::default(), Arc::new(Random::new(Some(seed))), &Handle::current())
     }
 
-    /// Ten segments of a hundred bytes and a shorter one, each of a byte of its own.
+    /// Returns ten segments of 100 bytes and a shorter one, each filled with a different byte.
     fn segments() -> Vec<u8> {
         (0..10u8).flat_map(|i| [i; 100]).chain([99; 40]).collect()
     }
@@ -367,17 +369,17 @@ mod tests {
     #[tokio::test]
     async fn losing_segments_keeps_whole_segments_in_order() {
         let socket = socket(1);
-        let lossy = |loss| Way { loss, ..Way::default() };
+        let lossy = |loss| Impairment { loss, ..Impairment::default() };
         for _ in 0..200 {
             let mut contents = segments();
-            let fates = socket.fates(&mut contents, 100, &lossy(0.5));
-            let left: Vec<&[u8]> = contents[..fates.kept].chunks(100).collect();
+            let outcomes = socket.outcomes(&mut contents, 100, &lossy(0.5));
+            let left: Vec<&[u8]> = contents[..outcomes.kept].chunks(100).collect();
             assert!(left.windows(2).all(|w| w[0][0] < w[1][0]));
             left.into_iter().for_each(check_whole);
-            assert!(fates.held.is_empty());
+            assert!(outcomes.held.is_empty());
         }
-        assert_eq!(socket.fates(&mut segments(), 100, &lossy(0.0)).kept, 1_040);
-        assert_eq!(socket.fates(&mut segments(), 100, &lossy(1.0)).kept, 0);
+        assert_eq!(socket.outcomes(&mut segments(), 100, &lossy(0.0)).kept, 1_040);
+        assert_eq!(socket.outcomes(&mut segments(), 100, &lossy(1.0)).kept, 0);
     }
 
     #[tokio::test]
@@ -385,19 +387,20 @@ mod tests {
         let socket = socket(2);
         let by = Duration::from_millis(30);
         let delay = Duration::from_millis(5);
-        let way = Way { delay, reorder: 0.3, reorder_by: by, duplicate: 0.3, ..Way::default() };
+        let impairment = Impairment { delay, reorder: 0.3, reorder_by: by, duplicate: 0.3, ..Impairment::default() };
         let mut doubled = 0;
         for _ in 0..200 {
             let mut contents = segments();
-            let fates = socket.fates(&mut contents, 100, &way);
+            let outcomes = socket.outcomes(&mut contents, 100, &impairment);
             let mut seen = [0; 100];
-            for segment in contents[..fates.kept].chunks(100).chain(fates.held.iter().map(|(_, held)| &held[..])) {
+            for segment in contents[..outcomes.kept].chunks(100).chain(outcomes.held.iter().map(|(_, held)| &held[..]))
+            {
                 check_whole(segment);
                 seen[usize::from(segment[0])] += 1;
             }
             assert!((0..10).chain([99]).all(|i: usize| (1..=2).contains(&seen[i])), "{seen:?}");
             doubled += seen.iter().filter(|times| **times == 2).count();
-            assert!(fates.held.iter().all(|(held, _)| (delay..=delay + by).contains(held)));
+            assert!(outcomes.held.iter().all(|(held, _)| (delay..=delay + by).contains(held)));
         }
         assert!(doubled > 0);
     }
@@ -406,9 +409,10 @@ mod tests {
     async fn a_seed_decides_which_packets_are_hit() {
         let hit = |seed| {
             let socket = socket(seed);
-            let way = Way { loss: 0.3, reorder: 0.3, reorder_by: Duration::from_secs(1), ..Way::default() };
-            let fates: Vec<_> = (0..50).map(|_| socket.fates(&mut segments(), 100, &way)).collect();
-            format!("{fates:?}")
+            let impairment =
+                Impairment { loss: 0.3, reorder: 0.3, reorder_by: Duration::from_secs(1), ..Impairment::default() };
+            let outcomes: Vec<_> = (0..50).map(|_| socket.outcomes(&mut segments(), 100, &impairment)).collect();
+            format!("{outcomes:?}")
         };
         assert_eq!(hit(3), hit(3));
         assert_ne!(hit(3), hit(4));

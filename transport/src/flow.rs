@@ -1,17 +1,19 @@
-//! Credit for tells, path by path, so that a path which is handled slowly holds up who tells to it, and no other path that
-//! shares its lane. Pure; the outbox asks it on the sender's side, the link on the receiver's.
+//! Credit-based flow control for tells, per path. A slow path slows its own senders but not the other paths on its
+//! lane.
+//!
+//! This module is pure. The outbox uses it on the sending side, and the link on the receiving side.
 //!
 //! ```text
-//!  receiver ── Window(messages, bytes) ──► sender     once, when the link is up: what an inbox of a path holds
-//!  sender   ── tells ──► receiver                     of each path at most a window that is not yet handed to its handler
+//!  receiver ── Window(messages, bytes) ──► sender     once, when the link is up: the capacity of one inbox
+//!  sender   ── tells ──► receiver                     at most one window of unhandled tells per path
 //!  receiver ── Credit(path, messages, bytes) ──► sender     for every quarter of a window
 //! ```
 //!
-//! Both go as tells on the control lane to a path that nobody can serve: who does not know of credit drops them, and then
-//! neither side counts on it. A lane whose receiver gives no credit stands still while an inbox is full, as `inbox` has it;
-//! so does one on which more was told than an inbox holds before the first word of the receiver was heard.
+//! Both signals are tells on the control lane, sent to a reserved path. An older node drops them, and then neither side
+//! uses credit. Without credit, a full inbox blocks the whole lane (see `inbox`). The same happens if the sender
+//! exceeds the inbox before the receiver's window arrives.
 //!
-//! The sender's side knows its paths anyway, so it also numbers the routes of the lane: see [`Letter`].
+//! Because the sender already tracks its paths, it also assigns the lane's route numbers. See [`Letter`].
 
 use std::collections::{HashMap, VecDeque};
 
@@ -23,52 +25,52 @@ use crate::{
     remote::Envelope,
 };
 
-/// Where windows and credits go.
+/// The reserved path for windows and credits.
 pub(crate) const FLOW_PATH: &str = "\0flow";
 
-/// Routes to one path that are remembered, the oldest goes: several types of message, several incarnations of an actor.
+/// How many routes are remembered per path, for different message types and incarnations. The oldest is evicted.
 const ROUTES_OF_PATH_MAX: usize = 16;
 
-/// Paths counted on one link by who tells; tells to further ones go without credit.
+/// How many paths a sender tracks per link. Tells to further paths are sent without credit.
 const PATHS_MAX: usize = 65_536;
 
-/// Paths counted on one link by who is told; credit for further ones is given at once, message by message.
+/// How many paths a receiver tracks per link. For further paths, it returns credit after every message.
 const TAKEN_PATHS_MAX: usize = 4_096;
 
-/// What a path costs who is told on it, in bytes.
+/// The maximum memory of a receiver's tracked paths, in bytes.
 pub(crate) const TAKEN_BYTES_MAX: usize = TAKEN_PATHS_MAX * (NAME_BYTES_MAX + 128);
 
-/// Routes numbered on one link, and the bytes of their texts; what is told on further ones names its path each time. A peer that
-/// numbers more breaks the protocol.
+/// The limits on numbered routes per link and on their total text size. Tells on further routes carry their full path.
+/// A peer that exceeds the limits violates the protocol.
 pub(crate) const ROUTES_MAX: usize = 8_192;
 pub(crate) const ROUTES_BYTES_MAX: usize = 1 << 20;
 
-/// What a route costs its receiver beside its texts, in bytes.
+/// The receiver's memory overhead per route, in bytes.
 pub(crate) const ROUTE_BYTES: usize = 256;
 
-/// A message on its way, and where to. All but the last two fields are its *route*: mostly the same for many messages, and so
-/// it is sent once, under a number, which stands for it from the second message on.
+/// An outgoing message and its destination. All but the last two fields form its *route*. Many messages usually share a
+/// route, so from the second message on it is replaced by a number.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Letter<'a> {
     pub(crate) path: &'a str,
     pub(crate) message: Envelope<'static>,
-    /// The incarnation that is meant. `None`: whichever there is.
+    /// The target incarnation, or `None` for the current one.
     pub(crate) pid: Option<u64>,
     pub(crate) trace: Option<&'a str>,
     pub(crate) body: &'a [u8],
 }
 
-/// How a letter's route is written.
+/// How a letter's route is encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Numbered {
     /// In full.
     Not,
-    /// By this number, which the receiver has to be told first.
+    /// By this number, which must first be announced to the receiver.
     New(u32),
     Known(u32),
 }
 
-/// What an inbox of one path holds.
+/// The capacity of one path's inbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Window {
     pub(crate) messages: u32,
@@ -83,17 +85,17 @@ impl Window {
         }
     }
 
-    /// Credit is given in pieces of this size.
+    /// Returns the unit in which credit is granted.
     fn quarter(self) -> Self {
         Self { messages: (self.messages / 4).max(1), bytes: (self.bytes / 4).max(1) }
     }
 }
 
-/// What a receiver says.
+/// A flow control message from the receiver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Signal {
     Window(Window),
-    /// So much of what was told to the path has been handed to its handler.
+    /// This many of the path's messages and bytes have been passed to its handler.
     Credit {
         path: String,
         messages: u32,
@@ -101,11 +103,11 @@ pub(crate) enum Signal {
     },
 }
 
-/// Frames that wait for credit, in one piece of memory.
+/// Frames that are waiting for credit, stored contiguously.
 #[derive(Debug, Default)]
 struct Held {
     frames: BytesMut,
-    /// Of each the bytes of the frame and of its body.
+    /// The frame size and body size of each.
     sizes: VecDeque<(usize, u64)>,
 }
 
@@ -116,16 +118,16 @@ pub(crate) struct Flows {
     paths: HashMap<Box<str>, Flow>,
     held_messages: usize,
     held_bytes: usize,
-    /// Numbered so far, and the bytes of their texts.
+    /// The number of routes assigned so far, and their total text size.
     routes: usize,
     routes_bytes: usize,
 }
 
 #[derive(Debug, Default)]
 struct Flow {
-    /// The routes to this path that were told on; few, so a list.
+    /// The routes used for this path. There are few, so this is a list.
     routes: Vec<Route>,
-    /// On its way, or waiting for its handler.
+    /// The messages in flight or waiting for their handler.
     messages: u32,
     bytes: u64,
     held: Held,
@@ -135,7 +137,7 @@ struct Flow {
 struct Route {
     message: Envelope<'static>,
     pid: Option<u64>,
-    /// `None` for one that was told on once. A number is for what comes again.
+    /// `None` until the route is used a second time.
     number: Option<u32>,
 }
 
@@ -144,7 +146,8 @@ impl Flow {
         let Some(window) = window else {
             return true;
         };
-        // Less than a quarter may be uncredited for ever; so a message of any size goes when there is no more than that.
+        // Up to a quarter window may never be credited, so at or below that level a message of any size must be
+        // allowed.
         let fits = self.bytes.saturating_add(body_bytes) <= window.bytes || self.bytes <= window.quarter().bytes;
         self.messages < window.messages && fits
     }
@@ -154,7 +157,7 @@ impl Flow {
         self.bytes = self.bytes.saturating_add(body_bytes);
     }
 
-    /// How the route of a letter to this path is written.
+    /// Decides how to encode the route of a letter to this path.
     fn number(
         &mut self,
         letter: &Letter<'_>,
@@ -191,8 +194,8 @@ impl Flow {
 }
 
 impl Flows {
-    /// Whether a letter may go now, and then counts; if not, it is to be held. And how its route is written, to a receiver that
-    /// takes numbers, in frames of so many bytes.
+    /// Returns whether a letter may be sent now, in which case it is counted, and how to encode its route. Otherwise
+    /// the caller must hold it. `numbers` is the frame size limit, if the receiver supports route numbers.
     pub(crate) fn admit(&mut self, letter: &Letter<'_>, numbers: Option<usize>) -> (bool, Numbered) {
         let body_bytes = letter.body.len() as u64;
         let Self { window, paths, routes, routes_bytes, .. } = self;
@@ -214,12 +217,12 @@ impl Flows {
         (true, Numbered::Not)
     }
 
-    /// What was admitted was not sent after all.
+    /// Returns the credit of a letter that was admitted but not sent.
     pub(crate) fn give_back(&mut self, path: &str, body_bytes: usize) {
         self.settle(path, 1, body_bytes as u64);
     }
 
-    /// Keeps a message that was not admitted, behind those of its path that are kept already.
+    /// Holds a message that was not admitted, after those already held for its path.
     pub(crate) fn hold(&mut self, path: &str, frame: &[u8], body_bytes: usize) {
         self.held_messages += 1;
         self.held_bytes += frame.len();
@@ -228,21 +231,21 @@ impl Flows {
         held.sizes.push_back((frame.len(), body_bytes as u64));
     }
 
-    /// Messages and bytes held for one path.
+    /// Returns the messages and bytes held for one path.
     pub(crate) fn held_for(&self, path: &str) -> (usize, usize) {
         self.paths.get(path).map_or((0, 0), |flow| (flow.held.sizes.len(), flow.held.frames.len()))
     }
 
-    /// Messages and bytes held.
+    /// Returns the messages and bytes held for all paths.
     pub(crate) fn held(&self) -> (usize, usize) {
         (self.held_messages, self.held_bytes)
     }
 
-    /// Takes in what the receiver says; gives what may go now, in order, frame by frame.
+    /// Applies a signal from the receiver, and calls `go` in order with each frame that may now be sent.
     pub(crate) fn hear(&mut self, signal: Signal, mut go: impl FnMut(&[u8])) {
         match signal {
             Signal::Window(window) => {
-                // Once: a window that shrank would hold what was promised room.
+                // Only the first window counts. A smaller one later could block messages that were promised capacity.
                 self.window.get_or_insert(Window { messages: window.messages.max(1), bytes: window.bytes.max(1) });
             }
             Signal::Credit { path, messages, bytes } => {
@@ -256,7 +259,7 @@ impl Flows {
         if let Some(flow) = self.paths.get_mut(path) {
             flow.messages = flow.messages.saturating_sub(messages);
             flow.bytes = flow.bytes.saturating_sub(bytes);
-            // One with a number is kept: the number is not given twice.
+            // Keep a flow that has a route number, because numbers are not reused.
             if flow.messages == 0
                 && flow.held.sizes.is_empty()
                 && flow.routes.iter().all(|route| route.number.is_none())
@@ -280,13 +283,13 @@ impl Flows {
             go(&flow.held.frames.split_to(frame_bytes));
         }
         if flow.held.sizes.is_empty() {
-            // What a slow receiver made it grow to is not kept.
+            // Free the buffer, which a slow receiver may have made large.
             flow.held = Held::default();
         }
     }
 }
 
-/// The receiver's side: what has been handed to handlers and not yet been credited.
+/// The receiver's side: messages that were passed to handlers but not yet credited.
 #[derive(Debug)]
 pub(crate) struct Taken {
     quarter: Window,
@@ -298,7 +301,8 @@ impl Taken {
         Self { quarter: window.quarter(), paths: HashMap::new() }
     }
 
-    /// Messages have left the inbox of `path`, for their handler or for nothing; gives the credit that is due.
+    /// Records that messages left the inbox of `path`, whether handled or dropped. Returns the credit to send, if any
+    /// is due.
     pub(crate) fn take(&mut self, path: &str, messages: usize, body_bytes: usize) -> Option<(u32, u64)> {
         let (messages, body_bytes) = (u32::try_from(messages).unwrap_or(u32::MAX), body_bytes as u64);
         let Some(taken) = self.paths.get_mut(path) else {
@@ -347,7 +351,7 @@ mod tests {
         assert_eq!([numbered("p", None), numbered("p", None)], [Numbered::New(0), Numbered::Known(0)]);
         assert_eq!([numbered("q", None), numbered("q", None)], [Numbered::Not, Numbered::New(1)]);
         assert_eq!(numbered("p", Some(1)), Numbered::New(2));
-        // All that was told is credited, and the number is not given again.
+        // Everything is credited, and the number is not reused.
         flows.hear(Signal::Credit { path: "p".into(), messages: 9, bytes: 9 }, |_| ());
         assert_eq!(flows.admit(&letter("p", 1), Some(usize::MAX)).1, Numbered::Known(0));
         assert_eq!(flows.admit(&letter("p", 1), None).1, Numbered::Not);
@@ -383,7 +387,7 @@ mod tests {
         flows
             .hear(Signal::Credit { path: "slow".into(), messages: 1, bytes: 1 }, |frame| released.push(frame.to_vec()));
         assert_eq!(released, [b"three"]);
-        // Not past what is held.
+        // A new message must not overtake the held ones.
         assert!(!admit(&mut flows, "slow", 1));
         assert_eq!(flows.held(), (1, 4));
     }
@@ -405,7 +409,7 @@ mod tests {
         assert_eq!(flows.paths.len(), PATHS_MAX);
     }
 
-    /// What a sender does and a peer says, true or not.
+    /// An action of the sender, or a possibly false signal from the peer.
     #[derive(Clone, Debug)]
     enum Act {
         Tell { path: usize, bytes: usize },
@@ -427,8 +431,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever a peer says: what is held goes in its order, once, and only when its own path is credited; no more is
-        /// counted than was told, and no number is too large.
+        /// Whatever signals a peer sends, held messages are released once, in order, and only on credit for their own
+        /// path. No more is counted than was sent, and nothing overflows.
         #[test]
         fn a_peer_that_lies_about_its_credit_gets_each_path_in_order_and_nothing_twice(
             acts in prop::collection::vec(act(), 1..200),
@@ -439,7 +443,7 @@ mod tests {
                 match act {
                     Act::Tell { path, bytes } => {
                         let admitted = admit(&mut flows, PATHS[path], bytes);
-                        // Never past one that is held.
+                        // A new message never overtakes a held one.
                         prop_assert!(!admitted || held[path].is_empty());
                         if !admitted {
                             flows.hold(PATHS[path], &n.to_be_bytes(), bytes);
@@ -469,7 +473,7 @@ mod tests {
             }
         }
 
-        /// Whatever the sizes: never more than a window waits at the receiver, everything arrives, in order.
+        /// For any message sizes, at most one window waits at the receiver, and everything arrives in order.
         #[test]
         fn all_arrives_in_order_and_an_inbox_never_overflows(
             messages in 1..20u32,

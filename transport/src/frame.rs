@@ -1,4 +1,4 @@
-//! The frame codec: bytes in, frames out; no I/O. Must never panic or allocate for what a peer merely announces.
+//! The frame codec. It does no I/O, must never panic, and never allocates based on a length that a peer only announces.
 //!
 //! ```text
 //!  u32 big endian: bytes that follow │ version u8 │ kind u8 │ payload: MessagePack array
@@ -11,12 +11,14 @@ use thiserror::Error;
 
 use crate::{decode, flow::Letter, outbox::Dialect, remote::Envelope};
 
-/// Version of everything after the hello: which kinds of frames there are, and what is in them. Two nodes speak the newest
-/// that both know. 2 added references: pids, links, signals, ranges of message versions and trace context. 3 added routes: tells
-/// that name where they go by a number.
+/// The newest protocol version. It defines the frames that follow the hello. Two nodes use the newest version that both
+/// support.
+///
+/// - Version 2 added actor references (pids, links and signals), message version ranges and trace context.
+/// - Version 3 added routes, which replace a tell's destination with a number.
 pub const PROTOCOL_VERSION: u8 = 3;
 
-/// Oldest version that this build speaks. Payloads of version 1 are read strictly by builds that know no other.
+/// The oldest supported version. Builds that support only version 1 decode its payloads strictly.
 pub(crate) const PROTOCOL_VERSION_MIN: u8 = 1;
 
 /// First version with references to actors.
@@ -25,31 +27,32 @@ pub(crate) const REFERENCES_SINCE: u8 = 2;
 /// First version with routes.
 pub(crate) const ROUTES_SINCE: u8 = 3;
 
-/// First version in which a new certificate is shown on an open connection.
+/// First version that can present a new certificate on an open connection.
 pub(crate) const IDENTITY_SINCE: u8 = 2;
 
-/// Version of the frame's header and of a datagram's. The same in all protocol versions, for the hello comes in a frame.
+/// The version of frame and datagram headers. It is the same for all protocol versions, because the hello itself is a
+/// frame.
 pub(crate) const FRAME_VERSION: u8 = 1;
 
-/// Default of `Limits::frame_bytes`.
+/// The default of `Limits::frame_bytes`.
 pub const MAX_FRAME_BYTES: usize = 4 << 20;
 
-/// A hello is small; before it nobody is trusted with more.
+/// The size limit of a hello, which is sent before the peer is admitted.
 pub(crate) const MAX_HELLO_BYTES: usize = 4 << 10;
 
-/// Longest path, and longest name of a message, in bytes: what a peer may have us keep beside bodies, which are counted.
+/// The maximum length of a path or message name, in bytes. It bounds the memory that a peer can use besides bodies.
 pub(crate) const NAME_BYTES_MAX: usize = 512;
 
-/// A payload up to this is copied out of the receive buffer; a larger one is gathered in memory of its own.
+/// A payload up to this size is copied out of the receive buffer. A larger one gets its own buffer.
 const LARGE_FRAME_BYTES: usize = 32 << 10;
 
 /// Length, version and kind.
 pub(crate) const HEADER_BYTES: usize = 6;
 
-/// Bytes of the header that the length counts: version and kind.
+/// The header bytes that the length field includes: version and kind.
 const COUNTED_HEADER_BYTES: usize = 2;
 
-/// What a frame is.
+/// The type of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Kind {
@@ -91,7 +94,7 @@ impl Kind {
     }
 }
 
-/// A message without answer.
+/// A one-way message.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Tell<'a> {
     pub(crate) path: &'a str,
@@ -103,18 +106,20 @@ pub(crate) struct Tell<'a> {
     pub(crate) more: Option<More<'a>>,
 }
 
-/// What protocol version 2 has added to a message. Left out, which is the layout of version 1, where it says nothing.
+/// The fields that protocol version 2 added to a message. If all have their defaults, it is omitted, which gives the
+/// version 1 layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct More<'a> {
-    /// Oldest version of the message that reads this one. Left out: its own version.
+    /// The oldest message version that can read this one. Defaults to the message's own version.
     pub(crate) version_min: u16,
-    /// The incarnation that is meant. Left out: whichever there is.
+    /// The target incarnation. Defaults to the current one.
     pub(crate) pid: Option<u64>,
-    /// The span that it was sent in, as a W3C `traceparent`; one that cannot be read is none.
+    /// The sender's span, as a W3C `traceparent`. An invalid one is ignored.
     pub(crate) trace: Option<&'a str>,
 }
 
-/// Since protocol version 3: where the tells of a lane go whose frames bear this number. Numbers count up from 0 on each lane.
+/// Since protocol version 3: defines the destination of the tells that carry this number. Numbers count up from 0 on
+/// each lane.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Route<'a> {
     pub(crate) number: u32,
@@ -125,7 +130,7 @@ pub(crate) struct Route<'a> {
     pub(crate) pid: Option<u64>,
 }
 
-/// Since protocol version 3: a message without answer. Not MessagePack, for there are many of them:
+/// Since protocol version 3: a one-way message on a numbered route. These are frequent, so they skip MessagePack:
 /// ```text
 ///  u32 big endian: number of the route │ traceparent, 55 bytes, if the kind is `RoutedTraced` │ body
 /// ```
@@ -137,14 +142,14 @@ pub(crate) struct Routed<'a> {
 }
 
 impl<'a> Routed<'a> {
-    /// Reads a payload. `None`: it is too short, or of another kind.
+    /// Parses a payload. Returns `None` if it is too short or of a different kind.
     pub(crate) fn parse(kind: Kind, payload: &'a [u8]) -> Option<Self> {
         let (number, rest) = payload.split_first_chunk::<4>()?;
         let (trace, body) = match kind {
             Kind::Routed => (None, rest),
             Kind::RoutedTraced => {
                 let (trace, body) = rest.split_at_checked(TRACEPARENT_LEN)?;
-                // One that cannot be read is none.
+                // An invalid trace is ignored.
                 (std::str::from_utf8(trace).ok(), body)
             }
             _ => return None,
@@ -153,13 +158,13 @@ impl<'a> Routed<'a> {
     }
 }
 
-/// A message with answer, alone on its stream.
+/// A request, sent on its own stream.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Ask<'a> {
     pub(crate) path: &'a str,
     pub(crate) name: &'a str,
     pub(crate) version: u16,
-    /// What is left of the asker's deadline.
+    /// The time remaining until the caller's deadline.
     pub(crate) deadline_ms: u64,
     #[serde(borrow, with = "serde_bytes")]
     pub(crate) body: &'a [u8],
@@ -167,7 +172,7 @@ pub(crate) struct Ask<'a> {
     pub(crate) more: Option<More<'a>>,
 }
 
-/// The answer to an ask or to an open.
+/// The reply to an ask or an open.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Reply<'a> {
     pub(crate) status: u8,
@@ -184,13 +189,13 @@ pub(crate) mod status {
     pub(crate) const BAD_MESSAGE: u8 = 3;
     pub(crate) const FAILED: u8 = 4;
     pub(crate) const TIMEOUT: u8 = 5;
-    /// Since protocol version 2, to asks with a pid: the body is the exit.
+    /// Since protocol version 2, for asks with a pid. The body is the exit reason.
     pub(crate) const EXITED: u8 = 6;
-    /// Since protocol version 2, to asks with a pid.
+    /// Since protocol version 2, for asks with a pid.
     pub(crate) const NO_REPLY: u8 = 7;
 }
 
-/// The head of a stream; raw bytes follow once the other side has replied.
+/// The header of a stream. Raw bytes follow once the other side has replied.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Open<'a> {
     pub(crate) path: &'a str,
@@ -198,27 +203,27 @@ pub(crate) struct Open<'a> {
     pub(crate) header: &'a [u8],
 }
 
-/// Watch a path; answered by one `Down` with the same id.
+/// Monitors a path. Answered by one `Down` with the same id.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct MonitorPath<'a> {
     pub(crate) id: u64,
     pub(crate) path: &'a str,
-    /// Since protocol version 2: the incarnation that is meant.
+    /// Since protocol version 2: the target incarnation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pid: Option<u64>,
 }
 
-/// Since protocol version 2: what reaches an actor outside its mailbox, from an actor or from whoever refers to it.
+/// Since protocol version 2: a signal that bypasses an actor's mailbox.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Signal<'a> {
     pub(crate) path: &'a str,
-    /// Left out: whichever incarnation there is.
+    /// The target incarnation, or `None` for the current one.
     pub(crate) pid: Option<u64>,
-    /// The actor that it is from, for links.
+    /// The sending actor, for link signals.
     pub(crate) from: Option<(&'a str, u64)>,
-    /// One of `signal`; others are ignored.
+    /// One of the constants in `signal`. Other values are ignored.
     pub(crate) what: u8,
-    /// The encoded exit of a stop or an exit; empty else.
+    /// The encoded reason of a stop or an exit. Otherwise empty.
     #[serde(borrow, with = "serde_bytes")]
     pub(crate) reason: &'a [u8],
 }
@@ -233,12 +238,12 @@ pub(crate) mod signal {
     pub(crate) const EXIT: u8 = 4;
 }
 
-/// Why a frame, and with it the connection, is refused.
+/// A protocol violation in a frame. It closes the connection.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub(crate) enum FrameError {
     #[error("frame of {bytes} bytes announced, the limit is {limit}")]
     TooLarge { bytes: usize, limit: usize },
-    #[error("frame of {0} bytes announced, too short to be one")]
+    #[error("frame of {0} bytes announced, which is too short")]
     TooShort(usize),
     #[error("frame of version {0}, expected {FRAME_VERSION}")]
     Version(u8),
@@ -248,21 +253,21 @@ pub(crate) enum FrameError {
     Unexpected(Kind),
     #[error("{kind:?} frame cannot be read: {reason}")]
     Payload { kind: Kind, reason: String },
-    #[error("the certificate shown on the open connection is not to be believed: {0}")]
+    #[error("the certificate presented on the open connection is invalid: {0}")]
     Identity(String),
     #[error("path or message name of {0} bytes, the limit is {NAME_BYTES_MAX}")]
     NameTooLong(usize),
-    #[error("route {0} is not one that was announced, or announced out of turn, or one too many")]
+    #[error("route {0} is unknown, out of sequence, or over the limit")]
     Route(u32),
     #[error("more than {0} links with actors here")]
     Links(usize),
-    #[error("a link with an actor whose path is of {bytes} bytes, the limit is {limit}")]
+    #[error("a link from an actor with a path of {bytes} bytes, the limit is {limit}")]
     LinkPath { bytes: usize, limit: usize },
     #[error("stream ended inside a frame")]
     Truncated,
 }
 
-/// Refuses paths and names that are too long.
+/// Rejects paths and names that are too long.
 pub(crate) fn check_names<const N: usize>(names: [&str; N]) -> Result<(), FrameError> {
     match names.into_iter().map(str::len).max() {
         Some(longest) if longest > NAME_BYTES_MAX => Err(FrameError::NameTooLong(longest)),
@@ -270,7 +275,7 @@ pub(crate) fn check_names<const N: usize>(names: [&str; N]) -> Result<(), FrameE
     }
 }
 
-/// Why a message was not made into a frame.
+/// Why a message could not be encoded as a frame.
 #[derive(Debug)]
 pub(crate) enum EncodeError {
     TooLarge { bytes: usize, limit: usize },
@@ -285,7 +290,7 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    /// Checks everything that can be checked before a byte of payload is read.
+    /// Parses and validates a header before any payload is read.
     pub(crate) fn parse(bytes: [u8; HEADER_BYTES], limit: usize) -> Result<Self, FrameError> {
         let [a, b, c, d, version, kind] = bytes;
         let announced = u32::from_be_bytes([a, b, c, d]) as usize;
@@ -301,7 +306,7 @@ impl Header {
     }
 }
 
-/// One frame; the payload owns its bytes and no others.
+/// One frame. Its payload does not share an allocation with other data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Frame {
     pub(crate) kind: Kind,
@@ -326,7 +331,7 @@ pub(crate) fn encode<T: Serialize>(kind: Kind, payload: &T, limit: usize) -> Res
     Ok(out)
 }
 
-/// Appends one frame, at most `limit` bytes after the length field; or nothing.
+/// Appends one frame of at most `limit` bytes after the length field. Appends nothing on error.
 fn put<T: Serialize>(out: &mut Vec<u8>, kind: Kind, payload: &T, limit: usize) -> Result<(), EncodeError> {
     let begins = out.len();
     out.extend_from_slice(&[0, 0, 0, 0, FRAME_VERSION, kind as u8]);
@@ -343,7 +348,7 @@ fn put<T: Serialize>(out: &mut Vec<u8>, kind: Kind, payload: &T, limit: usize) -
     sized.map(drop)
 }
 
-/// Refuses what a peer would refuse.
+/// Rejects an outgoing path or name that the peer would reject.
 pub(crate) fn check_sent(path: &str, name: &str) -> Result<(), EncodeError> {
     let bytes = path.len().max(name.len());
     if bytes > NAME_BYTES_MAX {
@@ -352,7 +357,7 @@ pub(crate) fn check_sent(path: &str, name: &str) -> Result<(), EncodeError> {
     Ok(())
 }
 
-/// Appends a message with its route in full.
+/// Appends a message with its full route.
 pub(crate) fn put_tell(out: &mut Vec<u8>, letter: &Letter<'_>, dialect: Dialect) -> Result<(), EncodeError> {
     let Letter { path, message, pid, trace, body } = *letter;
     check_sent(path, message.name)?;
@@ -362,19 +367,19 @@ pub(crate) fn put_tell(out: &mut Vec<u8>, letter: &Letter<'_>, dialect: Dialect)
     put(out, Kind::Tell, &tell, dialect.frame_bytes)
 }
 
-/// Most bytes of a route's frame beside its texts.
+/// The maximum size of a route frame, excluding its strings.
 pub(crate) const ROUTE_HEAD_BYTES: usize = 48;
 
-/// Appends the number of a letter's route. Whoever gives numbers sees to it that the frame is not too long.
+/// Appends the frame that announces a route's number. The caller must ensure that it fits the frame limit.
 pub(crate) fn put_route(out: &mut Vec<u8>, number: u32, letter: &Letter<'_>) {
     let Letter { path, message, pid, .. } = *letter;
     let Envelope { name, version, version_min } = message;
     let route = Route { number, path, name, version, version_min, pid };
-    // It is numbers and texts.
+    // Encoding numbers and strings cannot fail.
     let _ = put(out, Kind::Route, &route, usize::MAX);
 }
 
-/// Appends a message by the number of its route.
+/// Appends a message on a numbered route.
 pub(crate) fn put_routed(out: &mut Vec<u8>, number: u32, letter: &Letter<'_>, limit: usize) -> Result<(), EncodeError> {
     let trace = letter.trace.filter(|trace| trace.len() == TRACEPARENT_LEN);
     let kind = if trace.is_some() { Kind::RoutedTraced } else { Kind::Routed };
@@ -388,23 +393,23 @@ pub(crate) fn put_routed(out: &mut Vec<u8>, number: u32, letter: &Letter<'_>, li
     Ok(())
 }
 
-/// Cuts a lane's bytes into frames, whatever pieces they arrive in. Each payload owns exactly its own bytes: a small
-/// message that waits for a slow handler must not hold the megabytes that came along with it.
+/// Splits a lane's bytes into frames, however they are chunked. Each payload owns only its own bytes, so that a small
+/// message waiting for a slow handler does not retain a large receive buffer.
 #[derive(Debug)]
 pub(crate) struct Decoder {
-    /// What is cut into small frames; used again and again.
+    /// The reusable buffer for small frames.
     buffer: BytesMut,
-    /// Bytes at its begin that were given out as a frame.
+    /// The bytes at the start of the buffer that were already returned as a frame.
     given: usize,
-    /// The large frame that is arriving; until it is whole the buffer is empty.
+    /// The large frame being received. The buffer stays empty until it is complete.
     large: Option<Large>,
     limit: usize,
 }
 
-/// A frame as it lies in a decoder.
+/// A frame that may borrow from a decoder.
 #[derive(Debug)]
 pub(crate) enum View<'a> {
-    /// Its kind and payload, until the decoder is asked again.
+    /// The kind and payload, valid until the decoder is used again.
     Small(Kind, &'a [u8]),
     Large(Frame),
 }
@@ -430,7 +435,7 @@ impl View<'_> {
     }
 }
 
-/// A frame over `LARGE_FRAME_BYTES`, gathered in memory of its own.
+/// A frame over `LARGE_FRAME_BYTES`, collected in its own buffer.
 #[derive(Debug)]
 struct Large {
     header: Header,
@@ -442,7 +447,8 @@ impl Decoder {
         Self { buffer: BytesMut::new(), given: 0, large: None, limit }
     }
 
-    /// Holds at most one frame and the piece that was just pushed, if `next` is called until it gives nothing.
+    /// Adds received bytes. If the caller drains all frames after each push, the decoder holds at most one frame plus
+    /// this piece.
     pub(crate) fn push(&mut self, piece: &[u8]) {
         let rest = match &mut self.large {
             Some(large) => large.take(piece),
@@ -451,7 +457,7 @@ impl Decoder {
         self.buffer.extend_from_slice(rest);
     }
 
-    /// As `view`, with bytes of its own.
+    /// Like `view`, but returns an owned frame.
     #[cfg(any(test, feature = "fuzzing"))]
     pub(crate) fn next(&mut self) -> Result<Option<Frame>, FrameError> {
         Ok(self.view()?.map(|frame| match frame {
@@ -460,7 +466,7 @@ impl Decoder {
         }))
     }
 
-    /// The next whole frame; `None` until more bytes come. A small one is not copied.
+    /// Returns the next complete frame, or `None` if more bytes are needed. A small frame is not copied.
     pub(crate) fn view(&mut self) -> Result<Option<View<'_>>, FrameError> {
         self.buffer.advance(std::mem::take(&mut self.given));
         if self.large.is_none() {
@@ -490,12 +496,12 @@ impl Decoder {
         }
     }
 
-    /// Whether the bytes so far end on a frame's end.
+    /// Returns whether the input so far ends at a frame boundary.
     pub(crate) fn is_at_boundary(&self) -> bool {
         self.buffer.len() == self.given && self.large.is_none()
     }
 
-    /// Bytes that are held for frames to come.
+    /// Returns the number of bytes buffered for incomplete frames.
     #[cfg(any(test, feature = "fuzzing"))]
     pub(crate) fn held_bytes(&self) -> usize {
         self.buffer.len() - self.given + self.large.as_ref().map_or(0, |large| large.payload.len())
@@ -507,7 +513,8 @@ impl Large {
         self.header.payload_bytes - self.payload.len()
     }
 
-    /// Takes what belongs to the frame and gives the rest. Memory grows with what has arrived, not with what was announced.
+    /// Consumes the bytes that belong to this frame and returns the rest. Memory grows with the bytes received, not
+    /// with the announced length.
     fn take<'a>(&mut self, piece: &'a [u8]) -> &'a [u8] {
         let (own, rest) = piece.split_at(piece.len().min(self.missing()));
         self.payload.extend_from_slice(own);

@@ -1,5 +1,5 @@
-//! What the fuzz targets of `fuzz/` call, and a stable test over their seeds: each function takes arbitrary bytes as a
-//! peer could send them, and panics when something that must hold does not. No part of the crate's API.
+//! Entry points for the fuzz targets in `fuzz/`, which a regular test also runs on their seeds. Each function takes
+//! arbitrary bytes, as a peer could send them, and panics if an invariant is violated. Not part of the crate's API.
 
 use bytes::Bytes;
 use rustls::pki_types::CertificateDer;
@@ -18,13 +18,13 @@ use crate::{
     tls::{node_of, window_of},
 };
 
-/// Small, so that the fuzzer meets the limit and frames of both sizes.
+/// A small limit, so that the fuzzer reaches it and covers both small and large frames.
 const LIMIT: usize = 48 << 10;
 
 const CLUSTER: &str = "test";
 
-/// A lane's bytes, in pieces whose sizes the first bytes choose: however they are cut, the same frames come out, then the
-/// same error; no more is held than one frame and one piece; what can be read is written and read again the same.
+/// Fuzzes the frame decoder. The first bytes select the chunk sizes. Any chunking must give the same frames and the
+/// same error, at most one frame plus one chunk may be buffered, and every decoded message must round-trip.
 pub fn frames(data: &[u8]) {
     let (cuts, bytes) = data.split_at(data.len().min(4));
     let whole = decode(bytes, &[]);
@@ -35,7 +35,7 @@ pub fn frames(data: &[u8]) {
     }
 }
 
-/// Frames, then the error that ended them or whether the bytes ended with a frame.
+/// The frames, and then either the error or whether the input ended at a frame boundary.
 type Decoded = (Vec<Frame>, Result<bool, FrameError>);
 
 fn decode(bytes: &[u8], cuts: &[u8]) -> Decoded {
@@ -64,11 +64,11 @@ fn decode(bytes: &[u8], cuts: &[u8]) -> Decoded {
     (frames, Ok(decoder.is_at_boundary()))
 }
 
-/// What can be read can be written, and reads as the same.
+/// Checks that a decoded message survives a round trip.
 macro_rules! again {
     ($frame:expr, $($message:ty),+) => {$(
         if let Ok(read) = $frame.read::<$message>() {
-            // MessagePack knows several encodings of one value, so the second writing is held against the first.
+            // MessagePack has several encodings of one value, so compare the second encoding with the first.
             let first = encode($frame.kind, &read, usize::MAX).expect("what was read can be written");
             let copy = whole(&first);
             let read = copy.read::<$message>().expect("what was written can be read");
@@ -86,7 +86,7 @@ fn whole(bytes: &[u8]) -> Frame {
     frame
 }
 
-/// Reads a frame as each message that it could be taken for, on the lanes and on a stream of its own.
+/// Decodes a frame as every message type that it could be used as, on a lane or on its own stream.
 fn read(frame: &Frame) {
     again!(frame, Tell<'_>, Ask<'_>, Reply<'_>, Open<'_>, MonitorPath<'_>, Signal<'_>);
     again!(frame, Proof<'_>, (u64,), (u64, phalanx_actors::Exit), Hello, Welcome);
@@ -104,13 +104,13 @@ fn read(frame: &Frame) {
     if let Ok(tell) = frame.read::<Tell<'_>>() {
         let _ = rmp_serde::from_slice::<flow::Signal>(tell.body);
     }
-    // What a handler does with a body of its own type.
+    // Decode the body as a handler would.
     let _ = rmp_serde::from_slice::<(Vec<u32>, String, Option<Box<phalanx_actors::Exit>>)>(&frame.payload);
 }
 
-/// The hello after TLS, from both sides: the first bytes choose what is known of the peer and whom its certificate names,
-/// the rest is what it says. Whoever is let in is who its certificate says, of this cluster, in a common version, and
-/// not an older boot than one seen.
+/// Fuzzes both sides of the hello. The first bytes select the peer's known state and certified name, and the rest is
+/// its message. An admitted peer must match its certificate and cluster, share a protocol version, and not be a stale
+/// incarnation.
 pub fn hello(data: &[u8]) {
     let Some((choice, said)) = data.split_first_chunk::<8>() else {
         return;
@@ -146,7 +146,7 @@ pub fn hello(data: &[u8]) {
             match verdict {
                 Verdict::Accept(welcome) => {
                     assert!((hello.version_min..=hello.version_max).contains(&welcome.version));
-                    // What we say to that, the other side understands and takes.
+                    // The other side must accept the response.
                     let dialer = Me {
                         cluster: CLUSTER.into(),
                         node: certified.into(),
@@ -173,8 +173,7 @@ pub fn hello(data: &[u8]) {
     }
 }
 
-/// A certificate as it comes out of the handshake. Whoever is found in it has the name of a node, as RFC 1123 has it, and
-/// one that can be dialed.
+/// Fuzzes the parsing of a peer's certificate. Any node name found must be a valid RFC 1123 name that can be dialed.
 pub fn certificate(data: &[u8]) {
     let Ok(node) = node_of(&CertificateDer::from(data), CLUSTER) else {
         return;
@@ -184,14 +183,14 @@ pub fn certificate(data: &[u8]) {
         assert!((1..=63).contains(&label.len()) && !label.starts_with('-') && !label.ends_with('-'), "{node}");
         assert!(label.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-')), "{node}");
     }
-    // The name is there, letter by letter.
+    // The name must appear literally in the input.
     let name = format!("{node}.node.test.phalanx");
     assert!(data.windows(name.len()).any(|window| window == name.as_bytes()), "{node} out of nowhere");
     let _ = window_of(&CertificateDer::from(data));
 }
 
-/// A certificate shown on an open connection, as the payload of its frame. Nobody but the owner of a key can prove
-/// anything, so every proof that the fuzzer finds is a finding, but for the one of the seeds.
+/// Fuzzes the proof of a new certificate on an open connection. Only the key's owner can create a valid proof, so any
+/// accepted proof other than the seed's is a bug.
 pub fn proof(data: &[u8]) {
     if let Ok(proof) = rmp_serde::from_slice::<Proof<'_>>(data)
         && let Ok(chain) = reauth::check(&proof, &PROOF_BINDING)
@@ -202,10 +201,10 @@ pub fn proof(data: &[u8]) {
     }
 }
 
-/// The connection that the seed of `proof` was made for.
+/// The connection binding that the seed of `proof` was created for.
 const PROOF_BINDING: [u8; reauth::BINDING_BYTES] = [7; reauth::BINDING_BYTES];
 
-/// A datagram: what can be read is written the same.
+/// Fuzzes datagrams. A decoded datagram must encode to the same bytes.
 pub fn datagram(data: &[u8]) {
     let datagram = Bytes::copy_from_slice(data);
     if let Some((path, body)) = parse_datagram(&datagram) {

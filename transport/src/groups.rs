@@ -1,24 +1,24 @@
-//! Process groups over several nodes (OTP `pg`): tells other nodes which actors of this node's system are in a group that both have
-//! [spread](Transport::spread), and enters theirs into ours. A node's view is its own members and what each connected peer has last
-//! announced; nothing of a peer outlives its connection.
+//! Process groups that span nodes (OTP `pg`).
+//!
+//! Nodes that have both [distributed](Transport::distribute_group) a group announce their local members to each other.
+//! A node's view is its own members plus the latest announcements of each connected peer.
 //!
 //! ```text
-//!  a link comes up, or a group is spread ── Spread ──► peer           I have this group
-//!  peer has it too, and has not told yet ── Members ─► back           all of mine; from now on each change
-//!  GroupWatch ── pump ── Joined, Left ───────────────► told peers ──► Group::enter, Membership dropped
+//!  a link is up, or a group distributed ─── Spread ──► peer           I have this group
+//!  peer has it too, no list was sent yet ── Members ─► back           all of mine; from now on each change
+//!  GroupWatch ── pump ── Joined, Left ───────────────► those peers ─► Group::enter, Membership dropped
 //!  the link is lost, or Gone ────────────────────────► all memberships of that peer dropped
-//!  Recipient of a member elsewhere ── tell, ask ─────► "@member/…" there ──► Recipient of the actor
+//!  Recipient of a remote member ──── tell, ask ──────► "@member/…" there ──► Recipient of the actor
 //! ```
 //!
-//! So nodes need not agree on anything, and a node that is lost or restarted leaves no member behind: its members have left before anybody
-//! hears of the loss.
+//! No consensus is needed. A peer's members belong to its connection, so they leave before the loss of that peer is
+//! reported.
 //!
-//! Announcements go as tells on the control lane to a path that nobody can serve, and are taken where they are read: in order, and none is
-//! dropped. Who does not know of groups drops them. Each is written down and sent beneath one lock, so that no change is between a list and
-//! what follows it.
+//! Announcements are tells on the control lane to a reserved path. The lane's reader processes them inline, so they
+//! stay in order and are never dropped. Nodes without group support ignore them. Each is recorded and sent under one
+//! lock, so that no change falls between a member list and the updates after it.
 //!
-//! Must never call out while locked, but into groups; and never wait. Called by the link that reads an announcement, by the peer's slot
-//! when a link comes and goes, and by whoever spreads a group.
+//! While that lock is held, this module never waits and calls no outside code except the groups themselves.
 
 mod local;
 mod remote;
@@ -36,10 +36,10 @@ use serde::{Deserialize, Serialize};
 use tokio::task::AbortHandle;
 
 use self::local::{pump, unserve};
-use self::remote::DoorOf;
+use self::remote::GroupSink;
 use crate::{
     Transport, decode,
-    error::SpreadError,
+    error::DistributeError,
     event::{LossReason, NodeName},
     frame::{Kind, Tell, encode},
     link::{CloseCode, Link},
@@ -47,33 +47,34 @@ use crate::{
     remote::{Envelope, Remote},
 };
 
-/// Where announcements go; no path of a tree reads so.
+/// The reserved path for announcements. No path in a supervision tree looks like it.
 pub(crate) const GROUPS_PATH: &str = "@groups";
 
-/// Groups that a node may spread; a further one is refused.
-const SPREAD_MAX: usize = 4_096;
+/// The maximum number of distributed groups per node.
+const DISTRIBUTED_MAX: usize = 4_096;
 
-/// Longest name of a group that is spread, in bytes; a longer one is refused.
+/// The maximum length of a distributed group's name, in bytes.
 const NAME_BYTES_MAX: usize = 255;
 
-/// Members in one announcement; further ones follow in the next. So many are entered while a lane waits.
+/// The maximum number of members per announcement, which bounds how long one blocks the lane.
 const IDS_MAX: usize = 256;
 
-/// Longest announcement that is read, in bytes: four times the longest that is written. A longer one is dropped.
+/// Longer announcements are dropped. This is four times the largest that a node sends, in bytes.
 const NEWS_BYTES_MAX: usize = 16 << 10;
 
-/// What one node announces to another of one group. Members are numbers that their node gives, each once in a boot.
+/// An announcement about one group. Members are identified by numbers that are unique within an incarnation of their
+/// node.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum News<'a> {
-    /// The sender has spread the group and knows nobody of it here.
+    /// The sender has distributed the group and knows none of the receiver's members.
     Spread { group: &'a str, message: &'a str, version: u16, version_min: u16 },
-    /// All members of the sender's, as far as no `Joined` follows. Members of before are none any more.
+    /// The sender's member list, which replaces any earlier one. `Joined` announcements may continue it.
     Members { group: &'a str, message: &'a str, version: u16, version_min: u16, ids: Vec<u64> },
-    /// Further members.
+    /// Members that joined.
     Joined { group: &'a str, message: &'a str, ids: Vec<u64> },
-    /// Members no more.
+    /// Members that left.
     Left { group: &'a str, message: &'a str, ids: Vec<u64> },
-    /// The sender does not spread the group any more.
+    /// The sender no longer distributes the group.
     Gone { group: &'a str, message: &'a str },
 }
 
@@ -92,7 +93,7 @@ impl News<'_> {
     }
 }
 
-/// What a node has spread, and what its peers have announced.
+/// This node's distributed groups, and the members that its peers have announced.
 pub(crate) struct Groups {
     state: Mutex<State>,
     next_member: AtomicU64,
@@ -102,27 +103,27 @@ pub(crate) struct Groups {
 
 #[derive(Default)]
 struct State {
-    spread: BTreeMap<Key, Spread>,
-    /// Those that are connected and may know of groups. In the order of their names, as everything that is sent.
+    distributed: BTreeMap<Key, Distributed>,
+    /// The connected peers that may support groups. Sorted by name, so that the order of sending is deterministic.
     partners: BTreeMap<NodeName, Partner>,
-    /// How often a group was spread.
+    /// How many groups have been distributed so far.
     serial: u64,
     closed: bool,
 }
 
-/// A group that this node has spread.
-struct Spread {
-    door: Arc<dyn Door>,
+/// A group that this node has distributed.
+struct Distributed {
+    sink: Arc<dyn MemberSink>,
     message: Envelope<'static>,
     type_id: TypeId,
-    /// Tells it from the next of the same name.
+    /// Distinguishes it from a later group with the same name.
     serial: u64,
-    /// Members of this node, as announced.
+    /// The local members that have been announced.
     own: BTreeSet<u64>,
     _pump: Pump,
 }
 
-/// The task that announces changes; it ends with this.
+/// The task that announces changes. It is aborted on drop.
 struct Pump(AbortHandle);
 
 impl Drop for Pump {
@@ -131,23 +132,23 @@ impl Drop for Pump {
     }
 }
 
-/// Where members of other nodes enter, whatever the type of the group's messages.
-trait Door: Send + Sync {
+/// Adds remote members to a group, with the message type erased.
+trait MemberSink: Send + Sync {
     fn enter(&self, link: &Arc<Link>, id: u64) -> Membership;
 }
 
 /// A connected peer.
 struct Partner {
     link: Weak<Link>,
-    /// Groups of which it knows our members.
+    /// The groups whose local members have been sent to the peer.
     told: BTreeSet<Key>,
-    /// Its members, of the groups of which it has told them.
+    /// The peer's members, for the groups that it has announced.
     heard: BTreeMap<Key, BTreeMap<u64, Membership>>,
-    /// All of them.
+    /// The total number of the peer's members.
     members: usize,
-    /// It has announced more than are taken, and the log says so.
+    /// Whether the warning about too many members has been logged.
     is_over: bool,
-    /// It has a group for another version of its messages, and the log says so.
+    /// Whether the warning about an incompatible message version has been logged.
     is_other: bool,
 }
 
@@ -156,7 +157,7 @@ impl Groups {
         Self { state: Mutex::default(), next_member: AtomicU64::new(1), members_max, frame_bytes }
     }
 
-    /// The link is up: asks its peer for the members of each group.
+    /// Asks a newly connected peer for its members of each group.
     pub(crate) fn greet(&self, link: &Arc<Link>) {
         if !link.has_references() {
             return;
@@ -173,13 +174,13 @@ impl Groups {
             is_over: false,
             is_other: false,
         };
-        for (key, spread) in &state.spread {
-            partner.say(self.frame(&spread.asks(key)).as_deref());
+        for (key, distributed) in &state.distributed {
+            partner.say(self.frame(&distributed.asks(key)).as_deref());
         }
         state.partners.insert(link.peer.node.clone(), partner);
     }
 
-    /// The link is lost: its peer's members have left when this returns.
+    /// Removes a lost peer's members from all groups before returning.
     pub(crate) fn lost(&self, link: &Arc<Link>) {
         let mut state = self.state.lock();
         let partner = match state.partners.get(&link.peer.node) {
@@ -187,11 +188,11 @@ impl Groups {
             _ => None,
         };
         drop(state);
-        // Nothing can be entered for this link any more.
+        // No more members can be added for this link.
         drop(partner);
     }
 
-    /// Takes an announcement that came over a link.
+    /// Handles an announcement from a link.
     pub(crate) fn hear(&self, link: &Arc<Link>, body: &[u8]) {
         let node = &link.peer.node;
         if body.len() > NEWS_BYTES_MAX {
@@ -200,34 +201,34 @@ impl Groups {
         }
         let news: News<'_> = match decode::from_slice(body) {
             Ok(news) => news,
-            // Of a kind that this version does not know, it is no error.
+            // An announcement of an unknown kind is not an error.
             Err(error) => return tracing::debug!(%node, "dropped an announcement of groups: {error}"),
         };
         let key = news.key();
         let mut state = self.state.lock();
-        let State { spread, partners, .. } = &mut *state;
-        // What is still read of a link that is lost counts no more; and who has not spread the group remembers nothing of it.
-        let (Some(partner), Some(spread)) =
-            (partners.get_mut(node).filter(|partner| partner.is(link)), spread.get(&key))
+        let State { distributed, partners, .. } = &mut *state;
+        // Ignore announcements from a lost link, and about groups that are not distributed here.
+        let (Some(partner), Some(distributed)) =
+            (partners.get_mut(node).filter(|partner| partner.is(link)), distributed.get(&key))
         else {
             return;
         };
         match news {
-            News::Spread { version, version_min, .. } if spread.reads(version, version_min) => {
-                self.tell(&key, spread, partner);
+            News::Spread { version, version_min, .. } if distributed.reads(version, version_min) => {
+                self.tell(&key, distributed, partner);
             }
-            News::Members { version, version_min, ids, .. } if spread.reads(version, version_min) => {
-                self.tell(&key, spread, partner);
+            News::Members { version, version_min, ids, .. } if distributed.reads(version, version_min) => {
+                self.tell(&key, distributed, partner);
                 partner.keep(&key, &ids);
-                partner.enter(link, &key, spread, ids, self.members_max);
+                partner.enter(link, &key, distributed, ids, self.members_max);
             }
             News::Spread { version, .. } | News::Members { version, .. } => {
                 if !std::mem::replace(&mut partner.is_other, true) {
-                    let (group, message, ours) = (&key.0, &key.1, spread.message.version);
+                    let (group, message, ours) = (&key.0, &key.1, distributed.message.version);
                     tracing::warn!(%node, "group {group} is of {message} version {version} on {node}, here {ours}: neither sees the other's members");
                 }
             }
-            News::Joined { ids, .. } => partner.enter(link, &key, spread, ids, self.members_max),
+            News::Joined { ids, .. } => partner.enter(link, &key, distributed, ids, self.members_max),
             News::Left { ids, .. } => partner.leave(&key, &ids),
             News::Gone { .. } => {
                 partner.told.remove(&key);
@@ -236,15 +237,15 @@ impl Groups {
         }
     }
 
-    /// Tells a peer our members of a group, if it does not know them.
-    fn tell(&self, key: &Key, spread: &Spread, partner: &mut Partner) {
+    /// Sends a peer the local members of a group, unless it already has them.
+    fn tell(&self, key: &Key, distributed: &Distributed, partner: &mut Partner) {
         if !partner.told.insert(key.clone()) {
             return;
         }
         let (group, message) = (&*key.0, &*key.1);
-        let own: Vec<u64> = spread.own.iter().copied().collect();
+        let own: Vec<u64> = distributed.own.iter().copied().collect();
         let mut rest = own.chunks(IDS_MAX);
-        let Envelope { version, version_min, .. } = spread.message;
+        let Envelope { version, version_min, .. } = distributed.message;
         let ids = rest.next().unwrap_or_default().to_vec();
         partner.say(self.frame(&News::Members { group, message, version, version_min, ids }).as_deref());
         for ids in rest {
@@ -252,16 +253,16 @@ impl Groups {
         }
     }
 
-    /// Members of this node have come and gone; no more than [`IDS_MAX`] of each. False if the group is not spread any more.
+    /// Announces up to [`IDS_MAX`] local joins and as many leaves. Returns false if the group is no longer distributed.
     fn changed(&self, key: &Key, serial: u64, joined: Vec<u64>, left: Vec<u64>) -> bool {
         let mut state = self.state.lock();
-        let State { spread, partners, .. } = &mut *state;
-        let Some(spread) = spread.get_mut(key).filter(|spread| spread.serial == serial) else {
+        let State { distributed, partners, .. } = &mut *state;
+        let Some(distributed) = distributed.get_mut(key).filter(|distributed| distributed.serial == serial) else {
             return false;
         };
-        spread.own.extend(&joined);
+        distributed.own.extend(&joined);
         for number in &left {
-            spread.own.remove(number);
+            distributed.own.remove(number);
         }
         let (group, message) = (&*key.0, &*key.1);
         let joined = (!joined.is_empty()).then(|| self.frame(&News::Joined { group, message, ids: joined })).flatten();
@@ -273,34 +274,39 @@ impl Groups {
         true
     }
 
-    /// Spreads a group; false if it is spread already.
-    fn add(&self, key: &Key, type_id: TypeId, spread: impl FnOnce(u64) -> Spread) -> Result<bool, SpreadError> {
+    /// Distributes a group. Returns false if it is already distributed.
+    fn add(
+        &self,
+        key: &Key,
+        type_id: TypeId,
+        distributed: impl FnOnce(u64) -> Distributed,
+    ) -> Result<bool, DistributeError> {
         let mut state = self.state.lock();
         if state.closed {
-            return Err(SpreadError::Closed);
+            return Err(DistributeError::Closed);
         }
-        if let Some(known) = state.spread.get(key) {
-            let other = SpreadError::OtherType { group: key.0.to_string(), message: key.1.to_string() };
+        if let Some(known) = state.distributed.get(key) {
+            let other = DistributeError::OtherType { group: key.0.to_string(), message: key.1.to_string() };
             return if known.type_id == type_id { Ok(false) } else { Err(other) };
         }
-        if state.spread.len() >= SPREAD_MAX {
-            return Err(SpreadError::TooMany(SPREAD_MAX));
+        if state.distributed.len() >= DISTRIBUTED_MAX {
+            return Err(DistributeError::TooMany(DISTRIBUTED_MAX));
         }
         state.serial += 1;
-        let spread = spread(state.serial);
-        let asks = self.frame(&spread.asks(key));
+        let distributed = distributed(state.serial);
+        let asks = self.frame(&distributed.asks(key));
         for partner in state.partners.values() {
             partner.say(asks.as_deref());
         }
-        state.spread.insert(key.clone(), spread);
+        state.distributed.insert(key.clone(), distributed);
         Ok(true)
     }
 
-    /// Spreads a group no more: its members elsewhere leave here, and ours there.
-    fn remove(&self, key: &Key, type_id: TypeId) -> Option<Spread> {
+    /// Stops distributing a group. Remote members leave it here, and local members leave it on other nodes.
+    fn remove(&self, key: &Key, type_id: TypeId) -> Option<Distributed> {
         let mut state = self.state.lock();
-        let State { spread, partners, .. } = &mut *state;
-        if spread.get(key)?.type_id != type_id {
+        let State { distributed, partners, .. } = &mut *state;
+        if distributed.get(key)?.type_id != type_id {
             return None;
         }
         let (group, message) = (&*key.0, &*key.1);
@@ -310,12 +316,12 @@ impl Groups {
             partner.forget(key);
             partner.say(frame.as_deref());
         }
-        spread.remove(key)
+        distributed.remove(key)
     }
 
-    /// Forgets everything, and takes nothing new.
+    /// Clears all state and rejects further changes.
     pub(crate) fn clear(&self) {
-        // Dropped outside of the lock, with whatever members own.
+        // Drop the members outside the lock.
         let _all = std::mem::replace(&mut *self.state.lock(), State { closed: true, ..State::default() });
     }
 
@@ -330,13 +336,13 @@ impl Groups {
     }
 }
 
-impl Spread {
+impl Distributed {
     fn asks<'a>(&self, key: &'a Key) -> News<'a> {
         let Envelope { version, version_min, .. } = self.message;
         News::Spread { group: &key.0, message: &key.1, version, version_min }
     }
 
-    /// Whether messages that are written in this version are understood here, and ours there.
+    /// Returns whether the peer's message version is compatible with the local one.
     fn reads(&self, version: u16, version_min: u16) -> bool {
         self.message.reads(&Envelope { name: self.message.name, version, version_min })
     }
@@ -352,13 +358,13 @@ impl Partner {
             return;
         };
         if link.control.push_unbounded(frame) == Err(PushError::Full) {
-            // A change that is not told would be a view that never agrees; the end of the connection is one that does.
-            let text = "reads nothing of the groups that it has spread";
+            // Skipping a change would leave the views inconsistent forever. Closing the connection resets them.
+            let text = "the peer is not reading its group announcements";
             link.close(CloseCode::Protocol, LossReason::Protocol(text.into()), text);
         }
     }
 
-    /// Those that are in a new list stay, the others leave.
+    /// Removes the members that are not in a new list.
     fn keep(&mut self, key: &Key, ids: &[u64]) {
         let held = self.heard.entry(key.clone()).or_default();
         let before = held.len();
@@ -367,8 +373,8 @@ impl Partner {
         self.members -= before - held.len();
     }
 
-    /// Enters members, if the peer has told its list; no more than the limit.
-    fn enter(&mut self, link: &Arc<Link>, key: &Key, spread: &Spread, ids: Vec<u64>, max: usize) {
+    /// Adds members up to the limit, provided that the peer has sent its list.
+    fn enter(&mut self, link: &Arc<Link>, key: &Key, distributed: &Distributed, ids: Vec<u64>, max: usize) {
         let Some(held) = self.heard.get_mut(key) else {
             return;
         };
@@ -379,11 +385,11 @@ impl Partner {
             if self.members >= max {
                 if !std::mem::replace(&mut self.is_over, true) {
                     let node = &link.peer.node;
-                    tracing::warn!(%node, "node {node} has more than {max} members of groups: further ones are not seen here");
+                    tracing::warn!(%node, "node {node} has more than {max} members of groups: further ones are ignored");
                 }
                 return;
             }
-            held.insert(id, spread.door.enter(link, id));
+            held.insert(id, distributed.sink.enter(link, id));
             self.members += 1;
         }
     }
@@ -406,43 +412,46 @@ impl Partner {
     }
 }
 
-// ---- what the embedder calls ---------------------------------------------------------------------------------------------------
+// ---- public API ----------------------------------------------------------------------------------------------------------------
 
 impl Transport {
-    /// Spreads the group of this name and of messages of type `M` over the cluster (OTP `pg`): actors of the attached system that join it are
-    /// members on every connected node that has spread it too, and theirs are members here. The group is that of
-    /// [`System::group`](phalanx_actors::System::group), and is used as any: `join`, `leave`, `members`, `watch`, and `tell_all`,
-    /// `tell_one`, `ask_one`, which reach members wherever they are. A member elsewhere has no
-    /// [`pid`](phalanx_actors::Recipient::pid), and no type of actor needs to be [shared](Self::share).
+    /// Distributes the group with this name and message type across the cluster (OTP `pg`). Local actors that join it
+    /// become members on every connected node that has also distributed it, and vice versa.
     ///
-    /// Each node has its own view: its own members, and what each connected node has last announced. When a node is lost, its members
-    /// have left before the [`Down`](crate::PeerEvent::Down), as monitors have fired; with the next connection they join anew, as other members.
-    /// [`Limits::group_members`](crate::Limits::group_members) bounds what is taken of one node.
+    /// The result is the attached system's ordinary [`System::group`](phalanx_actors::System::group). Its `tell_all`,
+    /// `tell_one` and `ask_one` reach members on any node. A remote member has no
+    /// [`pid`](phalanx_actors::Recipient::pid), and its actor type does not need to be [shared](Self::share).
     ///
-    /// Spread until [`unspread`](Self::unspread) or the end of the transport; to spread it again changes nothing.
+    /// Each node has its own view: its local members plus the latest announcements of each connected node. A lost
+    /// node's members leave before the [`Down`](crate::PeerEvent::Down) event, and join as new members when it
+    /// reconnects. [`Limits::group_members`](crate::Limits::group_members) bounds the members per node.
     ///
-    /// A message that does not fit a frame is [`Closed`](phalanx_actors::SendError::Closed) to a member elsewhere, with a line in the log.
+    /// The group stays distributed until [`undistribute_group`](Self::undistribute_group) is called or the transport
+    /// stops. Calling this method again has no further effect.
+    ///
+    /// Sending a remote member a message that does not fit in a frame logs a warning and fails with
+    /// [`Closed`](phalanx_actors::SendError::Closed).
     ///
     /// # Errors
-    /// See [`SpreadError`].
-    pub fn spread<M>(&self, name: &str) -> Result<Group<M>, SpreadError>
+    /// See [`DistributeError`].
+    pub fn distribute_group<M>(&self, name: &str) -> Result<Group<M>, DistributeError>
     where
         M: Remote + Message<Reply = <M as Remote>::Reply>,
     {
         if name.len() > NAME_BYTES_MAX {
-            return Err(SpreadError::Name { bytes: name.len(), limit: NAME_BYTES_MAX });
+            return Err(DistributeError::Name { bytes: name.len(), limit: NAME_BYTES_MAX });
         }
         let node = &self.node;
         if !node.is_running() {
-            return Err(SpreadError::Closed);
+            return Err(DistributeError::Closed);
         }
-        let group = node.shared.system().ok_or(SpreadError::NoSystem)?.group::<M>(name);
+        let group = node.shared.system().ok_or(DistributeError::NoSystem)?.group::<M>(name);
         let key: Key = (name.into(), M::NAME.into());
         let (members, watch) = group.watch();
         node.groups.add(&key, TypeId::of::<M>(), |serial| {
             let pump = pump(Arc::downgrade(node), key.clone(), serial, members, watch);
-            Spread {
-                door: Arc::new(DoorOf { group: group.clone(), node: Arc::downgrade(node) }),
+            Distributed {
+                sink: Arc::new(GroupSink { group: group.clone(), node: Arc::downgrade(node) }),
                 message: Envelope::of::<M>(),
                 type_id: TypeId::of::<M>(),
                 serial,
@@ -453,8 +462,9 @@ impl Transport {
         Ok(group)
     }
 
-    /// Spreads a group no more: members of other nodes have left here when this returns, and those of this node leave there.
-    pub fn unspread<M>(&self, name: &str)
+    /// Makes a distributed group local again. Remote members have left it when this returns, and other nodes remove
+    /// this node's members.
+    pub fn undistribute_group<M>(&self, name: &str)
     where
         M: Remote + Message<Reply = <M as Remote>::Reply>,
     {
@@ -463,11 +473,29 @@ impl Transport {
             unserve(&self.node, *id);
         }
     }
+
+    /// The former name of [`distribute_group`](Self::distribute_group).
+    #[deprecated(note = "renamed to `distribute_group`")]
+    pub fn spread<M>(&self, name: &str) -> Result<Group<M>, DistributeError>
+    where
+        M: Remote + Message<Reply = <M as Remote>::Reply>,
+    {
+        self.distribute_group(name)
+    }
+
+    /// The former name of [`undistribute_group`](Self::undistribute_group).
+    #[deprecated(note = "renamed to `undistribute_group`")]
+    pub fn unspread<M>(&self, name: &str)
+    where
+        M: Remote + Message<Reply = <M as Remote>::Reply>,
+    {
+        self.undistribute_group::<M>(name);
+    }
 }
 
 impl fmt::Debug for Groups {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = self.state.lock();
-        write!(f, "Groups({} spread, {} partners)", state.spread.len(), state.partners.len())
+        write!(f, "Groups({} distributed, {} partners)", state.distributed.len(), state.partners.len())
     }
 }

@@ -1,5 +1,5 @@
-//! What surrounds a handler while it runs: the span of its message, and a guard that makes its panic the failure of this one message.
-//! Must never let a panic pass. Used by whoever runs handlers.
+//! Wrappers for running a handler: one enters the message's trace, and one turns a panic into a failure of that message
+//! only.
 
 use std::{any::Any, future::Future, panic::AssertUnwindSafe};
 
@@ -8,7 +8,7 @@ use phalanx_actors::Trace;
 
 use crate::registry::Failure;
 
-/// Handles a message in the span that it was sent in, if any.
+/// Runs a handler in the sender's span, if there is one.
 pub(crate) async fn traced<F: Future>(trace: Option<&str>, handling: F) -> F::Output {
     match trace.and_then(|trace| trace.parse::<Trace>().ok()) {
         Some(trace) => trace.scope_async(handling).await,
@@ -16,7 +16,7 @@ pub(crate) async fn traced<F: Future>(trace: Option<&str>, handling: F) -> F::Ou
     }
 }
 
-/// Runs a handler so that its panic is a failure of this one message.
+/// Runs a handler and converts its panic into a failure.
 pub(crate) async fn guarded<T, F: Future<Output = Result<T, Failure>>>(
     handler: impl FnOnce() -> F,
 ) -> Result<T, Failure> {
@@ -24,7 +24,7 @@ pub(crate) async fn guarded<T, F: Future<Output = Result<T, Failure>>>(
     AssertUnwindSafe(handling).catch_unwind().await.unwrap_or_else(|panic| Err(panicked(&*panic)))
 }
 
-/// What a handler's panic is to whoever sent the message.
+/// Logs a handler's panic and returns the failure for the sender.
 pub(crate) fn panicked(panic: &(dyn Any + Send)) -> Failure {
     let message = panic
         .downcast_ref::<&str>()

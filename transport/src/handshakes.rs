@@ -1,6 +1,6 @@
-//! The places for inbound handshakes: how many there are in all and for one IP address, and when a dialer has to prove its
-//! address first. No I/O; called by the accept loop. Must never hold anything for an address that may be forged beyond half
-//! of the places.
+//! Admission control for inbound handshakes: the total and per-address limits, and when a dialer must validate its
+//! address. Unvalidated addresses may be spoofed, so they never get more than half of the slots. Used by the accept
+//! loop; does no I/O.
 
 use std::{collections::HashMap, net::IpAddr, sync::Arc};
 
@@ -19,16 +19,16 @@ struct Taken {
     by_address: HashMap<IpAddr, usize>,
 }
 
-/// What to do with a first packet.
+/// What to do with a connection attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// Have the dialer show that it is where it says (RFC 9000, section 8.1.2); holds nothing meanwhile.
+    /// Make the dialer validate its address (RFC 9000, section 8.1.2). No state is kept in the meantime.
     Prove,
     Refuse,
     Take,
 }
 
-/// One place, given back when dropped.
+/// A handshake slot, released on drop.
 #[derive(Debug)]
 pub(crate) struct Place {
     from: IpAddr,
@@ -40,8 +40,8 @@ impl Handshakes {
         Self { max, max_per_address, taken: Arc::default() }
     }
 
-    /// An address that is not proven gets at most half of the places, its own and all, so that packets with a forged one
-    /// keep out neither its owner nor the others.
+    /// An unvalidated address may use only half of the total and per-address slots, so that spoofed packets cannot lock
+    /// out the real owner or anyone else.
     pub(crate) fn judge(&self, from: IpAddr, is_proven: bool) -> Admission {
         let taken = self.taken.lock();
         let here = taken.by_address.get(&from).copied().unwrap_or(0);
@@ -90,7 +90,7 @@ mod tests {
         assert_eq!(handshakes.judge(address(1), false), Admission::Prove);
         held.extend((0..2).map(|_| handshakes.take(address(1))));
         assert_eq!(handshakes.judge(address(1), true), Admission::Refuse);
-        // Another is not concerned, until half of all places are taken.
+        // Another address is unaffected until half of all slots are taken.
         assert_eq!(handshakes.judge(address(2), true), Admission::Take);
         assert_eq!(handshakes.judge(address(2), false), Admission::Prove);
         held.pop();

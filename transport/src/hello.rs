@@ -1,5 +1,5 @@
-//! The hello: who may be connected, decided from what both sides say and what is already known. Pure; called by the
-//! endpoint under the peer's lock.
+//! The hello exchange, which decides whether a connection is accepted. Pure; the endpoint calls it under the peer's
+//! lock.
 //!
 //! ```text
 //!  dialer                                   acceptor
@@ -9,10 +9,12 @@
 //!    │          or close(code, one clear line) ┤
 //! ```
 //!
-//! When two nodes dial each other at once, the dial of the node with the smaller name wins: the other acceptor, whose
-//! own hello is on its way, refuses with `DUPLICATE`. A hello for a peer that is already up replaces that link only if its
-//! sender had the link and lost it, for the hello may just as well have been on its way while the link came up. To tell
-//! the two apart dials are numbered, and a hello names the last dial of the other side that its sender has accepted.
+//! When two nodes dial each other at once, the dial from the node with the smaller name wins. That node, whose own
+//! hello is in flight, refuses the other dial with `DUPLICATE`.
+//!
+//! A hello from a connected peer replaces the link only if its sender had that link and lost it, since the hello could
+//! also have been in flight while the link came up. To distinguish these cases, dials are numbered, and each hello
+//! names the last dial that its sender accepted from the other side.
 
 use serde::{Deserialize, Serialize};
 
@@ -26,9 +28,9 @@ pub(crate) struct Hello {
     pub(crate) cluster: String,
     pub(crate) node: String,
     pub(crate) incarnation: u64,
-    /// Number of this dial, growing within the incarnation; from 1.
+    /// The number of this dial. It starts at 1 and increases within an incarnation.
     pub(crate) dial: u64,
-    /// The last dial of the acceptor that this node has accepted: incarnation and number.
+    /// The incarnation and number of the last dial that the dialer accepted from the acceptor.
     pub(crate) accepted: (u64, u64),
 }
 
@@ -41,49 +43,49 @@ pub(crate) struct Welcome {
     pub(crate) incarnation: u64,
 }
 
-/// Who we are.
+/// This node's identity in the hello.
 #[derive(Clone, Debug)]
 pub(crate) struct Me {
     pub(crate) cluster: String,
     pub(crate) node: crate::NodeName,
     pub(crate) incarnation: u64,
-    /// Newest protocol version that we offer.
+    /// The newest protocol version to offer.
     pub(crate) protocol_max: u8,
 }
 
-/// What we know of the peer at this moment.
+/// The current state of the peer.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct View {
     /// Newest incarnation seen.
     pub(crate) newest: Option<u64>,
-    /// Our own hello to it is on its way.
+    /// Whether this node's own hello to the peer is in flight.
     pub(crate) hello_sent: bool,
-    /// The link that is up.
+    /// The current link.
     pub(crate) up: Option<Origin>,
-    /// The last dial of the peer that we have accepted: incarnation and number.
+    /// The incarnation and number of the last dial accepted from the peer.
     pub(crate) accepted: (u64, u64),
 }
 
-/// How a link came about.
+/// The dial that created a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Origin {
     pub(crate) dialed_by_us: bool,
-    /// The dialer's number of the dial.
+    /// The dial's number, as assigned by the dialer.
     pub(crate) dial: u64,
 }
 
 /// What to do with a hello.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Up; an older connection, if there is one, is replaced.
+    /// Accept the connection and replace any older one.
     Accept(Welcome),
-    /// There is a better link, or our own dial to the same node wins; nothing is wrong.
+    /// A better link exists, or this node's own dial wins. This is not an error.
     Duplicate,
     Refuse(Refusal),
 }
 
 impl Me {
-    /// Our hello on our dial of this number.
+    /// Returns the hello for the dial with this number.
     pub(crate) fn hello(&self, dial: u64, view: View) -> Hello {
         Hello {
             version_min: PROTOCOL_VERSION_MIN,
@@ -125,7 +127,7 @@ impl Me {
         })
     }
 
-    /// The dialer's decision; `dialed` is whom it dialed, and TLS has checked that name.
+    /// The dialer's decision. `dialed` is the name that it dialed, which TLS has verified.
     pub(crate) fn judge_welcome(&self, dialed: &str, welcome: &Welcome, view: View) -> Result<(), Refusal> {
         self.check(dialed, &welcome.cluster, &welcome.node)?;
         if !(PROTOCOL_VERSION_MIN..=self.protocol_max).contains(&welcome.version) {
@@ -139,14 +141,14 @@ impl Me {
         check_incarnation(welcome.incarnation, view.newest)
     }
 
-    /// Whether the hello was sent before the link that is up was known to its sender.
+    /// Returns whether the hello was sent before its sender knew about the current link.
     fn is_late(&self, hello: &Hello, view: View) -> bool {
         match view.up {
-            // Another boot knows nothing of this link, whatever it says.
+            // A different incarnation cannot know this link, whatever it claims.
             _ if view.newest != Some(hello.incarnation) => false,
             None => false,
             Some(up) if up.dialed_by_us => hello.accepted < (self.incarnation, up.dial),
-            // Of two dials of the same node the later one holds.
+            // Of two dials from the same node, the later one wins.
             Some(up) => hello.dial <= up.dial,
         }
     }
@@ -158,7 +160,7 @@ impl Me {
         if node != expected || node == &*self.node {
             return Err(Refusal::Name {
                 expected: if node == &*self.node {
-                    format!("another node than {}", self.node)
+                    format!("a node other than {}", self.node)
                 } else {
                     expected.into()
                 },

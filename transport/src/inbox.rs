@@ -1,8 +1,9 @@
-//! Tells that have arrived and wait for their handlers: one queue for each peer, lane and path, handled one after the
-//! other, so that tells are handled in the order in which they were sent. They wait in batches, the bytes of many messages in
-//! one piece of memory: what a message costs to hand over is a copy, and no lock of its own. Bounded; a path that takes
-//! nothing holds up its lane for a while (backpressure), and then loses what comes for it, so that its neighbours go on.
-//! Filled by the lanes' readers, emptied by a task for each queue.
+//! Inboxes for received tells. There is one queue per peer, lane and path, and one task drains each queue, so tells are
+//! handled in the order in which they were sent.
+//!
+//! Messages are stored in contiguous batches, so queuing one costs a copy but no lock of its own. Queues are bounded. A
+//! full queue blocks its lane for a while (backpressure) and then drops further messages, so that other paths can
+//! continue.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -14,51 +15,52 @@ use futures::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::Notify};
 
-/// Which queue: two lanes are not ordered among each other.
+/// The lane of a queue. There is no ordering between lanes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Lane {
     Control,
     Tells,
 }
 
-/// What keeping a message costs beside its body, in bytes, as far as `total_bytes_max` counts it.
+/// The overhead per message, in bytes, that counts toward `total_bytes_max`.
 const MESSAGE_BYTES: usize = 512;
 
-/// A path where nothing waits takes one message up to this, in bytes, even when everything together is full: paths that
-/// take nothing must not starve those that do.
+/// An empty queue accepts one message of up to this many bytes even if the total is exceeded, so that stuck paths
+/// cannot starve healthy ones.
 const SMALL_MESSAGE_BYTES: usize = 16 << 10;
 
-/// Memory of a batch, in bytes; a larger message is a batch of its own.
+/// The size of a batch, in bytes. A larger message gets its own batch.
 pub(crate) const BATCH_BYTES: usize = 16 << 10;
 
-/// Of what an inbox holds, a share of one in so many may have been handed to handlers already and not yet make room.
+/// Capacity is freed in bulk: up to one in this many of an inbox's slots may still count messages that were already
+/// handled.
 const SETTLE_SHARE: usize = 8;
 
-/// Whoever takes the messages of one path, of one sender.
+/// The destination of one sender's messages to one path.
 pub(crate) trait Receiver: Send + Sync {
     fn path(&self) -> &Arc<str>;
-    /// What each message costs for its sake, in bytes, beside the message.
+    /// Returns this receiver's extra memory cost per message, in bytes.
     fn bytes(&self) -> usize;
-    /// Whether anybody handles the messages now.
+    /// Returns whether the messages currently have a handler.
     fn is_served(&self) -> bool;
-    /// What handles the next messages. Asked anew for each batch, on the handlers' runtime.
+    /// Returns the handler for the next messages. Called once per batch, on the handlers' runtime.
     fn sink(self: Arc<Self>) -> Box<dyn Sink>;
-    /// So many messages, with so many bytes in their bodies, have left the inbox for their handlers.
+    /// Reports how many messages and body bytes have left the inbox for their handler.
     fn took(&self, messages: usize, body_bytes: usize);
-    /// One message will not be handled for want of room; `begins`: it is the first.
+    /// Reports a message that was dropped because the inbox is full. `begins` is set for the first in a series.
     fn dropped(&self, body_bytes: usize, begins: bool);
 }
 
-/// Handles messages one after the other.
+/// Handles messages sequentially.
 pub(crate) trait Sink: Send {
-    /// Begins to handle a message; gives what is left to wait for before the next one. Must not panic.
+    /// Starts handling a message. Returns a future if there is more to await before the next one. Must not panic.
     fn take(&mut self, trace: Option<&str>, body: &[u8]) -> Option<BoxFuture<'static, ()>>;
 }
 
 /// Messages to one receiver, in order.
 pub(crate) struct Batch {
     receiver: Arc<dyn Receiver>,
-    /// Of each message: the length of its body and of its trace, its trace, its body.
+    /// For each message: the body length, the trace length, the trace and the body.
     bytes: Vec<u8>,
     /// Where the next message begins.
     at: usize,
@@ -66,7 +68,7 @@ pub(crate) struct Batch {
     body_bytes: usize,
 }
 
-/// Before each message of a batch: four bytes for the body, one for the trace.
+/// The header of each message in a batch: four bytes of body length and one of trace length.
 const HEAD_BYTES: usize = 5;
 
 impl Batch {
@@ -79,25 +81,25 @@ impl Batch {
         self.messages == 0 || self.bytes.len() + body_bytes <= BATCH_BYTES
     }
 
-    /// What its messages cost beside their bodies.
+    /// Returns the overhead of the batch's messages.
     fn cost(&self) -> usize {
         self.messages * (MESSAGE_BYTES + self.receiver.bytes())
     }
 
     pub(crate) fn is_of(&self, receiver: &Arc<dyn Receiver>) -> bool {
-        // By the data alone: the same receiver may have several tables of functions.
+        // Compare only the data pointers, because one type can have several vtables.
         std::ptr::addr_eq(Arc::as_ptr(&self.receiver), Arc::as_ptr(receiver))
     }
 
-    /// Adds a message. A body is no longer than a frame, whose length has four bytes.
+    /// Adds a message. A body fits in a frame, so its length fits in four bytes.
     pub(crate) fn push(&mut self, trace: Option<&str>, body: &[u8]) {
         let (Ok(body_len), trace) = (u32::try_from(body.len()), trace.unwrap_or_default()) else { return };
-        // One that is longer is none.
+        // An overlong trace is omitted.
         let trace_len = u8::try_from(trace.len()).unwrap_or(0);
         let trace = &trace.as_bytes()[..usize::from(trace_len)];
         let needed = HEAD_BYTES + trace.len() + body.len();
         if self.bytes.capacity() - self.bytes.len() < needed {
-            // At least doubled, and never much more than a batch.
+            // Grow by doubling, but not much beyond the batch size.
             let more = (self.bytes.capacity() * 2).clamp(needed, BATCH_BYTES.max(needed));
             self.bytes.reserve(more);
         }
@@ -109,7 +111,7 @@ impl Batch {
         self.body_bytes += body.len();
     }
 
-    /// The first message.
+    /// Returns the first message.
     fn first(&self) -> Option<(Option<&str>, &[u8])> {
         let (head, rest) = self.bytes.get(self.at..)?.split_first_chunk::<HEAD_BYTES>()?;
         let [a, b, c, d, trace_len] = *head;
@@ -119,7 +121,7 @@ impl Batch {
         Some((trace, body))
     }
 
-    /// The first message has been dealt with.
+    /// Skips past the first message.
     fn advance(&mut self) {
         if let Some((trace, body)) = self.first() {
             let (trace_bytes, body_bytes) = (trace.map_or(0, str::len), body.len());
@@ -138,37 +140,37 @@ pub(crate) struct Inboxes {
     wait: Duration,
 }
 
-/// What one peer's inboxes hold at most.
+/// The limits of one peer's inboxes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
-    /// Messages of one queue.
+    /// Messages per queue.
     pub(crate) messages_max: usize,
-    /// Bytes of one queue.
+    /// Bytes per queue.
     pub(crate) bytes_max: usize,
-    /// Bytes of all queues together, with what each message costs beside its body.
+    /// Bytes in all queues together, including overhead.
     pub(crate) total_bytes_max: usize,
 }
 
 #[derive(Debug, Default)]
 struct Queues {
     by_path: HashMap<(Lane, Arc<str>), Queue>,
-    /// Of all queues, with what each message costs beside its body.
+    /// Bytes in all queues, including overhead.
     bytes: usize,
-    /// Did not come below the bound in time; as `Queue::overrun`.
+    /// Like `Queue::overrun`, for the total.
     overrun: bool,
-    /// Woken when any queue has given up a message.
+    /// Notified when any queue frees capacity.
     room: Arc<Notify>,
 }
 
 #[derive(Default)]
 struct Queue {
     batches: VecDeque<Batch>,
-    /// Waiting in it, with those of the batch at work whose handlers have not begun.
+    /// The queued messages, including those of the current batch whose handlers have not started.
     messages: usize,
     bytes: usize,
-    /// What they cost beside their bodies.
+    /// Their overhead, in bytes.
     cost: usize,
-    /// Did not make room in time; messages are dropped without waiting until one fits again.
+    /// The queue did not free capacity in time. Messages are dropped without waiting until one fits again.
     overrun: bool,
     room: Arc<Notify>,
 }
@@ -180,7 +182,7 @@ impl std::fmt::Debug for Queue {
 }
 
 impl Queue {
-    /// Puts the first message of a batch behind all others.
+    /// Moves the first message of a batch to the end of the queue.
     fn take_first(&mut self, batch: &mut Batch) {
         if let Some((trace, body)) = batch.first() {
             let fits = |last: &Batch| last.is_of(&batch.receiver) && last.has_room(body.len());
@@ -202,7 +204,7 @@ impl Queue {
 
 enum Attempt {
     Queued,
-    /// From the first message that is left in the batch.
+    /// There is no capacity for the first remaining message of the batch.
     Full {
         overrun: bool,
         room: Arc<Notify>,
@@ -214,8 +216,8 @@ impl Inboxes {
         Self { queues: Mutex::default(), runtime, bounds, wait }
     }
 
-    /// Queues messages, waiting for room on the tells lane, never on the control lane. Those for which there is none are
-    /// dropped, and their receiver is told.
+    /// Queues messages. The tells lane waits for capacity; the control lane never does. Messages that do not fit are
+    /// dropped and reported to their receiver.
     pub(crate) async fn deliver(self: &Arc<Self>, lane: Lane, mut batch: Batch) {
         while let Attempt::Full { mut overrun, mut room } = self.attempt(lane, &mut batch) {
             if lane == Lane::Tells && !overrun {
@@ -252,12 +254,12 @@ impl Inboxes {
         }
     }
 
-    /// Queues a batch of one if there is room now; for senders that must not wait.
+    /// Queues a batch of one message if there is capacity, without waiting.
     pub(crate) fn try_deliver(self: &Arc<Self>, lane: Lane, mut batch: Batch) -> bool {
         matches!(self.attempt(lane, &mut batch), Attempt::Queued)
     }
 
-    /// Queues what there is room for, and leaves the rest in the batch.
+    /// Queues as many messages as fit, and leaves the rest in the batch.
     fn attempt(self: &Arc<Self>, lane: Lane, batch: &mut Batch) -> Attempt {
         let key = (lane, batch.receiver.path().clone());
         let mut queues = self.queues.lock();
@@ -289,7 +291,7 @@ impl Inboxes {
             && *total + batch.body_bytes + cost <= self.bounds.total_bytes_max
             && batch.at == 0
         {
-            // All of it, as it is: what is nearly always so.
+            // The common case: the whole batch fits.
             (queue.overrun, *overrun) = (false, false);
             *total += batch.body_bytes + cost;
             queue.messages += batch.messages;
@@ -318,7 +320,7 @@ impl Inboxes {
         Attempt::Queued
     }
 
-    /// Handles one queue until it is empty; a queue exists exactly as long as this does.
+    /// Handles one queue until it is empty. A queue exists exactly as long as this task runs.
     async fn drain(self: Arc<Self>, key: (Lane, Arc<str>)) {
         let step = (self.bounds.messages_max / SETTLE_SHARE).max(1);
         let step_bytes = self.bounds.bytes_max / SETTLE_SHARE;
@@ -326,7 +328,7 @@ impl Inboxes {
         while let Some(mut batch) = draining.next() {
             let receiver = batch.receiver.clone();
             let mut sink = receiver.clone().sink();
-            // Begun, and still counted as waiting.
+            // Messages that have started but still count as queued.
             let (mut messages, mut bytes) = (0, 0);
             while let Some((trace, body)) = batch.first() {
                 messages += 1;
@@ -335,7 +337,7 @@ impl Inboxes {
                     draining.settle(&receiver, std::mem::take(&mut messages), std::mem::take(&mut bytes));
                 }
                 if let Some(mut rest) = sink.take(trace, body) {
-                    // Mostly it is done at once.
+                    // The handler usually completes immediately.
                     if (&mut rest).now_or_never().is_none() {
                         if messages > 0 {
                             draining.settle(&receiver, std::mem::take(&mut messages), std::mem::take(&mut bytes));
@@ -350,11 +352,11 @@ impl Inboxes {
     }
 }
 
-/// The drain of one queue. If it is dropped, because its runtime ends, so is the queue: what waits in it owns what owns the
-/// inboxes.
+/// Removes the queue if its drain task is dropped, as when its runtime shuts down. The queued messages would otherwise
+/// form a reference cycle with the inboxes.
 struct Draining {
     inboxes: Arc<Inboxes>,
-    /// `None` once the queue was empty and is gone.
+    /// `None` after the empty queue has been removed.
     key: Option<(Lane, Arc<str>)>,
 }
 
@@ -369,7 +371,7 @@ impl Draining {
         None
     }
 
-    /// Messages have left the inbox: there is room again.
+    /// Frees the capacity of messages that have left the inbox.
     fn settle(&self, receiver: &Arc<dyn Receiver>, messages: usize, bytes: usize) {
         let Some(key) = &self.key else { return };
         {
@@ -400,7 +402,7 @@ impl Drop for Draining {
                 }
                 queue
             };
-            // Outside of the lock, with whatever its batches own.
+            // Drop the batches outside the lock.
             drop(queue);
         }
     }

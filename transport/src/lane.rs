@@ -1,6 +1,7 @@
-//! The two lanes of a link, control and tells: writes what their outboxes hold, reads their frames, and gathers the tells in a row that go
-//! to one receiver, so that they are handed over together. A frame that breaks the protocol ends the link, as `link` has it.
-//! Run by `link`, on the transport's runtime; must never wait for a handler but where an inbox is full.
+//! The two lanes of a link, control and tells. Each is one ordered stream per direction.
+//!
+//! This module writes the outboxes, reads frames, and batches consecutive tells to the same receiver. A protocol
+//! violation closes the link. It runs on the transport's runtime and waits for a handler only when an inbox is full.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use crate::{
     tells::TellRoute,
 };
 
-/// Pieces that one read takes from a lane at most; mostly each is what came in a packet.
+/// The maximum number of chunks per read. A chunk is usually the data of one packet.
 const READ_CHUNKS: usize = 32;
 
 pub(crate) async fn write_tells(c: Context) {
@@ -26,7 +27,7 @@ pub(crate) async fn write_tells(c: Context) {
     }
 }
 
-/// Writes what the outbox holds, all of it at a time, until it is closed.
+/// Writes the outbox's contents in batches until it is closed.
 pub(crate) async fn write_lane(c: Context, lane: Lane, mut stream: quinn::SendStream) {
     let outbox = match lane {
         Lane::Control => &c.link.control,
@@ -34,11 +35,11 @@ pub(crate) async fn write_lane(c: Context, lane: Lane, mut stream: quinn::SendSt
     };
     while let Some(mut batch) = outbox.take().await {
         if stream.write_all_chunks(&mut batch).await.is_err() {
-            // The connection is lost, or about to be: the peer never stops a lane.
+            // The connection is lost or about to be, since a peer never stops a lane.
             return;
         }
     }
-    // Acknowledged to the last byte, or the connection is gone.
+    // Wait until every byte is acknowledged or the connection is gone.
     let _ = stream.finish();
     let _ = stream.stopped().await;
     c.link.written.add_permits(1);
@@ -50,7 +51,7 @@ pub(crate) async fn read_tells(c: Context) {
     }
 }
 
-/// A lane as it is read.
+/// The reading side of a lane.
 struct LaneReader {
     c: Context,
     lane: Lane,
@@ -58,7 +59,7 @@ struct LaneReader {
     /// Routes that the peer has numbered.
     routes: Vec<Arc<dyn Receiver>>,
     routes_bytes: usize,
-    /// Tells in a row that go to one receiver, and are handed over together.
+    /// Consecutive tells to one receiver, which are delivered together.
     batch: Option<Batch>,
 }
 
@@ -94,15 +95,15 @@ impl LaneReader {
         Ok(())
     }
 
-    /// Hands over what was gathered: nothing more has come just now.
+    /// Delivers the current batch. Called when no more input is ready.
     async fn flush(&mut self) {
         if let Some(batch) = self.batch.take() {
             self.c.slot.inboxes.deliver(self.lane, batch).await;
         }
     }
 
-    /// Takes one frame; `None` if there is none, or they are not read any more. Gives the batch that it does not belong to, which
-    /// is to be handed over before it.
+    /// Processes one frame. Returns `None` if there is none or reading has stopped. The inner value is the previous
+    /// batch if this frame does not belong to it; the caller must deliver that batch first.
     fn take_frame(&mut self) -> Result<Option<Option<Batch>>, FrameError> {
         let Self { c, lane, decoder, routes, routes_bytes, batch } = self;
         let Some(frame) = decoder.view()?.filter(|_| !c.link.is_cast_out()) else {
@@ -112,7 +113,7 @@ impl LaneReader {
             (Kind::Tell, lane) => {
                 let tell: Tell<'_> = frame.read()?;
                 if lane == Lane::Control && tell.path == FLOW_PATH {
-                    // Of a kind that this version does not know, it is no error.
+                    // A signal of an unknown kind is not an error.
                     if let Ok(signal) = rmp_serde::from_slice(tell.body) {
                         c.link.tells.hear(signal);
                     }

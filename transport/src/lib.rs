@@ -1,22 +1,26 @@
 //! Actor messages between machines over QUIC.
 //!
-//! One [`Transport`] is one node of one cluster: it keeps a mutually authenticated QUIC connection to each peer and
-//! carries tells, asks, monitors, streams and datagrams over it. It knows nodes, incarnations and paths; it must never
-//! know what a path means (no pods, no leases). Called by everything in Phalanx that talks to another machine.
+//! A [`Transport`] is one node of a cluster. It keeps a mutually authenticated QUIC connection to each peer and carries
+//! one-way messages (tells), requests (asks), monitors, streams and datagrams over it. Messages are addressed by node
+//! name and path, and the transport attaches no meaning to paths.
 //!
 //! ```text
 //!  tell ──► outbox ──► tells lane (one ordered stream) ─────► inbox of the path ──► handler
-//!  ask ───► a stream of its own, reset when the asker gives up ────────────────────► handler
+//!  ask ───► a stream of its own, reset if the caller cancels ──────────────────────► handler
 //!  monitor, tell_control ──► control lane (first stream, highest priority) ──► Down, inbox
 //!  pid of a reference, link, stop, kill ──► the same lane ──► the actor's own signals
 //!  open_stream ──► a stream of its own, lowest priority ───────────────────────────► handler
 //!  datagram ──► QUIC datagram, may be lost ──────────────► handler, inline on the transport's thread
 //! ```
 //!
-//! Three ways to reach what is on another node: a path with handlers (`serve`, `ask`, `tell`), an actor at a path
-//! ([`RemoteNamed`]), one incarnation of an actor ([`RemoteRef`]). And to reach whoever is in a group, wherever: [`Transport::spread`].
+//! There are four ways to address something on another node:
 //!
-//! Two nodes in one process, with a CA made on the spot:
+//! - A path with handlers: [`Transport::serve`], [`Transport::ask`] and [`Transport::tell`].
+//! - The current actor at a path: [`RemoteNamed`].
+//! - One incarnation of an actor: [`RemoteRef`].
+//! - The members of a process group: [`Transport::distribute_group`].
+//!
+//! This example runs two nodes in one process, with a newly generated CA:
 //! ```
 //! use phalanx_transport::{Exit, Identity, Remote, Transport, TransportConfig, server_name};
 //! use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
@@ -42,7 +46,7 @@
 //!
 //!     let start = |node: &str| -> Result<Transport, Box<dyn Error>> {
 //!         let mut params = CertificateParams::new(vec![server_name("prod", node)])?;
-//!         // A node dials as well as accepts.
+//!         // A node is both a TLS client and a TLS server.
 //!         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
 //!         let key = KeyPair::generate()?;
 //!         let cert_chain = vec![params.signed_by(&key, &ca)?.der().clone()];
@@ -67,7 +71,7 @@
 //!     assert_eq!(hears.recv().await, Some(("n1".into(), 1)));
 //!     assert_eq!(hears.recv().await, Some(("n1".into(), 5)));
 //!
-//!     // Whoever watches something on a node learns that the node is lost, whatever the reason.
+//!     // A monitor fires when its node is lost, whatever the reason.
 //!     let watched = n1.monitor("n2", "pings");
 //!     n2.close().await;
 //!     assert_eq!(watched.await.reason, Exit::NoConnection);
@@ -76,7 +80,7 @@
 //! }
 //! ```
 //!
-//! What is promised, and what is not, stands on one page in the crate's README.
+//! The crate's README lists the delivery guarantees and links to further guides.
 #![forbid(unsafe_code)]
 #![warn(missing_docs, unreachable_pub)]
 
@@ -128,8 +132,8 @@ mod transport;
 mod watch;
 
 pub use config::{Identity, Limits, Timings, TransportConfig};
-pub use credentials::{Fingerprint, NoFingerprint, Revoked};
-pub use error::{AskError, AttachError, IdentityError, Rejected, SendError, SpreadError, StartError};
+pub use credentials::{Fingerprint, ParseFingerprintError, Revoked};
+pub use error::{AskError, AttachError, DistributeError, IdentityError, Rejected, SendError, StartError};
 pub use event::{IdentityEvent, LossReason, NodeName, Peer, PeerEvent, PeerInfo, PeerState, Refusal};
 pub use fault::{Direction, Faults, Target};
 pub use frame::{MAX_FRAME_BYTES, PROTOCOL_VERSION};
@@ -143,8 +147,16 @@ pub use stream::{RecvStream, SendStream};
 pub use tls::{ALPN, server_name};
 pub use transport::Transport;
 
+// The former name. A re-export, because `use SpreadError::Closed` would not compile through a deprecated type alias.
+#[doc(hidden)]
+pub use error::DistributeError as SpreadError;
+
+/// The former name of [`ParseFingerprintError`].
+#[deprecated(note = "renamed to `ParseFingerprintError`")]
+pub type NoFingerprint = ParseFingerprintError;
+
 pub use phalanx_actors::Exit;
-/// What `TransportConfig::clock` has to be.
+/// The trait of `TransportConfig::clock`.
 pub use rustls::time_provider::TimeProvider;
-// What a `Network` has to produce.
+// The types that a `Network` implementation needs.
 pub use quinn::{AsyncUdpSocket, UdpPoller, udp};

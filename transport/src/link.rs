@@ -1,5 +1,8 @@
-//! One authenticated connection to one incarnation of a peer: its lanes, written and read by tasks on the transport's
-//! runtime. Decides nothing about peers; a protocol error here ends this connection and nothing else.
+//! A link: one authenticated connection to one incarnation of a peer. (It is unrelated to links between actors, which
+//! are in `ties`.)
+//!
+//! Tasks on the transport's runtime read and write its lanes. A protocol error closes this connection and affects
+//! nothing else.
 
 use std::{
     collections::HashMap,
@@ -47,13 +50,13 @@ pub(crate) const CONTROL_PRIORITY: i32 = 2;
 pub(crate) const MESSAGE_PRIORITY: i32 = 1;
 pub(crate) const BODY_PRIORITY: i32 = 0;
 
-/// How long the lanes of a closed connection are read on, for what had arrived before the close.
+/// How long the lanes of a closed connection are still read, to process data that arrived before the close.
 const DRAIN_MS: u64 = 100;
 
 /// Granularity of the request byte budget.
 const BUDGET_UNIT_BYTES: usize = 1 << 10;
 
-/// Most units that a budget has.
+/// The maximum number of units in a budget.
 const MAX_UNITS: usize =
     if Semaphore::MAX_PERMITS < u32::MAX as usize { Semaphore::MAX_PERMITS } else { u32::MAX as usize };
 
@@ -75,49 +78,50 @@ impl CloseCode {
     }
 }
 
-/// Monitors that we hold on the peer, by the id that we gave them; `None` once the link is lost.
+/// This node's monitors on the peer, by id. `None` once the link is lost.
 type Monitors = Option<HashMap<u64, oneshot::Sender<Exit>>>;
 
 pub(crate) struct Link {
     pub(crate) peer: Peer,
     pub(crate) origin: Origin,
-    /// The protocol version that both sides speak.
+    /// The negotiated protocol version.
     pub(crate) protocol: u8,
     pub(crate) conn: Connection,
-    /// Of the peer, over all of its links.
+    /// The peer's counters, shared by all its links.
     pub(crate) counters: Arc<Counters>,
     pub(crate) control: Outbox,
     pub(crate) tells: Outbox,
     pub(crate) asks: Semaphore,
-    /// To the task that asks for others. What waits there holds a permit of [`Link::asks`], or its asker has given up.
+    /// The queue of the task that performs asks. Each entry holds a permit of [`Link::asks`], unless its caller has
+    /// given up.
     pub(crate) asking: mpsc::UnboundedSender<Asking>,
-    /// Taken by that task.
+    /// The receiver of that queue, until the task takes it.
     asked: Mutex<Option<mpsc::UnboundedReceiver<Asking>>>,
     pub(crate) streams: Arc<Semaphore>,
-    /// One permit from each lane's writer when all that it was given has been acknowledged.
+    /// Each lane's writer adds one permit when all its data has been acknowledged.
     pub(crate) written: Semaphore,
-    /// Asks of the peer that are being handled.
+    /// The number of the peer's asks that are being handled.
     pub(crate) handling: AtomicUsize,
     pub(crate) ask_budget: Arc<Semaphore>,
-    /// Bytes of replies to the peer.
+    /// The byte budget for replies to the peer.
     pub(crate) reply_budget: Arc<Semaphore>,
-    /// Bytes of replies of the peer.
+    /// The byte budget for replies from the peer.
     answer_budget: Arc<Semaphore>,
-    /// What an inbox here holds of one path, and what of it is due to the peer.
+    /// The capacity of a local inbox, and the credit that is owed to the peer.
     window: Window,
     taken: Mutex<Taken>,
     monitors: Mutex<Monitors>,
     monitors_max: usize,
     next_monitor: AtomicU64,
-    /// The peer's monitors on paths of ours: its id, the path, our registry's id.
+    /// The peer's monitors on local paths: from the peer's id to the path and the local registry id.
     watched: Mutex<HashMap<u64, (Arc<str>, u64)>>,
     pub(crate) ties: Ties,
     pub(crate) groups: Arc<Groups>,
-    /// Those who read the lanes; `None` once the link is lost.
+    /// The tasks that read the lanes. `None` once the link is lost.
     readers: Mutex<Option<Vec<AbortHandle>>>,
-    /// Why we closed it.
+    /// Why this node closed the link.
     cause: Mutex<Option<LossReason>>,
-    /// What the peer has proven to be.
+    /// The certificates that the peer has proven.
     pub(crate) standing: Standing,
     pub(crate) frame_bytes: usize,
 }
@@ -129,7 +133,7 @@ impl std::fmt::Debug for Link {
 }
 
 impl Link {
-    /// A link to the peer of a slot.
+    /// Creates a link to a slot's peer.
     pub(crate) fn new(
         node: &Node,
         slot: &PeerSlot,
@@ -175,7 +179,7 @@ impl Link {
         }
     }
 
-    /// What its peer reads.
+    /// Returns the protocol features that the peer supports.
     pub(crate) fn dialect(&self) -> Dialect {
         Dialect {
             references: self.has_references(),
@@ -184,7 +188,7 @@ impl Link {
         }
     }
 
-    /// Closes the connection; `cause` is what our side reports. The first cause counts.
+    /// Closes the connection. `cause` is the reason reported locally, and only the first is used.
     pub(crate) fn close(&self, code: CloseCode, cause: LossReason, text: &str) {
         self.cause.lock().get_or_insert(cause);
         self.conn.close(VarInt::from_u32(code as u32), text.as_bytes());
@@ -195,13 +199,13 @@ impl Link {
         (stats.udp_tx.bytes, stats.udp_rx.bytes)
     }
 
-    /// Sets a monitor; the receiver gets its one reason. Gives the id to cancel it by.
+    /// Sets a monitor. Returns the id for canceling it and the receiver of the exit reason.
     pub(crate) fn monitor(&self, path: &str) -> (u64, oneshot::Receiver<Exit>) {
         let (sender, receiver) = oneshot::channel();
         let id = self.next_monitor_id();
         let frame = encode(Kind::Monitor, &MonitorPath { id, path, pid: None }, self.frame_bytes);
-        // The frame goes out under the lock, so that a Demonitor cannot overtake it. A sender that is dropped here reads as
-        // NoConnection: no link, no room, or a path too long to be one.
+        // Send the frame under the lock, so that a `Demonitor` cannot overtake it. Dropping the sender reports
+        // `NoConnection`, which covers a lost link, the monitor limit and an overlong path.
         let mut monitors = self.monitors.lock();
         if let (Some(held), Ok(frame)) = (monitors.as_mut(), frame)
             && held.len() < self.monitors_max
@@ -213,7 +217,7 @@ impl Link {
         (id, receiver)
     }
 
-    /// Numbers all watches that we set on the peer.
+    /// Returns the next id for a monitor on the peer.
     pub(crate) fn next_monitor_id(&self) -> u64 {
         self.next_monitor.fetch_add(1, Ordering::Relaxed)
     }
@@ -223,29 +227,29 @@ impl Link {
         if monitors.as_mut().is_some_and(|held| held.remove(&id).is_some())
             && let Ok(frame) = encode(Kind::Demonitor, &(id,), self.frame_bytes)
         {
-            // A closed outbox means that the peer forgets the monitor anyway.
+            // If the outbox is closed, the peer drops the monitor anyway.
             let _ = self.control.push_unbounded(&frame);
         }
     }
 
-    /// Tells the peer that what it watches is down.
+    /// Sends the peer the `Down` of one of its monitors.
     pub(crate) fn report_down(&self, id: u64, reason: &Exit) {
         self.watched.lock().remove(&id);
         self.ties.end_far_watch(id);
         let frame = encode(Kind::Down, &(id, reason), self.frame_bytes).or_else(|_| {
-            // Only a reason with a text of megabytes does not fit.
+            // Only a reason with megabytes of text exceeds the frame limit.
             encode(Kind::Down, &(id, Exit::Error("exit reason too long to send".into())), self.frame_bytes)
         });
         if let Ok(frame) = frame
             && self.control.push_unbounded(&frame) == Err(PushError::Full)
         {
-            // A Down that is not told would be a promise broken; the end of the connection is one that is kept.
-            let text = "reads nothing of what it watches";
+            // A `Down` must never be lost. Closing the connection fires the peer's monitors instead.
+            let text = "the peer is not reading the reports of its monitors";
             self.close(CloseCode::Protocol, LossReason::Protocol(text.into()), text);
         }
     }
 
-    /// Tells of the peer have left their inbox, or were dropped.
+    /// Returns credit for tells that left their inbox or were dropped.
     pub(crate) fn take_off(&self, path: &str, messages: usize, body_bytes: usize) {
         let due = self.taken.lock().take(path, messages, body_bytes);
         if let Some((messages, bytes)) = due {
@@ -259,12 +263,12 @@ impl Link {
         };
         let tell = Tell { path: FLOW_PATH, name: "flow/Signal", version: 1, body: &body, more: None };
         if let Ok(frame) = encode(Kind::Tell, &tell, self.frame_bytes) {
-            // Fewer than the tells that they answer. A closed outbox means that the link is lost.
+            // These frames are fewer than the tells that they answer. A closed outbox means that the link is lost.
             let _ = self.control.push_unbounded(&frame);
         }
     }
 
-    /// Keeps the reader of a lane until the link is lost. Lost already, it reads nothing.
+    /// Tracks a lane's reader until the link is lost. Aborts it if the link is already lost.
     fn keep_reader(&self, reader: AbortHandle) {
         match self.readers.lock().as_mut() {
             Some(readers) => readers.push(reader),
@@ -272,16 +276,17 @@ impl Link {
         }
     }
 
-    /// The link is lost: its lanes are read no more, our monitors fire, the peer's are forgotten, its members leave our groups.
+    /// Cleans up a lost link: stops its readers, fires local monitors, drops the peer's monitors, and removes its group
+    /// members.
     pub(crate) fn end(self: &Arc<Self>, registry: &crate::registry::Registry) {
-        // What it still holds must not come between what comes on the next link.
+        // Buffered messages must not interleave with those of the next link.
         for reader in self.readers.lock().take().into_iter().flatten() {
             reader.abort();
         }
         self.control.close();
         self.tells.close();
         let mut held: Vec<_> = self.monitors.lock().take().into_iter().flatten().collect();
-        // In the order in which they were set.
+        // Fire in creation order.
         held.sort_unstable_by_key(|(id, _)| *id);
         for (_, sender) in held {
             let _ = sender.send(Exit::NoConnection);
@@ -314,7 +319,7 @@ impl Link {
             ConnectionError::ApplicationClosed(close) => {
                 let text = String::from_utf8_lossy(&close.reason).into_owned();
                 if CloseCode::Protocol.is(close.error_code) {
-                    LossReason::Protocol(format!("the peer says: {text}"))
+                    LossReason::Protocol(format!("the peer reported: {text}"))
                 } else if CloseCode::Replaced.is(close.error_code) {
                     LossReason::Replaced
                 } else {
@@ -350,7 +355,7 @@ pub(crate) async fn run(
     let mut readers = JoinSet::new();
     let mut others = JoinSet::new();
     let c = &context;
-    // Fails only when the stream is over anyway.
+    // Fails only if the stream is already closed.
     let _ = control_send.set_priority(CONTROL_PRIORITY);
     others.spawn(write_lane(c.clone(), Lane::Control, control_send));
     others.spawn(write_tells(c.clone()));
@@ -363,7 +368,7 @@ pub(crate) async fn run(
     c.link.keep_reader(readers.spawn(read_tells(c.clone())));
 
     let error = c.link.conn.closed().await;
-    // What arrived before the close is still handled, before anyone hears of the loss.
+    // Handle data that arrived before the close, and only then report the loss.
     let drained = async { while readers.join_next().await.is_some() {} };
     let _ = tokio::time::timeout(Duration::from_millis(DRAIN_MS), drained).await;
     let reason = c.link.loss(error);
@@ -388,7 +393,7 @@ pub(crate) fn take_control(c: &Context, frame: &View<'_>) -> Result<(), FrameErr
             let (id, reason) = read_down(frame)?;
             let sender = c.link.monitors.lock().as_mut().and_then(|m| m.remove(&id));
             match sender {
-                // The monitor may be gone already.
+                // The monitor may have been dropped.
                 Some(sender) => drop(sender.send(reason)),
                 None => c.link.ties.down(id, &reason),
             }
@@ -399,7 +404,7 @@ pub(crate) fn take_control(c: &Context, frame: &View<'_>) -> Result<(), FrameErr
     }
 }
 
-/// The exit that a peer reports; one that only a newer version knows is not worth a connection.
+/// Decodes a `Down`. An exit reason from a newer version is not a protocol error.
 fn read_down(frame: &View<'_>) -> Result<(u64, Exit), FrameError> {
     frame.read().map(|(id, exit)| (id, ties::bounded(exit))).or_else(|_| {
         let (id, _): (u64, serde::de::IgnoredAny) = frame.read()?;
@@ -424,7 +429,8 @@ fn take_monitor(c: &Context, monitor: &MonitorPath<'_>) -> Result<(), FrameError
         return Ok(());
     }
     let watcher = Arc::new(Watcher::remote(Arc::downgrade(&c.link), monitor.id));
-    // Noted before it is watched, so that a Down that fires at once finds it; the id follows.
+    // Record the monitor before setting it, so that an immediate `Down` finds it. The registry id is filled in
+    // afterward.
     let path: Arc<str> = monitor.path.into();
     c.link.watched.lock().insert(monitor.id, (path.clone(), u64::MAX));
     let watch = c.node.registry.watch(monitor.path, watcher, &c.node.driver);
@@ -461,7 +467,7 @@ async fn read_datagrams(c: Context) {
 /// Why no frame could be read.
 #[derive(Debug)]
 pub(crate) enum ReadFrameError {
-    /// The peer broke the protocol.
+    /// The peer violated the protocol.
     Frame(FrameError),
     /// The stream was reset, or the connection is lost.
     Gone,
@@ -479,7 +485,7 @@ impl From<ReadError> for ReadFrameError {
     }
 }
 
-/// Reads exactly one frame and not a byte more.
+/// Reads exactly one frame and nothing after it.
 pub(crate) async fn read_frame(recv: &mut quinn::RecvStream, limit: usize) -> Result<Frame, ReadFrameError> {
     let header = read_header(recv, limit).await?;
     let payload = read_payload(recv, header.payload_bytes).await?;
@@ -495,7 +501,7 @@ pub(crate) async fn read_header(recv: &mut quinn::RecvStream, limit: usize) -> R
     Ok(Header::parse(header, limit)?)
 }
 
-/// Memory grows with what has arrived, not with what was announced.
+/// Reads a payload. Memory grows with the bytes received, not with the announced length.
 pub(crate) async fn read_payload(recv: &mut quinn::RecvStream, payload_bytes: usize) -> Result<Bytes, ReadFrameError> {
     let mut payload = BytesMut::new();
     while payload.len() < payload_bytes {
@@ -510,20 +516,20 @@ pub(crate) async fn read_payload(recv: &mut quinn::RecvStream, payload_bytes: us
     Ok(payload.freeze())
 }
 
-/// Takes note of the end of a stream that has come with its last bytes, without which QUIC would tell the sender to stop. Only where
-/// nothing may follow.
+/// Consumes an end-of-stream marker that arrived with the last bytes, so that QUIC does not send `STOP_SENDING`. Use it
+/// only where no more data may follow.
 pub(crate) fn take_end(recv: &mut quinn::RecvStream) {
     let _ = recv.read_chunk(1, true).now_or_never();
 }
 
-/// What so many bytes take of a budget; never more than all of it.
+/// Converts bytes to budget units, capped at the whole budget.
 pub(crate) fn units(bytes: usize, budget_bytes: usize) -> u32 {
     let most = (budget_bytes / BUDGET_UNIT_BYTES).clamp(1, MAX_UNITS);
     u32::try_from(bytes.div_ceil(BUDGET_UNIT_BYTES).clamp(1, most)).unwrap_or(u32::MAX)
 }
 
-/// Reads the reply of an ask or open. Replies from one peer that are being read have a budget: one that asks for a thousand
-/// things at once must not get a thousand of the largest answers at once.
+/// Reads the reply to an ask or open. Replies share a byte budget per peer, so that a thousand concurrent asks cannot
+/// buffer a thousand maximum-size replies.
 pub(crate) async fn read_reply(
     link: &Link,
     recv: &mut quinn::RecvStream,
@@ -533,7 +539,7 @@ pub(crate) async fn read_reply(
     if header.kind != Kind::Reply {
         return Err(FrameError::Unexpected(header.kind).into());
     }
-    // Never closed: an error would only mean that there is no bound.
+    // The semaphore is never closed, so this cannot fail.
     let _budget = link.answer_budget.acquire_many(units(header.payload_bytes, limits.reply_bytes)).await;
     let payload = read_payload(recv, header.payload_bytes).await?;
     let frame = Frame { kind: header.kind, payload };

@@ -1,5 +1,5 @@
-//! Monitors: the promise that the end of what is served at a path on another node, or of that node, is reported exactly
-//! once (OTP `erlang:monitor/2`). This file has the watcher's and the watched side; the link carries the frames.
+//! Monitors on paths (OTP `erlang:monitor/2`). A monitor reports exactly once that the path is gone or its node is
+//! lost. This module has both sides, and the link carries the frames.
 
 use std::{
     fmt,
@@ -21,18 +21,22 @@ use crate::{event::NodeName, link::Link};
 /// What a [`Monitor`] resolves to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Down {
-    /// Node that was watched.
+    /// The monitored node.
     pub node: NodeName,
-    /// Path that was watched.
+    /// The monitored path.
     pub path: String,
-    /// Why it is down: `NoProc` if nothing was there when the monitor was set, `NoConnection` if the connection to its
-    /// node was lost (what happens there is not known), `Shutdown` if the path is not served any more, and else the exit
-    /// of the actor exposed there.
+    /// Why the monitor fired:
+    ///
+    /// - `NoProc`: nothing was at the path when the monitor was set.
+    /// - `NoConnection`: the connection was lost, so the state of the path is unknown.
+    /// - `Shutdown`: the path is no longer served.
+    /// - Otherwise, the exit reason of the actor exposed at the path.
     pub reason: Exit,
 }
 
-/// A monitor, set from the moment it is made: a future that resolves exactly once. Dropping it ends the watch.
-#[must_use = "dropping a monitor ends the watch"]
+/// A future that resolves exactly once, when its target goes down. The monitor is active from its creation, and
+/// dropping it cancels it.
+#[must_use = "dropping a monitor cancels it"]
 pub struct Monitor {
     pub(crate) node: NodeName,
     pub(crate) path: String,
@@ -49,7 +53,7 @@ impl Future for Monitor {
         Poll::Ready(Down {
             node: self.node.clone(),
             path: self.path.clone(),
-            // The sender only goes away unused with the connection.
+            // The sender is dropped unused only when the connection is lost.
             reason: reason.unwrap_or(Exit::NoConnection),
         })
     }
@@ -69,7 +73,7 @@ impl fmt::Debug for Monitor {
     }
 }
 
-/// Whoever watches a path served here.
+/// The observer of a locally served path.
 pub(crate) struct Watcher {
     fired: AtomicBool,
     sink: Sink,
@@ -93,7 +97,7 @@ impl Watcher {
         Self { fired: AtomicBool::new(false), sink }
     }
 
-    /// Reports the end; only the first report counts.
+    /// Reports the exit. Only the first report has an effect.
     pub(crate) fn fire(&self, reason: Exit) {
         if self.fired.swap(true, Ordering::AcqRel) {
             return;
@@ -101,7 +105,7 @@ impl Watcher {
         match &self.sink {
             Sink::Local(sender) => {
                 if let Some(sender) = sender.lock().take() {
-                    // The monitor may be gone already.
+                    // The monitor may have been dropped.
                     let _ = sender.send(reason);
                 }
             }

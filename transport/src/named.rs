@@ -1,5 +1,5 @@
-//! References to whoever runs at a path of a node: the remote counterpart of [`Named`]. Each call finds the present incarnation, of the actor and
-//! of the node; keeps nothing. Given out by [`Transport::named`](crate::Transport::named).
+//! [`RemoteNamed`], the remote counterpart of [`Named`]. It caches nothing. Created by
+//! [`Transport::named`](crate::Transport::named).
 
 use std::{fmt, future::Future, marker::PhantomData, sync::Arc, time::Duration};
 
@@ -18,7 +18,8 @@ use crate::{
     ties::write_exit,
 };
 
-/// A reference to whoever runs at a path of a node; each call finds the present incarnation, of the actor and of the node.
+/// A reference to the actor at a path on a node. Each call resolves the current incarnations of the node and the actor,
+/// so it stays valid across restarts.
 pub struct RemoteNamed<A: Actor> {
     own: Arc<Node>,
     node: NodeName,
@@ -31,21 +32,21 @@ impl<A: RemoteActor> RemoteNamed<A> {
         RemoteNamed { own: own.clone(), node: node.into(), path: path.into(), actor: PhantomData }
     }
 
-    /// The node.
+    /// Returns the node's name.
     pub fn node(&self) -> &NodeName {
         &self.node
     }
 
-    /// The path there.
+    /// Returns the path on that node.
     pub fn path(&self) -> &str {
         &self.path
     }
 
-    /// A reference to the present incarnation. Waits for a connection and for the answer of the node, for
-    /// [`Timings::lookup_ms`](crate::Timings::lookup_ms) at most.
+    /// Returns a reference to the current incarnation. Waits up to [`Timings::lookup_ms`](crate::Timings::lookup_ms)
+    /// for a connection and the node's reply.
     ///
     /// # Errors
-    /// [`AskError::NoProc`]: no shared actor runs there; [`AskError::OtherType`]: not one of type `A`.
+    /// [`AskError::NoProc`] if no shared actor runs at the path, and [`AskError::OtherType`] if its type is not `A`.
     pub async fn resolve(&self) -> Result<RemoteRef<A>, AskError> {
         lookup(&self.own, &self.node, &self.path).await
     }
@@ -153,10 +154,10 @@ impl<A: RemoteActor> RemoteNamed<A> {
         }
     }
 
-    /// Asks whoever runs there to stop. See [`Pid::stop`].
+    /// Asks the current incarnation to stop. See [`Pid::stop`].
     ///
     /// # Errors
-    /// No connection to the node now.
+    /// If the node is not connected.
     pub fn stop(&self, reason: Exit) -> Result<(), SendError> {
         match self.local() {
             Some(actor) => actor.stop(reason),
@@ -165,10 +166,10 @@ impl<A: RemoteActor> RemoteNamed<A> {
         Ok(())
     }
 
-    /// Ends whoever runs there. See [`Pid::kill`].
+    /// Kills the current incarnation. See [`Pid::kill`].
     ///
     /// # Errors
-    /// As [`stop`](Self::stop).
+    /// The same as for [`stop`](Self::stop).
     pub fn kill(&self) -> Result<(), SendError> {
         match self.local() {
             Some(actor) => actor.kill(),
@@ -177,7 +178,7 @@ impl<A: RemoteActor> RemoteNamed<A> {
         Ok(())
     }
 
-    /// On this node.
+    /// Returns the local reference if the path is on this node.
     fn local(&self) -> Option<Named<A>> {
         if self.node != self.own.me.node {
             return None;

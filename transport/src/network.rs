@@ -1,4 +1,4 @@
-//! Where packets go: the one place that names a socket. A simulation gives its own [`Network`].
+//! The [`Network`] abstraction, through which every socket is created. A simulation supplies its own implementation.
 
 use std::{
     future::Future,
@@ -19,15 +19,16 @@ use tokio::{runtime::Handle, time::Sleep};
 
 use crate::driven::Driven;
 
-/// How long a machine may take to say that nobody listens.
+/// How long to wait for a machine to report that a port is closed.
 const REFUSAL_MAX: Duration = Duration::from_millis(50);
 
-/// Makes the socket that a transport sends and receives packets on.
+/// Creates the socket that a transport sends and receives packets on.
 pub trait Network: std::fmt::Debug + Send + Sync + 'static {
     /// Binds `addr`; called once, inside the runtime that the transport runs on.
     fn bind(&self, addr: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>>;
 
-    /// Whether the machine at `addr` says that nobody listens there; see [`Transport::is_refused`](crate::Transport::is_refused).
+    /// Returns whether the machine at `addr` reports that the port is closed. See
+    /// [`Transport::is_refused`](crate::Transport::is_refused).
     fn is_refused(&self, _addr: SocketAddr) -> BoxFuture<'static, bool> {
         Box::pin(std::future::ready(false))
     }
@@ -53,21 +54,21 @@ impl Network for UdpNetwork {
     }
 }
 
-/// Sends a packet that is none of QUIC, so that whoever listens drops it, and waits for what comes back.
+/// Sends a non-QUIC packet, which a listener would ignore, and waits for an error in response.
 async fn knock(addr: SocketAddr) -> io::Result<()> {
     let own: IpAddr = if addr.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = tokio::net::UdpSocket::bind((own, 0)).await?;
-    // Only a socket that is connected is told that its packet was refused.
+    // Only a connected UDP socket reports that its packet was refused.
     socket.connect(addr).await?;
     socket.send(&[0]).await?;
     socket.recv(&mut [0]).await.map(|_| ())
 }
 
-/// Timers and tasks of QUIC on one given runtime, whichever thread asks for them.
+/// Runs QUIC's timers and tasks on one runtime, whichever thread creates them.
 #[derive(Debug)]
 pub(crate) struct DriverRuntime {
     pub(crate) handle: Handle,
-    /// Whether other threads may poll its tasks; not in a simulation, where all that a node does belongs to its runtime.
+    /// Whether other threads may poll the tasks. False in a simulation, where a node runs entirely on its own runtime.
     pub(crate) shared: bool,
 }
 
@@ -95,8 +96,9 @@ impl Runtime for DriverRuntime {
     }
 }
 
-/// A timer that, put off, goes off once too early instead of being moved. QUIC puts its timers off with each packet, and on again with the
-/// next one; to move one to before all others wakes the thread of its runtime, which is mostly another than the one that sends.
+/// A timer that is not rescheduled when it is postponed, and instead fires early once. QUIC moves its timers back and
+/// forth with every packet, and moving one ahead of all others wakes the runtime's thread, which is usually not the
+/// sending thread.
 #[derive(Debug)]
 struct LazyTimer {
     /// Never later than `at`.
@@ -124,8 +126,8 @@ impl AsyncTimer for LazyTimer {
     }
 }
 
-/// Takes the place of the socket of an endpoint that has ended. Handles of the endpoint may live on, in handlers that
-/// hold the transport, and must not keep the address in use.
+/// Replaces the socket of a stopped endpoint. Handlers that hold the transport may keep the endpoint alive, and it must
+/// not keep the address in use.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClosedSocket(pub(crate) SocketAddr);
 
@@ -162,7 +164,7 @@ mod tests {
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a port");
         let addr = socket.local_addr().expect("bound");
         assert!(!UdpNetwork.is_refused(addr).await);
-        // From now on it listens to itself alone. It keeps the port, so that no other process is asked here.
+        // The socket now receives only from itself. It keeps the port, so that the probe cannot reach another process.
         socket.connect(addr).expect("its own address");
         assert!(UdpNetwork.is_refused(addr).await);
     }

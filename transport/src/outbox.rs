@@ -1,5 +1,5 @@
-//! Frames waiting to be written on one lane. Whoever tells appends to one buffer; the lane's writer takes all of it at
-//! once, so that a burst becomes one write without a timer. Bounded; must never block the teller.
+//! The bounded queue of frames to write on one lane. Senders append to a buffer without blocking. The lane's writer
+//! takes everything at once, so a burst becomes one write without a timer.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -10,18 +10,18 @@ use crate::{
     frame::{EncodeError, put_route, put_routed, put_tell},
 };
 
-/// Frames whose number is bounded elsewhere are refused at this many times the bound of bytes: whoever watches a hundred
-/// thousand paths may hear of all of them, but whoever reads nothing of it is not a peer.
+/// Frames whose count is bounded elsewhere may use this multiple of the byte limit. That is enough for the `Down`s of a
+/// hundred thousand monitors, but still bounds a peer that never reads.
 pub(crate) const URGENT_FACTOR: usize = 4;
 
-/// Memory of one buffer. When it is full there is another, so that what is in it is not copied again and again.
+/// The size of one buffer. A full buffer is followed by a new one instead of growing, to avoid copying.
 const BUFFER_BYTES: usize = 32 << 10;
 
 #[derive(Debug)]
 pub(crate) struct Outbox {
     state: Mutex<State>,
     filled: Notify,
-    /// Told when there is room again.
+    /// Notified when capacity is freed.
     emptied: Notify,
     messages_max: usize,
     bytes_max: usize,
@@ -29,17 +29,17 @@ pub(crate) struct Outbox {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Full ones, in order, before the one that is being filled.
+    /// The full buffers, in order, that precede the current one.
     full: Vec<Bytes>,
     full_bytes: usize,
     buffer: Vec<u8>,
     messages: usize,
-    /// The writer knows that there is something, or will look before it waits.
+    /// Whether the writer has been notified, or will check before it waits.
     noticed: bool,
-    /// Taken by the writer and not yet written; still counts.
+    /// Taken by the writer but not yet written. These still count toward the limit.
     writing_messages: usize,
     writing_bytes: usize,
-    /// What waits for its path's credit. Bounded like the buffer, and apart from it, so that it takes no room there.
+    /// Frames that wait for credit. They have the same limits as the buffer, but are counted separately.
     flows: Flows,
     closed: bool,
 }
@@ -49,7 +49,7 @@ impl State {
         self.full_bytes + self.buffer.len()
     }
 
-    /// Where the next frame goes, of about so many bytes.
+    /// Returns the buffer for the next frame, which has about this size.
     fn buffer_for(&mut self, bytes: usize) -> &mut Vec<u8> {
         if self.buffer.len() + bytes > BUFFER_BYTES && !self.buffer.is_empty() {
             let full = std::mem::replace(&mut self.buffer, Vec::with_capacity(BUFFER_BYTES.max(bytes)));
@@ -71,21 +71,21 @@ pub(crate) enum PushError {
     Full,
 }
 
-/// Why a message was not taken.
+/// Why a message was not accepted.
 #[derive(Debug)]
 pub(crate) enum TellError {
     Encode(EncodeError),
     Push(PushError),
 }
 
-/// What the other side of a link reads.
+/// The protocol features that a link's peer supports.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Dialect {
-    /// What protocol version 2 has added to an envelope.
+    /// The envelope fields added in protocol version 2.
     pub(crate) references: bool,
-    /// Routes by number.
+    /// Numbered routes.
     pub(crate) routes: bool,
-    /// Longest frame.
+    /// The maximum frame size.
     pub(crate) frame_bytes: usize,
 }
 
@@ -94,13 +94,13 @@ impl Outbox {
         Self { state: Mutex::default(), filled: Notify::new(), emptied: Notify::new(), messages_max, bytes_max }
     }
 
-    /// Appends a frame, or refuses it at the bound. A frame of any size is taken when the outbox is empty.
+    /// Appends a frame, or rejects it at the limit. An empty outbox accepts a frame of any size.
     pub(crate) fn push(&self, frame: &[u8]) -> Result<(), PushError> {
         self.put(frame, true)
     }
 
-    /// Appends a frame whose number is bounded elsewhere (monitors and their Downs); refused at `URGENT_FACTOR` times the
-    /// bound of bytes.
+    /// Appends a frame whose count is bounded elsewhere, such as a monitor or its `Down`. Rejects it at `URGENT_FACTOR`
+    /// times the byte limit.
     pub(crate) fn push_unbounded(&self, frame: &[u8]) -> Result<(), PushError> {
         self.put(frame, false)
     }
@@ -118,7 +118,7 @@ impl Outbox {
         Ok(())
     }
 
-    /// Appends a message, which waits here while its path has no credit; or refuses it at the bound.
+    /// Appends a message, or rejects it at the limit. The message is held while its path has no credit.
     pub(crate) fn tell(&self, letter: &Letter<'_>, dialect: Dialect) -> Result<(), TellError> {
         let mut state = self.state.lock();
         if state.closed {
@@ -127,7 +127,8 @@ impl Outbox {
         let body_bytes = letter.body.len();
         let (admitted, numbered) = state.flows.admit(letter, dialect.routes.then_some(dialect.frame_bytes));
         if let Numbered::New(number) = numbered {
-            // Told whatever becomes of the message, for the number is given. Their number is bounded.
+            // Announce the route even if the message is rejected, because the number is already assigned. Routes are
+            // bounded.
             put_route(state.buffer_for(letter.path.len()), number, letter);
         }
         if !admitted {
@@ -157,7 +158,7 @@ impl Outbox {
         dialect: Dialect,
     ) -> Result<(), TellError> {
         let (messages, bytes) = self.held(state);
-        // No more than is left for the others: so there is always some left, however many paths are slow.
+        // A path may hold no more than remains free, so some capacity is always left, however many paths are slow.
         let (own_messages, own_bytes) = state.flows.held_for(letter.path);
         let many = own_messages >= self.messages_max.saturating_sub(messages);
         let own_large = own_messages > 0 && own_bytes + letter.body.len() > self.bytes_max.saturating_sub(bytes);
@@ -170,8 +171,8 @@ impl Outbox {
         Ok(())
     }
 
-    /// What waits for credit, in messages and bytes, and what credit has moved into the buffer beyond its bound: a peer that
-    /// credits what it does not read makes no room by that.
+    /// Returns the messages and bytes that wait for credit, plus those that credit has moved into the buffer beyond its
+    /// limit. A peer therefore gains nothing by granting credit without reading.
     fn held(&self, state: &State) -> (usize, usize) {
         let (messages, bytes) = state.flows.held();
         let messages_over = (state.messages + state.writing_messages).saturating_sub(self.messages_max);
@@ -179,7 +180,7 @@ impl Outbox {
         (messages + messages_over, bytes + bytes_over)
     }
 
-    /// Takes in what the receiver says about its inboxes.
+    /// Applies a flow control signal from the receiver.
     pub(crate) fn hear(&self, signal: Signal) {
         let mut state = self.state.lock();
         let mut flows = std::mem::take(&mut state.flows);
@@ -197,7 +198,7 @@ impl Outbox {
         messages == 0 || !(bounded && over || over_all)
     }
 
-    /// Wakes the writer if there is something that it does not know of.
+    /// Wakes the writer if there is new data.
     fn notice(&self, mut state: parking_lot::MutexGuard<'_, State>) {
         if state.bytes() > 0 && !std::mem::replace(&mut state.noticed, true) {
             drop(state);
@@ -205,11 +206,11 @@ impl Outbox {
         }
     }
 
-    /// As `tell`, but waits for room. Fails with `Closed` only when the outbox is closed. Who waits has no place in a queue.
+    /// Like `tell`, but waits for capacity. Waiting is not fair. Fails with `Closed` only if the outbox is closed.
     pub(crate) async fn tell_when_free(&self, letter: &Letter<'_>, dialect: Dialect) -> Result<(), TellError> {
         loop {
             let mut emptied = std::pin::pin!(self.emptied.notified());
-            // Enabled before the try, so that room made in between is not missed.
+            // Enable before the attempt, so that capacity freed in between is not missed.
             emptied.as_mut().enable();
             match self.tell(letter, dialect) {
                 Err(TellError::Push(PushError::Full)) => emptied.await,
@@ -218,8 +219,8 @@ impl Outbox {
         }
     }
 
-    /// Everything there is, once there is something; `None` when closed and empty. One caller at a time; taking again
-    /// says that the last batch is written.
+    /// Waits for data and takes all of it. Returns `None` when the outbox is closed and empty. There must be only one
+    /// caller, and each call marks the previous batch as written.
     pub(crate) async fn take(&self) -> Option<Vec<Bytes>> {
         loop {
             {
@@ -244,7 +245,7 @@ impl Outbox {
         }
     }
 
-    /// Refuses further frames; what is there is still written.
+    /// Rejects further frames. Queued frames are still written.
     pub(crate) fn close(&self) {
         self.state.lock().closed = true;
         self.filled.notify_one();
@@ -337,16 +338,16 @@ mod tests {
             });
             told.filter(|told| *told > 0).fold((0, 0), |(messages, all), bytes| (messages + 1, all + bytes))
         };
-        // As many as may wait to be written, and as many as may wait for credit.
+        // One limit's worth to be written, and one more waiting for credit.
         assert_eq!(flood(10), (20, 200));
-        // Taken is not written.
+        // Taken frames count until they are written.
         let mut written = outbox.take().await.expect("open").concat().len();
         assert_eq!(flood(10), (0, 0));
         while written < 200 {
             credit();
             written += outbox.take().await.expect("open").concat().len();
         }
-        // Taking again says that it is written.
+        // The next `take` marks them as written.
         assert_eq!(outbox.take().now_or_never(), None);
         assert_eq!(flood(300), (6, 1_800));
     }
@@ -361,7 +362,7 @@ mod tests {
         };
         let first = waiting(b"b");
         assert_eq!(taken(&outbox).await, "a");
-        // Taking again says that it is written.
+        // The next `take` marks them as written.
         assert!(outbox.take().await.expect("open").concat().ends_with(b"b"));
         assert!(matches!(first.await.expect("no panic"), Ok(())));
         let second = waiting(b"c");

@@ -1,5 +1,6 @@
-//! What is kept of one peer across its connections: address, newest incarnation, the link that is up, inboxes, counters.
-//! All changes of the link go through here, under one lock, so that `Up` and `Down` alternate and monitors fire once.
+//! The state of one peer across connections: address, newest incarnation, current link, inboxes and counters.
+//!
+//! Every change of the link happens here under one lock, so that `Up` and `Down` alternate and monitors fire once.
 
 use std::{
     net::SocketAddr,
@@ -26,7 +27,7 @@ pub(crate) struct PeerSlot {
     pub(crate) name: NodeName,
     pub(crate) inboxes: Arc<Inboxes>,
     pub(crate) counters: Arc<Counters>,
-    /// Wakes the dial loop: address set, link lost, nudged.
+    /// Wakes the dial loop when the address is set, the link is lost, or `nudge` is called.
     pub(crate) wake: Notify,
     link: watch::Sender<Option<Arc<Link>>>,
     state: Mutex<SlotState>,
@@ -34,23 +35,23 @@ pub(crate) struct PeerSlot {
 
 #[derive(Debug, Default)]
 pub(crate) struct SlotState {
-    /// Where to dial; `None` for peers that only come to us.
+    /// The address to dial. `None` for a peer that only connects inbound.
     pub(crate) addr: Option<SocketAddr>,
-    /// A dial loop runs.
+    /// Whether a dial loop is running.
     pub(crate) dialing: bool,
-    /// Dial now, and start the backoff anew.
+    /// Dial now and reset the backoff.
     pub(crate) nudged: bool,
-    /// The dial whose hello is on its way.
+    /// The number of the dial whose hello is in flight.
     pub(crate) hello_sent: Option<u64>,
     /// Newest incarnation seen.
     pub(crate) newest: Option<u64>,
-    /// The last dial of the peer that we have accepted: incarnation and number.
+    /// The incarnation and number of the last dial accepted from the peer.
     accepted: (u64, u64),
     /// Why there is no link.
     pub(crate) trouble: Option<Trouble>,
-    /// Where it last was.
+    /// The peer's last observed address.
     seen: Option<SocketAddr>,
-    /// Bytes of links that are gone.
+    /// The bytes transferred over earlier links.
     past_bytes: (u64, u64),
 }
 
@@ -75,7 +76,7 @@ impl Counters {
 }
 
 impl SlotState {
-    /// Another machine has the name from now on.
+    /// Forgets the peer's incarnations, because its name now belongs to another machine.
     pub(crate) fn forget_boots(&mut self) {
         (self.newest, self.accepted, self.hello_sent) = (None, (0, 0), None);
     }
@@ -118,7 +119,7 @@ impl PeerSlot {
         }
     }
 
-    /// The link is up, and takes the place of the one before it.
+    /// Installs a new link, replacing any previous one.
     pub(crate) fn install(
         &self,
         state: &mut SlotState,
@@ -134,18 +135,18 @@ impl PeerSlot {
         if !link.origin.dialed_by_us {
             state.accepted = (link.peer.incarnation, link.origin.dial);
         }
-        // A dial of ours that is still under way has lost.
+        // Any outbound dial that is still in progress has lost.
         state.hello_sent = None;
         state.trouble = None;
         state.seen = Some(link.conn.remote_address());
         link.groups.greet(&link);
         let up = PeerEvent::Up { node: self.name.clone(), incarnation: link.peer.incarnation };
         self.link.send_replace(Some(link));
-        // Nobody may be listening.
+        // There may be no subscriber.
         let _ = events.send(up);
     }
 
-    /// The link is gone. Does nothing if it is not the one that is up, so each link is lost once.
+    /// Handles the loss of a link. Does nothing unless it is the current one, so each loss is reported once.
     pub(crate) fn lose(
         &self,
         state: &mut SlotState,

@@ -1,5 +1,5 @@
-//! The transport's own randomness: jitter of dials, QUIC's connection ids, which packets a fault hits. From the operating
-//! system, or from a seed, so that a simulation can be replayed. Never used for keys: those are made by TLS alone.
+//! Randomness for dial jitter, QUIC connection ids and fault injection. It comes from the operating system, or from a
+//! seed so that a simulation can be replayed. It is never used for keys, which TLS generates itself.
 
 use parking_lot::Mutex;
 use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
@@ -12,14 +12,14 @@ impl Random {
         Self(Mutex::new(seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64)))
     }
 
-    /// Evenly in 0.0..1.0.
+    /// Returns a uniform number in 0.0..1.0.
     pub(crate) fn fraction(&self) -> f64 {
         self.0.lock().random()
     }
 
-    /// Whether something of this probability happens now.
+    /// Returns true with this probability.
     pub(crate) fn happens(&self, probability: f64) -> bool {
-        // Draws nothing for what is certain, so that a fault which is not set costs nothing.
+        // Skip the draw for 0 and 1, so that an unset fault costs nothing.
         probability > 0.0 && (probability >= 1.0 || self.fraction() < probability)
     }
 

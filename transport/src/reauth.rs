@@ -1,7 +1,8 @@
-//! A new certificate on a connection that is up: its owner shows it and proves that it has the key, so that a connection
-//! outlives the certificate that it was made with, and a CA is rotated without losing a message. The idea is that of
-//! exported authenticators (RFC 9261): what is signed contains key material of this TLS connection and the side of it, so
-//! a proof counts nowhere else. Pure but for the signature; called by the link.
+//! Reauthentication on an open connection. A node presents a new certificate and proves that it has the key, so that
+//! connections outlive their original certificates and a CA can be rotated without losing messages.
+//!
+//! As with exported authenticators (RFC 9261), the signature covers key material from this TLS connection and the
+//! signer's side, so a proof cannot be replayed elsewhere. The module does no I/O.
 
 use std::sync::Arc;
 
@@ -21,13 +22,13 @@ pub(crate) const EXPORTER_LABEL: &[u8] = b"EXPORTER-phalanx-transport-identity";
 /// Bytes of exported key material.
 pub(crate) const BINDING_BYTES: usize = 32;
 
-/// What is signed begins with this, so that the signature counts for nothing else.
+/// The prefix of the signed data, so that the signature is valid for no other purpose.
 const CONTEXT: &[u8] = b"phalanx-transport identity, version 1\0";
 
-/// Longest chain that is looked at, leaf included.
+/// The maximum chain length, including the leaf.
 pub(crate) const CHAIN_MAX: usize = 8;
 
-/// What a key may sign with, most wanted first: what TLS 1.3 allows.
+/// The signature schemes that TLS 1.3 allows, in order of preference.
 const SCHEMES: &[SignatureScheme] = &[
     SignatureScheme::ED25519,
     SignatureScheme::ECDSA_NISTP256_SHA256,
@@ -37,7 +38,7 @@ const SCHEMES: &[SignatureScheme] = &[
     SignatureScheme::RSA_PSS_SHA512,
 ];
 
-/// The context of the exported key material: which side proves.
+/// Returns the exporter context, which identifies the proving side.
 pub(crate) fn exporter_context(prover: Side) -> &'static [u8] {
     match prover {
         Side::Acceptor => b"acceptor",
@@ -45,7 +46,7 @@ pub(crate) fn exporter_context(prover: Side) -> &'static [u8] {
     }
 }
 
-/// A certificate chain, leaf first, and a signature of the leaf's key over this connection.
+/// A certificate chain, leaf first, and a signature by the leaf's key that is bound to this connection.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Proof<'a> {
     #[serde(borrow)]
@@ -56,7 +57,7 @@ pub(crate) struct Proof<'a> {
     pub(crate) signature: &'a Bytes,
 }
 
-/// As [`Proof`], on the way out.
+/// The owned form of [`Proof`], for sending.
 #[derive(Debug, Serialize)]
 pub(crate) struct OwnProof {
     chain: Vec<ByteBuf>,
@@ -81,8 +82,8 @@ pub(crate) fn prove(
     })
 }
 
-/// Checks that whoever made this proof has the key of the leaf and made it for this connection. Whether the chain is trusted
-/// is another question. Gives the chain, or what is wrong.
+/// Verifies that the proof was made with the leaf's key for this connection, and returns the chain. Does not check
+/// whether the chain is trusted.
 pub(crate) fn check(proof: &Proof<'_>, binding: &[u8; BINDING_BYTES]) -> Result<Vec<CertificateDer<'static>>, String> {
     if proof.chain.len() > CHAIN_MAX {
         return Err(format!("a chain of {} certificates", proof.chain.len()));
@@ -92,7 +93,7 @@ pub(crate) fn check(proof: &Proof<'_>, binding: &[u8; BINDING_BYTES]) -> Result<
     let leaf = chain.first().ok_or("no certificate")?;
     let scheme = SignatureScheme::from(proof.scheme);
     let provider = provider();
-    // TLS 1.3's rule: the first algorithm of the scheme alone.
+    // As in TLS 1.3, only the scheme's first algorithm is used.
     let algorithm = SCHEMES
         .contains(&scheme)
         .then(|| provider.signature_verification_algorithms.mapping.iter().find(|(known, _)| *known == scheme))
@@ -138,7 +139,7 @@ mod tests {
             let proof: Proof<'_> = rmp_serde::from_slice(&bytes).expect("readable");
             assert_eq!(check(&proof, &[1; BINDING_BYTES]), Ok(chain));
             assert!(check(&proof, &[2; BINDING_BYTES]).is_err(), "another connection");
-            // Another certificate of the same key.
+            // A different certificate for the same key.
             let (other, _) = identity(&key, "n2");
             let leaf = Bytes::new(&other[0]);
             let swapped = Proof { chain: vec![leaf], scheme: proof.scheme, signature: proof.signature };
@@ -157,7 +158,7 @@ mod tests {
         for (chain, scheme) in [(vec![], proof.scheme), (vec![proof.chain[0]; CHAIN_MAX + 1], proof.scheme)] {
             assert!(check(&Proof { chain, scheme, signature: proof.signature }, &[1; BINDING_BYTES]).is_err());
         }
-        // PKCS#1 is no scheme of TLS 1.3.
+        // TLS 1.3 does not allow PKCS#1.
         let scheme = SignatureScheme::RSA_PKCS1_SHA1.into();
         let chain = proof.chain.clone();
         assert!(check(&Proof { chain, scheme, signature: proof.signature }, &[1; BINDING_BYTES]).is_err());

@@ -1,6 +1,5 @@
-//! References to actors of any node as receivers of one type of message ([`Recipient`]): a pool, a group or a field that does not care what its
-//! actors are does not care either where they run. Must never say more than a receiver within a system can: errors that only a network has are
-//! told in its words, and logged.
+//! Converts remote references to [`Recipient`]s, so that pools and groups work regardless of where their actors run.
+//! Network errors are logged and mapped to the closest local error.
 
 use futures::future::BoxFuture;
 use phalanx_actors::{
@@ -90,7 +89,7 @@ where
     }
 }
 
-/// What a transport's error is to whoever holds a receiver.
+/// Maps a transport error to the error of a local send.
 pub(crate) fn local_send_error(error: SendError) -> LocalSendError {
     match error {
         SendError::Full { .. } => LocalSendError::Full,
@@ -99,14 +98,14 @@ pub(crate) fn local_send_error(error: SendError) -> LocalSendError {
         | SendError::NoProc { .. }
         | SendError::Unsupported { .. } => LocalSendError::Closed,
         SendError::TooLarge { .. } | SendError::Unencodable(_) => {
-            // A single system has no word for it.
-            tracing::warn!("a message to an actor elsewhere was not sent: {error}");
+            // There is no local equivalent of this error.
+            tracing::warn!("cannot send a message to a remote actor: {error}");
             LocalSendError::Closed
         }
     }
 }
 
-/// As [`local_send_error`].
+/// Like [`local_send_error`], for asks.
 pub(crate) fn local_ask_error(error: AskError) -> LocalAskError {
     match error {
         AskError::NoProc { .. } => LocalAskError::NoProc,
@@ -124,7 +123,7 @@ pub(crate) fn local_ask_error(error: AskError) -> LocalAskError {
         | AskError::Unencodable(_)
         | AskError::Unsupported { .. }
         | AskError::UnknownMessage { .. } => {
-            tracing::warn!("a question to an actor elsewhere has no answer: {error}");
+            tracing::warn!("a request to a remote actor failed: {error}");
             LocalAskError::NoReply
         }
     }

@@ -1,6 +1,8 @@
-//! References to one incarnation of an actor of any node, with the methods of a local [`Ref`](phalanx_actors::Ref), and what
-//! [`RemoteNamed`](crate::RemoteNamed) shares with them. They hold no connection: each call uses the one
-//! that is up. Must never block, and never reach another incarnation than the one they were made for.
+//! [`RemoteRef`], the remote counterpart of [`Ref`](phalanx_actors::Ref), and the code that
+//! [`RemoteNamed`](crate::RemoteNamed) shares with it.
+//!
+//! A reference holds no connection; each call uses the current one. It never blocks and never reaches a different
+//! incarnation than the one it was created for.
 
 use std::{
     cell::{Cell, RefCell},
@@ -32,29 +34,30 @@ use crate::{
     ties::{lost_pid, write_exit},
 };
 
-/// Where one incarnation of an actor is: plain data, for files and displays. [`Transport::resolve`](crate::Transport::resolve)
-/// makes a reference of it. In messages, [`RemoteRef`] itself travels.
+/// The address of one incarnation of an actor, as plain data for storage and display.
+/// [`Transport::resolve`](crate::Transport::resolve) turns it into a reference. In messages, send the [`RemoteRef`]
+/// itself.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RemoteAddress {
-    /// Its node.
+    /// The actor's node.
     pub node: NodeName,
-    /// The boot of the node.
+    /// The node's boot number.
     pub incarnation: u64,
-    /// Its path there.
+    /// The actor's path on that node.
     pub path: Arc<str>,
-    /// Its number there ([`Pid::id`]).
+    /// The actor's id on that node ([`Pid::id`]).
     pub id: u64,
 }
 
-/// A reference to one incarnation of an actor on any node, this one too. It serves as long as that incarnation lives; a restarted
-/// actor, or one on a restarted node, is another.
+/// A reference to one incarnation of an actor on any node, including this one. It stops working when the actor or its
+/// node restarts.
 ///
-/// In a message it travels: whoever gets the message can use it, also on a third node. It can only be read where a transport
-/// reads a message.
+/// It can be sent in a message and used by the receiver, even on a third node. It can be deserialized only as part of a
+/// message that a transport receives.
 pub struct RemoteRef<A: Actor>(Place<A>);
 
 enum Place<A: Actor> {
-    /// An actor of this node: messages are not even encoded.
+    /// A local actor. Messages to it are not serialized.
     Here {
         actor: Ref<A>,
         node: Arc<Node>,
@@ -62,11 +65,11 @@ enum Place<A: Actor> {
     There(Arc<There>),
 }
 
-/// An actor of another node; or one of this node that has ended.
+/// An actor on another node, or a local actor that has exited.
 struct There {
     node: Arc<Node>,
     address: RemoteAddress,
-    /// The pid once it was asked for. Kept, for the actor's end is then known.
+    /// The pid, once it has been requested. Keeping it lets this reference learn of the actor's exit.
     pid: Mutex<Option<Pid>>,
 }
 
@@ -85,7 +88,7 @@ impl<A: Actor> RemoteRef<A> {
         RemoteRef(Place::There(Arc::new(There { node: node.clone(), address, pid: Mutex::default() })))
     }
 
-    /// Its node.
+    /// Returns the actor's node.
     pub fn node(&self) -> &NodeName {
         match &self.0 {
             Place::Here { node, .. } => &node.me.node,
@@ -93,7 +96,7 @@ impl<A: Actor> RemoteRef<A> {
         }
     }
 
-    /// Where it is.
+    /// Returns the actor's address.
     pub fn address(&self) -> RemoteAddress {
         match &self.0 {
             Place::Here { actor, node } => {
@@ -110,7 +113,7 @@ impl<A: Actor> RemoteRef<A> {
         }
     }
 
-    /// The local reference, if it is an actor of this node.
+    /// Returns the local reference if the actor is on this node.
     pub fn local(&self) -> Option<&Ref<A>> {
         match &self.0 {
             Place::Here { actor, .. } => Some(actor),
@@ -118,10 +121,12 @@ impl<A: Actor> RemoteRef<A> {
         }
     }
 
-    /// Its pid here, to be [monitored](phalanx_actors::Ctx::monitor), [linked](phalanx_actors::Ctx::link) or waited for like
-    /// any other. For an actor elsewhere it is a stand-in, shown as `path@node`, whose exit is the actor's, or
-    /// [`Exit::NoConnection`] when the connection is lost, whatever comes first; at once when there is none. After a loss and a
-    /// new connection to the same boot of the node this gives another pid, for the same actor.
+    /// Returns a local pid that can be [monitored](phalanx_actors::Ctx::monitor), [linked](phalanx_actors::Ctx::link)
+    /// or awaited like any other.
+    ///
+    /// For a remote actor this is a remote pid, displayed as `path@node`. It exits with the actor's reason, or with
+    /// [`Exit::NoConnection`] if the connection is lost first or there is none. After a reconnect to the same
+    /// incarnation of the node, this method returns a new pid for the same actor.
     pub fn pid(&self) -> Pid {
         match &self.0 {
             Place::Here { actor, .. } => actor.pid(),
@@ -129,9 +134,11 @@ impl<A: Actor> RemoteRef<A> {
         }
     }
 
-    /// Sends a message, never waits. To another node: in order after what was told to this path before, at most once; `Ok` means
-    /// queued here. What has ended there is only known ([`SendError::NoProc`]) once its [`pid`](Self::pid) was asked for
-    /// here; else the message is dropped there and counted.
+    /// Sends a message without waiting. Remote delivery is at most once, and ordered after earlier tells to the same
+    /// path. `Ok` means only that the message was queued.
+    ///
+    /// This fails with [`SendError::NoProc`] for an exited remote actor only if [`pid`](Self::pid) was called.
+    /// Otherwise the remote node drops and counts the message.
     ///
     /// # Errors
     /// See [`SendError`].
@@ -143,10 +150,10 @@ impl<A: Actor> RemoteRef<A> {
         self.try_tell(message).map_err(|rejected| rejected.error)
     }
 
-    /// As [`tell`](Self::tell), and gives the message back when it is not taken.
+    /// Like [`tell`](Self::tell), but returns the message if it is rejected.
     ///
     /// # Errors
-    /// As `tell`.
+    /// The same as for `tell`.
     pub fn try_tell<M>(&self, message: M) -> Result<(), Rejected<M>>
     where
         A: Handler<M>,
@@ -165,11 +172,11 @@ impl<A: Actor> RemoteRef<A> {
         }
     }
 
-    /// As [`tell`](Self::tell), but waits while there is no room: in the mailbox of an actor of this node, in the outbox to
-    /// another node. A slow receiver slows its senders so, see [`Limits`](crate::Limits).
+    /// Like [`tell`](Self::tell), but waits for capacity in the local actor's mailbox or in the outbox to the remote
+    /// node. This provides backpressure; see [`Limits`](crate::Limits).
     ///
     /// # Errors
-    /// As `tell`, and never [`SendError::Full`].
+    /// The same as for `tell`, but never [`SendError::Full`].
     pub fn send<M>(&self, message: M) -> impl Future<Output = Result<(), SendError>> + Send + use<A, M>
     where
         A: Handler<M>,
@@ -191,11 +198,11 @@ impl<A: Actor> RemoteRef<A> {
         }
     }
 
-    /// Asks and waits for the answer, for as long as it takes (OTP `call` without a time limit).
+    /// Sends a request and waits for the reply (OTP `call` without a timeout).
     ///
     /// # Errors
-    /// See [`AskError`]; [`AskError::NoConnection`] at once without a connection. When it is lost meanwhile, the message may or may
-    /// not have been handled.
+    /// See [`AskError`]. Fails immediately with [`AskError::NoConnection`] if there is no connection. If the connection
+    /// is lost during the request, the message may or may not have been handled.
     pub fn ask<M>(&self, message: M) -> impl Future<Output = Result<<M as Remote>::Reply, AskError>> + Send + use<A, M>
     where
         A: Handler<M>,
@@ -204,10 +211,11 @@ impl<A: Actor> RemoteRef<A> {
         self.ask_until(message, None)
     }
 
-    /// As [`ask`](Self::ask), for at most `limit`. Dropping the future takes the question back if it is not being handled yet.
+    /// Like [`ask`](Self::ask), with a timeout of `limit`. Dropping the future cancels the request, unless its handler
+    /// has started.
     ///
     /// # Errors
-    /// As `ask`.
+    /// The same as for `ask`.
     pub fn ask_timeout<M>(
         &self,
         message: M,
@@ -220,11 +228,11 @@ impl<A: Actor> RemoteRef<A> {
         self.ask_until(message, deadline_in(limit))
     }
 
-    /// As [`ask`](Self::ask), until `deadline` at most; `None` is without limit. The actor knows what is left of it when the question
-    /// arrives, as [`Ctx::deadline`](phalanx_actors::Ctx::deadline).
+    /// Like [`ask`](Self::ask), with an optional deadline. The remaining time travels with the request, and the handler
+    /// sees it as [`Ctx::deadline`](phalanx_actors::Ctx::deadline).
     ///
     /// # Errors
-    /// As `ask`.
+    /// The same as for `ask`.
     pub fn ask_until<M, D>(
         &self,
         message: M,
@@ -252,10 +260,10 @@ impl<A: Actor> RemoteRef<A> {
         }
     }
 
-    /// Asks it to stop. See [`Pid::stop`].
+    /// Asks the actor to stop. See [`Pid::stop`].
     ///
     /// # Errors
-    /// No connection to its node now. `Ok` does not mean that it arrives.
+    /// If the node is not connected. `Ok` does not guarantee delivery.
     pub fn stop(&self, reason: Exit) -> Result<(), SendError> {
         match &self.0 {
             Place::Here { actor, .. } => actor.stop(reason),
@@ -264,10 +272,10 @@ impl<A: Actor> RemoteRef<A> {
         Ok(())
     }
 
-    /// Ends it. See [`Pid::kill`].
+    /// Kills the actor. See [`Pid::kill`].
     ///
     /// # Errors
-    /// As [`stop`](Self::stop).
+    /// The same as for [`stop`](Self::stop).
     pub fn kill(&self) -> Result<(), SendError> {
         match &self.0 {
             Place::Here { actor, .. } => actor.kill(),
@@ -286,7 +294,7 @@ impl There {
         SendError::NoProc { node: self.address.node.to_string(), path: self.address.path.to_string() }
     }
 
-    /// The connection to the boot of the node that the actor belongs to.
+    /// Returns the link to the node incarnation that the actor belongs to.
     fn link(&self) -> Result<Arc<Link>, SendError> {
         if self.is_own() {
             return Err(self.no_proc());
@@ -299,11 +307,11 @@ impl There {
         }
     }
 
-    /// Fails if the actor is known to have ended.
+    /// Fails if the actor is known to have exited.
     fn known_end(&self) -> Result<(), SendError> {
         let pid = self.pid.lock();
         match pid.as_ref().filter(|pid| !pid.is_alive()).and_then(Pid::exit) {
-            // Its node may be connected again.
+            // The node may have reconnected.
             None | Some(Exit::NoConnection) => Ok(()),
             Some(_) => Err(self.no_proc()),
         }
@@ -321,7 +329,7 @@ impl There {
             Err(_) => lost_pid(path, *id, node, &Exit::NoConnection),
         };
         let old = self.pid.lock().replace(pid.clone());
-        // Outside of the lock: it may be the last reference.
+        // Drop outside the lock, because this may be the last reference.
         drop(old);
         pid
     }
@@ -342,7 +350,7 @@ impl<A: Actor> Clone for RemoteRef<A> {
 }
 
 impl<A: Actor> PartialEq for RemoteRef<A> {
-    /// Whether both are the same incarnation of the same actor.
+    /// Returns whether both refer to the same incarnation of the same actor.
     fn eq(&self, other: &Self) -> bool {
         self.address() == other.address()
     }
@@ -377,11 +385,11 @@ impl<'de, A: Actor> Deserialize<'de> for RemoteRef<A> {
 }
 
 thread_local! {
-    /// The node that reads a message on this thread now: what references in it belong to.
+    /// The node that is decoding a message on this thread. References in the message are bound to it.
     static READING: RefCell<Option<Arc<Node>>> = const { RefCell::new(None) };
 }
 
-/// Reads messages, and the references in them.
+/// Decodes messages and binds the references in them to a node.
 pub(crate) struct Reader(Option<Arc<Node>>);
 
 impl Reader {
@@ -390,7 +398,7 @@ impl Reader {
     }
 
     pub(crate) fn read<T: DeserializeOwned>(&mut self, body: &[u8]) -> Result<T, Failure> {
-        /// Puts back who read before, and the node into its reader.
+        /// On drop, restores the thread's previous node and returns this one to its reader.
         struct Restore<'a>(&'a mut Option<Arc<Node>>);
         impl Drop for Restore<'_> {
             fn drop(&mut self) {
@@ -403,25 +411,25 @@ impl Reader {
     }
 }
 
-/// Reads a message, and the references in it.
+/// Decodes a message and binds the references in it to `node`.
 pub(crate) fn read<T: DeserializeOwned>(node: &Arc<Node>, body: &[u8]) -> Result<T, Failure> {
     Reader::new(node).read(body)
 }
 
 // ---- lookups ---------------------------------------------------------------------------------------------------------------
 
-/// Where every node answers lookups; no path of a tree reads so.
+/// The reserved path at which every node answers lookups. No path in a supervision tree looks like it.
 pub(crate) const LOOKUP_PATH: &str = "@lookup";
 
-/// Asks who runs at a path.
+/// A request for the actor at a path.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Lookup {
     path: String,
-    /// [`RemoteActor::NAME`] of whom the asker expects.
+    /// The expected [`RemoteActor::NAME`].
     actor: String,
 }
 
-/// Who runs there.
+/// The result of a lookup.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Found {
     Actor { incarnation: u64, id: u64 },
@@ -447,7 +455,7 @@ impl Lookup {
     }
 }
 
-/// A reference to whoever runs at a path of a node now.
+/// Returns a reference to the actor that currently runs at a path on a node.
 pub(crate) async fn lookup<A: RemoteActor>(own: &Arc<Node>, node: &str, path: &str) -> Result<RemoteRef<A>, AskError> {
     let no_proc = || AskError::NoProc { node: node.into(), path: path.into() };
     let lookup = Lookup { path: path.into(), actor: A::NAME.into() };
@@ -462,7 +470,7 @@ pub(crate) async fn lookup<A: RemoteActor>(own: &Arc<Node>, node: &str, path: &s
     }
     let within = Duration::from_millis(own.timings.lookup_ms);
     let request = Request::new(own, node, LOOKUP_PATH, Envelope::of::<Lookup>(), within);
-    // Only a node that does not know references has nothing there.
+    // Only a node without support for references does not serve the lookup path.
     let found = ask(own, request, LOOKUP_PATH, lookup).await.map_err(|error| match error {
         AskError::NoProc { .. } => AskError::Unsupported { node: node.into() },
         other => other,
@@ -477,7 +485,7 @@ pub(crate) async fn lookup<A: RemoteActor>(own: &Arc<Node>, node: &str, path: &s
     }
 }
 
-// ---- on the way ------------------------------------------------------------------------------------------------------------
+// ---- sending ---------------------------------------------------------------------------------------------------------------
 
 pub(crate) fn current_link(own: &Node, node: &str) -> Result<Arc<Link>, SendError> {
     if !own.is_running() {
@@ -496,7 +504,7 @@ pub(crate) fn tell<M: Remote>(link: &Link, path: &str, pid: Option<u64>, message
     Ok(())
 }
 
-/// A message for a link, if its peer can read what it needs.
+/// Prepares a message for a link. Fails if the peer does not support a field that it needs.
 fn letter<'a, M: Remote>(
     link: &Link,
     path: &'a str,
@@ -510,14 +518,14 @@ fn letter<'a, M: Remote>(
     Ok(Letter { path, message: Envelope::of::<M>(), pid, trace, body })
 }
 
-/// As `tell`, but waits for room in the outbox of this connection.
+/// Like `tell`, but waits for capacity in this connection's outbox.
 pub(crate) async fn send<M: Remote>(
     link: Arc<Link>,
     path: &str,
     pid: Option<u64>,
     message: M,
 ) -> Result<(), SendError> {
-    // As a local send does: one who sends without end leaves others their turns.
+    // Like a local send, yield periodically so that a send loop does not starve other tasks.
     tokio::task::coop::consume_budget().await;
     match tell(&link, path, pid, &message) {
         Err(SendError::Full { .. }) => {}
@@ -533,19 +541,19 @@ pub(crate) async fn send<M: Remote>(
 }
 
 thread_local! {
-    /// What the messages that this thread tells are encoded in.
+    /// This thread's reusable buffer for encoding tells.
     static SCRATCH: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// Memory that is kept for it, in bytes.
+/// The largest buffer capacity that is kept, in bytes.
 const SCRATCH_BYTES: usize = 64 << 10;
 
-/// Encodes a message, for as long as `f` looks at it.
+/// Encodes a message into a temporary buffer and calls `f` with it.
 pub(crate) fn encoded<M: Remote, R>(
     message: &M,
     f: impl FnOnce(&[u8]) -> Result<R, SendError>,
 ) -> Result<R, SendError> {
-    // Taken: a message whose encoding tells another finds an empty one.
+    // Take the buffer, so that a nested tell during encoding gets an empty one.
     let mut scratch = SCRATCH.take();
     scratch.clear();
     let written = rmp_serde::encode::write(&mut scratch, message);
@@ -583,7 +591,7 @@ pub(crate) async fn ask<M: Remote>(
     read_reply(own, path, &reply)
 }
 
-/// Reads an answer from a path.
+/// Decodes a reply from a path.
 pub(crate) fn read_reply<T: DeserializeOwned>(own: &Arc<Node>, path: &str, reply: &[u8]) -> Result<T, AskError> {
     read(own, reply).map_err(|failure| AskError::BadReply {
         path: path.into(),
@@ -604,7 +612,8 @@ pub(crate) fn signal_to(link: &Link, path: &str, pid: Option<u64>, what: u8, rea
 }
 
 impl Link {
-    /// What goes into an envelope beside version 1's fields; `None` if it must and the peer cannot read it.
+    /// Returns the envelope fields added after version 1, or `None` if they are required but the peer does not support
+    /// them.
     pub(crate) fn more<'a>(
         &self,
         message: &Envelope<'_>,
@@ -637,7 +646,7 @@ pub(crate) fn ask_error(error: phalanx_actors::AskError, node: &str, path: &str)
         Local::Exited(exit) => AskError::Exited { node, path, exit },
         Local::NoReply => AskError::NoReply { node, path },
         Local::Timeout => AskError::Timeout { node, path },
-        // As they arrive from another node.
+        // Report these in the same form as a remote node would.
         Local::Full | Local::Dropped => AskError::Remote(text),
     }
 }

@@ -1,8 +1,8 @@
-//! What this node serves: by path, the handlers of messages, streams and datagrams, and who watches the path. Runs
-//! nothing itself but the watch on an exposed actor's end.
+//! The paths that this node serves, with their message, stream and datagram handlers and their monitors. Its only tasks
+//! wait for the exits of exposed actors.
 //!
-//! Must never call out while it refers to a path, nor let go of a handler: what that owns is the embedder's, and may ask here again. So
-//! every function refers to one path at a time, gives copies, and drops what it took out of the map afterwards.
+//! Calling or dropping a handler runs user code, which may re-enter the registry. Each function therefore holds one
+//! entry at a time, returns copies, and drops removed values only after releasing the entry.
 
 use std::{
     collections::HashMap,
@@ -58,9 +58,9 @@ pub(crate) fn encode_reply(reply: &impl Serialize) -> Outcome {
 
 /// Handles one type of message at one path.
 pub(crate) trait Serve: Send + Sync {
-    /// Whoever waits drops it at `deadline`: so it needs no clock of its own.
+    /// Handles an ask. The caller drops the future at `deadline`, so it needs no timer of its own.
     fn ask(&self, peer: Peer, body: Bytes, deadline: Instant) -> BoxFuture<'static, Outcome>;
-    /// Takes tells.
+    /// Returns the handler for tells.
     fn teller(self: Arc<Self>) -> Result<Box<dyn Teller>, Failure>;
 }
 
@@ -68,19 +68,19 @@ pub(crate) type MessageHandler = Arc<dyn Serve>;
 pub(crate) type StreamHandler =
     Arc<dyn Fn(Peer, Bytes, SendStream, RecvStream) -> BoxFuture<'static, ()> + Send + Sync>;
 pub(crate) type DatagramHandler = Arc<dyn Fn(Peer, Bytes) + Send + Sync>;
-/// The end of the incarnation that lives at an exposed path now; `None` when there is none.
+/// Returns a future for the exit of the current incarnation at an exposed path, or `None` if there is none.
 pub(crate) type Life = Arc<dyn Fn() -> Option<BoxFuture<'static, Exit>> + Send + Sync>;
 
 #[derive(Default)]
 pub(crate) struct Registry {
-    /// Who sends and who receives look a path up on many threads, for each message or batch.
+    /// Sharded, because many threads look up a path for each message or batch.
     paths: DashMap<Arc<str>, Served>,
     next_watch: AtomicU64,
 }
 
 #[derive(Default)]
 struct Served {
-    /// Few for each path, so a list.
+    /// There are few per path, so this is a list.
     messages: Vec<(Envelope<'static>, MessageHandler)>,
     stream: Option<StreamHandler>,
     datagram: Option<DatagramHandler>,
@@ -90,7 +90,7 @@ struct Served {
 
 struct Watch {
     watcher: Arc<Watcher>,
-    /// The task that waits for an exposed actor's end.
+    /// The task that waits for an exposed actor's exit.
     task: Option<AbortHandle>,
 }
 
@@ -118,12 +118,12 @@ impl Registry {
         drop(self.set(path, |served| served.life.replace(life)));
     }
 
-    /// Ends everything served at the path; its watchers are told.
+    /// Removes all handlers at the path and fires its monitors.
     pub(crate) fn unserve(&self, path: &str) {
         let Some((_, served)) = self.paths.remove(path) else {
             return;
         };
-        // In the order in which they were set.
+        // Fire in creation order.
         let mut watches: Vec<_> = served.watches.into_iter().collect();
         watches.sort_unstable_by_key(|(id, _)| *id);
         for (_, watch) in watches {
@@ -134,7 +134,7 @@ impl Registry {
         }
     }
 
-    /// Forgets everything: handlers may hold the transport that holds them.
+    /// Removes everything. Handlers may hold the transport, which forms a reference cycle.
     pub(crate) fn clear(&self) {
         let paths: Vec<Arc<str>> = self.paths.iter().map(|served| served.key().clone()).collect();
         for path in paths {
@@ -147,13 +147,13 @@ impl Registry {
         }
     }
 
-    /// Who handles a message; `None` when nothing is served there.
+    /// Returns the handler for a message, or `None` if the path is not served.
     pub(crate) fn message(&self, path: &str, message: &Envelope<'_>) -> Option<Result<MessageHandler, Failure>> {
         let handler = reader(&self.paths.get(path)?.messages, message).cloned();
         Some(handler.ok_or(Failure::UnknownMessage))
     }
 
-    /// Whether anything is served there.
+    /// Returns whether the path is served.
     pub(crate) fn serves(&self, path: &str) -> bool {
         self.paths.contains_key(path)
     }
@@ -166,7 +166,7 @@ impl Registry {
         self.paths.get(path)?.datagram.clone()
     }
 
-    /// Watches the path until it ends; `None` when it has ended already and the watcher has been told.
+    /// Monitors the path. Returns `None` if it is already down, in which case the watcher has fired.
     pub(crate) fn watch(&self, path: &str, watcher: Arc<Watcher>, runtime: &Handle) -> Option<u64> {
         let id = self.next_watch.fetch_add(1, Ordering::Relaxed);
         let life = self.change(path, |served| {
@@ -192,7 +192,7 @@ impl Registry {
             Some(())
         });
         if kept.flatten().is_none() {
-            // Unserved meanwhile, and told so.
+            // The path was unserved in the meantime, which fired the watcher.
             task.abort();
         }
         Some(id)
@@ -205,12 +205,12 @@ impl Registry {
         }
     }
 
-    /// Changes what is served at a path, if anything is.
+    /// Updates the entry of a path, if it is served.
     fn change<R>(&self, path: &str, change: impl FnOnce(&mut Served) -> R) -> Option<R> {
         self.paths.get_mut(path).map(|mut served| change(&mut served))
     }
 
-    /// Changes what is served at a path, from now on if nothing was. Gives what was there before.
+    /// Updates the entry of a path, creating it if necessary. `set` should return the value that it replaces.
     fn set<R>(&self, path: &str, set: impl FnOnce(&mut Served) -> R) -> R {
         set(&mut self.paths.entry(path.into()).or_default())
     }
@@ -222,7 +222,7 @@ mod tests {
 
     use super::*;
 
-    /// What a handler owns; asks for its path when it goes, as one may that owns a transport.
+    /// A handler's state that re-enters the registry on drop, as one that owns a transport can.
     struct Owned(Weak<Registry>, Arc<AtomicU64>);
 
     impl Owned {

@@ -1,34 +1,38 @@
-//! Messages that cross machines: their stable names, and which versions understand each other. Pure.
+//! Messages between machines: their stable names and version compatibility. Pure.
 
 use serde::{Serialize, de::DeserializeOwned};
 
-/// A message that crosses machines.
+/// A message that can be sent to another machine.
 ///
 /// # Versions
-/// Nodes of neighbouring builds talk to each other, so a message may be read by a build that is older or newer than the
-/// one that wrote it. It is read if the versions from `MIN_VERSION` to `VERSION` that both sides declare overlap as follows:
-/// the older `VERSION` of the two must not be below the `MIN_VERSION` of the newer. A change that keeps `MIN_VERSION` may
+/// During a rolling upgrade, a message may be read by an older or newer build than the one that wrote it. Two builds
+/// are compatible if the older one's `VERSION` is at least the newer one's `MIN_VERSION`.
 ///
-/// - append fields at the end of a struct with `#[serde(default)]`, at any depth and in the reply too. An older build skips
-///   them, a newer one fills in what is missing. A struct without fields may get its first ones so;
-/// - add variants to an enum that older builds are not sent.
+/// These changes are compatible, and can keep `MIN_VERSION`:
 ///
-/// Everything else (a field removed, moved or changed, a newtype `struct M(u64)` that gets a second field, for that is
-/// written as its content) makes another encoding: `MIN_VERSION` becomes `VERSION`, or the message gets another name. A path
-/// may serve several versions. What is not understood is [`AskError::UnknownMessage`](crate::AskError::UnknownMessage) to
-/// an asker and a tell dropped and counted; the connection does not suffer.
+/// - Appending struct fields with `#[serde(default)]`, at any depth and also in the reply. An older build skips them,
+///   and a newer one fills in the defaults. This also works for a unit struct.
+/// - Adding enum variants that are never sent to older builds.
+///
+/// Any other change alters the encoding, including removing, reordering or changing a field, and adding a second field
+/// to a newtype such as `struct M(u64)`. In that case, set `MIN_VERSION` to `VERSION` or rename the message. A path can
+/// serve several versions.
+///
+/// An incompatible ask fails with [`AskError::UnknownMessage`](crate::AskError::UnknownMessage), and an incompatible
+/// tell is dropped and counted. The connection stays up.
 pub trait Remote: Serialize + DeserializeOwned + Send + 'static {
-    /// Stable name, unique among the messages of a path; not a Rust path, which changes with refactoring.
+    /// A stable name that is unique among the messages of a path. Do not use a Rust path, which changes with
+    /// refactoring.
     const NAME: &'static str;
-    /// Version of the encoding; grows with each change of it.
+    /// The version of the encoding. Increase it with each change.
     const VERSION: u16 = 1;
-    /// Oldest version with which this one is interchangeable, in both directions.
+    /// The oldest version that is compatible with this one, in both directions.
     const MIN_VERSION: u16 = Self::VERSION;
-    /// What an ask is answered with.
+    /// The type of the reply to an ask.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
 }
 
-/// A message as it stands in an envelope: what its sender wrote, and what reads it.
+/// A message's name and version range, as sent in an envelope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Envelope<'a> {
     pub(crate) name: &'a str,
@@ -43,14 +47,14 @@ impl Envelope<'static> {
 }
 
 impl Envelope<'_> {
-    /// Whether one that declares this can read what the other has written.
+    /// Returns whether this version can read a message written in `other`.
     pub(crate) fn reads(&self, other: &Envelope<'_>) -> bool {
         let (older, newer) = if self.version <= other.version { (self, other) } else { (other, self) };
         self.name == other.name && older.version >= newer.version_min
     }
 }
 
-/// Of those that are served, the one that reads what has come: the same version, else the newest that can.
+/// Selects the served version for an incoming message: the same version, or else the newest compatible one.
 pub(crate) fn reader<'a, T>(served: &'a [(Envelope<'static>, T)], written: &Envelope<'_>) -> Option<&'a T> {
     let readers = served.iter().filter(|(message, _)| message.reads(written));
     readers.max_by_key(|(message, _)| (message.version == written.version, message.version)).map(|(_, found)| found)

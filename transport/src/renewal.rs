@@ -1,6 +1,8 @@
-//! When a certificate is renewed: after a part of its life, two thirds unless told otherwise, give or take, and again and
-//! again until it is. One that begins later than now is renewed at once: a clock that was ahead has signed it. Pure: the wall
-//! clock's seconds and the dice are given. Called by the credentials' loop.
+//! The schedule of certificate renewal. A certificate is renewed after a fraction of its lifetime (two thirds by
+//! default, with jitter), with retries until that succeeds. A certificate that is not valid yet was signed by a clock
+//! that was ahead, and is renewed immediately.
+//!
+//! Pure: the loop in `credentials` supplies the time and the random numbers.
 //!
 //! ```text
 //!  issued ─────────────── 60 % ──due── 73 % ── retries, 1 s doubling, at most 10 min ──► expires ── retries go on
@@ -10,35 +12,36 @@ use std::time::Duration;
 
 use phalanx_actors::Backoff;
 
-/// Part of its life after which a certificate is renewed, unless told otherwise. Kubelets renew at 70 to 90 %, SPIRE's
-/// agents at a half.
+/// The default fraction of its lifetime after which a certificate is renewed. Kubelets renew at 70 to 90%, and SPIRE
+/// agents at 50%.
 pub(crate) const RENEW_AFTER: f64 = 2.0 / 3.0;
 
-/// Nodes that were started together must not all ask at once: this part of a life earlier to as much later.
+/// The jitter in each direction, as a fraction of the lifetime, so that nodes started together do not renew together.
 const JITTER: f64 = 1.0 / 15.0;
 
-/// First pause after an attempt that failed; doubles with each.
+/// The delay after the first failed attempt. It doubles with each failure.
 pub(crate) const RETRY_INITIAL_SECS: u64 = 1;
 
-/// Longest pause between attempts.
+/// The maximum delay between attempts.
 pub(crate) const RETRY_MAX_SECS: u64 = 600;
 
-/// While there is time the pause is at most this part of it, so that the last attempts come close to the end.
+/// Before expiry, a delay is at most the remaining time divided by this, so that the last attempts come close to
+/// expiry.
 const RETRY_PART_OF_REST: u64 = 8;
 
-/// From when until when a certificate counts (both included), in seconds since 1970.
+/// A certificate's validity period, inclusive, in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Window {
     pub(crate) not_before_secs: u64,
     pub(crate) not_after_secs: u64,
 }
 
-/// What is to be done now.
+/// The action that is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Ask for a new identity. `first` says that it became due just now.
+    /// Request a new identity. `first` is set on the first attempt.
     Renew { first: bool },
-    /// The certificate has expired; said once.
+    /// The certificate has expired. Reported once.
     Expired,
 }
 
@@ -46,29 +49,29 @@ pub(crate) enum Step {
 #[derive(Clone, Debug)]
 pub(crate) struct Renewal {
     window: Window,
-    /// Part of the life after which it is due.
+    /// The fraction of the lifetime after which renewal is due.
     after: f64,
     due_secs: u64,
-    /// No attempt begins before.
+    /// The earliest time for the next attempt.
     rests_until_secs: u64,
     failures: u32,
-    /// An attempt is under way.
+    /// Whether an attempt is in progress.
     asking: bool,
     expired: bool,
 }
 
 impl Renewal {
-    /// `after` and `dice` are from 0 to 1.
-    pub(crate) fn new(window: Window, after: f64, now_secs: u64, dice: f64) -> Self {
+    /// `after` and `chance` are from 0 to 1.
+    pub(crate) fn new(window: Window, after: f64, now_secs: u64, chance: f64) -> Self {
         let life = window.not_after_secs.saturating_sub(window.not_before_secs);
-        let part = after + JITTER * (2.0 * dice - 1.0);
-        // Whole seconds: the loss of precision is below one for every certificate.
+        let part = after + JITTER * (2.0 * chance - 1.0);
+        // The rounding error is below one second for any certificate.
         let due_secs = window.not_before_secs.saturating_add((life as f64 * part) as u64);
         Self {
             window,
             after,
             due_secs,
-            // One that is due when it is issued must not be asked for without pause.
+            // Avoid a busy loop if a certificate is already due when it is issued.
             rests_until_secs: now_secs.saturating_add(RETRY_INITIAL_SECS),
             failures: 0,
             asking: false,
@@ -80,19 +83,19 @@ impl Renewal {
         self.window
     }
 
-    /// The same for another certificate.
-    pub(crate) fn of(&self, window: Window, now_secs: u64, dice: f64) -> Self {
-        Self::new(window, self.after, now_secs, dice)
+    /// Returns the schedule for a new certificate, with the same settings.
+    pub(crate) fn of(&self, window: Window, now_secs: u64, chance: f64) -> Self {
+        Self::new(window, self.after, now_secs, chance)
     }
 
-    /// What is to be done now; an attempt that it asks for ends with [`failed`](Self::failed) or with another `Renewal`.
+    /// Returns the action that is due. End an attempt with [`failed`](Self::failed) or by replacing this `Renewal`.
     pub(crate) fn poll(&mut self, now_secs: u64) -> Option<Step> {
         if now_secs > self.window.not_after_secs && !self.expired {
             self.expired = true;
             return Some(Step::Expired);
         }
         let is_due = now_secs >= self.due_secs || now_secs < self.window.not_before_secs;
-        // A longer pause than there is was begun by a clock that was ahead.
+        // A delay above the maximum means that the clock was set back, so ignore it.
         let rests = (1..=RETRY_MAX_SECS).contains(&self.rests_until_secs.saturating_sub(now_secs));
         if self.asking || rests || !is_due {
             return None;
@@ -101,12 +104,12 @@ impl Renewal {
         Some(Step::Renew { first: self.failures == 0 })
     }
 
-    /// The attempt has failed; gives the pause until the next one, in seconds.
-    pub(crate) fn failed(&mut self, now_secs: u64, dice: f64) -> u64 {
+    /// Records a failed attempt and returns the delay until the next one, in seconds.
+    pub(crate) fn failed(&mut self, now_secs: u64, chance: f64) -> u64 {
         let rest = self.window.not_after_secs.saturating_sub(now_secs) / RETRY_PART_OF_REST;
         let most = if rest == 0 { RETRY_MAX_SECS } else { RETRY_MAX_SECS.min(rest) };
         let pauses = Backoff::doubling(Duration::from_secs(RETRY_INITIAL_SECS), Duration::from_secs(most));
-        let pause = Backoff { jitter: 0.5, ..pauses }.delay(self.failures, dice);
+        let pause = Backoff { jitter: 0.5, ..pauses }.delay(self.failures, chance);
         let pause = pause.as_secs_f64().ceil() as u64;
         self.failures = self.failures.saturating_add(1);
         self.asking = false;
@@ -127,9 +130,9 @@ mod tests {
         Window { not_before_secs: 1_000, not_after_secs: 1_000 + life_secs }
     }
 
-    /// Runs until `end_secs`, the issuer answering from `issuer_from_secs` on; gives the times of all attempts.
-    fn run(life_secs: u64, issuer_from_secs: u64, end_secs: u64, dice: f64) -> (Vec<u64>, bool, Option<u64>) {
-        let mut renewal = Renewal::new(window(life_secs), RENEW_AFTER, 1_000, dice);
+    /// Runs until `end_secs`, with an issuer that works from `issuer_from_secs` on. Returns the times of all attempts.
+    fn run(life_secs: u64, issuer_from_secs: u64, end_secs: u64, chance: f64) -> (Vec<u64>, bool, Option<u64>) {
+        let mut renewal = Renewal::new(window(life_secs), RENEW_AFTER, 1_000, chance);
         let (mut attempts, mut expired) = (vec![], None);
         let mut now = 1_000;
         while now < end_secs {
@@ -139,7 +142,7 @@ mod tests {
                     if now >= issuer_from_secs {
                         return (attempts, true, expired);
                     }
-                    renewal.failed(now, dice);
+                    renewal.failed(now, chance);
                 }
                 Some(Step::Expired) => {
                     assert_eq!(expired.replace(now), None, "said twice");
@@ -154,8 +157,8 @@ mod tests {
 
     #[test]
     fn it_is_due_at_two_thirds_of_its_life_give_or_take() {
-        for (dice, part) in [(0.0, 0.6), (0.5, 2.0 / 3.0), (1.0, 11.0 / 15.0)] {
-            let (attempts, renewed, expired) = run(DAY, 0, 2 * DAY, dice);
+        for (chance, part) in [(0.0, 0.6), (0.5, 2.0 / 3.0), (1.0, 11.0 / 15.0)] {
+            let (attempts, renewed, expired) = run(DAY, 0, 2 * DAY, chance);
             let wanted = 1_000 + (DAY as f64 * part) as u64;
             assert_eq!((renewed, expired), (true, None));
             assert!(attempts.len() == 1 && attempts[0].abs_diff(wanted) <= 1, "{attempts:?}, not {wanted}");
@@ -170,7 +173,7 @@ mod tests {
         let pauses: Vec<u64> = attempts.windows(2).map(|two| two[1] - two[0]).collect();
         assert_eq!(pauses[..4], [1, 2, 3, 6]);
         assert!(pauses.iter().all(|pause| *pause <= RETRY_MAX_SECS));
-        // Some 65 in the last third: an issuer is not overrun.
+        // About 65 attempts in the last third, which does not overload an issuer.
         let before = attempts.iter().filter(|at| **at <= end).count();
         assert!((40..150).contains(&before), "{before}");
         assert!(attempts.iter().any(|at| (end - 10..=end).contains(at)), "no attempt just before the end");
@@ -206,20 +209,20 @@ mod tests {
     proptest! {
         #[test]
         fn whenever_the_issuer_returns_before_the_end_it_is_renewed_in_time(
-            life in 60u64..100_000, back in 0.0f64..0.85, dice in 0.0f64..1.0,
+            life in 60u64..100_000, back in 0.0f64..0.85, chance in 0.0f64..1.0,
         ) {
             let back_at = 1_000 + (life as f64 * back) as u64;
-            let (_, renewed, expired) = run(life, back_at, 1_000 + 2 * life, dice);
+            let (_, renewed, expired) = run(life, back_at, 1_000 + 2 * life, chance);
             prop_assert!(renewed && expired.is_none());
         }
 
         #[test]
-        fn no_window_or_clock_breaks_it(from in any::<u64>(), to in any::<u64>(), now in any::<u64>(), dice in 0.0f64..1.0) {
+        fn no_window_or_clock_breaks_it(from in any::<u64>(), to in any::<u64>(), now in any::<u64>(), chance in 0.0f64..1.0) {
             let window = Window { not_before_secs: from, not_after_secs: to };
-            let mut renewal = Renewal::new(window, RENEW_AFTER, now, dice);
+            let mut renewal = Renewal::new(window, RENEW_AFTER, now, chance);
             for _ in 0..70 {
                 let _ = renewal.poll(now);
-                prop_assert!(renewal.failed(now, dice) >= RETRY_INITIAL_SECS);
+                prop_assert!(renewal.failed(now, chance) >= RETRY_INITIAL_SECS);
             }
         }
     }

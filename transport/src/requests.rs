@@ -1,8 +1,9 @@
-//! A peer's asks and opens: accepted and read on the transport's thread, handled on the handlers' runtime, answered on the stream
-//! that they came on. Asks that came together go to a handlers' thread together, and their replies come back together: each by itself
-//! would wake the other thread, and fight with it for the connection.
+//! Serves a peer's asks and stream opens. They are read on the transport thread, handled on the handlers' runtime, and
+//! answered on their own stream.
 //!
-//! Must never run a handler on the transport's thread, nor handle for an asker who is gone or whose deadline has passed. Run by `link`.
+//! Asks that arrive together are handed over as a batch, and so are their replies. This avoids a thread wakeup and
+//! contention on the connection for each one. Handlers never run on the transport thread, and are canceled when the
+//! caller is gone or its deadline has passed.
 
 use std::{
     future::Future,
@@ -34,10 +35,10 @@ use crate::{
     stream::{self, Resetting},
 };
 
-/// Asks that are handed over together at most, and replies that are written together; what comes beyond goes with the next.
+/// The maximum size of a batch of asks or replies.
 const TOGETHER_MAX: usize = 64;
 
-/// Takes what the peer opens, until the connection is lost.
+/// Accepts the peer's streams until the connection is lost.
 pub(crate) async fn accept_streams(c: Context) {
     while let Ok(first) = c.link.conn.accept_bi().await {
         let mut asks = vec![];
@@ -51,13 +52,13 @@ pub(crate) async fn accept_streams(c: Context) {
     }
 }
 
-/// Until when an ask is handled. The asker's own clock is to ring first, so that it knows what has happened; clocks differ by less than a
-/// thousandth.
+/// Returns the handler's deadline. It is 0.1% later than the caller's, more than clocks drift, so that the caller times
+/// out first and reports the right error.
 fn end_of(within: Duration) -> Instant {
     deadline_in(within.saturating_add(within / 1_000))
 }
 
-/// An ask that was read; ends when the asker is gone.
+/// An ask that has been read. It is canceled when the caller is gone.
 struct Arrived {
     send: Resetting,
     frame: Frame,
@@ -65,15 +66,15 @@ struct Arrived {
     wanted: AbortRegistration,
 }
 
-/// Reads a request; gives an ask that has arrived as a whole.
+/// Starts reading a request. Returns it if it is an ask that has already arrived completely.
 fn accept(c: &Context, send: quinn::SendStream, recv: quinn::RecvStream) -> Option<Arrived> {
-    // What is done with the stream here, its handler's thread need not wait for the transport's to do.
+    // Do this here, so that the handler's thread need not contend with the transport thread for it.
     let _ = send.set_priority(MESSAGE_PRIORITY);
     let given_up = send.stopped();
     let send = Resetting::new(send);
-    // Bounded by the stream limit that QUIC keeps for us.
+    // QUIC's stream limit bounds the number of these.
     let mut request = Box::pin(read_request(c.clone(), recv));
-    // Mostly it came with the packet that opened the stream, and need not be read by another thread.
+    // The request usually arrived in the packet that opened the stream, so no other thread needs to read it.
     match (&mut request).now_or_never() {
         None => {
             c.node.handlers.spawn(read_and_serve(c.clone(), send, request, given_up));
@@ -82,13 +83,13 @@ fn accept(c: &Context, send: quinn::SendStream, recv: quinn::RecvStream) -> Opti
         Some(Ok(Request::Ask(frame, budget, within))) => {
             let (abort, wanted) = AbortHandle::new_pair();
             c.node.driver.spawn(async move {
-                // Ready at the latest when the reply was acknowledged.
+                // This completes at the latest when the reply is acknowledged.
                 let _ = timeout_at(end_of(within), given_up).await;
                 abort.abort();
             });
             Some(Arrived { send, frame, budget, wanted })
         }
-        // Of a body the two halves end each by itself.
+        // The two halves of a body stream end independently.
         Some(Ok(Request::Open(frame, budget, recv))) => {
             c.node.handlers.spawn(serve_open(c.clone(), frame, budget, send, recv));
             None
@@ -100,7 +101,7 @@ fn accept(c: &Context, send: quinn::SendStream, recv: quinn::RecvStream) -> Opti
     }
 }
 
-/// Has asks handled: together where there is one thread for all, each by itself where there are several.
+/// Passes asks to the handlers' runtime: as a batch if it has one thread, and separately if it has several.
 fn hand_over(c: &Context, asks: Vec<Arrived>) {
     let handlers = &c.node.handlers;
     if asks.len() > 1 && handlers.runtime_flavor() == RuntimeFlavor::CurrentThread {
@@ -116,11 +117,11 @@ fn hand_over(c: &Context, asks: Vec<Arrived>) {
     }
 }
 
-/// A reply on its way to its stream.
+/// A reply that is waiting to be written.
 struct Answer {
     send: Resetting,
     reply: Bytes,
-    /// Held until QUIC has taken the reply, for which the asker has to read.
+    /// Held until QUIC has accepted the reply, which requires the caller to read.
     budget: Option<OwnedSemaphorePermit>,
 }
 
@@ -134,7 +135,7 @@ impl Answer {
     }
 }
 
-/// Handles an ask. Gives nothing when the peer is not to hear any more.
+/// Handles an ask. Returns `None` if no reply should be sent.
 async fn answer(c: Context, frame: Frame, budget: Option<OwnedSemaphorePermit>, send: Resetting) -> Option<Answer> {
     if c.link.is_cast_out() {
         return None;
@@ -173,7 +174,7 @@ async fn serve_ask(c: Context, frame: Frame, budget: Option<OwnedSemaphorePermit
     let Some(answer) = answer(c.clone(), frame, budget, send).await else {
         return;
     };
-    // One of many goes with the next packets of the transport's thread.
+    // If other asks are being handled, let the transport thread batch this reply with theirs.
     if handling.is_alone() {
         sending_at_once(answer.write(&c)).await;
     } else {
@@ -181,7 +182,7 @@ async fn serve_ask(c: Context, frame: Frame, budget: Option<OwnedSemaphorePermit
     }
 }
 
-/// Handles asks that came together; whatever replies are there at the same time are written by one task of the transport's thread.
+/// Handles a batch of asks. Replies that are ready at the same time are written by one task on the transport thread.
 async fn answer_together<F>(c: Context, answering: FuturesUnordered<Abortable<F>>)
 where
     F: Future<Output = Option<Answer>> + Send,
@@ -189,7 +190,7 @@ where
     let _handling = Handling::new(&c.link.handling, answering.len());
     let mut answers = answering.ready_chunks(TOGETHER_MAX);
     loop {
-        // What an ask holds may panic when it is dropped with it, which is not the others' fault.
+        // A panic while dropping one ask must not affect the others.
         let Ok(next) = AssertUnwindSafe(answers.next()).catch_unwind().await else {
             continue;
         };
@@ -205,7 +206,7 @@ where
     }
 }
 
-/// Asks of the peer that are being handled.
+/// A guard that counts an ask as being handled.
 struct Handling<'a> {
     all: &'a AtomicUsize,
     these: usize,
@@ -228,7 +229,7 @@ impl Drop for Handling<'_> {
     }
 }
 
-/// A request that did not come with its first packet.
+/// Reads and serves a request that did not fit in its first packet.
 async fn read_and_serve(
     c: Context,
     send: Resetting,
@@ -236,7 +237,7 @@ async fn read_and_serve(
     given_up: impl Future<Output = Result<Option<VarInt>, quinn::StoppedError>>,
 ) {
     let within = Duration::from_millis(c.node.timings.request_read_ms);
-    // Too slow is as good as gone.
+    // A caller that is too slow is treated as gone.
     match timeout(within, request).await.unwrap_or(Err(ReadFrameError::Gone)) {
         Ok(Request::Ask(frame, budget, within)) => {
             tokio::select! {
@@ -250,20 +251,20 @@ async fn read_and_serve(
     }
 }
 
-/// A request that is none, or that nobody waits for: its stream is dropped.
+/// Drops the stream of an invalid or abandoned request.
 fn refuse(c: &Context, error: ReadFrameError) {
     match error {
         ReadFrameError::Frame(error) => c.link.violation(&error),
-        // The asker gave up, was too slow, or the connection is lost.
+        // The caller gave up or was too slow, or the connection is lost.
         ReadFrameError::Gone => {}
     }
 }
 
-/// A request and its place in the budget.
+/// A request and its share of the byte budget.
 enum Request {
-    /// And how long the asker waits.
+    /// An ask, with the caller's timeout.
     Ask(Frame, Option<OwnedSemaphorePermit>, Duration),
-    /// And what is left to read of its stream.
+    /// A stream open, with the rest of its stream.
     Open(Frame, Option<OwnedSemaphorePermit>, quinn::RecvStream),
 }
 

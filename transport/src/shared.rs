@@ -1,5 +1,5 @@
-//! Actors that other nodes may refer to: the attached system, and for each shared type of actor what it may be sent. Finds
-//! and hands over; decides nothing about peers.
+//! The actors that other nodes may refer to: the attached system, the shared actor types, and the messages that each
+//! type accepts.
 
 use std::{collections::HashMap, marker::PhantomData, sync::Arc};
 
@@ -21,21 +21,21 @@ use crate::{
 
 /// An actor that other nodes may refer to, once its type is [shared](crate::Transport::share).
 pub trait RemoteActor: Actor {
-    /// Stable name of the type, the same in all builds.
+    /// A name for the type that is stable across builds.
     const NAME: &'static str;
 
-    /// Names the messages that may come from other nodes. An actor may handle more than these.
+    /// Declares the messages that other nodes may send. The actor may handle further messages locally.
     fn protocol(protocol: &mut Protocol<Self>);
 }
 
-/// The messages that an actor takes from other nodes.
+/// The messages that an actor accepts from other nodes.
 pub struct Protocol<A: Actor> {
     messages: Vec<(Envelope<'static>, HandOver)>,
     actor: PhantomData<fn(A)>,
 }
 
 impl<A: Actor> Protocol<A> {
-    /// Takes `M`. Several versions of one name are several types.
+    /// Accepts messages of type `M`. To accept several versions of a message, add one type for each.
     pub fn message<M>(&mut self) -> &mut Self
     where
         A: Handler<M>,
@@ -48,7 +48,7 @@ impl<A: Actor> Protocol<A> {
     }
 }
 
-/// How a message is decoded and given to an actor.
+/// The functions that decode a message and deliver it to an actor.
 #[derive(Clone, Copy)]
 pub(crate) struct HandOver {
     pub(crate) ask: fn(Arc<Node>, AnyRef, Bytes, Instant) -> BoxFuture<'static, Outcome>,
@@ -72,7 +72,7 @@ where
 {
     Box::pin(async move {
         let message: M = refs::read(&node, &body)?;
-        // A node that waits for its own actor would keep itself from closing.
+        // Do not hold the node while awaiting the actor, or a slow actor would keep the node from closing.
         drop(node);
         let actor = target.downcast::<A>().ok_or(Failure::NoProc)?;
         answered(actor.ask_due(message, deadline).await)
@@ -88,7 +88,7 @@ where
     Ok(Box::new(ActorTeller::<A, M>::new(actor)))
 }
 
-/// What the asker on another node gets of an actor's answer, or of its end.
+/// Encodes an actor's reply or failure for a remote caller.
 pub(crate) fn answered<R: Serialize>(answer: Result<R, phalanx_actors::AskError>) -> Outcome {
     match answer {
         Ok(reply) => encode_reply(&reply),
@@ -98,13 +98,13 @@ pub(crate) fn answered<R: Serialize>(answer: Result<R, phalanx_actors::AskError>
     }
 }
 
-/// A type of actor.
+/// A shared actor type.
 struct Shared {
     name: &'static str,
     messages: Vec<(Envelope<'static>, HandOver)>,
 }
 
-/// What this node shares.
+/// The attached system and its shared actor types.
 #[derive(Default)]
 pub(crate) struct SharedActors {
     system: RwLock<Option<System>>,
@@ -135,32 +135,32 @@ impl SharedActors {
         self.types.write().insert(ActorType::of::<A>(), shared);
     }
 
-    /// Forgets everything: actors may hold references, which hold the node that holds this.
+    /// Removes everything. Actors may hold remote references, which hold the node and so form a cycle.
     pub(crate) fn clear(&self) {
         let system = self.system.write().take();
-        // Dropped outside of the lock.
+        // Drop outside the lock.
         drop(system);
         self.types.write().clear();
     }
 
-    /// The actor at a path, of this incarnation or of any. Only shared types are seen from other nodes.
+    /// Finds the actor at a path if its type is shared. With a pid, finds only that incarnation.
     pub(crate) fn find(&self, path: &str, pid: Option<u64>) -> Option<AnyRef> {
         let found = self.any(path, pid)?;
         self.types.read().contains_key(&found.actor_type()).then_some(found)
     }
 
-    /// As `find`, of whatever type.
+    /// Like `find`, for any actor type.
     pub(crate) fn any(&self, path: &str, pid: Option<u64>) -> Option<AnyRef> {
         let found = self.system.read().as_ref()?.find(path)?;
         (pid.is_none_or(|pid| pid == found.pid().id())).then_some(found)
     }
 
-    /// The name of an actor's type, if it is shared.
+    /// Returns the name of an actor's type, if it is shared.
     pub(crate) fn type_name(&self, actor: &AnyRef) -> Option<&'static str> {
         Some(self.types.read().get(&actor.actor_type())?.name)
     }
 
-    /// Who takes a message, and how.
+    /// Returns the actor that receives a message and the functions that deliver it.
     pub(crate) fn taker(
         &self,
         path: &str,

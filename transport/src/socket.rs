@@ -1,7 +1,7 @@
-//! The UDP socket that packets are sent and received on. Readiness to send is asked for only while the kernel takes nothing: registered all the
-//! time, as tokio does it, each packet that has left wakes the transport's thread, and on loopback that is each packet.
+//! The non-blocking UDP socket that [`UdpNetwork`](crate::UdpNetwork) creates for QUIC.
 //!
-//! Must never wait. Made by [`UdpNetwork`](crate::UdpNetwork); used by QUIC alone.
+//! It registers for write readiness only while the kernel's send buffer is full. tokio's socket stays registered, so
+//! each packet that leaves the buffer wakes the transport thread, which on loopback means every packet.
 
 use std::{
     io::{self, IoSliceMut},
@@ -25,26 +25,27 @@ use tokio::{
     runtime::Handle,
 };
 
-/// Wanted of the kernel for packets that were not read yet, which counts about twice as much and gives no more than `net.core.rmem_max`. The
-/// usual 208 KiB hold a hundred packets, and the end of a burst is lost whenever the transport's thread waits for a processor: QUIC
-/// misses it only 25 ms later. A megabyte lets bulk pile up before whatever is urgent.
+/// The requested receive buffer size. The kernel roughly doubles it and caps it at `net.core.rmem_max`.
+///
+/// The usual 208 KiB holds a hundred packets, so the tail of a burst is lost whenever the transport thread waits for a
+/// CPU, and QUIC takes 25 ms to notice. With a megabyte, bulk data queues ahead of urgent messages.
 const RECEIVE_BUFFER_BYTES: usize = 1 << 18;
 
 #[derive(Debug)]
 pub(crate) struct UdpSocket {
-    /// Registered for what arrives.
+    /// Registered for read readiness.
     io: AsyncFd<std::net::UdpSocket>,
     state: UdpSocketState,
-    /// The kernel took nothing more, and has not said since that it would.
+    /// Whether the last send would have blocked, with no write readiness since.
     full: AtomicBool,
     runtime: Handle,
 }
 
 impl UdpSocket {
-    /// Binds `addr`; called inside the runtime that reads.
+    /// Binds `addr`. Must be called inside the runtime that reads the socket.
     pub(crate) fn bind(addr: SocketAddr) -> io::Result<Self> {
         let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
-        // A smaller one is slower, nothing worse.
+        // A smaller buffer only costs speed.
         let _ = socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES);
         socket.bind(&addr.into())?;
         socket.set_nonblocking(true)?;
@@ -55,10 +56,10 @@ impl UdpSocket {
     }
 }
 
-/// Has the runtime that this is called in report on a descriptor.
+/// Registers a descriptor with the current runtime.
 #[expect(
     deprecated,
-    reason = "what follows it is unsafe, for types that may close their descriptor while it is registered; the two here cannot"
+    reason = "its replacement is unsafe because a type may close its descriptor while registered; these two cannot"
 )]
 fn registered<T: Into<OwnedFd> + AsRawFd>(of: T, interest: Interest) -> io::Result<AsyncFd<T>> {
     AsyncFd::with_interest(of, interest)
@@ -108,11 +109,11 @@ impl AsyncUdpSocket for UdpSocket {
     }
 }
 
-/// Tells one sender when the kernel takes packets again.
+/// Notifies one sender when the socket is writable again.
 #[derive(Debug)]
 struct Writable {
     socket: Arc<UdpSocket>,
-    /// A copy of the socket, which the kernel reports of while it takes nothing.
+    /// A duplicate of the socket, registered for write readiness only while the buffer is full.
     registered: Option<AsyncFd<OwnedFd>>,
 }
 
@@ -128,7 +129,7 @@ impl UdpPoller for Writable {
                     none.insert(registered(copy, Interest::WRITABLE)?)
                 }
             };
-            // Whether another sender fills it at once, the next packet shows.
+            // If another sender fills the buffer again, the next send will detect it.
             drop(ready!(registered.poll_write_ready(cx))?);
             this.socket.full.store(false, Ordering::Release);
         }
@@ -149,14 +150,14 @@ mod tests {
         let mut pollers = [socket.clone().create_io_poller(), socket.clone().create_io_poller()];
         socket.full.store(true, Ordering::Release);
         for poller in &mut pollers {
-            // The kernel would take a packet: it says so as soon as it is asked.
+            // The socket is writable, which the first poll reports.
             let writable = poll_fn(|cx| poller.as_mut().poll_writable(cx));
             tokio::time::timeout(Duration::from_secs(60), writable).await.expect("told").expect("no error");
             assert!(!socket.full.load(Ordering::Acquire));
         }
     }
 
-    /// Measured on a thread that does nothing else: how often it wakes up while packets leave.
+    /// Counts how often an otherwise idle thread wakes up while packets are sent.
     #[test]
     fn a_packet_that_leaves_wakes_nobody() {
         const PACKETS: u64 = 100;
@@ -187,12 +188,12 @@ mod tests {
         let before = metrics.worker_park_count(0);
         for _ in 0..PACKETS {
             socket.try_send(&transmit(b"out")).expect("room");
-            // It has left the sender when it is read here.
+            // Once it is received here, the packet has left the sender.
             other.recv(&mut [0; 16]).expect("arrives");
         }
         let woken = metrics.worker_park_count(0) - before;
         assert!(woken < PACKETS / 2, "woken {woken} times for {PACKETS} packets");
-        // And it is awake for what comes.
+        // The thread still wakes up for incoming packets.
         other.send_to(b"in", socket.local_addr().expect("bound")).expect("room");
         assert_eq!(reading.join().expect("no panic").expect("no error"), 2);
     }

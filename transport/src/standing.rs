@@ -1,6 +1,6 @@
-//! What the peer of a link has proven to be, for as long as the link is up: the certificate of the handshake, the one that
-//! it has shown since, and whether they still count. Our own new certificate goes out here too. Who is trusted is decided in
-//! `credentials`, what a proof is in `reauth`.
+//! The certificates that a link's peer has proven, in the handshake or since, and whether they are still valid. This
+//! module also sends this node's new certificate. `credentials` decides what is trusted, and `reauth` defines the
+//! proof.
 
 use std::sync::{
     Arc,
@@ -22,28 +22,28 @@ use crate::{
     tls::{Side, Tls, node_of, server_name, window_of},
 };
 
-/// Certificates that a peer may show in one connection; one more costs the connection. Each costs a signature's check.
+/// How many certificates a peer may present on one connection before it is disconnected. Each costs a signature check.
 const IDENTITIES_SHOWN_MAX: u32 = 1_000;
 
-/// A certificate and those that lead from it to the root, leaf first.
+/// A certificate and its intermediates, leaf first.
 type Chain = Arc<[CertificateDer<'static>]>;
 
 #[derive(Debug)]
 pub(crate) struct Standing {
     proven: Mutex<Proven>,
-    /// Certificates that the peer has shown after the handshake.
+    /// The number of certificates that the peer has presented since the handshake.
     shown: AtomicU32,
-    /// When the clock alone may have made its certificate worthless, in seconds since 1970.
+    /// When the peer's certificate may have expired, in Unix seconds.
     check_again_secs: AtomicU64,
-    /// The peer is not let in any more: nothing that it sent is begun to be handled.
+    /// Whether the peer has been revoked or become untrusted. No more of its messages start being handled.
     cast_out: AtomicBool,
 }
 
 #[derive(Clone, Debug)]
 struct Proven {
-    /// Was good when last looked at.
+    /// The chain that was valid at the last check.
     good: Chain,
-    /// Not trusted here, or not yet, or not looked at.
+    /// A newer chain that is unchecked or not yet trusted.
     newest: Option<Chain>,
 }
 
@@ -62,7 +62,7 @@ impl Standing {
     }
 }
 
-/// When a certificate chain that is good now has to be looked at again: when the first part of it has expired.
+/// Returns when a valid chain must be rechecked, which is when its first certificate expires.
 fn check_again_secs(chain: &[CertificateDer<'_>], now_secs: u64) -> u64 {
     chain
         .iter()
@@ -74,7 +74,7 @@ fn check_again_secs(chain: &[CertificateDer<'_>], now_secs: u64) -> u64 {
 }
 
 impl Link {
-    /// Closes the connection to a peer that is not let in any more; nothing more of it is handled.
+    /// Closes the connection to a peer that is no longer allowed, and stops handling its messages.
     pub(crate) fn cast_out(&self, code: CloseCode, cause: LossReason, text: &str) {
         self.standing.cast_out.store(true, Ordering::Release);
         self.close(code, cause, text);
@@ -84,8 +84,8 @@ impl Link {
         self.standing.cast_out.load(Ordering::Acquire)
     }
 
-    /// Whether the link may be, now: one of the two certificates that its peer has proven must be good, the newest first.
-    /// Notes when to look again.
+    /// Checks that one of the peer's two proven certificates is valid now, trying the newer first. Records when to
+    /// check again.
     pub(crate) fn admit(&self, credentials: &Credentials, cluster: &str, now_secs: u64) -> Result<(), Refusal> {
         let Proven { good, newest } = self.standing.proven.lock().clone();
         let admit = |chain: &Chain| credentials.admit(cluster, &self.peer.node, chain, self.side());
@@ -93,7 +93,7 @@ impl Link {
             Some(newest) if admit(&newest).is_ok() => {
                 let mut proven = self.standing.proven.lock();
                 proven.good = newest.clone();
-                // Another may have been shown meanwhile.
+                // The peer may have presented another one in the meantime.
                 proven.newest.take_if(|now| Arc::ptr_eq(now, &newest));
                 newest
             }
@@ -106,22 +106,22 @@ impl Link {
         Ok(())
     }
 
-    /// Whether these roots trust one of the two certificates that its peer has proven.
+    /// Returns whether these roots trust one of the peer's two proven certificates.
     pub(crate) fn is_trusted_by(&self, tls: &Tls, cluster: &str) -> bool {
         let Proven { good, newest } = self.standing.proven.lock().clone();
         let name = server_name(cluster, &self.peer.node);
         newest.iter().chain([&good]).any(|chain| tls.verify(chain, self.side(), &name).is_ok())
     }
 
-    /// Proves our own certificate to the peer, on this connection.
+    /// Presents and proves this node's certificate to the peer.
     pub(crate) fn show_identity(&self, identity: &Identity) {
         if self.protocol < IDENTITY_SINCE {
-            // It knows no such frame, and its connection ends with the certificate.
+            // The peer does not support this frame, so its connection ends when the old certificate expires.
             return;
         }
         let own = if self.origin.dialed_by_us { Side::Dialer } else { Side::Acceptor };
         let Some(binding) = self.binding(own) else {
-            // Closed meanwhile.
+            // The connection was closed in the meantime.
             return;
         };
         let shown = reauth::prove(&identity.cert_chain, &identity.key, &binding)
@@ -133,13 +133,13 @@ impl Link {
             }
             Err(error) => tracing::warn!(
                 node = %self.peer.node,
-                "{} cannot be shown the new certificate, its connection ends with the old one: {error}",
+                "cannot present the new certificate to {}; the connection will end with the old one: {error}",
                 self.peer.node
             ),
         }
     }
 
-    /// The peer has another certificate.
+    /// Handles a new certificate from the peer.
     pub(crate) fn take_identity(&self, node: &Node, slot: &Arc<PeerSlot>, proof: &Proof<'_>) -> Result<(), FrameError> {
         if self.standing.shown.fetch_add(1, Ordering::Relaxed) >= IDENTITIES_SHOWN_MAX {
             return Err(FrameError::Identity(format!("more than {IDENTITIES_SHOWN_MAX} in one connection")));
@@ -150,16 +150,16 @@ impl Link {
         let chain = reauth::check(proof, &binding).map_err(FrameError::Identity)?;
         match node_of(&chain[0], &node.me.cluster) {
             Ok(name) if name == *self.peer.node => {}
-            Ok(name) => return Err(FrameError::Identity(format!("it is of node {name}"))),
+            Ok(name) => return Err(FrameError::Identity(format!("it belongs to node {name}"))),
             Err(refusal) => return Err(FrameError::Identity(refusal.to_string())),
         }
-        // Taken even if it is not trusted here yet: the roots may come after it.
+        // Keep it even if it is not trusted yet, because the new roots may be installed later.
         self.standing.proven.lock().newest = Some(chain.into());
         node.recheck_peer(slot);
         Ok(())
     }
 
-    /// Which side of the connection the peer is.
+    /// Returns the peer's side of the connection.
     fn side(&self) -> Side {
         if self.origin.dialed_by_us { Side::Acceptor } else { Side::Dialer }
     }

@@ -1,5 +1,6 @@
-//! The two halves of a stream for a large body (logs, exec, snapshots), over QUIC or, to one's own node, in memory.
-//! A half that is dropped before `finish` is a broken stream for the other side, never a short body.
+//! The two halves of a byte stream for large bodies such as logs, exec sessions and snapshots. Streams run over QUIC,
+//! or in memory to the node itself. If a half is dropped before `finish`, the other side gets an error, never a
+//! truncated body.
 
 use std::{
     io,
@@ -16,13 +17,14 @@ use tokio::{
     sync::OwnedSemaphorePermit,
 };
 
-/// Buffer of an in-memory stream, each way.
+/// The buffer size of an in-memory stream, per direction.
 const LOCAL_STREAM_BYTES: usize = 64 << 10;
 
 /// QUIC error code of a stream that was dropped or reset.
 const RESET_CODE: quinn::VarInt = quinn::VarInt::from_u32(1);
 
-/// The writing half. Implements [`AsyncWrite`]; `shutdown` is `finish`. Dropped unfinished, it resets the stream.
+/// The writing half of a stream. Implements [`AsyncWrite`], with `shutdown` equivalent to `finish`. Dropping it
+/// unfinished resets the stream.
 #[derive(Debug)]
 pub struct SendStream {
     inner: SendInner,
@@ -30,8 +32,8 @@ pub struct SendStream {
     _permit: Option<Arc<OwnedSemaphorePermit>>,
 }
 
-/// The reading half. Implements [`AsyncRead`]; an end without `finish` on the other side is an error. Dropped, it tells
-/// the other side to stop.
+/// The reading half of a stream. Implements [`AsyncRead`], and fails if the writer ends without `finish`. Dropping it
+/// tells the writer to stop.
 #[derive(Debug)]
 pub struct RecvStream {
     inner: RecvInner,
@@ -61,9 +63,9 @@ pub(crate) fn quic(send: quinn::SendStream, recv: quinn::RecvStream, permit: Opt
     )
 }
 
-/// Two connected ends in this process.
+/// Returns two connected ends in this process.
 pub(crate) fn local() -> (Ends, Ends) {
-    // One pipe a direction, so that one direction can end while the other goes on.
+    // Use one pipe per direction, so that each can end independently.
     let (a_out, b_in) = tokio::io::duplex(LOCAL_STREAM_BYTES);
     let (b_out, a_in) = tokio::io::duplex(LOCAL_STREAM_BYTES);
     let (a_done, b_done) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
@@ -84,17 +86,17 @@ pub(crate) fn local() -> (Ends, Ends) {
 }
 
 impl SendStream {
-    /// Ends the body: the other side reads what was written and then the end.
+    /// Ends the body. The other side reads the remaining data and then end-of-file.
     pub async fn finish(&mut self) -> io::Result<()> {
         self.shutdown().await
     }
 
-    /// Breaks the stream off: the other side gets an error at once.
+    /// Aborts the stream. The other side gets an error immediately.
     pub fn reset(self) {}
 }
 
 impl RecvStream {
-    /// Reads to the end; more than `limit` bytes are an error.
+    /// Reads to the end. Fails if the body is longer than `limit` bytes.
     pub async fn read_to_end(&mut self, limit: usize) -> io::Result<Vec<u8>> {
         let mut body = Vec::new();
         let most = u64::try_from(limit).unwrap_or(u64::MAX).saturating_add(1);
@@ -159,13 +161,14 @@ impl Drop for SendStream {
         if let SendInner::Quic(stream) = &mut self.inner
             && !self.finished
         {
-            // Fails only when the stream is over anyway. Without it QUIC would finish the stream as if it were whole.
+            // Without the reset, QUIC would finish the stream as if it were complete. This fails only if it is already
+            // closed.
             let _ = stream.reset(RESET_CODE);
         }
     }
 }
 
-/// A QUIC stream that is reset, not finished, when dropped before `finish`: a request that is given up half way.
+/// A QUIC stream that is reset if it is dropped before `finish`, as when a request is canceled.
 pub(crate) struct Resetting(Option<quinn::SendStream>);
 
 impl Resetting {
@@ -182,12 +185,12 @@ impl Resetting {
 
     pub(crate) fn finish(&mut self) {
         if let Some(mut stream) = self.0.take() {
-            // Fails only when the other side has stopped it.
+            // Fails only if the other side has stopped the stream.
             let _ = stream.finish();
         }
     }
 
-    /// Gives the stream up to the caller, who takes over the duty.
+    /// Returns the stream. The caller becomes responsible for finishing or resetting it.
     pub(crate) fn release(mut self) -> Option<quinn::SendStream> {
         self.0.take()
     }

@@ -1,6 +1,8 @@
-//! The handling of tells that have arrived: who takes them at the end of a route, and what becomes of each. Runs on the handlers'
-//! runtime, asked by `inbox` batch by batch; must never panic, and never let a handler's panic pass. A handler is looked up once for each
-//! batch, and an actor gets its messages without a future for each. So whether anybody serves a path is known only when the batch's turn comes.
+//! Dispatches received tells to their handlers. `inbox` calls this module on the handlers' runtime, one batch at a
+//! time. It must never panic or propagate a handler's panic.
+//!
+//! The handler is looked up once per batch, so whether a path is served is known only when its batch runs. Tells to an
+//! actor need no future per message.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -23,16 +25,17 @@ use crate::{
     remote::Remote,
 };
 
-/// What is left of the handling of a tell.
+/// The unfinished part of handling a tell.
 pub(crate) type Rest = BoxFuture<'static, Result<(), Failure>>;
 
-/// Takes tells of one type of message, one after the other.
+/// Handles tells of one message type sequentially.
 pub(crate) trait Teller: Send {
-    /// Begins to handle one; gives what is left to wait for before the next. Without anybody to take it, `NoProc`.
+    /// Starts handling a tell. Returns a future if there is more to await before the next one. Fails with `NoProc` if
+    /// there is no receiver.
     fn tell(&mut self, reader: &mut Reader, peer: &Peer, body: &[u8]) -> Result<Option<Rest>, Failure>;
 }
 
-/// Puts tells into the mailbox of an actor, and waits only while that is full.
+/// Puts tells into an actor's mailbox, and waits only while that is full.
 pub(crate) struct ActorTeller<A: Actor, M> {
     actor: Ref<A>,
     message: std::marker::PhantomData<fn(M)>,
@@ -62,15 +65,15 @@ where
     }
 }
 
-/// Where the tells of one sender to one path go.
+/// The destination of one sender's tells to one path.
 pub(crate) struct TellRoute {
     node: Arc<Node>,
     peer: Peer,
-    /// Where they come from; `None` for this node's own.
+    /// The link that the tells arrive on. `None` for tells from this node.
     link: Option<Arc<Link>>,
-    /// Whether the sender hears when they leave the inbox.
+    /// Whether the sender gets credit when they leave the inbox.
     counted: bool,
-    /// It has a number, and is counted with the routes.
+    /// Whether the route is numbered, in which case its memory counts toward the route limit.
     numbered: bool,
     path: Arc<str>,
     name: Box<str>,
@@ -80,7 +83,7 @@ pub(crate) struct TellRoute {
 }
 
 impl TellRoute {
-    /// The way of one tell. `link`: where it came from, and whether that hears when it leaves the inbox.
+    /// Creates the route of a single tell. `link` is its origin and whether that expects credit.
     pub(crate) fn of_tell(node: &Arc<Node>, peer: &Peer, link: Option<(&Arc<Link>, bool)>, tell: &Tell<'_>) -> Self {
         Self {
             node: node.clone(),
@@ -96,7 +99,7 @@ impl TellRoute {
         }
     }
 
-    /// The way of all tells with a number.
+    /// Creates a numbered route.
     pub(crate) fn of_route(node: &Arc<Node>, link: &Arc<Link>, route: &Route<'_>) -> Self {
         Self {
             node: node.clone(),
@@ -129,7 +132,7 @@ impl TellRoute {
         }
     }
 
-    /// The node is as if dead, or its peer is not let in any more.
+    /// Returns whether the node was aborted or the peer is no longer allowed.
     fn is_over(&self) -> bool {
         self.node.is_dead() || self.link.as_ref().is_some_and(|link| link.is_cast_out())
     }
@@ -163,7 +166,7 @@ impl Receiver for TellRoute {
         self.count_dropped();
         if begins {
             let (path, node) = (&self.path, &self.peer.node);
-            tracing::warn!(%node, %path, "inbox of {path} is full: dropping tells from {node} until there is room");
+            tracing::warn!(%node, %path, "inbox of {path} is full: dropping tells from {node} until it has capacity");
         }
     }
 }
@@ -171,7 +174,7 @@ impl Receiver for TellRoute {
 struct TellSink {
     route: Arc<TellRoute>,
     teller: Result<Box<dyn Teller>, Failure>,
-    /// It has taken a message.
+    /// Whether the handler has accepted a message.
     proven: bool,
     reader: Reader,
 }
@@ -184,7 +187,7 @@ impl TellSink {
         }
     }
 
-    /// As `begin`. Whoever took the messages before may have ended, and another be in its place.
+    /// Like `begin`, but allows for the previous receiver having exited and been replaced.
     fn begin_again(&mut self, body: &[u8]) -> Result<Option<Rest>, Failure> {
         let begun = self.begin(body);
         if matches!(begun, Err(Failure::NoProc)) && self.proven && self.route.pid.is_none() {

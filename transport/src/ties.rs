@@ -1,13 +1,13 @@
-//! What ties actors of two nodes to each other over one connection: stand-ins here for actors there, the exits that either
-//! side has asked to hear of, and links. All of it belongs to one connection and ends with it.
+//! Monitors and links between the actors of two nodes, and the remote pids that they use. All of this state belongs to
+//! one connection and ends with it.
 //!
 //! ```text
-//!  pid of a reference ──► stand-in ──Monitor──► exit watch on the actor there
-//!                                 ◄───Down────
-//!  ctx.link(stand-in) ────────────────LINK────► stand-in there for the actor here, linked to the actor there
-//!  either one exits   ────────────────EXIT────► its stand-in exits, and with it the link
+//!  pid of a reference ──► remote pid ──Monitor──► exit watch on the peer's actor
+//!                                   ◄───Down────
+//!  ctx.link(remote pid) ────────────────LINK────► the peer links its actor to a remote pid for ours
+//!  either actor exits   ────────────────EXIT────► its remote pid exits, which ends the link
 //! ```
-//! Must never call into actors while locked: they call back, beneath locks of their own.
+//! Never call into actors while holding a lock, because they call back under their own locks.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -26,33 +26,35 @@ use crate::{
     outbox::PushError,
 };
 
-/// Longest path of an actor that links itself to one elsewhere, in bytes: the other side keeps it as long as the link.
+/// The maximum path length of an actor that links to a remote one, in bytes. The other node stores the path while the
+/// link exists.
 const LINK_PATH_BYTES_MAX: usize = 1 << 10;
 
-/// An actor that has not heard of so many exits takes no further links from elsewhere: each could leave one more, by being linked and ended
-/// again and again, or with a connection that comes and goes.
+/// An actor with this many undelivered exit signals accepts no more remote links. Otherwise a peer could queue signals
+/// without bound by repeatedly linking and then exiting or reconnecting.
 const SIGNALS_WAITING_MAX: usize = 1_024;
 
-/// What a link costs the side that has not made it, in bytes: a stand-in with its path, as it is and as it is shown, and entries.
+/// The memory cost of a link on the passive side, in bytes: a remote pid, its raw and displayed path, and table
+/// entries.
 pub(crate) const LINK_BYTES: usize = 3 << 10;
 
-/// An exit that cannot be read, because a newer version has written it or because it is too long to send.
+/// The substitute for an exit reason that comes from a newer version or is too long to send.
 pub(crate) fn unreadable() -> Exit {
-    Exit::Error("an exit reason that cannot be told across nodes".into())
+    Exit::Error("an exit reason that cannot be sent between nodes".into())
 }
 
-/// Reads an exit; one that this build does not know is an error's.
+/// Decodes an exit reason. An unknown one becomes an `Exit::Error`.
 pub(crate) fn read_exit(bytes: &[u8]) -> Exit {
     decode::from_slice(bytes).map_or_else(|_| unreadable(), bounded)
 }
 
-/// Longest text of an exit that a peer tells, in bytes: it is kept for as long as anybody may ask for it. What is longer is cut.
+/// Text in a peer's exit reason is truncated to this many bytes, because it is stored as long as the pid is referenced.
 pub(crate) const EXIT_TEXT_BYTES_MAX: usize = 1 << 10;
 
-/// Most exits within an exit that a peer tells: one for each supervisor that gave up over another.
+/// The maximum nesting of a peer's exit reason. Each supervisor that gives up adds one level.
 const EXIT_DEPTH_MAX: usize = 8;
 
-/// An exit that a peer tells, as it is kept here.
+/// Truncates a peer's exit reason to the limits.
 pub(crate) fn bounded(exit: Exit) -> Exit {
     fn cut(mut text: String) -> String {
         if text.len() > EXIT_TEXT_BYTES_MAX {
@@ -92,7 +94,7 @@ pub(crate) fn bounded(exit: Exit) -> Exit {
     within(exit, EXIT_DEPTH_MAX)
 }
 
-/// Writes an exit.
+/// Encodes an exit reason.
 pub(crate) fn write_exit(exit: &Exit) -> Vec<u8> {
     rmp_serde::to_vec(exit).unwrap_or_default()
 }
@@ -101,37 +103,37 @@ pub(crate) fn write_exit(exit: &Exit) -> Vec<u8> {
 pub(crate) struct Ties {
     /// `None` once the connection is lost.
     near: Mutex<Option<Near>>,
-    /// The peer's watches on actors of ours, by its numbers. Empty while one is being set.
+    /// The peer's monitors on local actors, by the peer's ids. The value is `None` while a monitor is being set.
     far: Mutex<HashMap<u64, Option<ExitWatch>>>,
     max: usize,
 }
 
-/// Stand-ins for actors of the peer.
+/// The remote pids for the peer's actors.
 #[derive(Debug, Default)]
 struct Near {
-    /// By the path and the number there: a reference with a wrong path is none to the actor with its number.
+    /// Keyed by path and id, so that a reference with a wrong path cannot affect the actor that has its id.
     remote_pids: HashMap<Key, Entry>,
-    /// Which of them the peer reports, by our number of the watch.
+    /// The remote pids that are monitored on the peer, by local monitor id.
     watches: HashMap<u64, RemotePid>,
-    /// How many stand-ins there have been.
+    /// How many remote pids have been created.
     made: u64,
-    /// Links that actors here have made with stand-ins.
+    /// Links that local actors created to remote pids.
     ours: BTreeSet<LinkEnds>,
-    /// Links that actors of the peer have made with actors here.
+    /// Links that the peer's actors created to local actors.
     theirs: BTreeSet<LinkEnds>,
 }
 
-/// The serial of the stand-in, and the number of the actor here.
+/// The serial of the remote pid and the id of the local actor.
 type LinkEnds = (u64, u64);
 
 impl Near {
-    /// There is no link between these any more, whoever made it.
+    /// Removes a link, whichever side created it.
     fn unlinked(&mut self, ends: LinkEnds) {
         self.ours.remove(&ends);
         self.theirs.remove(&ends);
     }
 
-    /// A stand-in is gone, and all links of it.
+    /// Removes all links of a remote pid.
     fn all_unlinked(&mut self, serial: u64) {
         for links in [&mut self.ours, &mut self.theirs] {
             while let Some(ends) = links.range((serial, 0)..=(serial, u64::MAX)).next().copied() {
@@ -141,12 +143,12 @@ impl Near {
     }
 }
 
-/// The path and the number of an actor of the peer.
+/// The path and id of one of the peer's actors.
 type Key = (Arc<str>, u64);
 
 #[derive(Debug)]
 struct Entry {
-    /// Tells one stand-in from the next for the same actor.
+    /// Distinguishes successive remote pids for the same actor.
     serial: u64,
     remote_pid: RemotePid,
     watch: Option<u64>,
@@ -157,7 +159,7 @@ impl Ties {
         Self { near: Mutex::new(Some(Near::default())), far: Mutex::default(), max }
     }
 
-    /// How many watches the peer holds on actors here.
+    /// Returns the number of the peer's monitors on local actors.
     pub(crate) fn far_watches(&self) -> usize {
         self.far.lock().len()
     }
@@ -166,7 +168,7 @@ impl Ties {
         self.far.lock().contains_key(&id)
     }
 
-    /// The peer reports the end of what a watch is on.
+    /// Handles a `Down` from the peer.
     pub(crate) fn down(&self, id: u64, reason: &Exit) {
         let remote_pid = self.near.lock().as_mut().and_then(|near| near.watches.remove(&id));
         if let Some(remote_pid) = remote_pid {
@@ -174,20 +176,20 @@ impl Ties {
         }
     }
 
-    /// The peer does not want to know any more, or has been told.
+    /// Removes a peer's monitor that was canceled or has fired.
     pub(crate) fn end_far_watch(&self, id: u64) {
         let watch = self.far.lock().remove(&id);
-        // Outside of the lock: it reaches into the actor.
+        // Drop outside the lock, because this locks the actor's pid.
         drop(watch);
     }
 
-    /// The connection is lost.
+    /// Handles the loss of the connection.
     pub(crate) fn end(&self) {
         let near = self.near.lock().take();
         let far = std::mem::take(&mut *self.far.lock());
         drop(far);
         let mut remote_pids: Vec<Entry> = near.map(|near| near.remote_pids.into_values().collect()).unwrap_or_default();
-        // In the order in which they were made.
+        // Exit in creation order.
         remote_pids.sort_unstable_by_key(|entry| entry.serial);
         for entry in remote_pids {
             entry.remote_pid.exit(&Exit::NoConnection);
@@ -208,13 +210,12 @@ impl Ties {
 }
 
 impl Link {
-    /// Whether the peer knows references.
+    /// Returns whether the peer supports actor references.
     pub(crate) fn has_references(&self) -> bool {
         self.protocol >= REFERENCES_SINCE
     }
 
-    /// The pid here of an actor of the peer, whose exit the peer reports. It may take part in as many links with the peer as are
-    /// given.
+    /// Returns a monitored remote pid for one of the peer's actors. `links_max` limits the links with this peer.
     pub(crate) fn watched_pid(self: &Arc<Self>, path: &Arc<str>, pid: u64, links_max: usize) -> Pid {
         if !self.has_references() {
             return lost_pid(path, pid, &self.peer.node, &Exit::NoConnection);
@@ -223,8 +224,8 @@ impl Link {
             .map_or_else(|| lost_pid(path, pid, &self.peer.node, &Exit::NoConnection), |(pid, ..)| pid)
     }
 
-    /// The pid, its stand-in and the serial of that. `None` when the connection is lost, or holds as many watches as it may; what is not
-    /// watched has links, which have a bound of their own.
+    /// Returns the pid, its handle and its serial. Returns `None` if the connection is lost or the monitor limit is
+    /// reached. Unmonitored pids exist only for links, which have their own limit.
     fn pid(
         self: &Arc<Self>,
         path: &Arc<str>,
@@ -248,7 +249,7 @@ impl Link {
                 let (pid, remote_pid) = Pid::remote(id, shown_path(path, &self.peer.node), Arc::new(to));
                 let entry = Entry { serial, remote_pid: remote_pid.clone(), watch: None };
                 if let Some(old) = near.remote_pids.insert(key.clone(), entry) {
-                    // Nobody referred to it any more, and its proxy is about to say so, too late.
+                    // The old pid is unreferenced, but its proxy has not been dropped yet.
                     near.all_unlinked(old.serial);
                     if let Some(watch) = old.watch {
                         near.watches.remove(&watch);
@@ -261,12 +262,13 @@ impl Link {
         let entry = near.remote_pids.get_mut(&key);
         if let Some(entry) = entry.filter(|entry| watched && entry.watch.is_none()) {
             let watch = self.next_monitor_id();
-            // Sent under the lock, so that a Demonitor cannot overtake it.
+            // Send under the lock, so that a `Demonitor` cannot overtake it.
             let monitor = MonitorPath { id: watch, path, pid: Some(id) };
             let sent = encode(Kind::Monitor, &monitor, self.frame_bytes);
             let room = near.watches.len() < self.ties.max;
             if !(room && sent.is_ok_and(|frame| self.control.push_unbounded(&frame).is_ok())) {
-                // One that nobody reports is no pid. Unlocked before the pid goes, which may be the last reference.
+                // The pid is useless without a monitor. Unlock before dropping it, since this may be the last
+                // reference.
                 drop(ties);
                 drop(pid);
                 return None;
@@ -277,7 +279,7 @@ impl Link {
         Some((pid, remote_pid, serial))
     }
 
-    /// Nobody refers to a stand-in any more, or it has exited.
+    /// Removes a remote pid that is unreferenced or has exited.
     fn forget_remote_pid(&self, key: &Key, serial: u64) {
         let mut ties = self.ties.near.lock();
         let Some(near) = ties.as_mut() else {
@@ -295,7 +297,8 @@ impl Link {
         }
     }
 
-    /// The peer links an actor of its own to one here. Gives the exit that it is to be told instead.
+    /// Handles a link from one of the peer's actors to a local one. Returns an exit reason to send back if the link
+    /// fails.
     fn take_link(
         self: &Arc<Self>,
         node: &Node,
@@ -309,18 +312,15 @@ impl Link {
             return Ok(Some(Exit::NoProc));
         };
         if target.signals_waiting() >= SIGNALS_WAITING_MAX {
-            return Ok(Some(Exit::Error(format!(
-                "{} does not take the exits of those it is linked to",
-                target.path()
-            ))));
+            return Ok(Some(Exit::Error(format!("{} is not processing the exit signals of its links", target.path()))));
         }
         let max = node.limits.links;
         let Some((_pid, remote_pid, serial)) = self.pid(&path.into(), id, false, max) else {
-            // The connection is lost, and the actor there learns it.
+            // The connection is lost, which the remote actor will learn anyway.
             return Ok(None);
         };
         let ends = (serial, target.id());
-        // Noted before it is made, so that an end that comes at once finds it.
+        // Record the link before creating it, so that an immediate exit finds it.
         if let Some(near) = self.ties.near.lock().as_mut() {
             if near.theirs.len() >= max && !near.theirs.contains(&ends) {
                 return Err(FrameError::Links(max));
@@ -334,15 +334,15 @@ impl Link {
         Ok(Some(Exit::NoProc))
     }
 
-    /// An actor here has linked itself to a stand-in. False if there are as many links as the peer takes.
+    /// Sends the peer a link from a local actor to a remote pid. Returns false at the link limit.
     fn make_link(&self, to: &ToPeer, by: &Pid) -> bool {
         let mut ties = self.ties.near.lock();
         let Some(near) = ties.as_mut() else {
-            // The connection is lost, and the stand-in exits.
+            // The connection is lost, so the remote pid will exit.
             return true;
         };
         if near.remote_pids.get(&to.key).is_none_or(|entry| entry.serial != to.serial) {
-            // It has exited meanwhile, and tells so itself.
+            // The remote pid exited in the meantime and sends its own signal.
             return true;
         }
         let ends = (to.serial, by.id());
@@ -350,7 +350,7 @@ impl Link {
         let fits = room && by.path().len() <= LINK_PATH_BYTES_MAX;
         if fits {
             near.ours.insert(ends);
-            // Sent under the lock, so that it does not overtake the end of a link that made room for it.
+            // Send under the lock, so that this cannot overtake the unlink that freed its slot.
             to.send(signal::LINK, Some(by), None);
         }
         fits
@@ -358,12 +358,12 @@ impl Link {
 
     fn send_demonitor(&self, watch: u64) {
         if let Ok(frame) = encode(Kind::Demonitor, &(watch,), self.frame_bytes) {
-            // A closed outbox means that the peer forgets the watch anyway.
+            // If the outbox is closed, the peer drops the monitor anyway.
             let _ = self.control.push_unbounded(&frame);
         }
     }
 
-    /// Sends a signal; there are few for each stand-in, whose number is bounded.
+    /// Sends a signal. There are only a few per remote pid, and remote pids are bounded.
     pub(crate) fn send_signal(&self, signal: &Signal<'_>) {
         if !self.has_references() {
             return;
@@ -375,13 +375,13 @@ impl Link {
         if let Ok(frame) = frame
             && self.control.push_unbounded(&frame) == Err(PushError::Full)
         {
-            // An exit that is not told would be a promise broken; the end of the connection is one that is kept.
-            let text = "reads nothing of what it is tied to";
+            // An exit signal must never be lost. Closing the connection delivers `NoConnection` instead.
+            let text = "the peer is not reading its link signals";
             self.close(CloseCode::Protocol, LossReason::Protocol(text.into()), text);
         }
     }
 
-    /// The peer watches an actor of ours.
+    /// Sets the peer's monitor on a local actor.
     pub(crate) fn watch_for_peer(self: &Arc<Self>, id: u64, pid: &Pid) {
         self.ties.far.lock().insert(id, None);
         let link = Arc::downgrade(self);
@@ -396,7 +396,7 @@ impl Link {
                 let mut far = self.ties.far.lock();
                 let unused = match far.get_mut(&id) {
                     Some(slot) => slot.replace(watch),
-                    // It has ended meanwhile, or the peer does not want to know any more, or the connection is lost.
+                    // In the meantime the actor exited, the peer canceled the monitor, or the connection was lost.
                     None => Some(watch),
                 };
                 drop(far);
@@ -405,7 +405,7 @@ impl Link {
         }
     }
 
-    /// The peer signals an actor of ours.
+    /// Handles a signal from the peer to a local actor.
     pub(crate) fn take_signal(self: &Arc<Self>, node: &Node, taken: &Signal<'_>) -> Result<(), FrameError> {
         let target = || node.shared.find(taken.path, taken.pid);
         match (taken.what, taken.from) {
@@ -453,19 +453,19 @@ impl Link {
     }
 }
 
-/// How the path of a stand-in reads: no path of this node's tree looks so.
+/// Returns the displayed path of a remote pid. No local path looks like it.
 fn shown_path(path: &str, node: &str) -> Arc<str> {
     format!("{path}@{node}").into()
 }
 
-/// A pid of an actor that is out of reach, or gone with the incarnation of its node.
+/// Returns an exited pid for an actor that is unreachable or whose node has restarted.
 pub(crate) fn lost_pid(path: &str, pid: u64, node: &str, exit: &Exit) -> Pid {
     let (pid, remote_pid) = Pid::remote(pid, shown_path(path, node), Arc::new(ToNobody));
     remote_pid.exit(exit);
     pid
 }
 
-/// Carries what is asked of a stand-in to the peer.
+/// Forwards operations on a remote pid to the peer.
 struct ToPeer {
     link: Weak<Link>,
     key: Key,
@@ -486,7 +486,7 @@ impl ToPeer {
 }
 
 impl ToPeer {
-    /// A link is over, for this reason of its end here.
+    /// Tells the peer that a link has ended on this side.
     fn send_end(&self, what: u8, local: &Pid, reason: Option<&Exit>) {
         let Some(link) = self.link.upgrade() else {
             return;
@@ -495,11 +495,11 @@ impl ToPeer {
         if let Some(near) = ties.as_mut() {
             near.unlinked((self.serial, local.id()));
         }
-        // Sent under the lock, so that the next link does not overtake it.
+        // Send under the lock, so that the next link cannot overtake it.
         self.send(what, Some(local), reason);
     }
 
-    /// Ends a link of which the peer is not told: the other one is out of reach for it, and for nobody else.
+    /// Rejects a link without telling the peer. Only `by` sees the remote actor as unreachable.
     fn refuse(&self, link: &Link, by: &Pid) {
         if let Some((_, remote_pid)) = link.ties.remote_pid(&self.key).filter(|(serial, _)| *serial == self.serial) {
             remote_pid.unlinked(by);
@@ -546,7 +546,7 @@ impl Drop for ToPeer {
     }
 }
 
-/// Of what is lost already.
+/// The proxy of a pid that has already exited.
 struct ToNobody;
 
 impl Proxy for ToNobody {
@@ -563,7 +563,7 @@ mod tests {
 
     #[test]
     fn an_exit_from_elsewhere_is_cut_between_letters_and_in_its_depth() {
-        // An odd number of bytes before letters of two.
+        // One ASCII byte followed by two-byte characters, so that the limit falls inside a character.
         let text = format!("x{}", "é".repeat(EXIT_TEXT_BYTES_MAX));
         let Exit::Error(cut) = bounded(Exit::Error(text)) else { panic!("another kind") };
         assert_eq!(cut, format!("x{}…", "é".repeat((EXIT_TEXT_BYTES_MAX - 1) / 2)));

@@ -1,5 +1,5 @@
-//! Names in certificates, and the TLS configurations of both directions. TLS 1.3 only, ring only, no session resumption
-//! (a resumed session would skip the certificate check, and so outlive a rotated CA).
+//! Node names in certificates, and the client and server TLS configurations. Only TLS 1.3 with ring is used. Session
+//! resumption is off, because a resumed session skips the certificate check and could outlive a rotated CA.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use crate::{
     renewal::Window,
 };
 
-/// Application protocol of the connections.
+/// The ALPN protocol name of the transport's connections.
 pub const ALPN: &[u8] = b"phalanx-transport/1";
 
 /// Longest DNS label (RFC 1035).
@@ -30,13 +30,13 @@ const MAX_LABEL_BYTES: usize = 63;
 /// Longest DNS name.
 const MAX_NAME_BYTES: usize = 253;
 
-/// The DNS name that the certificate of `node` must carry: `<node>.node.<cluster>.phalanx`.
+/// Returns the DNS name that the certificate of `node` must contain: `<node>.node.<cluster>.phalanx`.
 pub fn server_name(cluster: &str, node: &str) -> String {
     format!("{node}.node.{cluster}.phalanx")
 }
 
-/// Both directions' configurations, made from one identity and one set of roots, and the checks that a handshake makes,
-/// for making them again.
+/// The client and server configurations for one identity and set of roots, and their verifiers for rechecking
+/// certificates later.
 pub(crate) struct Tls {
     pub(crate) client: Arc<QuicClientConfig>,
     pub(crate) server: Arc<QuicServerConfig>,
@@ -47,7 +47,7 @@ pub(crate) struct Tls {
     clock: Clock,
 }
 
-/// Tells the wall clock's time.
+/// The wall clock.
 pub(crate) type Clock = Arc<dyn TimeProvider>;
 
 /// Which side of a connection presented a certificate.
@@ -59,7 +59,7 @@ pub(crate) enum Side {
 
 impl Tls {
     /// # Errors
-    /// The key does not fit the certificate, or something cannot be read.
+    /// If the key does not match the certificate, or something cannot be parsed.
     pub(crate) fn new(
         identity: Identity,
         trust: Vec<CertificateDer<'static>>,
@@ -110,11 +110,11 @@ impl Tls {
         })
     }
 
-    /// Whether peers that trust what we trust would take the identity as that of `node`, whichever side dials.
+    /// Checks that peers with the same roots would accept this identity for `node`, as both client and server.
     pub(crate) fn check_own(&self, cluster: &str, node: &str) -> Result<(), IdentityError> {
         let leaf = self.identity.cert_chain.first().ok_or_else(|| IdentityError::Unusable {
-            // Caught before by rustls.
-            reason: "certificate: there is none".into(),
+            // rustls has already rejected this case.
+            reason: "the certificate chain is empty".into(),
         })?;
         match node_of(leaf, cluster) {
             Ok(name) if name == node => {}
@@ -128,7 +128,8 @@ impl Tls {
         Ok(())
     }
 
-    /// What the handshake checks of a peer's certificate: signed by a root that is trusted, in force now, for this side.
+    /// Repeats the handshake's checks of a peer's certificate: trusted root, current validity, and key usage for this
+    /// side.
     pub(crate) fn verify(
         &self,
         chain: &[CertificateDer<'_>],
@@ -140,14 +141,14 @@ impl Tls {
         match side {
             Side::Acceptor => {
                 let name = ServerName::try_from(server_name)
-                    .map_err(|_| rustls::Error::General(format!("{server_name} is no DNS name")))?;
+                    .map_err(|_| rustls::Error::General(format!("{server_name} is not a DNS name")))?;
                 self.of_acceptors.verify_server_cert(leaf, rest, &name, &[], now).map(drop)
             }
             Side::Dialer => self.of_dialers.verify_client_cert(leaf, rest, now).map(drop),
         }
     }
 
-    /// From when until when our own certificate counts.
+    /// Returns the validity period of this node's certificate.
     pub(crate) fn window(&self) -> Window {
         self.identity
             .cert_chain
@@ -157,7 +158,7 @@ impl Tls {
     }
 }
 
-/// From when until when a certificate counts; `None` if it cannot be read.
+/// Returns the validity period of a certificate, or `None` if it cannot be parsed.
 pub(crate) fn window_of(certificate: &CertificateDer<'_>) -> Option<Window> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let secs = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
@@ -165,7 +166,7 @@ pub(crate) fn window_of(certificate: &CertificateDer<'_>) -> Option<Window> {
     Some(Window { not_before_secs: secs(validity.not_before), not_after_secs: secs(validity.not_after) })
 }
 
-/// The node that a verified certificate belongs to.
+/// Returns the node that a verified certificate belongs to.
 pub(crate) fn node_of(certificate: &CertificateDer<'_>, cluster: &str) -> Result<String, Refusal> {
     let refuse = |presented: String| Refusal::CertificateName { cluster: cluster.into(), presented };
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate)
@@ -191,14 +192,14 @@ pub(crate) fn node_of(certificate: &CertificateDer<'_>, cluster: &str) -> Result
         .filter(|node| is_node_name(node));
     match (nodes.next(), nodes.next()) {
         (Some(node), None) => Ok(node.into()),
-        // A certificate for two nodes could be either of them.
+        // A certificate that names two nodes is ambiguous.
         (Some(_), Some(_)) => Err(refuse(format!("several nodes: {}", names.join(", ")))),
         (None, _) if names.is_empty() => Err(refuse("no DNS names".into())),
         (None, _) => Err(refuse(names.join(", "))),
     }
 }
 
-/// Checks that both names can stand in a certificate's DNS name.
+/// Checks that both names are valid in a certificate's DNS name.
 pub(crate) fn check_names(cluster: &str, node: &str) -> Result<(), StartError> {
     let invalid = |what, name: &str| StartError::InvalidName { what, name: name.into() };
     if !is_label(cluster) {
@@ -245,7 +246,7 @@ mod tests {
             vec!["localhost".into()],
             vec![server_name("c1", "n1"), server_name("c1", "n2")],
             vec!["node.c1.phalanx".into()],
-            // Longer than a DNS name can be: nobody could dial it.
+            // Too long for a DNS name, so it could not be dialed.
             vec![server_name("c1", &["abcdefghi"; 25].join("."))],
         ] {
             let names: Vec<&str> = names.iter().map(String::as_str).collect();

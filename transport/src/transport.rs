@@ -1,5 +1,4 @@
-//! The handle that everybody uses: start, peers, ask, tell, streams, datagrams, monitors, faults, close. Cloned freely.
-//! Nothing here blocks; what waits is a future that may run on any tokio runtime.
+//! [`Transport`], the public handle to a node. No method blocks, and the returned futures can run on any tokio runtime.
 
 mod own_runtime;
 mod served;
@@ -49,35 +48,35 @@ use crate::{
     tls::{Tls, check_names},
 };
 
-/// Peer events that a slow subscriber may lag behind before it misses some.
+/// How many peer events a subscriber may lag behind before it misses some.
 const EVENTS_MAX: usize = 4_096;
 
-/// First guess of the round-trip time. QUIC's own third of a second would repeat a lost first packet only after a whole
-/// one, too late for a cluster's failover.
+/// The initial round-trip estimate. With QUIC's default of 333 ms, a lost first packet is retransmitted after a full
+/// second, which is too slow for failover.
 const INITIAL_RTT: Duration = Duration::from_millis(50);
 
-/// `close` and `abort` give the links so long to report their loss.
+/// How long `close` and `abort` wait for the links to report their loss.
 const WIND_DOWN: Duration = Duration::from_secs(1);
 
-/// After that `close` lingers so long, so that a peer which missed the farewell hears it again.
+/// How long `close` lingers afterward, so that a lost close packet can be resent.
 const LINGER: Duration = Duration::from_millis(100);
 
-/// One node's end of the cluster's network. Cheap to clone. When the last clone is dropped the transport closes; a handler
-/// that holds a clone keeps it open, until [`close`](Self::close) or [`abort`](Self::abort) lets go of the handlers.
+/// One node's endpoint in the cluster network. It is cheap to clone, and closes when the last clone is dropped. A
+/// handler that holds a clone keeps it open until [`close`](Self::close) or [`abort`](Self::abort) drops the handlers.
 #[derive(Clone, Debug)]
 pub struct Transport {
     pub(crate) node: Arc<Node>,
     running: Arc<Running>,
 }
 
-/// What ends with the last handle.
+/// The state that is dropped with the last handle.
 #[derive(Debug)]
 struct Running {
     node: Arc<Node>,
     network: Arc<dyn Network>,
     local_addr: SocketAddr,
     stop: watch::Sender<bool>,
-    /// Resolves when the transport's thread has let go of everything.
+    /// Resolves when the transport thread has released all resources.
     stopped: Shared<oneshot::Receiver<()>>,
 }
 
@@ -85,7 +84,7 @@ impl Transport {
     /// Binds the address, starts the transport's thread, and accepts peers.
     ///
     /// # Errors
-    /// The address cannot be bound, the identity is unusable, or a name is no DNS name.
+    /// If the address cannot be bound, the identity is unusable, or a name is not a valid DNS name.
     pub fn start(config: TransportConfig) -> Result<Self, StartError> {
         check_names(&config.cluster, &config.node)?;
         let tls = Tls::new(config.identity, config.trust, config.clock.clone())?;
@@ -149,7 +148,7 @@ impl Transport {
             let node = node.clone();
             move || {
                 release_socket(&node.endpoint, local_addr);
-                // Nobody may be waiting.
+                // There may be no receiver.
                 let _ = stopped_sender.send(());
             }
         };
@@ -178,23 +177,23 @@ impl Transport {
         Ok(transport)
     }
 
-    /// The bound UDP address.
+    /// Returns the bound UDP address.
     pub fn local_addr(&self) -> SocketAddr {
         self.running.local_addr
     }
 
-    /// This node's name.
+    /// Returns this node's name.
     pub fn node(&self) -> &NodeName {
         &self.node.me.node
     }
 
-    /// This boot's number.
+    /// Returns this node's boot number.
     pub fn incarnation(&self) -> u64 {
         self.node.me.incarnation
     }
 
-    /// Keeps `node` connected at `addr` from now on; dials at once. A changed address ends a connection to another
-    /// place. One's own name is ignored.
+    /// Dials `node` at `addr` and keeps it connected from now on. Changing the address closes a connection to the old
+    /// one. This node's own name is ignored.
     pub fn set_peer(&self, node: impl AsRef<str>, addr: SocketAddr) {
         let name = node.as_ref();
         if name == &*self.node.me.node || !self.node.is_running() {
@@ -220,7 +219,7 @@ impl Transport {
         self.node.ensure_dialing(&slot, &mut state);
     }
 
-    /// Ends the connection to `node` and dials it no more. If it dials us, it is connected again.
+    /// Closes the connection to `node` and stops dialing it. The peer can still connect to this node.
     pub fn remove_peer(&self, node: &str) {
         let Some(slot) = self.node.peer(node) else {
             return;
@@ -233,7 +232,7 @@ impl Transport {
         slot.wake.notify_one();
     }
 
-    /// Dials `node` now instead of at the end of its backoff, if it is set and not connected.
+    /// Dials a disconnected peer that was added with `set_peer` now, instead of after its backoff.
     pub fn nudge(&self, node: &str) {
         if let Some(slot) = self.node.peer(node) {
             slot.lock().nudged = true;
@@ -241,58 +240,65 @@ impl Transport {
         }
     }
 
-    /// Every peer known, by name.
+    /// Returns all known peers, sorted by name.
     pub fn peers(&self) -> Vec<PeerInfo> {
         self.node.peers().iter().map(|slot| slot.info()).collect()
     }
 
-    /// Whether `node` is connected now (one's own always is).
+    /// Returns whether `node` is connected. Always true for this node.
     pub fn is_connected(&self, node: &str) -> bool {
         self.is_own(node) || self.node.peer(node).is_some_and(|slot| slot.link().is_some())
     }
 
-    /// Whether `node` is not connected, and no refusal by either side is the reason: nothing is heard of it.
+    /// Returns whether `node` is disconnected because it does not respond, rather than because either side refused the
+    /// connection.
     pub fn is_silent(&self, node: &str) -> bool {
         let is_refused =
             self.node.peer(node).is_some_and(|slot| slot.lock().trouble.as_ref().is_some_and(|t| t.refused));
         !self.is_connected(node) && !is_refused
     }
 
-    /// The smoothed round-trip time to `node`. `None` without a connection, and for one's own name.
+    /// Returns the smoothed round-trip time to `node`, or `None` if it is not connected or is this node.
     pub fn round_trip(&self, node: &str) -> Option<Duration> {
         self.node.with_link(node, |link| link.conn.rtt())
     }
 
-    /// Where the connection to `node` leads now, whoever made it. `None` without one, and for one's own name.
+    /// Returns the remote address of the connection to `node`, whichever side dialed. Returns `None` if it is not
+    /// connected or is this node.
     pub fn connected_at(&self, node: &str) -> Option<SocketAddr> {
         let link = self.node.peer(node)?.link()?;
         Some(canonical(link.conn.remote_address()))
     }
 
-    /// Whether the machine at `addr` says that nobody listens there: a process that was killed is known to be gone so, long before the idle timeout.
-    /// False after a moment where nobody says anything, as of a machine that is off, cut off or behind a firewall, and of a process that stands still.
-    /// Nothing proves who said it: good for looking after something sooner, and for nothing that must be true.
+    /// Probes `addr` and returns whether the machine reports that the port is closed. This detects a killed process
+    /// long before the idle timeout.
+    ///
+    /// It returns false after a short wait if there is no response, as with a machine that is off, partitioned or
+    /// firewalled, or a stalled process. The response is not authenticated, so use it only as a hint to react sooner,
+    /// never for correctness.
     pub fn is_refused(&self, addr: SocketAddr) -> impl Future<Output = bool> + Send + 'static + use<> {
         let (driver, refused) = (self.node.driver.clone(), self.running.network.is_refused(addr));
-        // There are sockets on that runtime, whoever waits here.
+        // Run on the transport's runtime, because the caller's may have no I/O driver.
         async move { driver.spawn(refused).await.unwrap_or(false) }
     }
 
-    /// Changes of peers from now on.
+    /// Subscribes to future peer events.
     pub fn events(&self) -> broadcast::Receiver<PeerEvent> {
         self.node.events.subscribe()
     }
 
-    /// This transport's fault injection.
+    /// Returns the handle for injecting faults into this transport.
     pub fn faults(&self) -> Faults {
         Faults { table: self.node.faults.clone() }
     }
 
-    /// Handles messages `M` to `path`, from peers and from this node. Tells from one sender run one after the other in
-    /// the order sent; asks run at once, side by side. `f` runs on the handlers' runtime; `Err` is the asker's
-    /// [`AskError::Remote`].
+    /// Handles messages of type `M` sent to `path`, by peers or by this node.
     ///
-    /// **The future of an ask is dropped when its asker gives up or is lost.** What must not stop half way is spawned.
+    /// `f` runs on the handlers' runtime. Tells from one sender run sequentially, in the order sent, while asks run
+    /// concurrently. An `Err` reaches the caller as [`AskError::Remote`].
+    ///
+    /// **The future of an ask is dropped if its caller cancels or disconnects.** Spawn any work that must run to
+    /// completion.
     pub fn serve<M, F, Fut>(&self, path: &str, f: F)
     where
         M: Remote,
@@ -302,10 +308,13 @@ impl Transport {
         self.node.registry.serve(path, Envelope::of::<M>(), Arc::new(Served::<M, F>::new(f, &self.node)));
     }
 
-    /// Lets peers (and this node) tell and ask `M` to a local actor at `path`, whichever incarnation of it runs. Tells wait
-    /// for room in its mailbox, and so in time for the sender; without an incarnation they are dropped, and an ask is
-    /// [`AskError::NoProc`]. A monitor on `path` reports the exit of the incarnation that ran when it was set. Expose one
-    /// actor for each path; several messages of it are several calls.
+    /// Forwards messages of type `M` sent to `path` to the current incarnation of a local actor.
+    ///
+    /// Tells wait for capacity in the actor's mailbox, which eventually slows the sender. While no incarnation runs,
+    /// tells are dropped and asks fail with [`AskError::NoProc`]. A monitor on `path` reports the exit of the
+    /// incarnation that was running when it was set.
+    ///
+    /// Expose only one actor per path, with one call for each message type.
     pub fn expose<A, M>(&self, path: &str, actor: Named<A>)
     where
         A: Handler<M>,
@@ -322,27 +331,30 @@ impl Transport {
         self.node.registry.serve(path, Envelope::of::<M>(), Arc::new(Exposed::<A, M>::new(actor, &self.node)));
     }
 
-    /// Lets other nodes refer to the actors of this system, those whose type is [shared](Self::share): by
-    /// [`lookup`](Self::lookup) and [`named`](Self::named), and by references in messages. What is served or exposed at a path
-    /// comes before an actor there. The transport does not keep the system alive.
+    /// Attaches an actor system, so that other nodes can refer to its actors of [shared](Self::share) types through
+    /// [`lookup`](Self::lookup), [`named`](Self::named) and references in messages.
+    ///
+    /// A path that is served or exposed takes precedence over an actor at the same path. The transport does not keep
+    /// the system alive.
     ///
     /// # Errors
-    /// Another system is attached: a node has one.
+    /// If another system is already attached.
     pub fn attach(&self, system: &System) -> Result<(), AttachError> {
         self.node.shared.attach(system)
     }
 
-    /// Lets other nodes refer to actors of this type: they may look them up, send them the messages of their
-    /// [`protocol`](RemoteActor::protocol), monitor, link, stop and kill them. Actors of other types are not seen.
+    /// Shares an actor type. Other nodes can look up its actors, send them the messages of their
+    /// [`protocol`](RemoteActor::protocol), and monitor, link, stop and kill them. Actors of other types are invisible
+    /// to peers.
     pub fn share<A: RemoteActor>(&self) {
         self.node.shared.share::<A>();
     }
 
-    /// A reference to the actor of type `A` that runs at `path` on `node` now. Waits for a connection, for
-    /// [`Timings::lookup_ms`](crate::Timings::lookup_ms) at most.
+    /// Returns a reference to the actor of type `A` that currently runs at `path` on `node`. Waits up to
+    /// [`Timings::lookup_ms`](crate::Timings::lookup_ms) for a connection and the reply.
     ///
     /// # Errors
-    /// [`AskError::NoProc`]: no shared actor runs there; [`AskError::OtherType`]: not one of type `A`.
+    /// [`AskError::NoProc`] if no shared actor runs at the path, and [`AskError::OtherType`] if its type is not `A`.
     pub fn lookup<A: RemoteActor>(
         &self,
         node: &str,
@@ -352,18 +364,19 @@ impl Transport {
         async move { refs::lookup(&own, &node, &path).await }
     }
 
-    /// A reference to whoever runs at `path` on `node` whenever it is used.
+    /// Returns a reference that resolves `path` on `node` on each use, and so follows restarts.
     pub fn named<A: RemoteActor>(&self, node: &str, path: &str) -> RemoteNamed<A> {
         RemoteNamed::new(&self.node, node, path)
     }
 
-    /// A reference that can be sent to other nodes; its type is shared. The actor is one of the attached system.
+    /// Returns a reference to a local actor that can be sent to other nodes, and shares its type. The actor must belong
+    /// to the attached system.
     pub fn reference<A: RemoteActor>(&self, actor: &Ref<A>) -> RemoteRef<A> {
         self.share::<A>();
         RemoteRef::here(&self.node, actor.clone())
     }
 
-    /// The reference to an address.
+    /// Converts an address into a reference.
     pub fn resolve<A: RemoteActor>(&self, address: RemoteAddress) -> RemoteRef<A> {
         RemoteRef::resolve(&self.node, address)
     }
@@ -379,7 +392,7 @@ impl Transport {
         });
     }
 
-    /// Handles streams to `path`. `f` gets the header that the opener sent; it runs on the handlers' runtime.
+    /// Handles streams opened to `path`. `f` receives the opener's header and runs on the handlers' runtime.
     pub fn serve_stream<F, Fut>(&self, path: &str, f: F)
     where
         F: Fn(Peer, Bytes, SendStream, RecvStream) -> Fut + Send + Sync + 'static,
@@ -390,7 +403,7 @@ impl Transport {
             .serve_stream(path, Arc::new(move |peer, header, send, recv| Box::pin(f(peer, header, send, recv))));
     }
 
-    /// Handles datagrams to `path`. `f` runs on the transport's own thread and must not block.
+    /// Handles datagrams sent to `path`. `f` runs on the transport thread and must not block.
     pub fn serve_datagram<F>(&self, path: &str, f: F)
     where
         F: Fn(Peer, Bytes) + Send + Sync + 'static,
@@ -398,13 +411,13 @@ impl Transport {
         self.node.registry.serve_datagram(path, Arc::new(f));
     }
 
-    /// Serves nothing at `path` any more; monitors on it fire with `Exit::Shutdown`.
+    /// Removes all handlers at `path`. Its monitors fire with `Exit::Shutdown`.
     pub fn unserve(&self, path: &str) {
         self.node.registry.unserve(path);
     }
 
-    /// Sends `msg` to `path` on `node` and waits for its answer, for `deadline` at most. Waits for a connection if there
-    /// is none. The message is encoded before this returns; dropping the future cancels the request.
+    /// Sends `msg` to `path` on `node` and waits up to `deadline` for a connection and the reply. The message is
+    /// encoded before this method returns. Dropping the future cancels the request.
     pub fn ask<M: Remote>(
         &self,
         node: &str,
@@ -421,19 +434,19 @@ impl Transport {
         }
     }
 
-    /// Sends `msg` to `path` on `node`, in order after what was told before. Never waits.
+    /// Sends `msg` to `path` on `node` without waiting. It is ordered after earlier tells to that path.
     ///
     /// # Errors
-    /// No connection now, or the outbox is full. `Ok` does not mean that it arrives.
+    /// If the node is not connected or the outbox is full. `Ok` does not guarantee delivery.
     pub fn tell<M: Remote>(&self, node: &str, path: &str, msg: &M) -> Result<(), SendError> {
         self.tell_on(Lane::Tells, node, path, msg)
     }
 
-    /// As [`tell`](Self::tell), on the control lane: ahead of bulk, ordered among control tells, and dropped by a receiver
-    /// whose inbox is full. For small urgent messages.
+    /// Like [`tell`](Self::tell), for small urgent messages. It uses the control lane, which overtakes bulk traffic.
+    /// Control tells are ordered among themselves, and are dropped if the receiver's inbox is full.
     ///
     /// # Errors
-    /// As `tell`.
+    /// The same as for `tell`.
     pub fn tell_control<M: Remote>(&self, node: &str, path: &str, msg: &M) -> Result<(), SendError> {
         self.tell_on(Lane::Control, node, path, msg)
     }
@@ -469,10 +482,10 @@ impl Transport {
     fn tell_own(&self, lane: Lane, letter: &Letter<'_>) -> Result<(), SendError> {
         let Letter { path, message, body, trace, .. } = *letter;
         let dialect = Dialect { references: true, routes: false, frame_bytes: self.node.limits.frame_bytes };
-        // For the limit's sake alone: what is too large for a peer is too large here.
+        // Apply the same size limit as for a peer.
         put_tell(&mut vec![], letter, dialect)?;
         if self.node.teller(path, message.name, message.version, message.version_min, None).is_err() {
-            // Not served is a message lost, as on a peer.
+            // As on a peer, a message to an unserved path is dropped.
             return Ok(());
         }
         let more = Some(More { version_min: message.version_min, pid: None, trace });
@@ -485,7 +498,7 @@ impl Transport {
         }
     }
 
-    /// Opens a stream to `path` on `node`, with a first header of bytes. Resolves once the other side serves it.
+    /// Opens a stream to `path` on `node` and sends a header. Resolves once the other side has accepted the stream.
     pub fn open_stream(
         &self,
         node: &str,
@@ -497,10 +510,11 @@ impl Transport {
         request.open(header)
     }
 
-    /// Sends a datagram to `path` on `node`: at most once, in no order, at most about a packet long.
+    /// Sends a datagram to `path` on `node`. It is delivered at most once, in no particular order, and must fit in one
+    /// packet.
     ///
     /// # Errors
-    /// No connection now, or too large for a packet.
+    /// If the node is not connected or the datagram is too large.
     pub fn datagram(&self, node: &str, path: &str, body: Bytes) -> Result<(), SendError> {
         if !self.node.is_running() {
             return Err(SendError::Closed);
@@ -526,9 +540,11 @@ impl Transport {
         Ok(())
     }
 
-    /// Watches `path` on `node` from now on. The future resolves exactly once: with `Exit::NoProc` if nothing is served
-    /// there (or the exposed actor does not run), with its exit when it ends, with `Exit::NoConnection` when the connection
-    /// is lost for any reason or there is none now.
+    /// Monitors `path` on `node`. The future resolves exactly once:
+    ///
+    /// - with `Exit::NoProc` if nothing is served there, or the exposed actor is not running;
+    /// - with the exit reason when the actor exits or the path is unserved;
+    /// - with `Exit::NoConnection` if there is no connection or it is lost for any reason.
     pub fn monitor(&self, node: &str, path: &str) -> Monitor {
         let monitor = |fired, cancel| Monitor { node: node.into(), path: path.into(), fired, cancel };
         if self.is_own(node)
@@ -549,7 +565,7 @@ impl Transport {
             return monitor(fired, cancel);
         }
         let Some(link) = self.node.peer(node).and_then(|slot| slot.link()) else {
-            // A sender that is gone reads as NoConnection.
+            // A dropped sender is reported as `NoConnection`.
             return monitor(oneshot::channel().1, None);
         };
         let (id, fired) = link.monitor(path);
@@ -564,7 +580,7 @@ impl Transport {
         )
     }
 
-    /// Runs a future on the transport's own thread; for timers that must not be late. It must not block.
+    /// Runs a future on the transport thread, for timers that must not be late. The future must not block.
     pub fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
@@ -573,8 +589,8 @@ impl Transport {
         self.node.driver.spawn(future)
     }
 
-    /// Closes in order: takes nothing new, writes out what was told, tells the peers, and frees the address. Whoever gives up
-    /// waiting for it does not stop it, and every caller waits for the same end.
+    /// Closes the transport gracefully: rejects new messages, flushes queued tells, notifies the peers, and releases
+    /// the address. Dropping the future does not cancel the close, and every caller waits until it is complete.
     pub async fn close(&self) {
         if self.node.enter(Phase::Closing) {
             let links: Vec<Arc<Link>> = self.node.peers().iter().filter_map(|s| s.link()).collect();
@@ -582,15 +598,15 @@ impl Transport {
                 link.control.close();
                 link.tells.close();
             }
-            // A task of its own, for this future may be dropped at any time, and nobody else would go on.
+            // Use a separate task, so that the close continues if this future is dropped.
             self.node.driver.spawn(end_in_order(self.node.clone(), links, self.running.stop.clone()));
         }
         // An error means that the runtime is gone, and the socket with it.
         let _ = self.running.stopped.clone().await;
     }
 
-    /// Ends as if the process had died: not one packet more, the peers find out by themselves. Returns at once; `close`
-    /// afterwards waits until the address is free.
+    /// Stops as if the process had died: no more packets are sent, and peers must detect the loss themselves. Returns
+    /// immediately. Call `close` afterward to wait until the address is released.
     pub fn abort(&self) {
         self.node.faults.die();
         self.node.enter(Phase::Dead);
@@ -605,7 +621,7 @@ impl Transport {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // Else whoever closes it says when it is to stop.
+        // Otherwise a close is already in progress and will stop the transport.
         if self.node.enter(Phase::Closing) {
             close_links(&self.node, CloseCode::Closing, "the node is closing");
             self.stop.send_replace(true);
@@ -613,7 +629,7 @@ impl Drop for Running {
     }
 }
 
-/// Lets go of the socket, even of the copy that an endpoint keeps for packets that are still on their way.
+/// Releases the socket, including the copy that an endpoint keeps for packets in flight.
 fn release_socket(endpoint: &Endpoint, addr: SocketAddr) {
     for _ in 0..2 {
         // Fails only without a local address.
@@ -621,7 +637,7 @@ fn release_socket(endpoint: &Endpoint, addr: SocketAddr) {
     }
 }
 
-/// Closes the links when what was told is written out, then has everything stop.
+/// Flushes queued tells, closes the links, and then stops the transport.
 async fn end_in_order(node: Arc<Node>, links: Vec<Arc<Link>>, stop: watch::Sender<bool>) {
     let flushed = async {
         for link in &links {
@@ -632,13 +648,13 @@ async fn end_in_order(node: Arc<Node>, links: Vec<Arc<Link>>, stop: watch::Sende
             }
         }
     };
-    // What cannot be written in time is lost, as the contract allows.
+    // Tells that cannot be written in time are lost, which at-most-once delivery allows.
     let _ = timeout(Duration::from_millis(node.timings.close_flush_ms), flushed).await;
     close_links(&node, CloseCode::Closing, "the node is closing");
     stop.send_replace(true);
 }
 
-/// The transport's main task: waits for the end, then lets the connections end.
+/// The transport's main task. It waits for the stop signal and then lets the connections finish.
 async fn wind_down(node: Arc<Node>, mut stopping: watch::Receiver<bool>) {
     // An error means that the handle is gone.
     let _ = stopping.wait_for(|stop| *stop).await;
@@ -648,7 +664,7 @@ async fn wind_down(node: Arc<Node>, mut stopping: watch::Receiver<bool>) {
         }
     };
     let _ = timeout(WIND_DOWN, links_gone).await;
-    // One whose tasks are stuck is lost all the same: whoever watches over it must hear so, for nobody will come back to it.
+    // Report the loss of any link whose tasks are stuck, because nothing else will.
     for slot in node.peers() {
         if let Some(link) = slot.link() {
             slot.lose(&mut slot.lock(), &link, &LossReason::Closing, &node.registry, &node.events);

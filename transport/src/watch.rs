@@ -1,6 +1,7 @@
-//! A value, and those who wait for it to change: tokio's `watch`, but waiters wake in the order in which they came.
-//! tokio spreads them over lists at random, which is quicker for thousands of threads and cannot be replayed from a seed.
-//! Whoever waits keeps the value alive, so there is no end to report.
+//! A version of tokio's `watch` channel that wakes its waiters in FIFO order.
+//!
+//! tokio assigns waiters to lists at random, which scales better but cannot be replayed from a seed. Receivers keep the
+//! value alive, so the channel never closes.
 
 use std::sync::{
     Arc,
@@ -16,7 +17,7 @@ pub(crate) struct Sender<T>(Arc<Shared<T>>);
 #[derive(Debug)]
 pub(crate) struct Receiver<T> {
     shared: Arc<Shared<T>>,
-    /// The last version that this receiver has looked at.
+    /// The last version that this receiver has seen.
     seen: u64,
 }
 
@@ -33,7 +34,7 @@ impl<T> Sender<T> {
         Self(Arc::new(Shared { value: RwLock::new(value), version: AtomicU64::new(0), changed: Notify::new() }))
     }
 
-    /// A receiver that has seen the present value.
+    /// Returns a receiver that has seen the current value.
     pub(crate) fn subscribe(&self) -> Receiver<T> {
         let shared = self.0.clone();
         let seen = shared.version.load(Ordering::Acquire);
@@ -44,7 +45,7 @@ impl<T> Sender<T> {
         self.0.value.read()
     }
 
-    /// Puts another value in place and wakes everybody.
+    /// Replaces the value and wakes all waiters.
     pub(crate) fn send_replace(&self, value: T) -> T {
         let mut value = value;
         self.send_if_modified(|current| {
@@ -54,7 +55,7 @@ impl<T> Sender<T> {
         value
     }
 
-    /// Changes the value; wakes everybody if `change` says that it did.
+    /// Modifies the value, and wakes all waiters if `change` returns true.
     pub(crate) fn send_if_modified(&self, change: impl FnOnce(&mut T) -> bool) -> bool {
         let modified = {
             let mut value = self.0.value.write();
@@ -78,12 +79,12 @@ impl<T: Clone> Receiver<T> {
         value
     }
 
-    /// What is there now counts as seen.
+    /// Marks the current value as seen.
     pub(crate) fn mark_unchanged(&mut self) {
         drop(self.borrow_and_update());
     }
 
-    /// Waits until there is a value that was not seen.
+    /// Waits for a value that has not been seen.
     pub(crate) async fn changed(&mut self) {
         let seen = self.seen;
         let shared = self.shared.clone();
@@ -91,7 +92,7 @@ impl<T: Clone> Receiver<T> {
         self.mark_unchanged();
     }
 
-    /// Waits until the value is as `wanted`, and gives it; looks at the present one first.
+    /// Waits until the value satisfies `wanted`, and returns it. The current value is checked first.
     pub(crate) async fn wait_for(&mut self, mut wanted: impl FnMut(&T) -> bool) -> T {
         let shared = self.shared.clone();
         let value = shared
@@ -108,7 +109,7 @@ impl<T: Clone> Receiver<T> {
 impl<T> Shared<T> {
     async fn until<R>(&self, mut look: impl FnMut(&Self) -> Option<R>) -> R {
         loop {
-            // Notified of every change from before the look on, so none falls between the two.
+            // Create the notification before checking, so that no change in between is missed.
             let notified = self.changed.notified();
             if let Some(found) = look(self) {
                 return found;
@@ -144,7 +145,7 @@ mod tests {
             });
         }
         for value in 1..=2 {
-            // Until all have looked at the value before, and wait.
+            // Wait until all receivers have seen the previous value and are waiting.
             while looks.load(Ordering::Relaxed) < 100 * value {
                 tokio::task::yield_now().await;
             }

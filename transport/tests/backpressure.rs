@@ -1,5 +1,5 @@
-//! A slow receiver slows its senders, not its neighbours, and one that stands still for a while loses nothing: in virtual
-//! time, so by what happened and not by how long it took. Simulated nodes, run by `cargo test`; must not depend on a clock.
+//! A slow receiver slows its own senders but no other path, and a receiver that stalls for a while loses nothing. The
+//! tests run on simulated nodes in virtual time and never depend on the real clock.
 
 use std::{future::Future, ops::Range, sync::Arc, time::Duration};
 
@@ -12,14 +12,14 @@ use tokio::{
     sync::watch,
 };
 
-/// Messages that an inbox and an outbox hold here.
+/// The capacity of an inbox and an outbox in these tests.
 const INBOX_MESSAGES: usize = 16;
 const OUTBOX_MESSAGES: usize = 64;
 
-/// What a slow receiver needs for one message.
+/// How long a slow receiver takes per message.
 const SLOW: Duration = Duration::from_millis(50);
 
-/// Longest round trip on the simulated network, with a timer's tick or two.
+/// The longest round trip on the simulated network, plus a timer tick or two.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(15);
 
 fn ms(ms: u64) -> Duration {
@@ -34,7 +34,7 @@ impl Remote for Piece {
     type Reply = u64;
 }
 
-/// A kibibyte each, so that a few of them fill a stream's window.
+/// Returns a 1 KiB message, so that a few fill a stream's window.
 fn piece(n: u64) -> Piece {
     Piece(n, vec![7; 1_024])
 }
@@ -66,7 +66,7 @@ fn serve(node: &Node, path: &'static str, takes: Duration) {
     serve_after(node, path, move || tokio::time::sleep(takes));
 }
 
-/// Each message is handled once what `wait` gives has come to its end.
+/// Serves a path whose handler awaits `wait` for each message.
 fn serve_after<F>(node: &Node, path: &'static str, wait: impl Fn() -> F + Send + Sync + 'static)
 where
     F: Future<Output = ()> + Send + 'static,
@@ -88,7 +88,7 @@ where
     });
 }
 
-/// Tells as much as is taken in a second; gives how many that were.
+/// Sends tells for one second and returns how many were accepted.
 async fn flood(node: Node) -> u64 {
     let (mut told, mut refused) = (0, 0);
     let end = tokio::time::Instant::now() + ms(1_000);
@@ -117,7 +117,7 @@ fn tell(numbers: Range<u64>, to: &'static str, path: &'static str) -> impl FnOnc
 fn a_slow_receiver_stops_its_sender_and_loses_nothing_of_what_was_taken() {
     let mut stage = stage(1);
     let told = stage.run("a", flood);
-    // What waits for its handler there and for credit here, and what was handled in that second.
+    // The messages in the remote inbox, those waiting for credit, and those handled in that second.
     let most = INBOX_MESSAGES + OUTBOX_MESSAGES / 2 + 1_000 / 50 + 1;
     assert!(told <= most as u64, "{told} tells were taken, of which {most} had room");
     let mut at = 0;
@@ -217,7 +217,7 @@ fn a_body_that_is_read_slowly_stops_its_writer_and_no_other_body() {
 
 fn is_stopped(written: &phalanx_transport_sim::Started<usize>) -> bool {
     match written.take() {
-        // The receiver's window, but for what the opening took of it.
+        // The receiver's window, minus the bytes of the stream header.
         Some(bytes) => {
             assert!((16 << 10..=32 << 10).contains(&bytes), "{bytes}");
             true
@@ -226,7 +226,7 @@ fn is_stopped(written: &phalanx_transport_sim::Started<usize>) -> bool {
     }
 }
 
-/// `b` serves `still`, where nothing is handled but while it is awake.
+/// Makes `b` serve `still`, which handles messages only while it is awake.
 fn serve_still(stage: &mut Stage) -> Arc<watch::Sender<bool>> {
     let awake = Arc::new(watch::Sender::new(true));
     let wakes = awake.clone();
@@ -243,7 +243,7 @@ fn serve_still(stage: &mut Stage) -> Arc<watch::Sender<bool>> {
     awake
 }
 
-/// Nothing reaches `b` for so long, nothing leaves it, and nothing is handled there; then all comes at once.
+/// Stalls the network and the handlers of `b` for this long, then delivers everything at once.
 fn stand_still(stage: &mut Stage, awake: &watch::Sender<bool>, time: Duration) {
     ["a", "c"].iter().for_each(|other| stage.hold("b", other));
     awake.send_replace(false);
@@ -252,7 +252,7 @@ fn stand_still(stage: &mut Stage, awake: &watch::Sender<bool>, time: Duration) {
     ["a", "c"].iter().for_each(|other| stage.release("b", other));
 }
 
-/// Tells `still` of `b` from `first` on, whatever is taken in this time; gives the next number, and how often it was refused.
+/// Sends numbers from `first` on to `still` on `b` for this long. Returns the next number and the count of rejections.
 async fn tell_for(node: Node, first: u64, time: Duration) -> (u64, usize) {
     let (mut next, mut refused) = (first, 0);
     let end = tokio::time::Instant::now() + time;
@@ -266,7 +266,7 @@ async fn tell_for(node: Node, first: u64, time: Duration) -> (u64, usize) {
     (next, refused)
 }
 
-/// What `b` handled of `a` at `still`, in the order of handling.
+/// Returns the messages from `a` that `b` handled at `still`, in order.
 fn handled_still(history: &str) -> Vec<u64> {
     let number = |line: &str| line.split_once("b/1: still handled ")?.1.strip_suffix(" of a")?.parse().ok();
     history.lines().filter_map(number).collect()
@@ -278,7 +278,7 @@ fn a_receiver_that_stands_still_for_a_while_handles_everything_in_order_when_it_
         let mut stage = stage(seed);
         let awake = serve_still(&mut stage);
         let (from, mut told) = (stage.noted(), 0);
-        // Less than the idle timeout, with what a keep-alive and a packet's way may take of it.
+        // Shorter than the idle timeout, allowing for a keep-alive interval and packet latency.
         for still in [30, 150, 400, 650, 650] {
             let telling = stage.start("a", move |node| tell_for(node, told, ms(still + 200)));
             stage.pass(ms(50));
@@ -290,7 +290,7 @@ fn a_receiver_that_stands_still_for_a_while_handles_everything_in_order_when_it_
                 done.is_some()
             });
             let (next, refused) = done.expect("told");
-            // What an inbox holds is on its way, what an outbox holds waits here; the rest waits with who tells.
+            // One inbox's worth is in flight and one outbox's worth is queued. The rest waits at the sender.
             let room = INBOX_MESSAGES + OUTBOX_MESSAGES;
             assert!(still as usize <= room || refused > 0, "{still} ms, {} told, none refused", next - told);
             told = next;
@@ -315,7 +315,7 @@ fn a_receiver_that_stands_still_for_too_long_loses_the_end_of_that_connection_an
         stand_still(&mut stage, &awake, ms(2_500));
         let (told, refused) = telling.take().expect("told");
         assert!(refused > 0);
-        // Before it went on, both had given each other up.
+        // Both nodes timed each other out before the stall ended.
         let down = stage.until_noted(from, "a/1: down b/1");
         stage.until_noted(from, "b/1: down a/1");
         stage.until_noted(down, "a/1: up b/1");

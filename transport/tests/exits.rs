@@ -1,4 +1,4 @@
-//! What the exits that a peer tells cost the node that hears of them: how many may wait for an actor, and how long their texts may be.
+//! Limits on exits from a peer: how many may be queued for an actor, and how long their text may be.
 
 use crate::support::worker::{Do, Heard, Stick, Worker, crew, exit};
 use crate::support::{evil::*, *};
@@ -36,7 +36,7 @@ async fn an_actor_that_hears_of_no_exits_takes_no_more_links_however_often_its_p
     for _ in 0..waiting {
         assert!(matches!(crew.next().await, Heard::Exit { .. }));
     }
-    // It takes them again.
+    // The actor accepts links again.
     let (_evil, mut control, _recv) = Evil::connect(&ca, &node).await.welcome(&hello(1, 3, CLUSTER, "evil")).await;
     for what in [LINK, EXIT] {
         control.write_all(&signal(what, to, ("own", 0))).await.expect("open");

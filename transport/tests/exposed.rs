@@ -1,4 +1,4 @@
-//! Actors exposed to other nodes: the same messages as at home, and monitors that tell their exits.
+//! Actors exposed to other nodes receive the same messages as locally, and monitors report their exits.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 
 const PATH: &str = "top/counter";
 
-/// Adds up.
+/// Keeps a running sum.
 struct Counter(u64);
 
 impl Actor for Counter {}
@@ -67,7 +67,7 @@ async fn exposed(transport: &Transport) -> (System, SupervisorRef) {
 }
 
 async fn add(from: &Transport, to: &str, n: u64) -> Result<u64, AskError> {
-    within(from.ask(to, PATH, &Add(n), PATIENCE)).await
+    within(from.ask(to, PATH, &Add(n), TIMEOUT)).await
 }
 
 #[tokio::test]
@@ -94,9 +94,9 @@ async fn a_monitor_tells_the_exit_of_the_incarnation_and_the_restarted_one_answe
     let (_ca, a, b) = pair().await;
     let (system, _top) = exposed(&b).await;
     let monitors = [a.monitor("b", PATH), b.monitor("b", PATH)];
-    // Ordered after the first on its lane, so once this is answered the first is set.
+    // This follows on the same lane, so once it has fired the first monitor is registered.
     assert_eq!(within(a.monitor("b", "nothing")).await.reason, Exit::NoProc);
-    let asked = within(a.ask("b", PATH, &Crash, PATIENCE)).await;
+    let asked = within(a.ask("b", PATH, &Crash, TIMEOUT)).await;
     assert!(matches!(&asked, Err(AskError::Remote(text)) if text.contains("crashed on request")), "{asked:?}");
     for monitor in monitors {
         let reason = within(monitor).await.reason;
@@ -143,15 +143,15 @@ async fn tells_on_a_route_that_is_known_reach_the_next_incarnation() {
         .await;
     };
     told(100, 100).await;
-    assert!(within(a.ask("b", PATH, &Crash, PATIENCE)).await.is_err());
-    // It begins anew.
+    assert!(within(a.ask("b", PATH, &Crash, TIMEOUT)).await.is_err());
+    // The new incarnation starts from zero.
     told(0, 0).await;
     told(50, 50).await;
     close(&[&a, &b]).await;
     system.shutdown().await;
 }
 
-/// Writes down what it handles, and stays in one message until it is let go; that ends it.
+/// Records the messages that it handles. It blocks in one message until released, and then exits.
 struct Slow {
     heard: mpsc::UnboundedSender<u64>,
     gate: Arc<Mutex<std::sync::mpsc::Receiver<()>>>,
@@ -182,7 +182,7 @@ async fn an_actor_that_crashes_over_a_full_mailbox_loses_what_was_in_it_and_no_m
     system.start(SupervisorSpec::new("top", Strategy::OneForOne).unlimited().child(slow)).await.expect("starts");
     b.expose::<Slow, Add>(PATH, system.named(PATH));
     let dropped = || b.peers()[0].dropped_messages;
-    // So many that a batch waits for room when the actor ends, and others behind it.
+    // Enough that one batch is waiting for mailbox capacity when the actor exits, with more behind it.
     const TOLD: u64 = 3_500;
     for n in 1..=TOLD {
         a.tell("b", PATH, &Add(n)).expect("room");
@@ -192,7 +192,8 @@ async fn an_actor_that_crashes_over_a_full_mailbox_loses_what_was_in_it_and_no_m
         (info.queue_len, info.dropped)
     };
     let mut all: Vec<u64> = vec![];
-    // Each is heard, or it lay in the mailbox of one that ended, or it came when none ran; and of those the last two are counted.
+    // Each tell is handled, dropped from a mailbox at exit, or dropped between incarnations. Both kinds of drop are
+    // counted.
     while all.len() as u64 + in_mailboxes().1 + dropped() < TOLD {
         let Ok(heard) = tokio::time::timeout(Duration::from_millis(1), hears.recv()).await else {
             continue;
@@ -200,7 +201,7 @@ async fn an_actor_that_crashes_over_a_full_mailbox_loses_what_was_in_it_and_no_m
         let n = heard.expect("lives");
         all.push(n);
         if n.is_multiple_of(1_000) {
-            // Full, and what comes next waits; or the rest is lost.
+            // Wait until the mailbox is full or the remaining tells are lost.
             until(|| in_mailboxes().0 >= MAILBOX || n + dropped() + MAILBOX as u64 > TOLD).await;
             go.send(()).expect("waits");
         }

@@ -1,4 +1,4 @@
-//! Faults on the wire: cuts of one and both directions, loss, delay, and what the nodes see of them.
+//! Injected faults: one-way and two-way cuts, loss and delay, and how the nodes observe them.
 
 use std::time::{Duration, Instant};
 
@@ -38,7 +38,7 @@ async fn a_cut_peer_is_down_exactly_once_and_up_again_when_healed() {
     assert_eq!(within(monitor).await.reason, Exit::NoConnection);
     assert!(is_down(&event(&mut at_a, |_| true).await));
     assert!(is_down(&event(&mut at_b, |_| true).await));
-    // Dialed in vain meanwhile.
+    // Dials fail in the meantime.
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(events_so_far(&mut at_a), []);
     assert_eq!(events_so_far(&mut at_b), []);
@@ -140,7 +140,7 @@ async fn a_delay_holds_packets_in_the_direction_set() {
     serve_echo(&b, "echo");
     for direction in [Direction::In, Direction::Out] {
         let delay = Duration::from_millis(150);
-        a.faults().delay_way("b", direction, delay);
+        a.faults().delay_direction("b", direction, delay);
         let asked = Instant::now();
         assert!(echo(&a, "b", "echo").await.is_ok());
         assert!(asked.elapsed() >= delay, "{:?}", asked.elapsed());
@@ -156,7 +156,7 @@ async fn every_datagram_is_lost_when_everything_is() {
     b.serve_datagram("d", move |_, body| {
         let _ = sender.send(body);
     });
-    a.faults().drop_way("b", Direction::Out, 1.0);
+    a.faults().drop_direction("b", Direction::Out, 1.0);
     for _ in 0..20 {
         a.datagram("b", "d", bytes::Bytes::from_static(b"lost")).expect("connected");
     }

@@ -1,4 +1,4 @@
-//! Groups over several nodes: whoever joins on one is a member on all, and nobody whose node is gone.
+//! Distributed groups: an actor that joins on one node is a member on all, until it leaves or its node is lost.
 
 mod announcements;
 
@@ -9,11 +9,11 @@ use phalanx_actors::{
     Actor, AskError, ChildSpec, Ctx, Exit, Group, GroupEvent, GroupWatch, Handler, Message, Recipient, Ref, Reply,
     Restart, SendError, Strategy, SupervisorRef, SupervisorSpec, System,
 };
-use phalanx_transport::{Direction, PeerEvent, Remote, SpreadError, Transport, TransportConfig};
+use phalanx_transport::{Direction, DistributeError, PeerEvent, Remote, Transport, TransportConfig};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-/// Answered with the name of who did it.
+/// The reply is the name of the worker.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum Job {
     Do(u64),
@@ -33,7 +33,7 @@ impl Remote for Job {
     type Reply = String;
 }
 
-/// Of the same name, and another type.
+/// A different type with the same message name.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct OtherJob;
 
@@ -47,7 +47,7 @@ impl Remote for OtherJob {
     type Reply = String;
 }
 
-/// Of another name.
+/// A message with a different name.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Errand;
 
@@ -128,15 +128,15 @@ impl Place {
         self.system.lookup(&format!("top/{id}")).expect("runs")
     }
 
-    /// A worker that has joined.
+    /// Starts a worker that has joined the group.
     async fn join(&self, group: &str, id: &str) -> Ref<Worker> {
         let worker = self.worker(id).await;
         self.system.group::<Job>(group).join(&worker).expect("lives");
         worker
     }
 
-    fn spread(&self, group: &str) -> Group<Job> {
-        self.transport.spread(group).expect("attached")
+    fn distribute(&self, group: &str) -> Group<Job> {
+        self.transport.distribute_group(group).expect("attached")
     }
 
     async fn did(&mut self) -> (String, u64) {
@@ -151,8 +151,8 @@ impl Place {
 
 fn config(ca: &Ca, node: &str, incarnation: u64) -> TransportConfig {
     let mut config = ca.config(node, incarnation);
-    // However long this machine stalls, only what the test does ends a connection.
-    config.timings.idle_timeout_ms = PATIENCE.as_millis() as u64;
+    // Only the test may end a connection, however long the machine stalls.
+    config.timings.idle_timeout_ms = TIMEOUT.as_millis() as u64;
     config
 }
 
@@ -160,13 +160,13 @@ async fn place(ca: &Ca, node: &str) -> Place {
     Place::new(config(ca, node, 1)).await
 }
 
-/// Two connected nodes that have spread `g`.
+/// Returns two connected nodes that have distributed `g`.
 async fn two() -> (Ca, Place, Place) {
     let ca = Ca::new();
     let (a, b) = (place(&ca, "a").await, place(&ca, "b").await);
     connect(&a.transport, &b.transport).await;
-    a.spread("g");
-    b.spread("g");
+    a.distribute("g");
+    b.distribute("g");
     (ca, a, b)
 }
 
@@ -174,7 +174,7 @@ async fn has(group: &Group<Job>, members: usize) {
     until(|| group.len() == members).await;
 }
 
-/// The names of all members, as they say themselves.
+/// Asks every member for its name.
 async fn names(group: &Group<Job>) -> Vec<String> {
     let mut names = vec![];
     for member in group.members() {
@@ -189,7 +189,7 @@ fn elsewhere(group: &Group<Job>) -> Vec<Recipient<Job>> {
     members.iter().filter(|m| m.pid().is_none()).map(|m| m.recipient().clone()).collect()
 }
 
-/// What a watch has told: who is in, and how often anyone came and went.
+/// The members that a watch has reported, and its counts of joins and leaves.
 #[derive(Default)]
 struct Told {
     members: BTreeMap<u64, bool>,
@@ -225,17 +225,17 @@ impl Told {
 async fn whoever_joins_on_a_node_is_a_member_on_every_node_whatever_came_first() {
     let ca = Ca::new();
     let (a, b, c) = (place(&ca, "a").await, place(&ca, "b").await, place(&ca, "c").await);
-    // Joined before it is spread, and spread before they are connected.
+    // Joined before the group is distributed, and distributed before the nodes connect.
     a.join("g", "early").await;
-    let in_a = a.spread("g");
+    let in_a = a.distribute("g");
     connect(&a.transport, &b.transport).await;
-    // Spread and joined when they are.
-    let in_b = b.spread("g");
+    // Distributed and joined after they connect.
+    let in_b = b.distribute("g");
     b.join("g", "late").await;
     has(&in_a, 2).await;
     has(&in_b, 2).await;
-    // A third node, which spreads it before it joins and connects last.
-    let in_c = c.spread("g");
+    // A third node distributes the group, then joins, and connects last.
+    let in_c = c.distribute("g");
     c.join("g", "last").await;
     connect(&c.transport, &a.transport).await;
     connect(&c.transport, &b.transport).await;
@@ -244,8 +244,8 @@ async fn whoever_joins_on_a_node_is_a_member_on_every_node_whatever_came_first()
         assert_eq!(names(group).await, ["early@a", "last@c", "late@b"]);
         assert_eq!(elsewhere(group).len(), 2);
     }
-    // To spread it again is to have it.
-    assert_eq!(a.spread("g").len(), 3);
+    // Distributing it again returns the same group.
+    assert_eq!(a.distribute("g").len(), 3);
     for place in [a, b, c] {
         place.end().await;
     }
@@ -257,7 +257,7 @@ async fn members_are_told_all_at_once_and_told_and_asked_in_turn_wherever_they_a
     a.join("g", "w").await;
     b.join("g", "w").await;
     b.join("g", "v").await;
-    let group = a.spread("g");
+    let group = a.distribute("g");
     has(&group, 3).await;
     assert_eq!(group.tell_all(Job::Do(7)), 3);
     assert_eq!(a.did().await, ("w@a".into(), 7));
@@ -291,7 +291,7 @@ async fn members_are_told_all_at_once_and_told_and_asked_in_turn_wherever_they_a
 async fn a_member_elsewhere_is_told_in_order_and_a_send_waits_for_room() {
     let (_ca, a, mut b) = two().await;
     b.join("g", "w").await;
-    let group = a.spread("g");
+    let group = a.distribute("g");
     has(&group, 1).await;
     let member = elsewhere(&group).remove(0);
     let sending = tokio::spawn(async move {
@@ -316,8 +316,8 @@ async fn who_has_no_room_elsewhere_is_passed_over() {
     short.limits.stream_window_bytes = 4 << 10;
     let (a, b) = (Place::new(narrow).await, Place::new(short).await);
     connect(&a.transport, &b.transport).await;
-    let group = a.spread("g");
-    b.spread("g");
+    let group = a.distribute("g");
+    b.distribute("g");
     b.join("g", "w").await;
     has(&group, 1).await;
     a.transport.faults().cut("b", Direction::Both);
@@ -337,7 +337,7 @@ async fn who_has_no_room_elsewhere_is_passed_over() {
 async fn an_ask_of_a_member_elsewhere_ends_with_its_exit_no_reply_or_the_loss_of_its_node() {
     let (_ca, a, b) = two().await;
     b.join("g", "w").await;
-    let group = a.spread("g");
+    let group = a.distribute("g");
     has(&group, 1).await;
     let member = elsewhere(&group).remove(0);
     assert_eq!(within(member.ask(Job::Ignore)).await, Err(AskError::NoReply));
@@ -368,11 +368,11 @@ async fn an_ask_of_a_member_elsewhere_ends_with_its_exit_no_reply_or_the_loss_of
 #[tokio::test]
 async fn who_leaves_or_ends_is_gone_everywhere_and_each_watch_is_told_once() {
     let (_ca, a, b) = two().await;
-    let (in_a, in_b) = (a.spread("g"), b.spread("g"));
+    let (in_a, in_b) = (a.distribute("g"), b.distribute("g"));
     let mut watches = [in_a.watch().1, in_b.watch().1];
     let mut told = [Told::default(), Told::default()];
     let (w, v) = (b.join("g", "w").await, b.join("g", "v").await);
-    // Once more, and it is a member twice.
+    // A second join makes it a member twice.
     in_b.join(&w).expect("lives");
     for (told, watch) in told.iter_mut().zip(&mut watches) {
         told.until(watch, 3, 0).await;
@@ -398,19 +398,19 @@ async fn who_leaves_or_ends_is_gone_everywhere_and_each_watch_is_told_once() {
 async fn more_members_than_one_announcement_holds_come_and_go_and_are_each_told_once() {
     let (_ca, a, b) = two().await;
     const MEMBERS: usize = 1_000;
-    let in_a = a.spread("g");
+    let in_a = a.distribute("g");
     let (_, mut watch) = in_a.watch();
     let mut told = Told::default();
     let (w, v) = (b.worker("w").await, b.worker("v").await);
     let in_b = b.system.group::<Job>("g");
-    // There before it is spread over a, and after.
+    // Members join both before and after the group is distributed on `a`.
     for _ in 0..MEMBERS {
         in_b.join(&w).expect("lives");
     }
     told.until(&mut watch, MEMBERS, 0).await;
-    a.transport.unspread::<Job>("g");
+    a.transport.undistribute_group::<Job>("g");
     told.until(&mut watch, MEMBERS, MEMBERS).await;
-    a.spread("g");
+    a.distribute("g");
     told.until(&mut watch, 2 * MEMBERS, MEMBERS).await;
     for _ in 0..MEMBERS {
         in_b.join(&v).expect("lives");
@@ -428,7 +428,7 @@ async fn the_members_of_a_lost_node_have_left_before_the_down_and_come_back_with
     let (_ca, a, b) = two().await;
     b.join("g", "w").await;
     a.join("g", "w").await;
-    let (in_a, in_b) = (a.spread("g"), b.spread("g"));
+    let (in_a, in_b) = (a.distribute("g"), b.distribute("g"));
     has(&in_a, 2).await;
     has(&in_b, 2).await;
     let (_, mut watch) = in_a.watch();
@@ -456,7 +456,7 @@ async fn the_members_of_a_lost_node_have_left_before_the_down_and_come_back_with
 async fn a_restarted_node_leaves_no_member_behind_and_its_old_ones_are_not_its_new_ones() {
     let (ca, a, b) = two().await;
     b.join("g", "w").await;
-    let group = a.spread("g");
+    let group = a.distribute("g");
     has(&group, 1).await;
     let (_, mut watch) = group.watch();
     let mut told = Told { members: group.members().iter().map(|m| (m.id(), true)).collect(), ..Told::default() };
@@ -464,8 +464,8 @@ async fn a_restarted_node_leaves_no_member_behind_and_its_old_ones_are_not_its_n
     b.transport.abort();
     b.system.kill();
     let again = Place::new(config(&ca, "b", 2)).await;
-    again.spread("g");
-    // The first of its node, as the one before was.
+    again.distribute("g");
+    // This is its node's first member, so it has the same number as the earlier one.
     again.join("g", "other").await;
     again.transport.set_peer("a", a.transport.local_addr());
     told.until(&mut watch, 1, 1).await;
@@ -478,81 +478,81 @@ async fn a_restarted_node_leaves_no_member_behind_and_its_old_ones_are_not_its_n
 }
 
 #[tokio::test]
-async fn a_group_is_seen_by_those_who_have_spread_it_and_one_of_other_messages_is_another() {
+async fn a_group_is_seen_by_those_who_have_distributed_it_and_one_of_other_messages_is_another() {
     let (_ca, a, b) = two().await;
     let local = a.system.group::<Job>("local");
     b.join("local", "w").await;
-    let errands = a.transport.spread::<Errand>("g").expect("attached");
-    b.transport.spread::<Errand>("g").expect("attached").join(&b.worker("v").await).expect("lives");
+    let errands = a.transport.distribute_group::<Errand>("g").expect("attached");
+    b.transport.distribute_group::<Errand>("g").expect("attached").join(&b.worker("v").await).expect("lives");
     b.join("g", "u").await;
-    let group = a.spread("g");
+    let group = a.distribute("g");
     has(&group, 1).await;
     until(|| errands.len() == 1).await;
     assert_eq!(names(&group).await, ["u@b"]);
     assert_eq!(within(errands.ask_one(Errand)).await, Ok("v@b".into()));
-    // Spread here, and not there.
-    a.spread("local");
+    // Distributed on `a` only.
+    a.distribute("local");
     b.join("g", "t").await;
     has(&group, 2).await;
     assert!(local.is_empty());
-    // And there.
-    b.spread("local");
+    // Now on `b` too.
+    b.distribute("local");
     has(&local, 1).await;
     a.end().await;
     b.end().await;
 }
 
 #[tokio::test]
-async fn a_group_that_is_spread_no_more_is_a_local_one_until_it_is_spread_again() {
+async fn a_group_that_is_undistributed_is_a_local_one_until_it_is_distributed_again() {
     let (_ca, a, b) = two().await;
     a.join("g", "w").await;
     b.join("g", "w").await;
-    let (in_a, in_b) = (a.spread("g"), b.spread("g"));
+    let (in_a, in_b) = (a.distribute("g"), b.distribute("g"));
     for round in 0..3 {
         has(&in_a, 2).await;
         has(&in_b, 2).await;
         let member = elsewhere(&in_b).remove(0);
-        a.transport.unspread::<Job>("g");
+        a.transport.undistribute_group::<Job>("g");
         assert_eq!(in_a.len(), 1);
         has(&in_b, 1).await;
-        // Not reached by who still holds it.
+        // A retained reference no longer reaches the member.
         assert_eq!(within(member.ask(Job::Do(1))).await, Err(AskError::NoProc));
-        // Nothing that comes or goes meanwhile is missed.
+        // Joins and leaves in the meantime are not missed.
         let other = b.join("g", &format!("v{round}")).await;
-        a.spread("g");
+        a.distribute("g");
         has(&in_a, 3).await;
         other.kill();
         has(&in_a, 2).await;
     }
-    a.transport.unspread::<Job>("never spread");
+    a.transport.undistribute_group::<Job>("never distributed");
     a.end().await;
     b.end().await;
 }
 
 #[tokio::test]
-async fn what_cannot_be_spread_says_why() {
+async fn what_cannot_be_distributed_says_why() {
     let ca = Ca::new();
     let bare = ca.start("bare", 1);
-    assert_eq!(bare.spread::<Job>("g").err(), Some(SpreadError::NoSystem));
+    assert_eq!(bare.distribute_group::<Job>("g").err(), Some(DistributeError::NoSystem));
     close(&[&bare]).await;
     let a = place(&ca, "a").await;
-    a.spread("g");
-    let other = SpreadError::OtherType { group: "g".into(), message: "test/Job".into() };
-    assert_eq!(a.transport.spread::<OtherJob>("g").err(), Some(other));
+    a.distribute("g");
+    let other = DistributeError::OtherType { group: "g".into(), message: "test/Job".into() };
+    assert_eq!(a.transport.distribute_group::<OtherJob>("g").err(), Some(other));
     let long = "n".repeat(256);
-    let too_long = SpreadError::Name { bytes: 256, limit: 255 };
-    assert_eq!(a.transport.spread::<Job>(&long).err(), Some(too_long));
+    let too_long = DistributeError::Name { bytes: 256, limit: 255 };
+    assert_eq!(a.transport.distribute_group::<Job>(&long).err(), Some(too_long));
     for n in 1..4_096 {
-        a.spread(&n.to_string());
+        a.distribute(&n.to_string());
     }
-    assert_eq!(a.transport.spread::<Job>("one more").err(), Some(SpreadError::TooMany(4_096)));
-    // What is spread by another type stays so.
-    a.transport.unspread::<OtherJob>("g");
-    a.spread("g");
-    a.transport.unspread::<Job>("g");
-    a.transport.spread::<OtherJob>("g").expect("free again");
+    assert_eq!(a.transport.distribute_group::<Job>("one more").err(), Some(DistributeError::TooMany(4_096)));
+    // A group that is distributed for a different type is unaffected.
+    a.transport.undistribute_group::<OtherJob>("g");
+    a.distribute("g");
+    a.transport.undistribute_group::<Job>("g");
+    a.transport.distribute_group::<OtherJob>("g").expect("free again");
     a.transport.close().await;
-    assert_eq!(a.transport.spread::<Job>("g").err(), Some(SpreadError::Closed));
+    assert_eq!(a.transport.distribute_group::<Job>("g").err(), Some(DistributeError::Closed));
     a.end().await;
 }
 
@@ -564,10 +564,10 @@ async fn a_node_that_has_more_members_than_the_limit_is_seen_with_so_many_of_the
     let (a, b, c) = (Place::new(narrow).await, place(&ca, "b").await, place(&ca, "c").await);
     connect(&a.transport, &b.transport).await;
     connect(&a.transport, &c.transport).await;
-    let (g, h) = (a.spread("g"), a.spread("h"));
+    let (g, h) = (a.distribute("g"), a.distribute("h"));
     for place in [&b, &c] {
-        place.spread("g");
-        place.spread("h");
+        place.distribute("g");
+        place.distribute("h");
     }
     let first = b.join("g", "0").await;
     b.join("g", "1").await;
@@ -576,12 +576,12 @@ async fn a_node_that_has_more_members_than_the_limit_is_seen_with_so_many_of_the
     has(&h, 1).await;
     b.join("h", "3").await;
     b.join("g", "4").await;
-    // Each node has the limit for itself.
+    // The limit applies per node.
     c.join("g", "5").await;
     has(&g, 3).await;
     assert_eq!(names(&g).await, ["0@b", "1@b", "5@c"]);
     assert_eq!(h.len(), 1);
-    // One that goes makes room for one that comes.
+    // A leave frees a slot for a new member.
     first.kill();
     has(&g, 2).await;
     b.join("h", "6").await;
@@ -601,12 +601,12 @@ async fn a_node_of_an_older_protocol_or_of_another_version_of_the_message_sees_n
     connect(&a.transport, &old.transport).await;
     connect(&a.transport, &other.transport).await;
     let mut events = a.transport.events();
-    let (group, in_old) = (a.spread("g"), old.spread("g"));
-    let in_other = other.transport.spread::<OtherJob>("g").expect("attached");
+    let (group, in_old) = (a.distribute("g"), old.distribute("g"));
+    let in_other = other.transport.distribute_group::<OtherJob>("g").expect("attached");
     a.join("g", "w").await;
     old.join("g", "w").await;
     in_other.join(&other.worker("w").await).expect("lives");
-    // Ordered after all announcements, both ways.
+    // Ordered after all announcements, in both directions.
     for (from, to) in [(&a, "old"), (&a, "other"), (&old, "a"), (&other, "a")] {
         within(from.transport.monitor(to, "nothing")).await;
     }

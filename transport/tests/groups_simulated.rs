@@ -1,8 +1,8 @@
-//! Groups over simulated nodes that are cut off from each other, crash and come back, while members come and go: when the network has healed,
-//! every node sees the same members, and each watch was told each join and each leave exactly once.
+//! Groups on simulated nodes that are partitioned, crash and restart while members join and leave. After the network
+//! heals, every node must see the same members, and each watch must have reported each join and leave exactly once.
 //!
-//! A seed that fails is named in the failure. `GROUPS_SEED=<seed>` runs that seed alone and prints its history; `GROUPS_SEEDS=<count>` runs
-//! that many.
+//! A failure reports its seed. `GROUPS_SEED=<seed>` runs only that seed and prints its history, and
+//! `GROUPS_SEEDS=<count>` sets the number of seeds.
 
 use std::{
     cell::RefCell,
@@ -22,13 +22,13 @@ use serde::{Deserialize, Serialize};
 
 const NODES: [&str; 3] = ["a", "b", "c"];
 
-/// Seeds of a normal run.
+/// The default number of seeds.
 const SEEDS: u64 = 30;
 
-/// How long the network suffers.
+/// How long faults are injected.
 const STORM: Duration = Duration::from_secs(4);
 
-/// When it has healed, all views agree within this.
+/// All views must agree within this time after the network heals.
 const RECOVERY_MAX: Duration = Duration::from_secs(5);
 
 fn ms(ms: u64) -> Duration {
@@ -58,7 +58,7 @@ impl Handler<Who> for Worker {
     }
 }
 
-/// The present boot of a node.
+/// The current boot of a node.
 #[derive(Clone)]
 struct Here {
     system: System,
@@ -67,7 +67,7 @@ struct Here {
     told: Rc<RefCell<Told>>,
 }
 
-/// What its watch has told.
+/// The events that a node's watch has reported.
 #[derive(Default)]
 struct Told {
     members: BTreeSet<u64>,
@@ -110,7 +110,7 @@ fn boot(node: &Node, world: &World) {
         let system = System::builder(&name).local().build().expect("starts");
         let top = system.start(SupervisorSpec::new("top", Strategy::Dynamic).unlimited()).await.expect("starts");
         own.transport.attach(&system).expect("the first");
-        let group = own.transport.spread::<Who>("g").expect("attached");
+        let group = own.transport.distribute_group::<Who>("g").expect("attached");
         let (members, mut watch) = group.watch();
         assert!(members.is_empty());
         let told = Rc::new(RefCell::new(Told::default()));
@@ -136,7 +136,7 @@ fn boot(node: &Node, world: &World) {
     });
 }
 
-/// A worker more, on a node that runs.
+/// Adds a worker on a running node.
 async fn join(node: Node, world: World) {
     let Some(here) = world.here(node.transport.node()) else { return };
     let n = {
@@ -151,7 +151,7 @@ async fn join(node: Node, world: World) {
     here.group.join(&worker).expect("lives");
 }
 
-/// A member of this node ends, or leaves, if there is one.
+/// Makes one of this node's members exit or leave, if there is one.
 async fn leave(node: Node, world: World, which: usize, ends: bool) {
     let Some(here) = world.here(node.transport.node()) else { return };
     let own: Vec<_> = here.group.members().iter().filter_map(|member| member.pid()).collect();
@@ -167,7 +167,7 @@ fn misfortune(stage: &mut Stage, world: &World, random: &mut StdRng, gone: &mut 
     let one = NODES[random.random_range(0..3)];
     let other = NODES.iter().copied().filter(|node| *node != one).nth(random.random_range(0..2)).expect("two others");
     let (pick, which) = (random.random_range(0..20), random.random_range(0..100));
-    // What is started on a node that is gone runs on its next boot.
+    // A task started on a crashed node runs on its next boot.
     match pick {
         0..5 => drop(stage.start(one, {
             let world = world.clone();
@@ -182,15 +182,15 @@ fn misfortune(stage: &mut Stage, world: &World, random: &mut StdRng, gone: &mut 
         11..14 => stage.repair(one, other),
         14 => drop(stage.start(one, move |node| async move { node.transport.remove_peer(other) })),
         15 => drop(stage.start(one, move |node| async move { node.transport.set_peer(other, addr(other)) })),
-        16 => drop(stage.start(one, |node| async move { node.transport.unspread::<Who>("g") })),
-        17 => drop(stage.start(one, |node| async move { drop(node.transport.spread::<Who>("g")) })),
+        16 => drop(stage.start(one, |node| async move { node.transport.undistribute_group::<Who>("g") })),
+        17 => drop(stage.start(one, |node| async move { drop(node.transport.distribute_group::<Who>("g")) })),
         _ if gone.remove(one) => stage.restart(one),
         18 => {
             world.nodes.borrow_mut().remove(one);
             stage.crash(one);
             gone.insert(one);
         }
-        // At once again: the others still hold the old connection.
+        // Restart immediately, while the others still hold the old connection.
         _ => {
             world.nodes.borrow_mut().remove(one);
             stage.crash(one);
@@ -199,7 +199,7 @@ fn misfortune(stage: &mut Stage, world: &World, random: &mut StdRng, gone: &mut 
     }
 }
 
-/// Everything is whole again, and every node runs, has spread the group, and keeps the others connected.
+/// Heals the network, and ensures that every node is running, has distributed the group, and dials the others.
 fn clear(stage: &mut Stage, gone: &BTreeSet<&'static str>) {
     stage.note("the storm is over");
     for (i, one) in NODES.iter().enumerate() {
@@ -208,8 +208,8 @@ fn clear(stage: &mut Stage, gone: &BTreeSet<&'static str>) {
             stage.restart(one);
         }
         stage.start(one, move |node| async move {
-            // The node may have booted just now.
-            while node.transport.spread::<Who>("g").is_err() {
+            // The node may have only just booted.
+            while node.transport.distribute_group::<Who>("g").is_err() {
                 tokio::time::sleep(ms(1)).await;
             }
             for other in NODES.iter().filter(|other| *other != one) {
@@ -219,7 +219,7 @@ fn clear(stage: &mut Stage, gone: &BTreeSet<&'static str>) {
     }
 }
 
-/// What each member of a node's view calls itself.
+/// Returns the names of the members in a node's view.
 fn view(stage: &mut Stage, world: &World, node: &str) -> Vec<String> {
     let here = world.here(node);
     let asked = stage.run(node, |_| async move {
@@ -235,7 +235,7 @@ fn view(stage: &mut Stage, world: &World, node: &str) -> Vec<String> {
     names
 }
 
-/// How many members there are, if every node has as many in its view.
+/// Returns the number of members, if all nodes agree on it.
 fn agreed(world: &World) -> Option<usize> {
     let nodes = world.nodes.borrow();
     let own = |here: &Here| here.group.members().iter().filter(|member| member.pid().is_some()).count();
@@ -243,10 +243,10 @@ fn agreed(world: &World) -> Option<usize> {
     (nodes.len() == NODES.len() && nodes.values().all(|here| here.group.len() == all)).then_some(all)
 }
 
-/// Waits until all agree.
+/// Waits until all views agree.
 fn recovered(stage: &mut Stage, world: &World) -> Result<usize, String> {
     let until = stage.elapsed() + RECOVERY_MAX;
-    // What was begun before comes to its end.
+    // Let pending operations finish.
     stage.pass(ms(500));
     while stage.elapsed() < until {
         if let Some(members) = agreed(world) {
@@ -258,7 +258,7 @@ fn recovered(stage: &mut Stage, world: &World) -> Result<usize, String> {
     Err(format!("no agreement {RECOVERY_MAX:?} after the network has healed: {views:?}"))
 }
 
-/// Each node's view is its watch's, and everybody's.
+/// Checks that each node's view matches its watch and the other nodes' views.
 fn check(stage: &mut Stage, world: &World) -> Vec<String> {
     let mut broken = vec![];
     if let Err(error) = recovered(stage, world) {
@@ -283,12 +283,12 @@ fn check(stage: &mut Stage, world: &World) -> Vec<String> {
     broken
 }
 
-/// What was broken, and the history.
+/// Runs one simulation and returns the violations and the history.
 fn simulate(seed: u64) -> (Vec<String>, String) {
     let mut random = StdRng::seed_from_u64(seed);
     let mut stage = Stage::new(seed, ms(1)..=ms(8));
     stage.configure(|config| {
-        // Quicker than in earnest, for a second of a storm is then longer.
+        // Shorter than the defaults, so that more happens per simulated second.
         config.timings = Timings {
             keep_alive_ms: 80,
             idle_timeout_ms: 400,
@@ -314,7 +314,7 @@ fn simulate(seed: u64) -> (Vec<String>, String) {
     }
     clear(&mut stage, &gone);
     let mut broken = check(&mut stage, &world);
-    // And everybody goes.
+    // Finally, all members leave.
     for node in NODES {
         let world = world.clone();
         stage.start(node, move |node| async move {
@@ -350,7 +350,7 @@ fn when_cuts_and_crashes_are_over_all_views_agree_and_each_watch_was_told_each_j
         joined += history.lines().filter(|line| line.contains(": joined ")).count();
         left += history.lines().filter(|line| line.contains(": left ")).count();
     }
-    // It was about something.
+    // Make sure that the runs were not trivial.
     assert!(joined > 100 && left > 100, "{joined} joined, {left} left");
 }
 

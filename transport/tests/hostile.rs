@@ -1,4 +1,4 @@
-//! Peers that send garbage: each loses its own connection, with a reason, and the node lives on.
+//! A peer that sends garbage loses its own connection, with a reason, and the node keeps running.
 
 use std::{net::UdpSocket, time::Duration};
 
@@ -70,10 +70,10 @@ async fn garbage_on_any_lane_closes_that_connection_with_a_reason() {
             (truncated, if matches!(lane, Lane::Request) { "not belong" } else { "ended inside a frame" }),
             (&bad_tell, if matches!(lane, Lane::Request) { "not belong" } else { "cannot be read" }),
             (&second_hello, "does not belong here"),
-            (&frame(13, &[0, 0, 0, 7]), on_tells(&lane, "route 7 is not one that was announced")),
+            (&frame(13, &[0, 0, 0, 7]), on_tells(&lane, "route 7 is unknown")),
             (&frame(13, &[0, 0]), on_tells(&lane, "too short")),
             (&frame(14, &[0; 30]), on_tells(&lane, "too short")),
-            (&skipped_route, on_tells(&lane, "route 1 is not one that was announced, or announced out of turn")),
+            (&skipped_route, on_tells(&lane, "route 1 is unknown, out of sequence")),
             (&frame(7, b"\x95"), if matches!(lane, Lane::Request) { "cannot be read" } else { "not belong" }),
         ] {
             let mut events = node.events();
@@ -108,10 +108,10 @@ async fn garbage_on_any_lane_closes_that_connection_with_a_reason() {
 #[tokio::test]
 async fn a_certificate_shown_without_its_key_costs_the_connection() {
     let (ca, node, decent) = scene().await;
-    // b's certificate is no secret, and neither is evil's own of another connection.
+    // Certificates are public, so the attacker can present that of `b`, or its own from another connection.
     for (stolen, reason) in [
-        (ca.node("b").cert_chain, "not to be believed"),
-        (ca.node("evil").cert_chain, "not to be believed"),
+        (ca.node("b").cert_chain, "on the open connection is invalid"),
+        (ca.node("evil").cert_chain, "on the open connection is invalid"),
         (vec![], "no certificate"),
     ] {
         let chain: Vec<_> = stolen.iter().map(|der| serde_bytes::Bytes::new(der)).collect();
@@ -129,14 +129,14 @@ async fn a_peer_cannot_open_more_streams_than_it_may() {
     let (ca, node, decent) = scene().await;
     let (evil, _send, _recv) = Evil::welcomed(&ca, &node).await;
     let mut open = vec![];
-    // Half a request each, so that none ends.
+    // Send half a request on each, so that none completes.
     while let Ok(Ok(stream)) = tokio::time::timeout(Duration::from_millis(500), evil.conn.open_bi()).await {
         let (mut send, recv) = stream;
         send.write_all(&[0, 0, 1]).await.expect("open");
         open.push((send, recv));
         assert!(open.len() < 640, "one more than it may, with the hello's");
     }
-    // 512 asks, 64 bodies and 64 that are just closing, less the hello's, which is open still.
+    // 512 asks, 64 bodies and 64 closing streams, minus the hello's stream, which is still open.
     assert_eq!(open.len(), 639);
     let _uni = evil.conn.open_uni().await.expect("the first");
     let second = tokio::time::timeout(Duration::from_millis(100), evil.conn.open_uni()).await;
@@ -154,7 +154,7 @@ async fn udp_garbage_is_ignored() {
         let len = (i % 1_400) as usize;
         let mut packet: Vec<u8> = (0..len).map(|j| (i.wrapping_mul(2_654_435_761) >> (j % 24)) as u8).collect();
         if let (Some(first), 0) = (packet.first_mut(), i % 3) {
-            // Looks like an Initial.
+            // Make it look like a QUIC Initial packet.
             *first = 0xc3;
         }
         socket.send_to(&packet, node.local_addr()).expect("sends");

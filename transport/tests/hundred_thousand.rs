@@ -1,8 +1,8 @@
 //! A hundred thousand supervised actors on three nodes lose a node, and every monitor fires exactly once.
 //!
-//! Each actor of the two nodes that survive monitors its counterpart on both other nodes: 66,668 monitors are on the node
-//! that is lost, as many on the two that are not, and none of these may fire. The lost node then comes back with the same
-//! actors at the same paths, which is no business of the monitors of old.
+//! Each actor on the two surviving nodes monitors its counterparts on both other nodes. 66,668 monitors are on the lost
+//! node. As many are on the survivors and must not fire. The lost node then restarts with the same actors at the same
+//! paths, which must not affect the old monitors.
 
 mod support;
 
@@ -18,13 +18,13 @@ use support::{Ca, close, connect, event};
 
 const ACTORS_PER_NODE: usize = 33_334;
 
-/// Longest wait for anything that a hundred thousand actors do; only a failing test waits so long.
-const PATIENCE: Duration = Duration::from_secs(600);
+/// The timeout for any step. Only a failing test waits this long.
+const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Local questions under way at a time.
+/// The number of concurrent local asks.
 const ASKS: usize = 1_000;
 
-/// One of many; keeps what its monitors tell.
+/// An actor that records the `Down`s of its monitors.
 struct Member {
     downs: Vec<(String, Exit)>,
 }
@@ -56,7 +56,7 @@ impl Handler<Watch> for Member {
     }
 }
 
-/// What its monitors have told.
+/// Asks for the recorded `Down`s.
 struct Downs;
 
 impl Message for Downs {
@@ -85,7 +85,7 @@ impl Remote for Roster {
 }
 
 async fn within<F: Future>(future: F) -> F::Output {
-    tokio::time::timeout(PATIENCE, future).await.expect("in time")
+    tokio::time::timeout(TIMEOUT, future).await.expect("in time")
 }
 
 struct Node {
@@ -123,8 +123,8 @@ impl Node {
     async fn roster_of(&self, node: &str) -> Vec<RemoteRef<Member>> {
         within(async {
             loop {
-                // A connection that a stalled machine loses meanwhile comes back.
-                if let Ok(roster) = self.transport.ask(node, "roster", &Roster, PATIENCE).await {
+                // Retry, because a stalled machine may lose the connection temporarily.
+                if let Ok(roster) = self.transport.ask(node, "roster", &Roster, TIMEOUT).await {
                     assert_eq!(roster.len(), ACTORS_PER_NODE);
                     return roster;
                 }
@@ -141,7 +141,7 @@ impl Node {
         within(stream::iter(asks).for_each_concurrent(ASKS, |ask| async { ask.await.expect("lives") })).await;
     }
 
-    /// All that this node has sent on its control lane to `node` was taken there, or is lost with its connection.
+    /// Waits until everything on this node's control lane to `node` has been processed or lost.
     async fn settled(&self, node: &str) {
         within(async {
             while self.transport.monitor(node, "nothing").await.reason != Exit::NoProc {
@@ -151,13 +151,13 @@ impl Node {
         .await;
     }
 
-    /// What all monitors of all members have told, by member. Signals that are there are handled before the question.
+    /// Returns the `Down`s of each member. Pending signals are handled before the request.
     async fn downs(&self) -> Vec<Vec<(String, Exit)>> {
         let asks = self.members.iter().map(|member| member.ask(Downs));
         within(stream::iter(asks).buffered(ASKS).map(|downs| downs.expect("lives")).collect()).await
     }
 
-    /// Each member has heard of its counterpart on `node`, once, and of nobody else.
+    /// Asserts that each member got exactly one `Down`, for its counterpart on `node`.
     async fn assert_each_heard_once_of(&self, node: &str) {
         for (n, downs) in self.downs().await.into_iter().enumerate() {
             assert_eq!(downs, [(format!("members/m{n}@{node}"), Exit::NoConnection)], "member {n} of {}", self.name());
@@ -172,9 +172,9 @@ impl Node {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_thousand_actors_on_three_nodes_lose_a_node_and_every_monitor_fires_exactly_once() {
     let ca = Ca::new();
-    // Of two sides the shorter timeout counts: the survivors stay together however long this machine stalls. The third may
-    // be lost for a moment by such a stall, and what is asserted holds all the same.
-    let (quick, patient) = (Duration::from_secs(5), PATIENCE);
+    // The shorter of the two sides' timeouts applies, so the survivors stay connected however long the machine stalls.
+    // A stall may briefly disconnect the third node, but the assertions still hold.
+    let (quick, patient) = (Duration::from_secs(5), TIMEOUT);
     let (one, two, lost) = tokio::join!(
         Node::start(&ca, "n1", 1, patient),
         Node::start(&ca, "n2", 1, patient),
@@ -184,7 +184,7 @@ async fn a_hundred_thousand_actors_on_three_nodes_lose_a_node_and_every_monitor_
         connect(&from.transport, &to.transport).await;
     }
     let survivors = [(&one, "n2"), (&two, "n1")];
-    // Both at once, for each mostly waits for the other two.
+    // Run both concurrently, because each mostly waits for the other two nodes.
     join_all(survivors.map(|(node, other)| async move {
         node.watch([other, "n3"]).await;
         node.settled("n3").await;
@@ -194,7 +194,7 @@ async fn a_hundred_thousand_actors_on_three_nodes_lose_a_node_and_every_monitor_
     let old = one.roster_of("n3").await;
     let mut events = survivors.map(|(node, _)| node.transport.events());
 
-    // Not a packet more, and no hook of any actor runs.
+    // No more packets are sent, and no actor callback runs.
     lost.transport.abort();
     lost.system.kill();
     for events in &mut events {
@@ -203,7 +203,7 @@ async fn a_hundred_thousand_actors_on_three_nodes_lose_a_node_and_every_monitor_
     }
     join_all(survivors.map(|(node, _)| node.assert_each_heard_once_of("n3"))).await;
 
-    // The same actors at the same paths with the same numbers, and another boot of their node.
+    // A new incarnation of the node, with the same actors, paths and ids.
     let back = Node::start(&ca, "n3", 2, quick).await;
     for ((node, _), events) in survivors.iter().zip(&mut events) {
         node.transport.set_peer("n3", back.transport.local_addr());
@@ -221,7 +221,7 @@ async fn a_hundred_thousand_actors_on_three_nodes_lose_a_node_and_every_monitor_
     }
 
     close(&[&one.transport, &two.transport, &back.transport]).await;
-    // The survivors' monitors on each other have waited for this.
+    // The survivors' monitors on each other must still be active.
     for (node, _) in survivors {
         assert!(node.downs().await.iter().all(|downs| downs.len() == 2));
     }

@@ -1,5 +1,4 @@
-//! Everything that a peer can send or make a node hold, each up to its bound by a client without manners, while the node's
-//! other peers are served.
+//! A malicious client pushes every resource to its limit, while the node must keep serving its other peers.
 
 mod tells;
 
@@ -19,13 +18,13 @@ use phalanx_transport::{Direction, server_name};
 use quinn::{ConnectionError, Endpoint, VarInt};
 use tokio::{io::AsyncWriteExt, sync::Semaphore};
 
-/// No silent client is lost before the test is over.
+/// Long enough that no silent client times out during a test.
 const LONG_MS: u64 = 3_600_000;
 
-/// How much fits, and then no more: gives up when nothing was taken for so long.
+/// A write that makes no progress for this long has hit a limit.
 const STALL: Duration = Duration::from_millis(300);
 
-/// A client that takes nothing of what it is sent beyond this.
+/// Returns a client that never reads and has this receive window.
 fn deaf(ca: &Ca, window_bytes: u32) -> Dial {
     let mut dial = Dial::new(ca);
     dial.quic.stream_receive_window(window_bytes.into());
@@ -70,7 +69,7 @@ async fn silent_handshakes_are_over_after_the_connect_timeout() {
     .await;
     let mut silent = vec![];
     while silent.len() < 4 {
-        // One that was too slow to connect has been dropped, as it should be.
+        // A client that connected too slowly was dropped, which is correct.
         silent.extend(Dial::new(&ca).dial(&ca, &node).await.ok());
     }
     for evil in &silent {
@@ -81,13 +80,13 @@ async fn silent_handshakes_are_over_after_the_connect_timeout() {
 }
 
 #[tokio::test]
-async fn a_stranger_without_a_certificate_is_turned_away_and_leaves_nothing() {
+async fn a_client_without_a_certificate_is_turned_away_and_leaves_nothing() {
     let (ca, node, decent) = scene().await;
     for _ in 0..30 {
-        let stranger = Dial { identity: None, ..Dial::new(&ca) };
-        let error = match stranger.dial(&ca, &node).await {
-            // The client is through before the node has seen that there is no certificate.
-            Ok(stranger) => within(stranger.conn.closed()).await,
+        let client = Dial { identity: None, ..Dial::new(&ca) };
+        let error = match client.dial(&ca, &node).await {
+            // The client's handshake completes before the node notices the missing certificate.
+            Ok(client) => within(client.conn.closed()).await,
             Err(error) => error,
         };
         let ConnectionError::ConnectionClosed(close) = error else { panic!("{error}") };
@@ -110,7 +109,7 @@ async fn a_chain_of_many_certificates_is_refused_and_a_longer_one_not_even_read(
     let _streams = evil.say(&hello_of_boot(1)).await;
     let told = evil.thrown_out().await;
     assert!(told.contains("a chain of 9 certificates"), "{told}");
-    // More than TLS reads of one message, 64 KiB.
+    // More than the 64 KiB that TLS reads of one message.
     let error = match long(400).dial(&ca, &node).await {
         Ok(evil) => within(evil.conn.closed()).await,
         Err(error) => error,
@@ -143,7 +142,7 @@ async fn nothing_is_taken_before_the_handshake_is_over() {
 #[tokio::test]
 async fn whoever_does_not_prove_its_address_gets_three_times_what_it_sent_and_no_more_than_a_packet_over() {
     let (ca, node, decent) = scene().await;
-    // The client dials a socket of ours, of which one packet goes on to the node, and nothing comes back.
+    // The client dials a test socket, which forwards one packet to the node and nothing back.
     let front = UdpSocket::bind("127.0.0.1:0").expect("binds");
     let back = UdpSocket::bind("127.0.0.1:0").expect("binds");
     let endpoint = Endpoint::client(([127, 0, 0, 1], 0).into()).expect("binds");
@@ -157,7 +156,7 @@ async fn whoever_does_not_prove_its_address_gets_three_times_what_it_sent_and_no
         back.send_to(&packet[..sent], to).expect("sends");
         let mut got = back.recv(&mut packet).expect("the node answers");
         back.set_read_timeout(Some(Duration::from_millis(100))).expect("valid");
-        // Long enough for several of its repetitions.
+        // Long enough for several retransmissions.
         let end = Instant::now() + Duration::from_secs(2);
         while Instant::now() < end {
             got += back.recv(&mut packet).unwrap_or(0);
@@ -166,7 +165,7 @@ async fn whoever_does_not_prove_its_address_gets_three_times_what_it_sent_and_no
     });
     let (sent, got) = forwarding.await.expect("no panic");
     drop(connecting);
-    // RFC 9000, section 8.1; quinn lets the packet go out that crosses the line.
+    // RFC 9000, section 8.1. quinn still sends the packet that crosses the limit.
     assert!(got > 0 && got <= 3 * sent + 1_452, "{got} bytes for {sent}");
     serves(&ca, &node, &decent).await;
     close(&[&node, &decent]).await;
@@ -222,14 +221,15 @@ async fn what_nobody_reads_stays_with_its_sender() {
         written += bytes;
         held.push((send, recv));
     }
-    // Two times eight, those that are just closing, without the hello's.
+    // Eight asks, eight bodies and the closing streams, minus the hello's stream.
     assert!((1..=79).contains(&held.len()), "{} streams", held.len());
     assert!((WINDOW..=79 * WINDOW).contains(&written), "{written} bytes in {} streams", held.len());
     serves(&ca, &node, &decent).await;
     close(&[&node, &decent]).await;
 }
 
-/// The beginnings of those that wait would fill the window of the connection, did it not hold them all.
+/// The first bytes of waiting requests would exhaust a connection window that was smaller than the sum of the stream
+/// windows.
 #[tokio::test]
 async fn requests_and_replies_that_wait_never_keep_those_from_their_end_that_they_wait_for() {
     let (ca, node, decent) = scene_with(|config| {
@@ -243,11 +243,11 @@ async fn requests_and_replies_that_wait_never_keep_those_from_their_end_that_the
     let text = "x".repeat(60 << 10);
     for (from, to) in [(&decent, "a"), (&node, "b")] {
         let asked: Vec<_> =
-            (0..300).map(|_| tokio::spawn(from.ask(to, "double", &Echo(text.clone()), 10 * PATIENCE))).collect();
+            (0..300).map(|_| tokio::spawn(from.ask(to, "double", &Echo(text.clone()), 10 * TIMEOUT))).collect();
         for asked in asked {
             match within(asked).await.expect("no panic") {
                 Ok(reply) => assert_eq!(reply.len(), text.len()),
-                // Replies may be given up, requests may not.
+                // Replies may be discarded, but requests may not.
                 Err(error) => assert!(error.to_string().contains("wait to be read"), "{error}"),
             }
         }
@@ -310,7 +310,7 @@ async fn a_request_that_does_not_come_to_its_end_is_given_up() {
         let error = within(recv.read_to_end(100)).await.expect_err("not answered");
         assert!(matches!(error, quinn::ReadToEndError::Read(quinn::ReadError::Reset(_))), "{error}");
     }
-    // A tell, for an ask has to be read in time as well.
+    // Use a tell, because an ask would be subject to the same read timeout.
     decent.tell("a", "told", &Number(1)).expect("connected");
     within(heard.acquire()).await.expect("open").forget();
     assert!(node.is_connected("evil"));
@@ -352,8 +352,8 @@ async fn replies_without_end_are_read_a_few_at_a_time() {
     .await;
     let evil = EvilServer::dialed_by(&ca, &node).await;
     let asked: Vec<_> =
-        (0..20).map(|_| tokio::spawn(node.ask("evil", "any", &Echo("give".into()), 10 * PATIENCE))).collect();
-    // Each reply up to its last byte, as far as it is taken.
+        (0..20).map(|_| tokio::spawn(node.ask("evil", "any", &Echo("give".into()), 10 * TIMEOUT))).collect();
+    // Write each reply except for its last byte, as far as the node accepts it.
     let answer = reply(&"x".repeat((1 << 20) - 1_000));
     let whole = answer.len() - 1;
     let (mut taken, mut streams) = (0, vec![]);
@@ -369,10 +369,10 @@ async fn replies_without_end_are_read_a_few_at_a_time() {
         taken += written;
         streams.push((send, recv, written));
     }
-    // Four are being read; of each other one a window waits unread.
+    // Four replies are being read. Of each other one, a stream window is unread.
     assert!((1 << 20..=(4 << 20) + 20 * (64 << 10)).contains(&taken), "{taken} bytes");
     serves(&ca, &node, &decent).await;
-    // Those that are whole make room for the others.
+    // Completed replies free the budget for the others.
     let writing: Vec<_> = streams
         .into_iter()
         .map(|(mut send, recv, written)| {
@@ -400,7 +400,7 @@ async fn whoever_watches_without_end_and_hears_nothing_is_thrown_out() {
     let (ca, node, decent) = scene_with(|config| config.limits.outbox_bytes = 16 << 10).await;
     let (evil, mut control, _recv) =
         deaf(&ca, 1 << 10).dial(&ca, &node).await.expect("valid").welcome(&hello_of_boot(1)).await;
-    // Each is answered by a Down: nothing is there.
+    // Each monitor gets a `Down`, because the path is not served.
     let mut id = 0;
     let flood = async {
         loop {
@@ -412,7 +412,7 @@ async fn whoever_watches_without_end_and_hears_nothing_is_thrown_out() {
         }
     };
     within(flood).await;
-    assert!(evil.thrown_out().await.contains("reads nothing of what it watches"));
+    assert!(evil.thrown_out().await.contains("the peer is not reading the reports of its monitors"));
     serves(&ca, &node, &decent).await;
     close(&[&node, &decent]).await;
 }
@@ -440,7 +440,7 @@ async fn a_peer_links_so_much_and_no_more() {
     let to = ("top/w", crew.worker("top/w").pid().id());
     let welcome = hello(1, 3, CLUSTER, "evil");
     let (evil, mut control, _recv) = Evil::connect(&ca, &node).await.welcome(&welcome).await;
-    // What is over makes room, however it ends; what is linked already takes none.
+    // An ended link frees its slot, however it ends. A repeated link takes no new one.
     for what in [UNLINK, LINK, EXIT] {
         for n in 0..3 {
             for what in [LINK, what] {
@@ -456,7 +456,7 @@ async fn a_peer_links_so_much_and_no_more() {
     }
     control.write_all(&tell("echo", &Echo("after them".into()))).await.expect("open");
     until(|| of_evil(&node).received_messages == 1).await;
-    // One actor of its own with another one here is one more, too.
+    // A link from the same remote actor to another local actor also counts.
     let other = ("top/v", crew.worker("top/v").pid().id());
     control.write_all(&signal(LINK, other, ("own", 0))).await.expect("open");
     let told = evil.thrown_out().await;
@@ -467,13 +467,13 @@ async fn a_peer_links_so_much_and_no_more() {
     let (evil, mut control, _recv) = Evil::connect(&ca, &node).await.welcome(&welcome).await;
     control.write_all(&signal(LINK, to, (&"p".repeat(1_025), 0))).await.expect("open");
     let told = evil.thrown_out().await;
-    assert!(told.contains("path is of 1025 bytes"), "{told}");
+    assert!(told.contains("a path of 1025 bytes"), "{told}");
     serves(&ca, &node, &decent).await;
     close(&[&node, &decent]).await;
     crew.system.shutdown().await;
 }
 
-/// Each looks through all links of the actor, on the transport's thread: their number is what bounds that.
+/// Each operation scans all links of the actor on the transport thread, so the link limit bounds its cost.
 #[tokio::test]
 async fn as_many_links_as_a_peer_may_have_with_one_actor_are_made_and_ended_soon() {
     let (ca, node, decent) = scene().await;
@@ -489,8 +489,8 @@ async fn as_many_links_as_a_peer_may_have_with_one_actor_are_made_and_ended_soon
     }
     control.write_all(&tell("echo", &Echo("after them".into()))).await.expect("open");
     until(|| of_evil(&node).received_messages == 1).await;
-    // Seconds even where nothing is optimised and the machine is busy.
-    assert!(began.elapsed() < PATIENCE / 3, "{:?}", began.elapsed());
+    // This takes only seconds, even unoptimized on a busy machine.
+    assert!(began.elapsed() < TIMEOUT / 3, "{:?}", began.elapsed());
     assert!(evil.conn.close_reason().is_none());
     close(&[&node, &decent]).await;
     crew.system.shutdown().await;
@@ -525,10 +525,10 @@ async fn names_that_are_too_long_cost_the_connection() {
         within(send.write_all(&request)).await.expect("open");
         assert_eq!(evil.thrown_out().await, too_long);
     }
-    // Nor is one sent.
+    // The node does not send such a name either.
     let sent = decent.tell("a", &long, &Echo("x".into()));
     assert!(matches!(sent, Err(phalanx_transport::SendError::TooLarge { bytes: 513, limit: 512 })), "{sent:?}");
-    let asked = within(decent.ask("a", &long, &Echo("x".into()), PATIENCE)).await;
+    let asked = within(decent.ask("a", &long, &Echo("x".into()), TIMEOUT)).await;
     assert!(matches!(asked, Err(phalanx_transport::AskError::TooLarge { bytes: 513, limit: 512 })), "{asked:?}");
     assert_eq!(within(decent.monitor("a", &long)).await.reason, phalanx_actors::Exit::NoConnection);
     assert_eq!(decent.tell("a", &longest, &Echo("x".into())), Ok(()));
@@ -536,7 +536,8 @@ async fn names_that_are_too_long_cost_the_connection() {
     close(&[&node, &decent]).await;
 }
 
-/// Sends so many datagrams of 1,000 bytes while the transport's thread is held up; the numbers of those that are handled then.
+/// Sends a burst of 1,000-byte datagrams while the transport thread is blocked. Returns the numbers of those that are
+/// handled.
 async fn heard_of_a_burst(datagram_bytes: usize, burst: u64) -> Vec<u64> {
     let (ca, node, decent) = scene_with(|config| config.limits.datagram_bytes = datagram_bytes).await;
     let (heard, mut hears) = tokio::sync::mpsc::unbounded_channel();
@@ -546,11 +547,11 @@ async fn heard_of_a_burst(datagram_bytes: usize, burst: u64) -> Vec<u64> {
         let number = body.first_chunk().map(|number| u64::from_be_bytes(*number)).expect("long enough");
         heard.send(number).expect("the test goes on");
         if number == 0 {
-            held_up.lock().recv_timeout(PATIENCE).expect("let go");
+            held_up.lock().recv_timeout(TIMEOUT).expect("let go");
         }
     });
     let mut dial = Dial::new(&ca);
-    // All of it goes out, though nothing is acknowledged meanwhile.
+    // Let the whole burst go out without acknowledgments.
     let mut unchecked = quinn::congestion::CubicConfig::default();
     unchecked.initial_window(1 << 20);
     dial.quic.congestion_controller_factory(Arc::new(unchecked));
@@ -578,11 +579,11 @@ async fn heard_of_a_burst(datagram_bytes: usize, burst: u64) -> Vec<u64> {
 
 #[tokio::test]
 async fn a_flood_of_datagrams_costs_datagrams() {
-    // Few enough for the buffer of the socket, and more than are read from it in one go.
+    // Few enough to fit the socket buffer, but more than one read takes from it.
     const BURST: u64 = 40;
     let all: Vec<u64> = (1..=BURST).collect();
     assert_eq!(heard_of_a_burst(128 << 10, BURST).await, all);
-    // Room for eight of them, each with what it costs to keep.
+    // Capacity for eight datagrams, including their overhead.
     let heard = heard_of_a_burst(8 * 1_064, BURST).await;
     assert!(heard.len() <= 24, "{heard:?}");
     assert!(heard.is_sorted() && heard.ends_with(&all[all.len() - 7..]), "the oldest are dropped: {heard:?}");
@@ -599,7 +600,7 @@ async fn what_is_not_acknowledged_is_as_much_as_the_windows_and_no_more() {
         config.timings.idle_timeout_ms = LONG_MS;
     })
     .await;
-    // It reads whatever comes.
+    // The peer reads everything that it receives.
     decent.serve_stream("read", |_, _, send, mut recv| async move {
         let _held = send;
         let _ = tokio::io::copy(&mut recv, &mut tokio::io::sink()).await;
@@ -608,7 +609,7 @@ async fn what_is_not_acknowledged_is_as_much_as_the_windows_and_no_more() {
     for _ in 0..4 {
         streams.push(within(node.open_stream("b", "read", bytes::Bytes::new())).await.expect("served"));
     }
-    // The peer hears everything, and is never heard.
+    // The peer receives everything, but its packets are dropped.
     node.faults().cut("b", Direction::In);
     let mut written = 0;
     for (send, _recv) in &mut streams {

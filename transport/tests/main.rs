@@ -1,5 +1,5 @@
-//! All tests of the transport but those that need a process of their own (`hundred_thousand`, `memory`): one program, which is linked once, and whose
-//! tests wait at the same time.
+//! All integration tests except `hundred_thousand` and `memory`, which need their own process. One binary links once
+//! and runs its tests concurrently.
 
 mod backpressure;
 mod contract;

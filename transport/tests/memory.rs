@@ -1,5 +1,5 @@
-//! The memory that one peer can make a node hold, measured: the process's own, before and after floods of all kinds at
-//! once. Alone in its file, so that nothing else runs in the process.
+//! Measures how much memory one peer can make a node use, by comparing the process's memory before and after all kinds
+//! of floods at once. This is a separate binary, so that nothing else runs in the process.
 
 mod support;
 
@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 
 const MIB: usize = 1 << 20;
 
-/// What is watched: the dearest monitors are those on an exposed actor.
+/// The monitored actor. Monitors on an exposed actor are the most expensive.
 struct Watched;
 
 impl Actor for Watched {}
@@ -32,10 +32,10 @@ const MONITORS: u64 = 10_000;
 
 const MEMBERS: u64 = 10_000;
 
-/// Of four tells each.
+/// Each round sends four tells.
 const ROUNDS: u64 = 110;
 
-/// Where nothing moves for so long, nothing does any more.
+/// No progress for this long means that the limits have been reached.
 const STANDSTILL: Duration = Duration::from_millis(200);
 
 /// Resident memory of this process, in bytes.
@@ -79,8 +79,8 @@ async fn one_peer_cannot_make_a_node_hold_more_than_its_limits_add_up_to() {
     let _supervisor = system.start(spec).await.expect("starts");
     node.expose::<Watched, Echo>("watched", system.named("top/watched"));
     node.attach(&system).expect("the first");
-    let group = node.spread::<Echo>("g").expect("attached");
-    // The client's own memory is small.
+    let group = node.distribute_group::<Echo>("g").expect("attached");
+    // Keep the client's own memory small.
     let mut dial = Dial::new(&ca);
     dial.quic.send_window(256 << 10).stream_receive_window((1u32 << 10).into());
     let (evil, mut control, _recv) =
@@ -93,7 +93,7 @@ async fn one_peer_cannot_make_a_node_hold_more_than_its_limits_add_up_to() {
     let large = tell("stuck", &Echo("x".repeat(MIB - 200)));
     let aside = tell("nowhere", &Echo("x".repeat(MIB - 200)));
     let mut sent = 0;
-    // Small messages that wait, each amid megabytes that do not: what waits must not keep those.
+    // Small queued messages among megabytes of other data. The queued ones must not retain that data.
     for _ in 0..ROUNDS {
         for told in [&small, &aside, &small, &large] {
             within(lane.write_all(told)).await.expect("open");
@@ -104,11 +104,11 @@ async fn one_peer_cannot_make_a_node_hold_more_than_its_limits_add_up_to() {
     for id in 0..MONITORS {
         within(control.write_all(&monitor(id, "watched"))).await.expect("open");
     }
-    // Whatever comes after them on their lane.
+    // A marker that follows them on the same lane.
     within(control.write_all(&tell("nowhere", &Echo("seen".into())))).await.expect("open");
     until(|| node.peers().iter().any(|peer| &*peer.node == "evil" && peer.received_messages == 4 * ROUNDS + 1)).await;
     let monitors = resident_bytes().saturating_sub(before + tells);
-    // Twice as many members as are taken, and somebody who is told of each.
+    // Twice the member limit, with a watch that is notified of each.
     let (_, watch) = group.watch();
     let names = ("g", Echo::NAME);
     let none = News::Members { group: names.0, message: names.1, version: 1, version_min: 1, ids: vec![] };
@@ -119,7 +119,8 @@ async fn one_peer_cannot_make_a_node_hold_more_than_its_limits_add_up_to() {
     }
     until(|| group.len() == MEMBERS as usize).await;
     let members = resident_bytes().saturating_sub(before + tells + monitors);
-    // Half-open streams of every kind, until no more is taken: large heads, large requests, heads without end, bodies.
+    // Open unfinished streams of every kind until no more are accepted: large headers, large requests, endless headers
+    // and bodies.
     let head = Bytes::from(open("stuck", &vec![7; MIB / 2]));
     let request = Bytes::from(ask("stuck", &Echo("x".repeat(MIB / 2))));
     let kinds = [head.clone(), request.clone(), request.slice(..request.len() - 1), head.slice(..7)];
@@ -130,7 +131,7 @@ async fn one_peer_cannot_make_a_node_hold_more_than_its_limits_add_up_to() {
         let bytes = kinds[streams.len() % kinds.len()].clone();
         streams.spawn(async move {
             let _held = recv;
-            // What is not taken is the client's to keep.
+            // Data that the node does not accept stays with the client.
             let _ = send.write_all(&bytes).await;
             std::future::pending::<()>().await;
         });

@@ -1,4 +1,4 @@
-//! Tells, asks and datagrams between connected nodes, and to oneself.
+//! Tells, asks and datagrams between connected nodes, and from a node to itself.
 
 use std::{
     sync::{
@@ -20,7 +20,7 @@ fn collect(transport: &Transport, path: &str) -> mpsc::UnboundedReceiver<u64> {
     transport.serve::<Number, _, _>(path, move |_, Number(n)| {
         let sender = sender.clone();
         async move {
-            // A pause now and then, so that an unordered handling would show.
+            // Pause occasionally, to expose any reordering.
             if n % 97 == 0 {
                 tokio::task::yield_now().await;
             }
@@ -119,19 +119,19 @@ async fn the_asker_learns_what_is_wrong_and_the_connection_stays() {
             echo(&a, node, "nothing").await,
             Err(AskError::NoProc { node: node.into(), path: "nothing".into() })
         );
-        let unknown = a.ask(node, "echo", &EchoTwo("hi".into()), PATIENCE).await;
+        let unknown = a.ask(node, "echo", &EchoTwo("hi".into()), TIMEOUT).await;
         assert_eq!(
             unknown,
             Err(AskError::UnknownMessage { path: "echo".into(), name: "test/Echo".into(), version: 2 })
         );
-        let bad = a.ask(node, "echo", &NotAnEcho(vec![1]), PATIENCE).await;
+        let bad = a.ask(node, "echo", &NotAnEcho(vec![1]), TIMEOUT).await;
         assert!(matches!(bad, Err(AskError::BadMessage { .. })), "{bad:?}");
-        assert_eq!(a.ask(node, "fails", &Number(7), PATIENCE).await, Err(AskError::Remote("no 7".into())));
+        assert_eq!(a.ask(node, "fails", &Number(7), TIMEOUT).await, Err(AskError::Remote("no 7".into())));
         assert_eq!(
-            a.ask(node, "fails", &Number(0), PATIENCE).await,
+            a.ask(node, "fails", &Number(0), TIMEOUT).await,
             Err(AskError::Remote("the handler panicked: zero".into()))
         );
-        let large = a.ask(node, "echo", &Echo("x".repeat(5 << 20)), PATIENCE).await;
+        let large = a.ask(node, "echo", &Echo("x".repeat(5 << 20)), TIMEOUT).await;
         assert!(matches!(large, Err(AskError::TooLarge { .. })), "{large:?}");
         assert!(echo(&a, node, "echo").await.is_ok());
     }
@@ -143,12 +143,12 @@ async fn a_megabyte_goes_both_ways_in_one_ask() {
     let (_ca, a, b) = pair().await;
     serve_echo(&b, "echo");
     let text = "x".repeat(1 << 20);
-    let answer = a.ask("b", "echo", &Echo(text.clone()), PATIENCE).await;
+    let answer = a.ask("b", "echo", &Echo(text.clone()), TIMEOUT).await;
     assert_eq!(answer, Ok(format!("a: {text}")));
     close(&[&a, &b]).await;
 }
 
-/// Says when it is dropped.
+/// Notifies when it is dropped.
 struct OnDrop(Arc<Notify>);
 
 impl Drop for OnDrop {
@@ -173,13 +173,13 @@ async fn an_ask_ends_at_its_deadline_and_its_handler_with_it() {
     assert_eq!(answer, Err(AskError::Timeout { node: "b".into(), path: "never".into() }));
     within(dropped.notified()).await;
 
-    let given_up = a.ask("b", "never", &Number(2), PATIENCE);
+    let given_up = a.ask("b", "never", &Number(2), TIMEOUT);
     let _ = tokio::time::timeout(Duration::from_millis(100), given_up).await;
     within(dropped.notified()).await;
     close(&[&a, &b]).await;
 }
 
-/// Counts who is alive; one of them panics when it is dropped.
+/// Counts live instances. One of them panics when it is dropped.
 struct Alive {
     all: Arc<AtomicUsize>,
     panics: bool,
@@ -210,17 +210,17 @@ async fn of_many_asks_at_once_each_ends_by_itself() {
             Ok(())
         }
     });
-    // So many that they come in several packets, and more than are handed over together.
+    // Enough to span several packets and several batches.
     let asks: Vec<_> = (0..300)
         .map(|n| {
-            let limit = if n % 4 == 3 { Duration::from_millis(200) } else { PATIENCE };
+            let limit = if n % 4 == 3 { Duration::from_millis(200) } else { TIMEOUT };
             tokio::spawn(a.ask("b", "some", &Number(n), limit))
         })
         .collect();
     for (n, ask) in asks.into_iter().enumerate() {
         match n % 4 {
             0 | 2 => assert_eq!(within(ask).await.expect("no panic"), Ok(()), "{n}"),
-            // Given up; whoever handles it, too.
+            // Canceling the ask also cancels its handler.
             1 => ask.abort(),
             _ => {
                 let timed_out = AskError::Timeout { node: "b".into(), path: "some".into() };
@@ -229,7 +229,7 @@ async fn of_many_asks_at_once_each_ends_by_itself() {
         }
     }
     until(|| alive.load(Ordering::SeqCst) == 0).await;
-    assert_eq!(a.ask("b", "some", &Number(0), PATIENCE).await, Ok(()));
+    assert_eq!(a.ask("b", "some", &Number(0), TIMEOUT).await, Ok(()));
     close(&[&a, &b]).await;
 }
 
@@ -246,7 +246,7 @@ async fn of_many_asks_at_once_none_outlives_the_connection() {
             std::future::pending().await
         }
     });
-    let asks: Vec<_> = (0..100).map(|n| tokio::spawn(a.ask("b", "never", &Number(n), PATIENCE))).collect();
+    let asks: Vec<_> = (0..100).map(|n| tokio::spawn(a.ask("b", "never", &Number(n), TIMEOUT))).collect();
     until(|| alive.load(Ordering::SeqCst) == 100).await;
     a.remove_peer("b");
     for ask in asks {
@@ -276,7 +276,7 @@ async fn echo_owned(a: Transport) -> Result<String, AskError> {
     echo(&a, "b", "echo").await
 }
 
-/// Nodes whose queues are short and whose full inbox holds up its lane for `inbox_wait_ms`.
+/// Returns nodes with short queues, where a full inbox blocks its lane for `inbox_wait_ms`.
 async fn short_queued_pair(inbox_wait_ms: u64) -> (Transport, Transport) {
     let ca = Ca::new();
     let mut config = ca.config("a", 1);
@@ -288,12 +288,12 @@ async fn short_queued_pair(inbox_wait_ms: u64) -> (Transport, Transport) {
     config.timings.inbox_wait_ms = inbox_wait_ms;
     let b = Transport::start(config).expect("starts");
     connect(&a, &b).await;
-    // Behind the first word of the peer on the same lane, which says what its inboxes hold.
+    // The `Down` follows the peer's window announcement on the same lane.
     within(a.monitor("b", "nothing")).await;
     (a, b)
 }
 
-/// Serves `Number` at `path`: each is handled when the gate lets it through.
+/// Serves `Number` at `path`. Each message waits for a permit from the gate.
 fn gated(transport: &Transport, path: &str) -> (Arc<Semaphore>, mpsc::UnboundedReceiver<u64>) {
     let gate = Arc::new(Semaphore::new(0));
     let (sender, handled) = mpsc::unbounded_channel();
@@ -314,7 +314,7 @@ async fn a_slow_receiver_fills_the_senders_outbox_and_nothing_taken_is_lost() {
     let (gate, mut handled) = gated(&b, "slow");
     let mut taken = 0;
     let full = SendError::Full { node: "b".into() };
-    // Full for a while, not only until the writer's next turn.
+    // The outbox must stay full, not just until the writer next runs.
     let mut refusals = 0;
     within(async {
         while refusals < 100 {
@@ -342,7 +342,7 @@ async fn a_stuck_path_keeps_what_was_told_to_it_and_its_neighbours_go_on() {
     let (gate, mut handled) = gated(&b, "stuck");
     let mut numbers = collect(&b, "numbers");
     let mut taken = 0;
-    // More than an inbox holds, until no more is taken.
+    // Send more than an inbox holds, until a tell is rejected.
     while taken < 50 && a.tell("b", "stuck", &Number(taken)).is_ok() {
         taken += 1;
         tokio::task::yield_now().await;
@@ -388,7 +388,7 @@ async fn datagrams_arrive_on_the_transport_thread() {
         });
     }
     for to in ["b", "a"] {
-        // Datagrams may be lost, even here.
+        // Datagrams may be lost, even on loopback.
         let (peer, body, thread) = within(async {
             loop {
                 a.datagram(to, "lease", Bytes::from_static(b"42")).expect("connected");

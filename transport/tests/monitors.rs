@@ -1,4 +1,4 @@
-//! Monitors: down exactly once, with the right reason.
+//! Monitors fire exactly once, with the right reason.
 
 use crate::support::*;
 use futures::FutureExt;
@@ -21,7 +21,7 @@ async fn what_is_unserved_has_exited() {
     serve_echo(&a, "echo");
     serve_echo(&b, "echo");
     let monitors = [a.monitor("a", "echo"), a.monitor("b", "echo"), a.monitor("b", "echo")];
-    // The answer of an ask on the same connection does not order the lanes; an answered monitor does.
+    // A reply to an ask is not ordered with the lanes, but a fired monitor is.
     within(a.monitor("b", "nothing")).await;
     a.unserve("echo");
     b.unserve("echo");
@@ -48,7 +48,7 @@ async fn ten_thousand_monitors_fire_once_each_when_their_node_is_lost() {
     let b = ca.start("b", 1);
     connect(&a, &b).await;
     serve_echo(&b, "echo");
-    // Each is a future that gives one value, so twice is impossible; none may be forgotten.
+    // A future resolves only once, so the test only has to show that none is forgotten.
     let monitors: Vec<_> = (0..10_000).map(|_| a.monitor("b", "echo")).collect();
     a.faults().cut("b", Direction::Both);
     for monitor in monitors {
@@ -87,12 +87,13 @@ async fn when_the_down_is_seen_every_monitor_has_fired() {
     serve_echo(&b, "echo");
     let mut events = a.events();
     let monitors: Vec<_> = (0..50_000).map(|_| a.monitor("b", "echo")).collect();
-    // Not waited for: the Down must be seen as soon as it is told, by this thread, while another fires the monitors.
+    // Do not wait for the close: this thread must see the `Down` as soon as the thread that fires the monitors sends
+    // it.
     let closing = tokio::spawn(async move { close(&[&b]).await });
     event(&mut events, |event| matches!(event, PeerEvent::Down { .. })).await;
-    // The last first, for they are fired in the order in which they were set.
+    // Check the last one first, because monitors fire in creation order.
     for monitor in monitors.into_iter().rev() {
-        // Polled so often that tokio would have it yield.
+        // This polls so many futures that tokio would force a yield.
         let fired = tokio::task::unconstrained(monitor).now_or_never();
         assert_eq!(fired.map(|down| down.reason), Some(Exit::NoConnection));
     }
@@ -110,7 +111,7 @@ async fn monitors_that_were_dropped_take_no_place_on_either_side() {
     serve_echo(&b, "echo");
     for _ in 0..100 {
         let dropped: Vec<_> = (0..9).map(|_| a.monitor("b", "echo")).collect();
-        // There, and so were those before it.
+        // This monitor has arrived, and so have the earlier ones.
         assert_eq!(within(a.monitor("b", "nothing")).await.reason, Exit::NoProc);
         drop(dropped);
     }

@@ -1,4 +1,4 @@
-//! Who is connected: certificates, names, incarnations, dialing from both sides, restarts, ends.
+//! Connection management: certificates, names, incarnations, simultaneous dials, restarts and closing.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ fn refusal(event: PeerEvent) -> Refusal {
     }
 }
 
-/// `a` dials `b` under the name `dialed`; both sides' first refusals.
+/// Makes `a` dial `b` under the name `dialed`, and returns each side's first refusal.
 async fn both_refuse(a: &Transport, b: &Transport, dialed: &str) -> (Refusal, Refusal) {
     let (mut at_a, mut at_b) = (a.events(), b.events());
     a.set_peer(dialed, b.local_addr());
@@ -51,7 +51,7 @@ async fn a_certificate_of_a_foreign_ca_is_refused_by_both_sides() {
 #[tokio::test]
 async fn the_acceptor_refuses_a_dialer_whose_ca_it_does_not_trust() {
     let (ours, theirs) = (Ca::new(), Ca::new());
-    // The dialer trusts both, so only the acceptor has a reason. For the dialer the handshake has succeeded by then.
+    // The dialer trusts both CAs, so only the acceptor refuses. The dialer's handshake has already succeeded by then.
     let mut config = theirs.config("a", 1);
     config.trust.push(ours.root.clone());
     let a = Transport::start(config).expect("starts");
@@ -110,11 +110,11 @@ async fn another_node_of_our_own_name_is_refused() {
     let ca = Ca::new();
     let (a, twin, c) = (ca.start("a", 1), ca.start("a", 2), ca.start("c", 1));
     let mut at_twin = twin.events();
-    // Its own name it does not dial, so c is dialed under the twin's address.
+    // A node does not dial its own name, so the name of `c` is dialed at the twin's address.
     twin.set_peer("a", a.local_addr());
     connect(&c, &a).await;
     c.set_peer("a", twin.local_addr());
-    // c moves to the newer boot; the older one is refused from then on.
+    // `c` switches to the newer incarnation and refuses the older one from then on.
     event(&mut at_twin, up).await;
     assert!(twin.peers().iter().all(|peer| &*peer.node == "c"));
     close(&[&a, &twin, &c]).await;
@@ -123,7 +123,7 @@ async fn another_node_of_our_own_name_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_nodes_that_dial_each_other_at_once_end_with_one_connection() {
     let ca = Ca::new();
-    // Some pairs at a time: most of what each takes is the end of its nodes.
+    // Run several pairs at a time, because most of the time goes into closing the nodes.
     stream::iter(0..30).for_each_concurrent(5, |round| dial_each_other(&ca, round)).await;
 }
 
@@ -132,7 +132,7 @@ async fn dial_each_other(ca: &Ca, round: u64) {
     let (mut at_a, mut at_b) = (a.events(), b.events());
     a.set_peer("b", b.local_addr());
     if round % 3 == 2 {
-        // Also somewhat apart, to meet the other in the middle of its handshake.
+        // Also stagger the dials, so that one arrives during the other's handshake.
         tokio::time::sleep(Duration::from_millis(round / 3)).await;
     }
     b.set_peer("a", a.local_addr());
@@ -142,7 +142,7 @@ async fn dial_each_other(ca: &Ca, round: u64) {
     serve_echo(&b, "echo");
     assert_eq!(echo(&a, "b", "echo").await, Ok("a: hello".into()));
     assert_eq!(echo(&b, "a", "echo").await, Ok("b: hello".into()));
-    // Not a second connection after the first, nor a refusal.
+    // There is no second connection and no refusal.
     assert_eq!(events_so_far(&mut at_a), []);
     assert_eq!(events_so_far(&mut at_b), []);
     close(&[&a, &b]).await;
@@ -184,7 +184,7 @@ async fn a_process_that_dies_is_noticed_by_the_idle_timeout() {
     close(&[&a, &b]).await;
 }
 
-/// A node of the name `b` at a given address.
+/// Starts a node named `b` at the given address.
 fn b_at(config: TransportConfig, addr: std::net::SocketAddr) -> Transport {
     Transport::start(TransportConfig { bind: addr, ..config }).expect("the address is free again")
 }
@@ -197,7 +197,7 @@ async fn a_node_that_restarts_at_its_address_comes_back_as_another_incarnation()
     b.abort();
     close(&[&b]).await;
     let b2 = b_at(ca.config("b", 2), addr);
-    // The old one has not even timed out when the new one says hello.
+    // The new incarnation connects before the old one has timed out.
     b2.set_peer("a", a.local_addr());
     let events = [event(&mut at_a, |_| true).await, event(&mut at_a, |_| true).await];
     assert!(matches!(&events[0], PeerEvent::Down { incarnation: 1, .. }), "{events:?}");
@@ -232,13 +232,13 @@ async fn a_stale_incarnation_is_refused_whoever_dials() {
     let mut at_a = a.events();
     let mut at_b = b.events();
     until(|| a.peers()[0].incarnation == Some(2)).await;
-    // The old one still runs and dials.
+    // The old incarnation is still running and dialing.
     b.set_peer("a", a.local_addr());
     let stale = event(&mut at_a, refused).await;
     assert_eq!(refusal(stale), Refusal::StaleIncarnation { theirs: 1, newest: 2 });
     let told = refusal(event(&mut at_b, refused).await);
     assert_eq!((told.newer_than(1), told.newer_than(3)), (Some(2), None), "{told}");
-    // And is dialed.
+    // It is also refused when it is dialed.
     close(&[&b2]).await;
     a.set_peer("b", b.local_addr());
     let stale = event(&mut at_a, refused).await;
@@ -280,7 +280,7 @@ async fn a_removed_peer_is_dialed_no_more() {
     a.remove_peer("b");
     assert!(matches!(event(&mut at_a, |_| true).await, PeerEvent::Down { reason: LossReason::Removed, .. }));
     event(&mut at_b, down).await;
-    // Longer than the first pauses of the backoff.
+    // Longer than the first backoff delays.
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(events_so_far(&mut at_a), []);
     a.set_peer("b", b.local_addr());
@@ -300,7 +300,7 @@ async fn peers_are_described() {
     assert!(b_info.rtt_ms.is_some_and(|rtt| rtt > 0.0));
     assert_eq!((b_info.sent_messages, b_info.received_messages), (1, 1));
     assert!(b_info.sent_bytes > 0 && b_info.received_bytes > 0);
-    // The acceptor knows where its peer came from.
+    // The acceptor knows its peer's address.
     assert_eq!(b.peers()[0].addr, Some(a.local_addr()));
     close(&[&a, &b]).await;
 }
@@ -338,7 +338,7 @@ async fn an_address_is_free_once_close_returns() {
     close(&[&again]).await;
     let third = b_at(ca.config("b", 2), addr);
     drop(third);
-    // Dropped without a close, it closes by itself.
+    // Dropping a transport closes it.
     within(async {
         while std::net::UdpSocket::bind(addr).is_err() {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -351,7 +351,7 @@ async fn an_address_is_free_once_close_returns() {
 async fn a_close_that_is_given_up_goes_on_and_whoever_closes_again_waits_for_its_end() {
     let (_ca, a, b) = pair().await;
     let addr = a.local_addr();
-    // What was told cannot be written out, so that closing takes its time.
+    // The queued tell cannot be flushed, so the close takes a while.
     a.faults().cut("b", Direction::Both);
     a.tell("b", "nowhere", &Number(1)).expect("room");
     {
@@ -397,7 +397,7 @@ async fn a_closed_transport_lets_go_of_its_handlers() {
     let (sender, mut dropped) = tokio::sync::mpsc::channel::<()>(1);
     let own = a.clone();
     a.serve_datagram("own", move |_, _| {
-        // Both are held by the handler, and through it by the transport.
+        // The handler holds both, and the transport holds the handler.
         let _ = (&own, &sender);
     });
     close(&[&a]).await;

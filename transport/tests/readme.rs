@@ -1,11 +1,11 @@
-//! The README names the tests that hold what it says: each of them exists, and so does each file. Must not judge what they test.
+//! Checks that every test and file cited in the README and in `docs/` exists.
 
 use std::{
     fs,
     path::{Path, PathBuf},
 };
 
-/// So many words joined make a name that only a function has; options have fewer.
+/// A name with at least this many words is a function. Options have fewer.
 const WORDS_MIN: usize = 4;
 
 struct Source {
@@ -19,7 +19,7 @@ impl Source {
         self.text.contains(&format!("fn {name}(")) || self.text.contains(&format!("mod {name} {{"))
     }
 
-    /// Tests that lie in a file of their own beside it.
+    /// Returns whether this module declares `name` as a submodule in a separate file.
     fn has_beside(&self, module: &str, name: &str) -> bool {
         self.modules == [module] && self.text.contains(&format!("mod {name};"))
     }
@@ -46,7 +46,7 @@ fn sources() -> Vec<Source> {
     found
 }
 
-/// What stands in backticks, outside of blocks of code.
+/// Returns the text between backticks, outside code blocks.
 fn quoted(readme: &str) -> Vec<&str> {
     let prose = readme.split("```").step_by(2);
     prose.flat_map(|prose| prose.split('`').skip(1).step_by(2)).collect()
@@ -56,7 +56,7 @@ fn is_name(text: &str) -> bool {
     !text.is_empty() && text.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_')
 }
 
-/// Whether this names a test or a file; `None` for whatever else there is to quote.
+/// Returns whether the cited test or file exists, or `None` if the text is neither.
 fn exists(quote: &str, sources: &[Source]) -> Option<bool> {
     let is_file = [".rs", ".md"].iter().any(|end| quote.ends_with(end));
     if is_file {
@@ -77,13 +77,15 @@ fn exists(quote: &str, sources: &[Source]) -> Option<bool> {
 
 #[test]
 fn every_test_that_the_readme_names_exists() {
-    let readme = fs::read_to_string(root().join("README.md")).expect("is there");
+    let guides = fs::read_dir(root().join("docs")).expect("is there").map(|entry| entry.expect("readable").path());
+    let pages = guides.chain([root().join("README.md")]);
+    let readme: String = pages.map(|page| fs::read_to_string(page).expect("readable")).collect();
     let sources = sources();
     let named: Vec<(&str, bool)> =
         quoted(&readme).into_iter().filter_map(|quote| Some((quote, exists(quote, &sources)?))).collect();
     let missing: Vec<&str> = named.iter().filter(|(_, exists)| !exists).map(|(quote, _)| *quote).collect();
-    assert!(missing.is_empty(), "named in the README, and nowhere to be found: {missing:#?}");
-    assert!(named.len() > 90, "only {} names were found in it", named.len());
+    assert!(missing.is_empty(), "cited in the documentation but not found: {missing:#?}");
+    assert!(named.len() > 90, "only {} names were found", named.len());
 }
 
 #[test]

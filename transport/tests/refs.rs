@@ -1,4 +1,4 @@
-//! References to actors of other nodes: the same methods and the same promises as at home.
+//! References to remote actors have the same methods and guarantees as local ones.
 
 use crate::support::worker::*;
 use crate::support::*;
@@ -27,8 +27,8 @@ impl Scene {
         let ca = Ca::new();
         let start = |node| {
             let mut config = ca.config(node, 1);
-            // However long this machine stalls, only what the test does ends a connection.
-            config.timings.idle_timeout_ms = PATIENCE.as_millis() as u64;
+            // Only the test may end a connection, however long the machine stalls.
+            config.timings.idle_timeout_ms = TIMEOUT.as_millis() as u64;
             change(&mut config);
             Transport::start(config).expect("starts")
         };
@@ -43,7 +43,7 @@ impl Scene {
         within(self.a.lookup("b", path)).await.expect("runs there")
     }
 
-    /// Everything that `a` has sent on its control lane has been taken by `b`: an answered monitor is ordered after it.
+    /// Waits until `b` has processed everything on the control lane from `a`. A fired monitor is ordered after it.
     async fn settled(&self) {
         within(self.a.monitor("b", "nothing")).await;
         within(self.b.monitor("a", "nothing")).await;
@@ -102,7 +102,7 @@ async fn a_reference_to_an_actor_of_ones_own_node_is_the_actor() {
 
 #[tokio::test]
 async fn a_send_waits_for_room_where_a_tell_is_refused() {
-    // A hundred times as many as there is room for.
+    // A hundred times the capacity.
     const SENT: u64 = 800;
     let mut scene = Scene::with(Restart::Permanent, |config| config.limits.outbox_messages = 8).await;
     let worker = scene.far("top/w").await;
@@ -121,7 +121,7 @@ async fn a_send_waits_for_room_where_a_tell_is_refused() {
     scene.a.faults().cut("b", Direction::Both);
     let full = || matches!(worker.tell(Do::Add(0)), Err(SendError::Full { .. }));
     until(full).await;
-    // Whoever waits learns of the loss.
+    // A waiting sender fails when the connection is lost.
     let mut waiting = Box::pin(worker.send(Do::Add(0)));
     assert!(futures::poll!(&mut waiting).is_pending());
     scene.a.remove_peer("b");
@@ -141,7 +141,7 @@ async fn a_message_carries_the_span_that_it_was_sent_in_to_the_handler_elsewhere
     let asks = trace.scope_async(async move {
         within(worker.ask(Do::Trace)).await.expect("lives");
         within(named.ask(Do::Trace)).await.expect("lives");
-        // And on from there.
+        // The trace also propagates on the next hop.
         within(worker.ask(Do::Forward(worker.clone(), 1))).await.expect("lives");
     });
     asks.await;
@@ -150,7 +150,7 @@ async fn a_message_carries_the_span_that_it_was_sent_in_to_the_handler_elsewhere
         match scene.far.next().await {
             Heard::Trace(at) => {
                 let at = at.expect("traced");
-                // A child, made there.
+                // A child span, created on the remote node.
                 assert!(at.trace_id() == trace.trace_id() && at.span_id() != trace.span_id());
                 traced += 1;
             }
@@ -159,7 +159,7 @@ async fn a_message_carries_the_span_that_it_was_sent_in_to_the_handler_elsewhere
     }
     scene.far("top/w").await.tell(Do::Trace).expect("room");
     within(async { while scene.far.next().await != Heard::Trace(None) {} }).await;
-    // To what is merely served, too.
+    // The trace also reaches a plain handler.
     let (seen, mut at) = tokio::sync::mpsc::unbounded_channel();
     scene.b.serve::<Number, _, _>("number", move |_, _| {
         let seen = seen.clone();
@@ -167,7 +167,7 @@ async fn a_message_carries_the_span_that_it_was_sent_in_to_the_handler_elsewhere
     });
     trace.scope(|| scene.a.tell("b", "number", &Number(1))).expect("room");
     assert_eq!(within(at.recv()).await, Some(Some(trace)));
-    let asked = trace.scope(|| scene.a.ask("b", "number", &Number(1), PATIENCE));
+    let asked = trace.scope(|| scene.a.ask("b", "number", &Number(1), TIMEOUT));
     within(asked).await.expect("answered");
     assert_eq!(within(at.recv()).await, Some(Some(trace)));
     scene.end().await;
@@ -183,9 +183,9 @@ async fn a_lookup_finds_nothing_or_another_type_or_what_is_not_shared_and_says_s
         assert_eq!(within(a.lookup::<Worker>(node, "top/other")).await, Err(other));
     }
     assert_eq!(within(scene.a.lookup::<Hidden>("b", "top/hidden")).await, Err(no_proc("top/hidden")));
-    // Neither a supervisor.
+    // A supervisor cannot be looked up either.
     assert_eq!(within(scene.a.lookup::<Worker>("b", "top")).await, Err(no_proc("top")));
-    // Nor can what is not seen be watched or killed by a guessed number.
+    // An unshared actor cannot be monitored or killed by guessing its id.
     let id = scene.far.system.whereis("top/hidden").expect("runs").id();
     let address = RemoteAddress { node: "b".into(), incarnation: 1, path: "top/hidden".into(), id };
     let guessed = scene.a.resolve::<Hidden>(address);
@@ -229,7 +229,7 @@ async fn a_deadline_travels_with_the_question_and_one_that_has_passed_asks_nobod
     let local = scene.a.reference(&scene.near.worker("top/w"));
     let (far, named) = (scene.far("top/w").await, scene.a.named::<Worker>("b", "top/w"));
     let near_named = scene.a.named::<Worker>("a", "top/w");
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     for asked in [
         within(local.ask_until(Do::Left, deadline)).await,
         within(far.ask_until(Do::Left, deadline)).await,
@@ -237,12 +237,12 @@ async fn a_deadline_travels_with_the_question_and_one_that_has_passed_asks_nobod
         within(named.ask_until(Do::Left, deadline)).await,
     ] {
         let left = u128::from(asked.expect("answered"));
-        assert!(left > 0 && left <= PATIENCE.as_millis() + 2, "{left} ms");
+        assert!(left > 0 && left <= TIMEOUT.as_millis() + 2, "{left} ms");
     }
     assert_eq!(within(local.ask_until(Do::Left, None)).await, Ok(0));
     let month_ms = 30 * 24 * 3_600_000;
     assert!(within(far.ask_until(Do::Left, None)).await.is_ok_and(|left| left > month_ms / 2));
-    // Longer than any clock.
+    // A timeout that would overflow any clock.
     assert!(within(far.ask_timeout(Do::Left, std::time::Duration::MAX)).await.is_ok());
     let past = Instant::now();
     let timeout = |node: &str| Err(AskError::Timeout { node: node.into(), path: "top/w".into() });
@@ -298,7 +298,7 @@ async fn a_reference_is_a_recipient_wherever_its_actor_runs() {
     for one in &crew {
         one.tell(Do::Add(1)).expect("room");
         within(one.send(Do::Add(2))).await.expect("room");
-        // A question to another node may overtake what was told.
+        // An ask to another node may overtake earlier tells.
         assert!(within(one.ask(Do::Add(3))).await.is_ok_and(|sum| sum >= 3));
     }
     for (from, crew) in [(&mut scene.near, 1), (&mut scene.far, 2)] {
@@ -329,7 +329,7 @@ async fn a_tell_that_nobody_understands_is_dropped_and_counted() {
     let before = dropped();
     worker.tell(Private).expect("room");
     until(|| dropped() == before + 1).await;
-    // One to an incarnation that has ended.
+    // A tell to an incarnation that has exited.
     scene.far.worker("top/w").kill();
     within(worker.pid().exited()).await;
     scene.a.resolve::<Worker>(worker.address()).tell(Do::Add(1)).expect("not known here");
@@ -357,7 +357,7 @@ async fn a_monitor_of_an_actor_elsewhere_tells_its_exit_once_and_the_restarted_o
         }
     }
     assert!(crashed(&within(exited).await.expect("no panic")));
-    // The end is known here now.
+    // The exit is now known locally.
     assert_eq!(worker.tell(Do::Add(1)), Err(SendError::NoProc { node: "b".into(), path: "top/w".into() }));
     assert_eq!(within(worker.ask(Do::Add(1))).await, Err(no_proc("top/w")));
     scene.near.does("top/w", Do::Monitor(worker.clone())).await;
@@ -383,7 +383,7 @@ async fn a_monitor_of_an_actor_elsewhere_tells_its_exit_once_and_the_restarted_o
 async fn a_reference_with_a_wrong_path_and_a_right_number_is_no_proc_and_hurts_nobody() {
     let scene = Scene::new(Restart::Permanent).await;
     let worker = scene.far("top/w").await;
-    // Whoever sends references may send this one.
+    // A peer could send this forged reference.
     let forged = scene.a.resolve::<Worker>(RemoteAddress { path: "top/nobody".into(), ..worker.address() });
     let (false_pid, pid) = (forged.pid(), worker.pid());
     assert_eq!(within(false_pid.exited()).await, Exit::NoProc);
@@ -401,7 +401,7 @@ async fn what_is_not_watched_any_more_is_not_counted_any_more() {
     let worker = scene.far("top/w").await;
     let address = worker.address();
     drop(worker);
-    // Each of these is watched, and forgotten again on both sides: else the third would break the limit.
+    // Each monitor must be removed on both sides, or the third would exceed the limit.
     for _ in 0..100 {
         let worker = scene.a.resolve::<Worker>(address.clone());
         assert!(worker.pid().is_alive());
@@ -437,10 +437,10 @@ async fn beyond_the_limit_a_link_is_no_connection_at_once_and_the_connection_sta
     scene.near.does("top/w", Do::Link(w.clone())).await;
     scene.near.does("top/v", Do::Link(v.clone())).await;
     assert_eq!(scene.near.next().await, exit("top/v@b", Exit::NoConnection));
-    // Only the link: the actor itself is watched on.
+    // Only the link failed. The actor is still monitored.
     scene.settled().await;
     assert!(v.pid().is_alive());
-    // One that is taken back makes room.
+    // An unlink frees a slot.
     scene.near.does("top/w", Do::Unlink(w)).await;
     scene.near.does("top/v", Do::Link(v.clone())).await;
     scene.settled().await;
@@ -473,14 +473,14 @@ async fn a_link_between_nodes_ends_the_other_side_unless_it_traps_exits() {
     let mut scene = Scene::new(Restart::Temporary).await;
     let worker = scene.far("top/w").await;
     let far_pid = scene.far.pid("top/w");
-    // The far one ends, and takes the near one along.
+    // The remote actor exits and takes the local one with it.
     let near_pid = scene.near.worker("top/w").pid();
     scene.near.does("top/w", Do::Link(worker.clone())).await;
     scene.settled().await;
     worker.tell(Do::Crash).expect("room");
     assert!(crashed(&within(near_pid.exited()).await));
     assert!(crashed(&far_pid.exit().expect("ended")));
-    // The near one ends, and the far one traps exits.
+    // The local actor exits, and the remote one traps exits.
     let worker = scene.far("top/v").await;
     within(worker.ask(Do::TrapExits)).await.expect("lives");
     scene.near.does("top/v", Do::Link(worker.clone())).await;
@@ -496,7 +496,7 @@ async fn the_near_end_of_a_link_takes_the_far_one_along_with_its_reason() {
     let worker = scene.far("top/w").await;
     scene.near.does("top/w", Do::Link(worker.clone())).await;
     let near = scene.near.worker("top/w");
-    // The link and the exit are on their way together, in this order.
+    // The link and the exit are in flight together, in this order.
     near.tell(Do::Crash).expect("room");
     assert!(crashed(&within(worker.pid().exited()).await));
     assert!(crashed(&within(scene.far.pid("top/w").exited()).await));
@@ -512,7 +512,7 @@ async fn a_link_taken_back_by_either_side_ends_nobody() {
     scene.near.does("top/w", Do::Unlink(w.clone())).await;
     scene.near.does("top/v", Do::Link(v.clone())).await;
     scene.settled().await;
-    // The other side takes it back.
+    // The other side unlinks.
     scene.far.does("top/v", Do::Unlink(near)).await;
     scene.settled().await;
     scene.near.does("top/v", Do::Monitor(w.clone())).await;
@@ -551,7 +551,7 @@ async fn a_lost_node_is_no_connection_to_tells_asks_monitors_and_links_on_both_s
     scene.near.does("top/v", Do::Monitor(worker.clone())).await;
     scene.settled().await;
     let holding = tokio::spawn(worker.ask(Do::Hold));
-    // The question is there.
+    // Wait until the request has arrived.
     within(worker.ask(WhoAreYou)).await.expect("lives");
     scene.a.remove_peer("b");
     let mut heard = [scene.near.next().await, scene.near.next().await];
@@ -565,7 +565,7 @@ async fn a_lost_node_is_no_connection_to_tells_asks_monitors_and_links_on_both_s
     scene.near.does("top/v", Do::Monitor(worker.clone())).await;
     assert_eq!(scene.near.next().await, down("top/w@b", Exit::NoConnection));
     assert_eq!(within(scene.a.named::<Worker>("b", "top/w").ask(Do::Add(1))).await, Err(no_connection()));
-    // The same boot of the node, and the same actor: the reference serves again, with another pid.
+    // The node incarnation and the actor are the same, so the reference works again, with a new pid.
     let before = worker.pid();
     connect(&scene.a, &scene.b).await;
     assert_eq!(within(worker.ask(Do::Add(7))).await, Ok(7));
@@ -587,7 +587,7 @@ async fn a_restarted_node_is_another_and_old_references_to_it_fail_also_when_it_
     b.set_peer("a", scene.a.local_addr());
     event(&mut events, |event| matches!(event, PeerEvent::Up { incarnation: 2, .. })).await;
     assert_eq!(scene.near.next().await, down("top/w@b", Exit::NoConnection));
-    // The same path, and even the same number.
+    // The same path, and even the same id.
     let again = within(scene.a.lookup::<Worker>("b", "top/w")).await.expect("runs");
     assert_eq!((again.address().path, again.address().id), (worker.address().path, worker.address().id));
     assert_ne!(again, worker);
@@ -613,14 +613,14 @@ async fn a_reference_in_a_message_serves_whoever_gets_it_also_on_a_third_node() 
     connect(&c, &scene.b).await;
     let worker = scene.far("top/w").await;
     let there = within(scene.a.lookup::<Worker>("c", "top/w")).await.expect("runs");
-    // To a third node; to the node that it is of; and one's own, back to here.
+    // Send a reference to a third node, to its own node, and a local one that comes back here.
     worker.tell(Do::Forward(there, 3)).expect("room");
     assert_eq!(third.next().await, Heard::Number(3));
     worker.tell(Do::Forward(worker.clone(), 4)).expect("room");
     assert_eq!(scene.far.next().await, Heard::Number(4));
     worker.tell(Do::Forward(scene.a.reference(&scene.near.worker("top/v")), 5)).expect("room");
     assert_eq!(scene.near.next().await, Heard::Number(5));
-    // As data.
+    // As plain data.
     let address = rmp_serde::to_vec(&worker).expect("encodes");
     assert!(rmp_serde::from_slice::<RemoteRef<Worker>>(&address).is_err());
     let address: RemoteAddress = rmp_serde::from_slice(&address).expect("readable");

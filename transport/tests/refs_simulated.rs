@@ -1,15 +1,15 @@
-//! References between simulated nodes whose actors crash, and which are cut off from each other, lose and reorder packets, crash and come back:
-//! what every actor heard is held against the contract of references.
+//! References between simulated nodes under actor crashes, node crashes, partitions, and packet loss and reordering.
+//! The recorded history is checked against these guarantees:
 //!
-//! - A monitor fires at most once; and it has fired if its actor ended or the connection was lost since. It tells the actor's own exit, or
-//!   `NoConnection` if there was no connection at some time since, or `NoProc` if the actor had ended before.
-//! - A link ends the other side with one side: whoever lives is linked to somebody who lives, over a connection that was never lost.
-//! - Tells of one sender to one incarnation arrive in order, each at most once, at that incarnation alone; all of them if the connection was
-//!   never lost and it lives. An ask is answered by the incarnation that it was for.
-//! - When the network has healed, every actor is found again, and answers.
+//! - A monitor fires at most once, and has fired if its actor exited or the connection was lost. It reports the actor's
+//!   exit reason, `NoConnection` if the connection was down at some point, or `NoProc` if the actor had already exited.
+//! - A link propagates exits: a live actor is linked only to live actors, over a connection that was never lost.
+//! - Tells from one sender to one incarnation arrive in order, at most once, and only at that incarnation. All arrive
+//!   if it stays alive and connected. An ask is answered by the incarnation that it was sent to.
+//! - After the network heals, every actor can be looked up and replies.
 //!
-//! A seed that fails is named in the failure. `REFS_SEED=<seed>` runs that seed alone and prints its history; `REFS_SEEDS=<count>` runs
-//! that many.
+//! A failure reports its seed. `REFS_SEED=<seed>` runs only that seed and prints its history, and `REFS_SEEDS=<count>`
+//! sets the number of seeds.
 
 use std::{
     cell::RefCell,
@@ -35,19 +35,19 @@ const NODES: [&str; 3] = ["a", "b", "c"];
 
 const WORKERS: usize = 3;
 
-/// Seeds of a normal run.
+/// The default number of seeds.
 const SEEDS: u64 = 30;
 
-/// How long the network suffers.
+/// How long faults are injected.
 const STORM: Duration = Duration::from_secs(3);
 
-/// When it has healed, everybody is found within this.
+/// Every actor must be found within this time after the network heals.
 const RECOVERY_MAX: Duration = Duration::from_secs(5);
 
-/// Whatever is on its way then arrives within this.
+/// Messages that are still in flight arrive within this time.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// References that a node holds on to.
+/// How many references a node keeps.
 const HELD_MAX: usize = 12;
 
 fn ms(ms: u64) -> Duration {
@@ -73,7 +73,7 @@ struct Watch {
     by: Who,
     of: Who,
     set: Duration,
-    /// Connected to the boot of the node that the actor belongs to, when it was set.
+    /// Whether the actor's node incarnation was connected when the monitor was set.
     connected: bool,
     fired: Vec<(Duration, Exit)>,
 }
@@ -94,11 +94,11 @@ struct Told {
 
 #[derive(Default)]
 struct Records {
-    /// Present boots.
+    /// The current incarnation of each node.
     boots: BTreeMap<String, u64>,
     born: BTreeSet<Who>,
     exits: BTreeMap<Who, Exit>,
-    /// Connections that a boot saw lost, to whichever boot of a node.
+    /// When each boot lost a connection to any incarnation of a node.
     lost: BTreeMap<(Boot, String), Vec<Duration>>,
     watches: Vec<Watch>,
     links: Vec<Link>,
@@ -121,7 +121,7 @@ impl Records {
         lost.is_some_and(|at| at.iter().any(|at| *at >= since))
     }
 
-    /// What does not hold of what everybody heard.
+    /// Returns the violations in the records.
     fn broken(&self) -> Vec<String> {
         let mut broken = self.wrong.clone();
         for watch in self.watches.iter().filter(|watch| self.lives(&watch.by)) {
@@ -140,7 +140,7 @@ impl Records {
         for link in &self.links {
             let (by, of) = (self.lives(&link.by), self.lives(&link.of));
             let lost = self.lost_since(&link.by.0, &link.of.0.0, link.set);
-            // When it was lost before it had come to the other side, that one has never been linked.
+            // If the link was lost before it reached the other side, that side was never linked.
             let never_linked = of && !by && (lost || self.is_gone(&link.by.0));
             if by != of && !never_linked || by && lost {
                 broken.push(format!("linked, and one lives on (by {by}, of {of}, lost {lost}): {link:?}"));
@@ -185,7 +185,7 @@ struct Worker {
     transport: Transport,
     records: Shared,
     born: mpsc::UnboundedSender<Pid>,
-    /// Its monitors, by their place in the records.
+    /// The actor's monitors, with their indexes in the records.
     watches: Vec<(MonitorRef, usize)>,
 }
 
@@ -199,7 +199,7 @@ fn boot_of(transport: &Transport) -> Boot {
     (transport.node().to_string(), transport.incarnation())
 }
 
-/// Whether there is a connection to this very boot.
+/// Returns whether exactly this incarnation is connected.
 fn is_connected(transport: &Transport, boot: &Boot) -> bool {
     transport.is_connected(&boot.0)
         && transport.peers().iter().any(|peer| *peer.node == *boot.0 && peer.incarnation == Some(boot.1))
@@ -313,7 +313,7 @@ fn boot(node: &Node, records: &Shared, seed: u64) {
     });
 }
 
-/// What a node does, at random.
+/// Runs a node's random workload.
 async fn work(node: Node, system: &System, records: Shared, mut random: StdRng) {
     let own = boot_of(&node.transport);
     let others: Vec<_> = NODES.into_iter().filter(|name| *name != own.0).collect();
@@ -349,7 +349,7 @@ async fn work(node: Node, system: &System, records: Shared, mut random: StdRng) 
                     }
                 }
             }
-            // None of them may run just now.
+            // The actors may not be running at the moment.
             24..31 => drop(local.tell(Do::Monitor(other))),
             31 => drop(local.tell(Do::Link(other))),
             32 => drop(local.tell(Do::Crash)),
@@ -391,9 +391,9 @@ fn misfortune(stage: &mut Stage, records: &Shared, random: &mut StdRng, gone: &m
         0 => stage.partition(one, other),
         1 => stage.cut(one, other),
         2..5 => stage.repair(one, other),
-        5 => suffer(stage, one, move |faults| faults.drop_way(Target::All, way, chance)),
-        6 => suffer(stage, one, move |faults| faults.reorder_way(Target::All, way, chance, by)),
-        7 => suffer(stage, one, move |faults| faults.duplicate_way(Target::All, way, chance)),
+        5 => suffer(stage, one, move |faults| faults.drop_direction(Target::All, way, chance)),
+        6 => suffer(stage, one, move |faults| faults.reorder_direction(Target::All, way, chance, by)),
+        7 => suffer(stage, one, move |faults| faults.duplicate_direction(Target::All, way, chance)),
         8..11 => suffer(stage, one, |faults| faults.heal(Target::All)),
         11 => drop(stage.start(one, move |node| async move { node.transport.remove_peer(other) })),
         12 => drop(stage.start(one, move |node| async move { node.transport.set_peer(other, addr(other)) })),
@@ -402,7 +402,7 @@ fn misfortune(stage: &mut Stage, records: &Shared, random: &mut StdRng, gone: &m
             end(stage);
             gone.insert(one);
         }
-        // At once again: the others still hold the old connection.
+        // Restart immediately, while the others still hold the old connection.
         14 => {
             end(stage);
             stage.restart(one);
@@ -415,7 +415,7 @@ fn suffer(stage: &mut Stage, node: &str, change: impl Fn(phalanx_transport::Faul
     stage.start(node, move |node| async move { change(node.transport.faults()) });
 }
 
-/// Everything is whole again, and every node runs.
+/// Heals the network and restarts every stopped node.
 fn clear(stage: &mut Stage, gone: &BTreeSet<&'static str>) {
     stage.note("the storm is over");
     for (i, one) in NODES.iter().enumerate() {
@@ -432,7 +432,7 @@ fn clear(stage: &mut Stage, gone: &BTreeSet<&'static str>) {
     }
 }
 
-/// Everybody is found by everybody, and answers.
+/// Checks that every node can look up and ask every actor.
 fn recovered(stage: &mut Stage) -> Vec<String> {
     let until = stage.elapsed() + RECOVERY_MAX;
     let mut missing = vec![];
@@ -442,7 +442,7 @@ fn recovered(stage: &mut Stage) -> Vec<String> {
                 for n in 0..WORKERS {
                     let path = format!("top/w{n}");
                     loop {
-                        // It may be between two incarnations, or another may have crashed it.
+                        // The actor may be between incarnations, or another actor may have crashed it.
                         if let Ok(found) = node.transport.lookup::<Worker>(to, &path).await
                             && found.ask_timeout(Do::WhoAreYou, ms(500)).await == Ok(who(&found).1)
                         {
@@ -463,12 +463,12 @@ fn recovered(stage: &mut Stage) -> Vec<String> {
     lost.collect()
 }
 
-/// What was broken, how much there was to break, and the history.
+/// Runs one simulation and returns the violations, the operation counts and the history.
 fn simulate(seed: u64) -> (Vec<String>, [usize; 5], String) {
     let mut random = StdRng::seed_from_u64(seed);
     let mut stage = Stage::new(seed, ms(1)..=ms(8));
     stage.configure(|config| {
-        // Quicker than in earnest, for a second of a storm is then longer.
+        // Shorter than the defaults, so that more happens per simulated second.
         config.timings = Timings {
             keep_alive_ms: 80,
             idle_timeout_ms: 400,
@@ -484,7 +484,7 @@ fn simulate(seed: u64) -> (Vec<String>, [usize; 5], String) {
         stage.node(node, move |node| boot(node, &records, seed));
     }
     let gone = Rc::new(RefCell::new(BTreeSet::new()));
-    // Time for the first to find each other; every third seed has no weather at all.
+    // Give the nodes time to find each other. Every third seed has no faults.
     stage.pass(ms(200));
     while stage.elapsed() < STORM {
         stage.pass(ms(random.random_range(5..120)));
@@ -531,7 +531,7 @@ fn references_keep_their_promises_over_crashes_of_actors_and_nodes_and_a_bad_net
         all.iter_mut().zip(counts).for_each(|(all, count)| *all += count);
     }
     println!("fired NoConnection, NoProc, exits; links; tells heard: {all:?}");
-    // It was about something.
+    // Make sure that the runs were not trivial.
     assert!(all.iter().all(|count| *count > 50), "{all:?}");
 }
 

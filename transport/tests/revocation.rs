@@ -1,4 +1,4 @@
-//! Nodes and certificates that are not let in any more, while the node runs.
+//! Revoking nodes and certificates at run time.
 
 use std::{
     sync::{Arc, Mutex},
@@ -32,7 +32,7 @@ async fn a_revoked_node_is_down_when_revoke_returns_and_every_monitor_has_fired_
     serve_echo(&b, "echo");
     b.serve::<Echo, _, _>("never", |_, _| async { std::future::pending().await });
     let monitors: Vec<_> = (0..100).map(|_| a.monitor("b", "echo")).collect();
-    let asking = tokio::spawn(a.ask("b", "never", &Echo("?".into()), PATIENCE));
+    let asking = tokio::spawn(a.ask("b", "never", &Echo("?".into()), TIMEOUT));
     until(|| b.peers()[0].received_messages == 1).await;
     let (mut at_a, mut at_b) = (a.events(), b.events());
     a.revoke("b");
@@ -46,11 +46,11 @@ async fn a_revoked_node_is_down_when_revoke_returns_and_every_monitor_has_fired_
     }
     assert_eq!(within(asking).await.expect("no panic"), Err(AskError::NoConnection { node: "b".into() }));
     assert_eq!(a.tell("b", "echo", &Echo("?".into())), Err(SendError::NoConnection { node: "b".into() }));
-    // The other side learns why.
+    // The other side receives the reason.
     let lost = event(&mut at_b, |_| true).await;
     let PeerEvent::Down { reason: LossReason::ClosedByPeer(text), .. } = &lost else { panic!("{lost:?}") };
     assert!(text.contains("node b is revoked"), "{text}");
-    // And what is told by it is not heard: it is let in by nobody who dials, nor dialed.
+    // The revoked node's messages are not handled, whichever side dials.
     b.set_peer("a", a.local_addr());
     let told = refusal(event(&mut at_b, refused).await);
     assert!(matches!(&told, Refusal::ByPeer(text) if text.contains("node b is revoked")), "{told}");
@@ -86,7 +86,7 @@ async fn a_revoked_node_is_not_dialed_until_it_is_reinstated() {
     let asked = within(a.ask("b", "echo", &Echo("?".into()), Duration::from_millis(50))).await;
     assert!(matches!(asked, Err(AskError::Refused { .. })), "{asked:?}");
     a.reinstate("b");
-    // Had it been dialed before, the first thing that it heard would have been a refusal.
+    // If it had been dialed earlier, its first event would be a refusal.
     let first = event(&mut at_b, |_| true).await;
     assert_eq!(first, PeerEvent::Up { node: "a".into(), incarnation: 1 });
     close(&[&a, &b]).await;
@@ -131,7 +131,7 @@ async fn nothing_that_a_revoked_node_has_sent_begins_to_be_handled_after_revoke(
     a.revoke("b");
     a.reinstate("b");
     until(|| a.is_connected("b") && b.is_connected("a")).await;
-    // The same inbox, so after all of those.
+    // This uses the same inbox, so it follows all of those.
     within(async {
         while b.tell("a", "slow", &Number(999)).is_err() {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -156,7 +156,7 @@ async fn a_revoked_certificate_is_refused_whoever_dials_and_its_node_comes_back_
     let lost = Fingerprint::of(&stolen.cert_chain[0]);
     a.set_revoked(Revoked { certificates: [lost].into(), ..Revoked::default() });
     assert!(!a.is_connected("b"));
-    // a dials on and finds the certificate in the handshake; b is told before it takes itself for connected.
+    // `a` keeps dialing and rejects the certificate in the handshake, before `b` considers itself connected.
     let found = refusal(event(&mut at_a, refused).await);
     assert_eq!(found.to_string(), "node b (this certificate) is revoked");
     event(&mut at_b, |event| matches!(event, PeerEvent::Down { .. })).await;
@@ -181,7 +181,7 @@ async fn one_node_that_is_revoked_leaves_the_others_alone() {
     serve_echo(&a, "echo");
     let mut at_c = c.events();
     a.revoke("b");
-    // One's own name is ignored.
+    // The node's own name is ignored.
     a.revoke("a");
     assert!(a.is_connected("a"));
     assert!(echo(&c, "a", "echo").await.is_ok() && echo(&a, "a", "echo").await.is_ok());
@@ -209,7 +209,7 @@ async fn a_name_goes_to_another_machine_and_the_certificate_of_the_first_counts_
     let told = refusal(event(&mut at_first, refused).await);
     assert!(told.revokes_ours("b") && !told.revokes_ours("a"), "{told}");
 
-    // It has been started less often than the one before it.
+    // The new machine has a lower incarnation than the old one.
     let next = start(1, 2_021);
     connect(&next, &a).await;
     assert_eq!(a.peers()[0].incarnation, Some(1));

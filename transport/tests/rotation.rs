@@ -1,4 +1,4 @@
-//! Certificates and CAs that change, and certificates that expire, while the node runs.
+//! Certificate rotation, CA rotation and certificate expiry at run time.
 
 use std::{
     sync::{
@@ -27,7 +27,7 @@ fn refused(event: &PeerEvent) -> bool {
     matches!(event, PeerEvent::Refused { .. })
 }
 
-/// A node that looks at certificates often, by a clock of the test's.
+/// Starts a node that checks certificates frequently against a manual clock.
 fn by_clock(ca: &Ca, node: &str, identity: Identity, clock: &Arc<ManualClock>) -> Transport {
     let mut config: TransportConfig = ca.config(node, 1);
     config.identity = identity;
@@ -36,7 +36,7 @@ fn by_clock(ca: &Ca, node: &str, identity: Identity, clock: &Arc<ManualClock>) -
     Transport::start(config).expect("starts")
 }
 
-/// Tells numbers from `from` to `to` until it is stopped; every one is checked to arrive, in order.
+/// Sends a stream of numbers from one node to another and checks that all arrive in order.
 struct Traffic {
     stop: Arc<AtomicBool>,
     teller: tokio::task::JoinHandle<u64>,
@@ -64,7 +64,7 @@ impl Traffic {
         Self { stop, teller, arrived }
     }
 
-    /// Waits until some more have arrived.
+    /// Waits until more numbers have arrived.
     async fn flows(&mut self) {
         for _ in 0..20 {
             self.arrived_next().await;
@@ -75,7 +75,7 @@ impl Traffic {
         within(self.arrived.recv()).await.expect("served")
     }
 
-    /// Stops it; every number that was told and was not seen yet arrives.
+    /// Stops sending and checks that all remaining numbers arrive.
     async fn all_arrived(mut self, seen: u64) {
         self.stop.store(true, Ordering::SeqCst);
         let told = within(self.teller).await.expect("no tell failed");
@@ -104,7 +104,7 @@ async fn a_new_certificate_serves_new_connections_and_the_open_ones_lose_nothing
     }
     traffic.all_arrived(seen).await;
     assert_eq!((events_so_far(&mut at_a), events_so_far(&mut at_b)), (vec![], vec![]));
-    // Two who know all certificates but the last as revoked: whoever dials, the last one is shown.
+    // Two peers that have revoked all certificates but the last. The last one must be presented, whichever side dials.
     old.truncate(old.len() - 2);
     let picky = |node| {
         let mut config = ca.config(node, 1);
@@ -141,8 +141,8 @@ async fn a_ca_is_rotated_under_traffic_without_losing_a_message_or_a_connection(
             flow.flows().await;
         }
         if step == 1 {
-            // Every node has to have seen the new certificates before the old CA goes. What is told on the control lane
-            // comes after them.
+            // Every node must see the new certificates before the old CA is removed. A control tell is ordered after
+            // them.
             for (from, to) in [(a, b), (b, a), (b, c), (c, b), (c, a), (a, c)] {
                 let (sender, mut seen) = mpsc::unbounded_channel();
                 to.serve::<Number, _, _>("seen", move |_, _| {
@@ -163,7 +163,7 @@ async fn a_ca_is_rotated_under_traffic_without_losing_a_message_or_a_connection(
     for events in &mut events {
         assert_eq!(events_so_far(events), []);
     }
-    // Peers of the new CA come, those of the old one do not.
+    // Peers from the new CA can connect, and those from the old one cannot.
     let (late, next) = (old.start("late", 1), new.start("next", 1));
     let mut at_a = a.events();
     late.set_peer("a", a.local_addr());
@@ -188,7 +188,7 @@ async fn a_connection_outlives_the_certificates_that_it_was_made_with() {
     let mut traffic = Traffic::start(&a, &b);
     traffic.flows().await;
     clock.set(old + 1);
-    // Both have looked at the clock since: the first month's certificates would be `Expired` otherwise.
+    // Both nodes have checked the clock since, and would have reported `Expired` for the first certificates.
     traffic.flows().await;
     clock.set(b.identity_expires_secs());
     for events in [&mut of_a, &mut of_b] {
@@ -198,7 +198,7 @@ async fn a_connection_outlives_the_certificates_that_it_was_made_with() {
     traffic.flows().await;
     traffic.all_arrived(60).await;
     assert_eq!(events_so_far(&mut at_a), []);
-    // And not the last ones.
+    // The connection does not outlive the last certificates.
     clock.set(b.identity_expires_secs() + 1);
     let lost = event(&mut at_a, |_| true).await;
     assert!(matches!(&lost, PeerEvent::Down { .. }), "{lost:?}");
@@ -246,8 +246,8 @@ async fn a_peer_of_a_ca_that_is_dropped_is_closed_and_refused() {
     serve_echo(&b, "echo");
     a.set_trust(vec![old.root.clone(), new.root.clone()]).expect("valid");
     a.set_identity(new.node("a")).expect("valid");
-    // Both are trusted for a while: old peers stay, and peers of either CA come. One of the old CA alone cannot dial a, for it
-    // does not trust a's new certificate.
+    // While both CAs are trusted, old peers stay connected and peers from either CA can connect. A peer that trusts
+    // only the old CA cannot dial `a`, because it rejects the new certificate.
     assert!(echo(&a, "b", "echo").await.is_ok());
     assert_eq!(a.untrusted_with(vec![new.root.clone()]), Ok(vec!["b".into()]), "it would be lost");
     let c = new.start("c", 1);
@@ -288,7 +288,7 @@ async fn a_certificate_that_expires_while_connected_costs_the_connection_and_ano
     let (a, b) = (by_clock(&ca, "a", ca.node("a"), &clock), by_clock(&ca, "b", b_identity, &clock));
     connect(&a, &b).await;
     let (mut at_a, mut at_b, mut of_b) = (a.events(), b.events(), b.identity_events());
-    // To the last second.
+    // The certificate is valid through its last second.
     clock.set(b.identity_expires_secs());
     serve_echo(&b, "echo");
     assert!(matches!(within(of_b.recv()).await.expect("sent"), IdentityEvent::Due { .. }));
@@ -301,7 +301,7 @@ async fn a_certificate_that_expires_while_connected_costs_the_connection_and_ano
         "{lost:?}"
     );
     assert_eq!(within(of_b.recv()).await.expect("sent"), IdentityEvent::Expired);
-    // Redialed at once, and refused by both sides.
+    // It is redialed immediately and refused by both sides.
     let refusal = event(&mut at_a, refused).await;
     assert!(matches!(&refusal, PeerEvent::Refused { reason: Refusal::Tls(_), .. }), "{refusal:?}");
     event(&mut at_b, refused).await;
@@ -325,7 +325,7 @@ async fn the_hook_is_asked_in_time_and_again_until_there_is_a_new_certificate() 
     let (counted, issuer, own) = (asked.clone(), ca.clone(), a.clone());
     a.renew_with(move || {
         let attempt = counted.fetch_add(1, Ordering::SeqCst);
-        // The hook may use the transport, and so hold it.
+        // The callback may hold and use the transport.
         let (issuer, _own) = (issuer.clone(), own.clone());
         async move {
             match attempt {
@@ -337,7 +337,7 @@ async fn the_hook_is_asked_in_time_and_again_until_there_is_a_new_certificate() 
         }
     });
     let old = a.identity_expires_secs();
-    // Not before three fifths of its life, in any case by three quarters of it.
+    // Renewal happens between three fifths and three quarters of the lifetime.
     clock.set(NEW_YEAR_2030 + 17 * DAY);
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(asked.load(Ordering::SeqCst), 0);
@@ -369,7 +369,7 @@ async fn a_certificate_is_renewed_after_the_part_of_its_life_that_was_asked_for_
     let mut config = ca.config("a", 1);
     config.identity = ca.node_within("a", (2030, 1, 1), (2030, 1, 31));
     config.clock = clock.clone();
-    // By itself it would look long after this test.
+    // The periodic check would come long after this test.
     config.timings.certificate_check_ms = 3_600_000;
     let a = Transport::start(config).expect("starts");
     a.set_renew_after(0.2);
@@ -379,9 +379,9 @@ async fn a_certificate_is_renewed_after_the_part_of_its_life_that_was_asked_for_
         let next = issuer.node_within("a", (2030, 1, 5), (2030, 2, 5));
         async move { Ok(next) }
     });
-    // A fifth of 30 days, and the fifteenth that it may come later.
+    // A fifth of 30 days, plus the maximum jitter of a fifteenth.
     clock.set(NEW_YEAR_2030 + 8 * DAY + 1);
-    a.look_at_clock();
+    a.check_certificates();
     assert!(matches!(within(events.recv()).await.expect("sent"), IdentityEvent::Due { .. }));
     assert!(matches!(within(events.recv()).await.expect("sent"), IdentityEvent::Changed { .. }));
     close(&[&a]).await;

@@ -1,5 +1,5 @@
-//! Whole transports on a simulated network, in virtual time: partitions, cuts, latency, loss, crashes; and the same seed
-//! gives the same history, byte for byte.
+//! Whole transports on a simulated network in virtual time, with partitions, cuts, latency, loss and crashes. The same
+//! seed must give an identical history.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 const NODES: [&str; 3] = ["a", "b", "c"];
 
-/// Longest wait of an ask, in virtual time.
+/// The timeout of an ask, in virtual time.
 const DEADLINE: Duration = Duration::from_secs(10);
 
 fn ms(ms: u64) -> Duration {
@@ -42,7 +42,7 @@ impl Message for Crash {
     type Reply = ();
 }
 
-/// Adds up what it is told.
+/// Sums the numbers that it receives.
 struct Sum(u64);
 
 impl Actor for Sum {}
@@ -110,11 +110,11 @@ fn tell(node: &Node, to: &str, n: u64) {
     }
 }
 
-/// Everything that this file shows, in one script.
+/// Runs all scenarios of this file in one script and returns the history.
 fn history(seed: u64) -> String {
     let mut stage = stage(seed);
     connected(&mut stage);
-    // Several that wait for one connection, and several monitors: none of them may be woken in an order of its own.
+    // Several waiters on one connection, and several monitors. Their wakeup order must be deterministic.
     for n in 0..20 {
         stage.start("a", move |node| async move { double(&node, "b", n).await });
         stage.start("a", |node| async move {
@@ -173,7 +173,7 @@ fn nodes_connect_ask_tell_and_monitor() {
     stage.start("c", |node| async move { (0..50).for_each(|n| tell(&node, "b", n)) });
     let mut at = from;
     for n in 0..50 {
-        // One after the other, each after the one before.
+        // The tells are handled in order.
         at = stage.until_noted(at, &format!("b/1: told {n} by c/1"));
     }
     let nothing = stage.run("a", |node| async move { node.transport.monitor("b", "nothing").await.reason });
@@ -196,12 +196,12 @@ fn a_partition_is_down_on_both_sides_after_the_idle_timeout_and_heals() {
     let cut_at = stage.elapsed();
     let a = stage.until_noted(from, "a/1: down b/1: nothing heard for the idle timeout");
     let b = stage.until_noted(from, "b/1: down a/1: nothing heard for the idle timeout");
-    // The idle timeout of 1 s, and at most a keep-alive and a packet's way more.
+    // The idle timeout of 1 s, give or take a keep-alive interval and packet latency.
     assert!((ms(600)..=ms(1_400)).contains(&(stage.elapsed() - cut_at)), "{}", stage.history());
     assert_eq!(monitor.take(), Some(Exit::NoConnection));
     let told = stage.run("a", |node| async move { node.transport.tell("b", "note", &Number(1)) });
     assert_eq!(told, Err(SendError::NoConnection { node: "b".into() }));
-    // The third node keeps both.
+    // The third node stays connected to both.
     let third = stage.run("c", |node| async move {
         let a = node.transport.ask("a", "double", &Number(1), DEADLINE).await;
         let b = node.transport.ask("b", "double", &Number(2), DEADLINE).await;
@@ -306,7 +306,7 @@ fn what_was_told_on_a_lost_connection_never_comes_after_what_was_told_on_the_nex
     never_after_what_was_told_on_the_next("a");
 }
 
-/// Whoever is dialed may tell before it has heard of any window: then it is the receiver's lane that stands still.
+/// The acceptor may send tells before it has received a window. A full inbox then blocks the receiver's lane.
 #[test]
 fn what_was_told_without_credit_on_a_lost_connection_never_comes_after_what_was_told_on_the_next() {
     never_after_what_was_told_on_the_next("b");
@@ -346,9 +346,10 @@ fn never_after_what_was_told_on_the_next(dialer: &'static str) {
             numbers.for_each(|n| node.transport.tell("b", "slow", &Number(n)).expect("room"));
         }
     };
-    // Six seconds of work, which the receiver has soon; then the sender hears nothing any more, and the receiver all.
+    // Six seconds of work reach the receiver quickly. Then traffic to the sender is cut, but not traffic to the
+    // receiver.
     stage.run("a", tell(0..300));
-    // From here on it dials, too.
+    // From now on this node dials too.
     stage.run("a", |node| async move { node.transport.set_peer("b", addr("b")) });
     stage.until_noted(up, "told 0");
     stage.cut("b", "a");
@@ -361,7 +362,7 @@ fn never_after_what_was_told_on_the_next(dialer: &'static str) {
     let history = stage.history();
     let told: Vec<u64> = history.lines().filter_map(|line| line.split_once("told ")?.1.parse().ok()).collect();
     assert!(told.is_sorted(), "{told:?}");
-    // All of the second connection, and the beginning of the first.
+    // All tells of the second connection, and a prefix of the first.
     let lost = told.iter().position(|n| *n >= 1_000).expect("the second connection's");
     assert!((1..300).contains(&lost), "{told:?}");
     assert_eq!(told[..lost], (0..lost as u64).collect::<Vec<_>>());
@@ -378,7 +379,7 @@ fn what_arrived_before_an_orderly_close_is_handled_also_when_its_lane_stands_sti
         let transport = node.transport.clone();
         node.spawn(async move {
             while !matches!(events.recv().await, Ok(PeerEvent::Up { .. })) {}
-            // Before a window was heard, so that it is the receiver's lane that stands still; for less than it may.
+            // Sent before a window arrives, so the receiver's lane blocks, but for less than `inbox_wait_ms`.
             (0..TOLD).for_each(|n| transport.tell("b", "slow", &Number(n)).expect("room"));
             transport.close().await;
         });
@@ -417,7 +418,7 @@ fn every_monitor_has_fired_when_the_down_is_seen() {
         let mut events = node.transport.events();
         let monitors: Vec<_> = (0..100).map(|_| node.transport.monitor("b", "p")).collect();
         while !matches!(events.recv().await, Ok(PeerEvent::Down { .. })) {}
-        // Not polled before: they are ready at once, or not at all.
+        // The monitors were never polled, so they must be ready on the first poll.
         monitors.into_iter().filter_map(|monitor| monitor.now_or_never()).map(|down| down.reason).collect::<Vec<_>>()
     });
     stage.pass(ms(200));
@@ -444,7 +445,7 @@ fn a_crashed_host_comes_back_as_another_incarnation() {
     stage.crash("b");
     stage.pass(ms(300));
     stage.restart("b");
-    // Known at once, by its hello, and before the idle timeout.
+    // The restart is detected from the hello, before the idle timeout.
     let down = stage.until_noted(from, "a/1: down b/1: replaced by a newer connection");
     stage.until_noted(down, "a/1: up b/2");
     stage.until_noted(from, "b/2: up a/1");
@@ -482,6 +483,6 @@ fn actors_of_a_simulated_node_are_asked_and_monitored_from_another() {
     stage.run("a", |node| async move { node.transport.tell("b", "top/sum", &Crash).expect("room") });
     stage.pass(ms(100));
     assert_eq!(monitor.take(), Some(Exit::Error("crashed on request".into())));
-    // Restarted, and empty again.
+    // The restarted node has empty state.
     assert_eq!(stage.run("a", ask(1)), Ok(1));
 }

@@ -1,4 +1,4 @@
-//! Streams for large bodies: whole or broken, never short; and they hold up nobody else.
+//! Streams for large bodies either complete or fail, are never truncated, and do not block other traffic.
 
 use std::{
     sync::{Arc, LazyLock},
@@ -15,14 +15,14 @@ use tokio::{
 
 const MIB: usize = 1 << 20;
 
-/// A test body begins anew after so many bytes: no size that anything on the way works with is a multiple of it.
+/// The period of the test pattern. No buffer size on the path is a multiple of it.
 const PERIOD_BYTES: usize = 7 * 251;
 
 /// A test body is written in pieces of this size.
 const PIECE_BYTES: usize = 100_000;
 
-/// What a test body has from byte `at` on, at most a piece of it. Made once: to make and compare each byte takes a development build far longer than to
-/// send it.
+/// Returns up to one piece of the test pattern from offset `at`. It is precomputed, because generating each byte in a
+/// debug build is far slower than sending it.
 fn pattern(at: usize, bytes: usize) -> &'static [u8] {
     static BODY: LazyLock<Vec<u8>> =
         LazyLock::new(|| (0..PERIOD_BYTES + PIECE_BYTES).map(|i| (i / 7 % 251) as u8).collect());
@@ -52,7 +52,7 @@ async fn read_pattern(recv: &mut RecvStream) -> std::io::Result<usize> {
     }
 }
 
-/// Serves a sink at `sink` that answers with the size of the body, and reads only once the gate is open.
+/// Serves `sink`, which replies with the size of the body but reads only after the gate opens.
 fn serve_sink(transport: &Transport) -> Arc<Semaphore> {
     let gate = Arc::new(Semaphore::new(0));
     let opened = gate.clone();
@@ -90,7 +90,7 @@ async fn asks_monitors_and_datagrams_pass_bodies_that_nobody_reads() {
     let gate = serve_sink(&b);
     serve_echo(&b, "echo");
     let mut writers = tokio::task::JoinSet::new();
-    // Every stream that may be open, each with more than its window.
+    // Open the maximum number of streams, each with more data than its window.
     for _ in 0..64 {
         let (mut send, mut recv) = open(&a, "b", "sink").await;
         writers.spawn(async move {
@@ -98,7 +98,7 @@ async fn asks_monitors_and_datagrams_pass_bodies_that_nobody_reads() {
             recv.read_u64().await.expect("answered")
         });
     }
-    // All of them come to a standstill.
+    // Wait until all of them stall.
     let mut before = 0;
     within(async {
         loop {
@@ -115,7 +115,7 @@ async fn asks_monitors_and_datagrams_pass_bodies_that_nobody_reads() {
         assert!(echo(&a, "b", "echo").await.is_ok());
     }
     let monitor = a.monitor("b", "echo");
-    // Ordered after it on the same lane, so once this is answered the first is set.
+    // This follows on the same lane, so once it has fired the first monitor is registered.
     within(a.monitor("b", "nothing")).await;
     b.unserve("echo");
     assert!(matches!(within(monitor).await.reason, Exit::Shutdown));
@@ -160,7 +160,7 @@ async fn a_half_dropped_before_its_end_is_an_error_for_the_other_side_not_a_shor
     }
     for node in ["a", "b"] {
         for path in ["breaks", "panics"] {
-            // Broken off so early that even the opener may hear of it.
+            // The stream is aborted so early that even the open may fail.
             let opened = within(a.open_stream(node, path, Bytes::new())).await;
             if let Ok((_send, mut recv)) = opened {
                 assert!(within(recv.read_to_end(100)).await.is_err(), "{path} on {node}");
@@ -214,9 +214,9 @@ async fn a_lost_connection_breaks_its_streams() {
 async fn what_a_handler_writes_at_once_arrives_whole_also_when_neither_side_keeps_the_other_half() {
     let (_ca, a, b) = pair().await;
     b.serve_stream("source", |_, _, mut send, recv| async move {
-        // The opener learns that nobody reads.
+        // The opener learns that the handler has stopped reading.
         drop(recv);
-        // With what tells it that the stream is served, and later.
+        // The stop may arrive with the reply to the open, or later.
         write_pattern(&mut send, 1_000).await.expect("open");
     });
     b.serve_stream("late", |_, _, mut send, recv| async move {
@@ -229,14 +229,14 @@ async fn what_a_handler_writes_at_once_arrives_whole_also_when_neither_side_keep
         drop(send);
         assert_eq!(within(read_pattern(&mut recv)).await.expect("whole"), 1_000, "{path}");
     }
-    // And a handler whose opener reads nothing goes on to read.
+    // A handler can keep reading even if its opener reads nothing.
     let (done, mut said) = mpsc::unbounded_channel();
     b.serve_stream("deaf", move |_, _, send, mut recv| {
         let done = done.clone();
         async move {
             let _held = send;
             let read = read_pattern(&mut recv).await.expect("whole");
-            // The test goes on.
+            // The receiver may already be gone.
             let _ = done.send(read);
         }
     });

@@ -1,4 +1,4 @@
-//! Neighbouring versions talk: of messages, in both directions, and of the protocol itself.
+//! Compatibility between adjacent versions of messages, in both directions, and of the protocol.
 
 use crate::support::worker::{Do, Worker, crew};
 use crate::support::*;
@@ -6,7 +6,7 @@ use phalanx_actors::{Actor, ChildSpec, Ctx, Exit, Handler, Message, Reply, Resta
 use phalanx_transport::{AskError, Protocol, Remote, RemoteActor, RemoteAddress, SendError, Transport};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// One message as several builds know it. In each the sum of all numbers that the handler sees is the answer.
+/// Several versions of one message. Each is answered with the sum of all numbers that the handler sees.
 mod message {
     use super::*;
 
@@ -40,7 +40,7 @@ mod message {
         pub sum: u64,
     }
 
-    /// Appends a field to the message, to what is in it, and to the reply.
+    /// Appends a field to the message, to a nested struct, and to the reply.
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
     pub struct Order2 {
         pub amount: u64,
@@ -63,7 +63,7 @@ mod message {
         pub note: Option<String>,
     }
 
-    /// Another encoding, so neighbours of version 2 and older do not read it.
+    /// An incompatible encoding, which versions 2 and older cannot read.
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
     pub struct Order3 {
         pub amounts: Vec<u64>,
@@ -103,7 +103,7 @@ fn serve2(transport: &Transport) {
 }
 
 async fn order<M: Remote>(from: &Transport, message: &M) -> Result<M::Reply, AskError> {
-    within(from.ask("b", "shop", message, PATIENCE)).await
+    within(from.ask("b", "shop", message, TIMEOUT)).await
 }
 
 fn unknown(version: u16) -> AskError {
@@ -134,14 +134,14 @@ async fn a_version_that_is_not_read_is_unknown_to_the_asker_in_both_directions_a
     let mut events = a.events();
     serve2(&b);
     assert_eq!(order(&a, &Order3 { amounts: vec![1] }).await, Err(unknown(3)));
-    // Nothing older than 3 is served any more.
+    // Serve only version 3 from now on.
     b.unserve("shop");
     b.serve::<Order3, _, _>("shop", |_, Order3 { amounts }| async move {
         Ok(Done2 { sum: amounts.iter().sum(), note: None })
     });
     assert_eq!(order(&a, &order2()).await, Err(unknown(2)));
     assert_eq!(order(&a, &order1()).await, Err(unknown(1)));
-    // And for tells it is a drop that is counted.
+    // A tell is dropped and counted.
     let dropped = || b.peers()[0].dropped_messages;
     let before = dropped();
     a.tell("b", "shop", &order1()).expect("room");
@@ -160,12 +160,12 @@ async fn of_several_versions_at_a_path_the_asker_gets_its_own() {
     assert_eq!(order(&a, &order1()).await, Ok(Done1 { sum: 111 }));
     assert_eq!(order(&a, &order2()).await.map(|done| done.sum), Ok(11_111));
     assert_eq!(order(&a, &Order3 { amounts: vec![] }).await, Err(AskError::Remote("by three".into())));
-    // The same on the own node.
-    assert_eq!(within(b.ask("b", "shop", &order1(), PATIENCE)).await, Ok(Done1 { sum: 111 }));
+    // The same applies to an ask to the node itself.
+    assert_eq!(within(b.ask("b", "shop", &order1(), TIMEOUT)).await, Ok(Done1 { sum: 111 }));
     close(&[&a, &b]).await;
 }
 
-/// The shop as an actor of the older build: it knows version 1 alone.
+/// The shop actor of the older build, which knows only version 1.
 struct Shop;
 
 impl Actor for Shop {}
@@ -176,7 +176,7 @@ impl Handler<Order1> for Shop {
     }
 }
 
-/// What an asker of the newer build sends.
+/// The message that a caller of the newer build sends.
 impl Handler<Order2> for Shop {
     fn handle(&mut self, _: Order2, _: &mut Ctx<Self>) -> Reply<Done2> {
         Done2 { sum: 0, note: Some("not in the protocol of this build".into()) }.into()
@@ -236,13 +236,13 @@ async fn a_message_that_was_a_mere_word_may_get_fields() {
     let (_ca, a, b) = pair().await;
     b.serve::<Ping, _, _>("old", |_, _| async move { Ok(1) });
     b.serve::<PingNow, _, _>("new", |_, ping| async move { Ok(ping.times) });
-    assert_eq!(within(a.ask("b", "old", &PingNow { times: 5 }, PATIENCE)).await, Ok(1));
-    assert_eq!(within(a.ask("b", "new", &Ping, PATIENCE)).await, Ok(0));
-    assert_eq!(within(a.ask("b", "new", &PingNow { times: 5 }, PATIENCE)).await, Ok(5));
+    assert_eq!(within(a.ask("b", "old", &PingNow { times: 5 }, TIMEOUT)).await, Ok(1));
+    assert_eq!(within(a.ask("b", "new", &Ping, TIMEOUT)).await, Ok(0));
+    assert_eq!(within(a.ask("b", "new", &PingNow { times: 5 }, TIMEOUT)).await, Ok(5));
     close(&[&a, &b]).await;
 }
 
-/// A node that is held back to an older protocol version, as every node of an older build is.
+/// Starts a node that is limited to an older protocol version, like an older build.
 fn old_node(ca: &Ca, node: &str, protocol_max: u8) -> Transport {
     let mut config = ca.config(node, 1);
     config.protocol_max = protocol_max;
@@ -280,10 +280,11 @@ async fn nodes_of_neighbouring_protocol_versions_talk_whoever_dials() {
         connect(from, to).await;
         everything_of_version_1_works(&old, &new).await;
         serve1(&old);
-        assert_eq!(within(new.ask("a", "shop", &order1(), PATIENCE)).await, Ok(Done1 { sum: 111 }));
+        assert_eq!(within(new.ask("a", "shop", &order1(), TIMEOUT)).await, Ok(Done1 { sum: 111 }));
         if protocol == 1 {
-            // A message with a range of versions goes as its own one, which is all that the older node understands.
-            let unserved = within(new.ask("a", "shop", &order2(), PATIENCE)).await;
+            // A message with a version range is sent with only its own version, which is all that the older node
+            // understands.
+            let unserved = within(new.ask("a", "shop", &order2(), TIMEOUT)).await;
             assert_eq!(unserved, Err(unknown(2)));
         }
         close(&[&old, &new]).await;
@@ -310,7 +311,7 @@ async fn references_to_a_node_that_knows_none_fail_with_that_reason_and_the_conn
     crew.system.shutdown().await;
 }
 
-/// What an older build writes and reads is fixed: these bytes must not change while `PROTOCOL_VERSION_MIN` is 1.
+/// Older builds depend on these exact bytes. They must not change while `PROTOCOL_VERSION_MIN` is 1.
 #[test]
 fn a_message_is_a_compact_array_of_its_fields() {
     fn written<T: Serialize + DeserializeOwned>(value: &T) -> Vec<u8> {

@@ -100,7 +100,7 @@ impl Administration {
                 Value::Null
             }
             AdminRequest::Delay { ms } => {
-                faults.delay_way(Target::All, Direction::Out, Duration::from_millis(ms));
+                faults.delay_direction(Target::All, Direction::Out, Duration::from_millis(ms));
                 Value::Null
             }
             AdminRequest::FillDisk => match &member.server {
@@ -194,7 +194,7 @@ impl Shared {
                 "logBegins": status.log_begins, "logEnds": status.log_ends,
             })
         });
-        let (cut_off, delay) = self.transport.faults().of_all();
+        let (cut_off, delay) = self.transport.faults().global_status();
         let members = self.roster.members().borrow().clone();
         json!({
             "cluster": node.cluster,

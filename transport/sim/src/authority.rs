@@ -1,5 +1,5 @@
-//! A certificate authority for simulations. Its keys are Ed25519 and its certificates have fixed serials, so that all of
-//! them, and every signature, have the same length each time: the length of a handshake must not depend on chance.
+//! A CA for simulations. It uses Ed25519 keys and fixed serial numbers, so that certificates and signatures, and
+//! therefore handshakes, always have the same length.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use rcgen::{
 };
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// One cluster's certificate authority.
+/// The CA of one cluster.
 #[derive(Clone)]
 pub struct Authority(Arc<Made>);
 
@@ -21,10 +21,10 @@ struct Made {
 }
 
 impl Authority {
-    /// A new authority with a new key.
+    /// Creates a CA with a new key.
     ///
     /// # Panics
-    /// When there is no randomness to make a key from.
+    /// If the system has no source of randomness.
     pub fn new(cluster: &str) -> Self {
         let mut params = params(vec![], 1);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -34,20 +34,20 @@ impl Authority {
         Self(Arc::new(Made { cluster: cluster.into(), root, issuer: Issuer::new(params, key) }))
     }
 
-    /// Name of the cluster that it speaks for.
+    /// Returns the cluster's name.
     pub fn cluster(&self) -> &str {
         &self.0.cluster
     }
 
-    /// What nodes trust.
+    /// Returns the root certificate.
     pub fn root(&self) -> CertificateDer<'static> {
         self.0.root.clone()
     }
 
-    /// A new key and certificate for a node.
+    /// Issues a new key and certificate for a node.
     ///
     /// # Panics
-    /// When the name cannot stand in a certificate.
+    /// If the name is not valid in a certificate.
     pub fn identity(&self, node: &str) -> Identity {
         let mut params = params(vec![server_name(&self.0.cluster, node)], 2);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];

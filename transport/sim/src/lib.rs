@@ -1,5 +1,5 @@
-//! The transport's network, simulated: whole transports as hosts of a [turmoil](https://docs.rs/turmoil) simulation, in
-//! virtual time on one thread. Everything follows from the simulation's seed, so what a seed shows can be seen again.
+//! Runs whole transports as hosts of a [turmoil](https://docs.rs/turmoil) simulation, in virtual time on one thread.
+//! The seed determines everything, so every run is reproducible.
 //!
 //! ```
 //! use std::time::Duration;
@@ -24,12 +24,14 @@
 //! assert!(sim.elapsed() < Duration::from_secs(1));
 //! ```
 //!
-//! Of turmoil come latency, partitions and cuts of one direction, crashes and restarts; of
-//! [`Transport::faults`](phalanx_transport::Transport::faults) loss, reordering and doubled packets. A host that
-//! crashes sends nothing more, as a machine that lost its power. What is *not* simulated: real threads (a race between two
-//! threads is not found here), the system's clock (certificates are judged by it), and the bytes of keys.
+//! turmoil provides latency, partitions, one-way cuts, crashes and restarts.
+//! [`Transport::faults`](phalanx_transport::Transport::faults) adds packet loss, reordering and duplication. A crashed
+//! host sends nothing more, like a machine that lost power.
 //!
-//! For tests and simulations only: certificates made here are worth nothing.
+//! Three things are *not* simulated: threads (so races between them are not found), the system clock that certificates
+//! are checked against, and key generation.
+//!
+//! Use this crate only in tests and simulations. Its certificates are not secure.
 #![forbid(unsafe_code)]
 #![warn(missing_docs, unreachable_pub)]
 
@@ -46,23 +48,22 @@ use std::{net::SocketAddr, sync::Arc};
 use phalanx_transport::TransportConfig;
 use tokio::runtime::Handle;
 
-/// The UDP port of every simulated node; each host has an address of its own.
+/// The UDP port of every simulated node. Each host has its own IP address.
 pub const PORT: u16 = 7_443;
 
-/// Where the transport of a host is, by the host's name in the simulation.
+/// Returns the transport address of a simulated host.
 ///
 /// # Panics
-/// Outside of a simulation.
+/// If called outside a simulation.
 pub fn addr(host: &str) -> SocketAddr {
     SocketAddr::new(turmoil::lookup(host), PORT)
 }
 
-/// The configuration of a transport that lives wholly on the simulated host that calls this: network, timers, handlers and
-/// randomness. Each node and each boot of it should have a seed of its own, drawn from the simulation's; a mix of all
-/// three is made here.
+/// Returns a configuration whose network, timers, handlers and randomness all belong to the calling simulated host.
+/// `seed` is mixed with the node name and incarnation, so that each boot of each node gets its own.
 ///
 /// # Panics
-/// Outside of a simulated host.
+/// If called outside a simulated host.
 pub fn config(authority: &Authority, node: &str, incarnation: u64, seed: u64) -> TransportConfig {
     let any = SocketAddr::from(([0, 0, 0, 0], PORT));
     let identity = authority.identity(node);
@@ -75,7 +76,7 @@ pub fn config(authority: &Authority, node: &str, incarnation: u64, seed: u64) ->
     config
 }
 
-/// FNV-1a, for std's hasher may change with its version.
+/// Uses FNV-1a, because the standard library's hasher may change between versions.
 fn mix(seed: u64, node: &str, incarnation: u64) -> u64 {
     let bytes = seed.to_le_bytes().into_iter().chain(incarnation.to_le_bytes()).chain(node.bytes());
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))

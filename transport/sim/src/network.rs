@@ -1,4 +1,4 @@
-//! turmoil's UDP as the socket that QUIC wants. Knows packets, and nothing of what is in them.
+//! Adapts turmoil's UDP socket to the interface that QUIC needs.
 
 use std::{
     fmt,
@@ -18,7 +18,7 @@ use phalanx_transport::{
 };
 use turmoil::net::UdpSocket;
 
-/// The network of the simulation: binds on the simulated host that the transport is started on.
+/// The simulated network. It binds on the host that the transport is started on.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SimNetwork;
 
@@ -36,7 +36,7 @@ type Readable = Pin<Box<dyn Future<Output = io::Result<()>> + Send>>;
 struct SimSocket {
     socket: Arc<UdpSocket>,
     local_addr: SocketAddr,
-    /// Waits for the next packet; kept between polls, for it holds the waker.
+    /// The future that waits for the next packet. It is kept between polls because it holds the waker.
     readable: Mutex<Option<Readable>>,
 }
 
@@ -54,7 +54,7 @@ impl AsyncUdpSocket for SimSocket {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let segment_bytes = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
         for packet in transmit.contents.chunks(segment_bytes) {
-            // Nobody there is loss, as with UDP; QUIC repairs it.
+            // As with real UDP, a packet without a receiver is lost.
             let _ = self.socket.try_send_to(packet, transmit.destination);
         }
         Ok(())
@@ -68,7 +68,7 @@ impl AsyncUdpSocket for SimSocket {
     ) -> Poll<io::Result<usize>> {
         let mut readable = self.readable.lock();
         loop {
-            // While the other future waits, it holds the socket: nothing has come.
+            // A pending future holds the socket, which means that no packet has arrived.
             if readable.is_none() {
                 match self.socket.try_recv_from(&mut bufs[0]) {
                     Ok((len, addr)) => {
@@ -94,7 +94,7 @@ impl AsyncUdpSocket for SimSocket {
     }
 }
 
-/// Of a simulated socket: none pushes back.
+/// The write poller of a simulated socket, which never applies backpressure.
 #[derive(Debug)]
 pub struct AlwaysWritable;
 

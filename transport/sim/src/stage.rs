@@ -1,6 +1,8 @@
-//! A stage for scripted simulations: nodes that run one transport each, a script that acts on them and on the network
-//! between them, and a history of what everybody saw, in virtual time. The script is the caller's thread; nothing moves
-//! but while it waits. The same seed and script give the same history, byte for byte.
+//! Scripted simulations. Each node runs one transport, a script acts on the nodes and the network, and a history
+//! records what happened in virtual time.
+//!
+//! The script runs on the caller's thread, and the simulation advances only while the script waits. The same seed and
+//! script always give an identical history.
 
 use std::{
     cell::{Cell, RefCell},
@@ -21,17 +23,17 @@ use tokio::{
 
 use crate::{Authority, config};
 
-/// Packets that wait on a host; more are lost, as in a socket's buffer.
+/// The number of packets that can be queued on a host. Further ones are dropped, as by a full socket buffer.
 const SOCKET_PACKETS_MAX: usize = 4_096;
 
-/// A script may take so long, in virtual time.
+/// The time limit of a script, in virtual time.
 const SCRIPT_MAX: Duration = Duration::from_secs(3_600);
 
 type Act = Pin<Box<dyn Future<Output = ()>>>;
 type Job = Box<dyn FnOnce(Node) -> Act>;
 type Configure = Rc<dyn Fn(&mut TransportConfig)>;
 
-/// A simulated cluster and the script's hands on it.
+/// A simulated cluster, controlled by a script.
 pub struct Stage {
     sim: turmoil::Sim<'static>,
     seed: u64,
@@ -41,37 +43,37 @@ pub struct Stage {
     nodes: BTreeMap<String, Host>,
 }
 
-/// What the script has of one node.
+/// The script's handle to one node.
 struct Host {
     jobs: mpsc::UnboundedSender<Job>,
     boots: Rc<Cell<u64>>,
 }
 
-/// One boot of a node, in the hands of what runs on its host.
+/// One boot of a node, as seen by the code that runs on its host.
 #[derive(Clone)]
 pub struct Node {
-    /// Its transport. Must not leave the host.
+    /// The node's transport. It must be used only on its host.
     pub transport: Transport,
     history: History,
     spawned: mpsc::UnboundedSender<Act>,
 }
 
-/// What everybody saw, in the order of time.
+/// The recorded events, in time order.
 #[derive(Clone, Default)]
 struct History(Rc<RefCell<Vec<String>>>);
 
-/// The outcome of something that was started, once there is one.
+/// A handle to the result of [`Stage::start`].
 pub struct Started<T>(Rc<RefCell<Option<T>>>);
 
 impl<T> Started<T> {
-    /// The outcome, if there is one that was not taken before.
+    /// Takes the result, if it is ready and has not been taken.
     pub fn take(&self) -> Option<T> {
         self.0.borrow_mut().take()
     }
 }
 
 impl Stage {
-    /// An empty network, on which each packet takes a random while of `latency`; so packets overtake each other.
+    /// Creates an empty network. Each packet has a random delay within `latency`, so packets can be reordered.
     pub fn new(seed: u64, latency: RangeInclusive<Duration>) -> Self {
         let sim = turmoil::Builder::new()
             .rng_seed(seed)
@@ -90,12 +92,12 @@ impl Stage {
         self.configure = Rc::new(configure);
     }
 
-    /// Adds a node. Each boot has the next incarnation, from 1; `setup` runs at each, before anything else on the node.
+    /// Adds a node. Incarnations count up from 1, and `setup` runs first on each boot.
     pub fn node(&mut self, name: &str, setup: impl Fn(&Node) + 'static) {
         let (jobs, taken) = mpsc::unbounded_channel();
         let boots = Rc::new(Cell::new(0));
         self.nodes.insert(name.into(), Host { jobs, boots: boots.clone() });
-        // The jobs of one boot wait for the next if it ends first.
+        // Jobs that are still queued when a boot ends run on the next one.
         let taken = Rc::new(tokio::sync::Mutex::new(taken));
         let setup = Rc::new(setup);
         let (authority, configure, history) = (self.authority.clone(), self.configure.clone(), self.history.clone());
@@ -126,7 +128,7 @@ impl Stage {
         });
     }
 
-    /// Starts something on a node, which goes on while the script waits. A panic in it fails the script.
+    /// Starts a task on a node. It runs while the script waits, and a panic in it fails the script.
     pub fn start<F, Fut, T>(&self, node: &str, act: F) -> Started<T>
     where
         F: FnOnce(Node) -> Fut + 'static,
@@ -146,10 +148,10 @@ impl Stage {
         Started(outcome)
     }
 
-    /// Runs something on a node and waits for it.
+    /// Runs a task on a node and waits for its result.
     ///
     /// # Panics
-    /// When it panics, or when its node crashes meanwhile and it never ends.
+    /// If the task panics, or never completes because its node crashed.
     pub fn run<F, Fut, T>(&mut self, node: &str, act: F) -> T
     where
         F: FnOnce(Node) -> Fut + 'static,
@@ -165,7 +167,7 @@ impl Stage {
         }
     }
 
-    /// Lets virtual time pass.
+    /// Advances virtual time.
     pub fn pass(&mut self, time: Duration) {
         let end = self.sim.elapsed() + time;
         while self.sim.elapsed() < end {
@@ -173,15 +175,15 @@ impl Stage {
         }
     }
 
-    /// Lets virtual time pass until something is so.
+    /// Advances virtual time until the condition holds.
     pub fn until(&mut self, mut condition: impl FnMut(&Self) -> bool) {
         while !condition(self) {
             self.step();
         }
     }
 
-    /// Lets virtual time pass until a line of the history, from line `from` on, contains `text`; gives the number of
-    /// the line after it.
+    /// Advances virtual time until a history line at or after index `from` contains `text`. Returns the index of the
+    /// next line.
     pub fn until_noted(&mut self, from: usize, text: &str) -> usize {
         loop {
             let found = self.history.0.borrow().iter().skip(from).position(|line| line.contains(text));
@@ -202,75 +204,75 @@ impl Stage {
         }
     }
 
-    /// How often the node was booted: the incarnation of the last boot.
+    /// Returns how often the node has booted, which is its latest incarnation.
     pub fn boots(&self, node: &str) -> u64 {
         self.host(node).boots.get()
     }
 
-    /// The node is gone as by a power cut: nothing on it runs on, no packet leaves it.
+    /// Crashes the node as in a power failure: its tasks stop and it sends no more packets.
     pub fn crash(&mut self, node: &str) {
         self.note(format_args!("crash of {node}"));
         self.sim.crash(node);
     }
 
-    /// Boots a crashed node again, with the next incarnation; or power-cycles a running one.
+    /// Boots a crashed node with the next incarnation, or power-cycles a running one.
     pub fn restart(&mut self, node: &str) {
         self.note(format_args!("restart of {node}"));
         self.sim.bounce(node);
     }
 
-    /// Loses every packet between two nodes from now on, also those under way.
+    /// Drops all packets between two nodes, including those in flight.
     pub fn partition(&mut self, a: &str, b: &str) {
         self.note(format_args!("partition of {a} and {b}"));
         self.sim.partition(a, b);
     }
 
-    /// Loses every packet of one direction.
+    /// Drops all packets in one direction.
     pub fn cut(&mut self, from: &str, to: &str) {
         self.note(format_args!("cut from {from} to {to}"));
         self.sim.partition_oneway(from, to);
     }
 
-    /// Ends partition and cuts between two nodes.
+    /// Removes the partition and the cuts between two nodes.
     pub fn repair(&mut self, a: &str, b: &str) {
         self.note(format_args!("repair of {a} and {b}"));
         self.sim.repair(a, b);
     }
 
-    /// Keeps every packet between two nodes from now on, also those under way: to each, the other stands still.
+    /// Holds all packets between two nodes, including those in flight, so that each appears stalled to the other.
     pub fn hold(&mut self, a: &str, b: &str) {
         self.note(format_args!("hold between {a} and {b}"));
         self.sim.hold(a, b);
     }
 
-    /// Delivers all that was kept, at once, and keeps no more.
+    /// Delivers all held packets at once and stops holding.
     pub fn release(&mut self, a: &str, b: &str) {
         self.note(format_args!("release between {a} and {b}"));
         self.sim.release(a, b);
     }
 
-    /// Each packet between the two takes so long from now on.
+    /// Sets the latency between two nodes.
     pub fn latency(&mut self, a: &str, b: &str, latency: Duration) {
         self.note(format_args!("latency of {a} and {b} is {latency:?}"));
         self.sim.set_link_latency(a, b, latency);
     }
 
-    /// Virtual time since the start.
+    /// Returns the virtual time since the start.
     pub fn elapsed(&self) -> Duration {
         self.sim.elapsed()
     }
 
-    /// Notes a line as the script's own.
+    /// Adds a line to the history, attributed to the script.
     pub fn note(&self, what: impl Display) {
         self.history.note(self.sim.elapsed(), "script", what);
     }
 
-    /// Number of lines noted so far.
+    /// Returns the number of lines in the history.
     pub fn noted(&self) -> usize {
         self.history.0.borrow().len()
     }
 
-    /// Everything noted: virtual milliseconds, who, what.
+    /// Returns the history. Each line has the virtual time in milliseconds, the source and the text.
     pub fn history(&self) -> String {
         self.history.0.borrow().join("\n")
     }
@@ -283,13 +285,13 @@ impl std::fmt::Debug for Stage {
 }
 
 impl Node {
-    /// Runs something on the node's host for as long as this boot of it lives. A panic in it fails the script.
+    /// Spawns a task on the node's host, which runs until this boot ends. A panic in it fails the script.
     pub fn spawn(&self, act: impl Future<Output = ()> + 'static) {
         // Fails only when the boot has ended.
         let _ = self.spawned.send(Box::pin(act));
     }
 
-    /// Notes a line in the history, with the virtual time and this node's name and incarnation.
+    /// Adds a line to the history, with the virtual time and this node's name and incarnation.
     pub fn note(&self, what: impl Display) {
         let now = turmoil::sim_elapsed().unwrap_or_default();
         let who = format!("{}/{}", self.transport.node(), self.transport.incarnation());
@@ -309,7 +311,7 @@ impl History {
     }
 }
 
-/// Runs a boot's jobs and what it spawns, side by side, for as long as the host runs. A panic of any is the host's.
+/// Runs a boot's jobs and spawned tasks concurrently while the host is up. A panic in any of them fails the host.
 async fn perform(node: Node, jobs: &mut mpsc::UnboundedReceiver<Job>, mut acts: mpsc::UnboundedReceiver<Act>) {
     let mut running = JoinSet::new();
     loop {

@@ -1,4 +1,4 @@
-//! Connections that other nodes make: who is let in, and the acceptor's half of the hello.
+//! Inbound connections: admission, and the acceptor's side of the hello.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,7 +15,7 @@ use crate::{
     tls::{Side, node_of},
 };
 
-/// Takes connections until the endpoint is closed.
+/// Accepts connections until the endpoint is closed.
 pub(crate) async fn accept_loop(node: Arc<Node>) {
     while let Some(incoming) = node.endpoint.accept().await {
         let from = incoming.remote_address().ip();
@@ -25,7 +25,7 @@ pub(crate) async fn accept_loop(node: Arc<Node>) {
                 node.driver.spawn(accept(node.clone(), incoming, place));
             }
             Admission::Prove if node.is_running() => {
-                // Fails only for an address that is proven.
+                // Fails only if the address is already validated.
                 let _ = incoming.retry();
             }
             _ => incoming.refuse(),
@@ -59,7 +59,7 @@ async fn accept(node: Arc<Node>, incoming: Incoming, _place: Place) {
     }
 }
 
-/// Where an inbound connection failed. `None`: nothing to report.
+/// Why an inbound connection failed.
 enum Failed {
     Before(Option<Refusal>),
     After(Option<(Connection, Option<String>, Refusal)>),
@@ -71,20 +71,20 @@ impl From<Option<Refusal>> for Failed {
     }
 }
 
-/// The acceptor's half of the hello; the link runs when this returns.
+/// Performs the acceptor's side of the hello. The link is running when this succeeds.
 async fn welcome(node: &Arc<Node>, conn: &Connection, identity: u64) -> Result<(), (Option<String>, Option<Refusal>)> {
     let name = certified_name(conn, &node.me.cluster).map_err(|r| (None, Some(r)))?;
     let named = |refusal| (Some(name.clone()), refusal);
     if node.faults.cuts(&name) {
-        // Its packets would have been lost, had its address been known.
+        // Fault injection would have dropped this peer's packets if its address had been known.
         conn.close(VarInt::from_u32(CloseCode::Refused as u32), b"");
         return Err(named(None));
     }
-    // A dialer that has found something wrong with us says so in place of its hello.
+    // A dialer that rejects this node closes the connection with the reason instead of sending a hello.
     let (send, mut recv) = conn.accept_bi().await.map_err(|error| named(refusal_by_peer(&error)))?;
     let hello: Hello = read_hello(&mut recv, Kind::Hello).await.map_err(&named)?;
     if name == *node.me.node {
-        let refusal = Refusal::Name { expected: format!("another node than {name}"), claimed: name.clone() };
+        let refusal = Refusal::Name { expected: format!("a node other than {name}"), claimed: name.clone() };
         return Err(named(Some(refusal)));
     }
     let slot = node.peer_or_new(&name).ok_or_else(|| named(Some(Refusal::TooManyPeers(node.limits.peers))))?;
@@ -93,13 +93,13 @@ async fn welcome(node: &Arc<Node>, conn: &Connection, identity: u64) -> Result<(
         if !node.is_running() {
             return Err(named(None));
         }
-        // First, so that whoever counts no more learns that, and not what else is wrong.
+        // Check this first, so that a revoked or untrusted peer gets that reason rather than another.
         node.admit(&slot, conn, Side::Dialer).map_err(|refusal| named(Some(refusal)))?;
         match node.me.judge_hello(&name, &hello, slot.view(&state)) {
             Verdict::Accept(welcome) => {
                 let origin = Origin { dialed_by_us: false, dial: hello.dial };
                 let link = new_link(node, &slot, hello.incarnation, origin, welcome.version, conn);
-                // The first frame that goes out on this connection, before anything that is told to it.
+                // This is the first frame on the connection, ahead of any tell.
                 let frame = encode(Kind::Welcome, &welcome, MAX_HELLO_BYTES).map_err(|_| named(None))?;
                 let _ = link.control.push_unbounded(&frame);
                 show_newer_identity(node, &link, identity);
@@ -109,7 +109,7 @@ async fn welcome(node: &Arc<Node>, conn: &Connection, identity: u64) -> Result<(
             Verdict::Duplicate => {
                 conn.close(
                     VarInt::from_u32(CloseCode::Duplicate as u32),
-                    b"another connection of the two nodes counts",
+                    b"another connection between the two nodes takes precedence",
                 );
                 return Err(named(None));
             }

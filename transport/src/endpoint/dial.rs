@@ -1,4 +1,4 @@
-//! Connections that this node makes, again and again, to each peer that has an address, and the dialer's half of the hello.
+//! Outbound connections: the dial loop for each peer that has an address, and the dialer's side of the hello.
 
 use std::{
     net::SocketAddr,
@@ -19,7 +19,7 @@ use crate::{
     tls::{Side, server_name},
 };
 
-/// A link that lived so long was a success: the next dial starts with the shortest pause.
+/// A link that lasted this long resets the dial backoff.
 const BACKOFF_RESET_MS: u128 = 1_000;
 
 /// Keeps a peer connected for as long as it has an address.
@@ -48,7 +48,7 @@ pub(super) async fn dial_loop(node: Arc<Node>, slot: Arc<PeerSlot>) {
             tokio::select! {
                 biased;
                 _ = links.wait_for(|now| !now.as_ref().is_some_and(|l| Arc::ptr_eq(l, &link))) => {}
-                // Removed, perhaps.
+                // The peer may have been removed.
                 () = slot.wake.notified() => continue,
                 _ = phase.wait_for(|p| *p != Phase::Running) => continue,
             }
@@ -83,7 +83,7 @@ pub(super) async fn dial_loop(node: Arc<Node>, slot: Arc<PeerSlot>) {
 
 fn note_failure(node: &Node, slot: &PeerSlot, addr: SocketAddr, failure: DialFailure) {
     let (trouble, refusal) = match failure {
-        // There is a connection, or there will be one at once.
+        // A connection exists or is about to.
         DialFailure::Superseded => return,
         DialFailure::Unreachable(reason) => {
             tracing::debug!(node = %slot.name, %addr, "cannot reach {} at {addr}: {reason}", slot.name);
@@ -103,15 +103,15 @@ fn note_failure(node: &Node, slot: &PeerSlot, addr: SocketAddr, failure: DialFai
     }
 }
 
-/// Why a dial came to nothing.
+/// Why a dial failed.
 enum DialFailure {
     Refused(Refusal),
-    /// The other side's dial won, or came first.
+    /// The peer's own dial won or came first.
     Superseded,
     Unreachable(String),
 }
 
-/// One dial, from the first packet to the link.
+/// Dials once, from the first packet to a running link.
 async fn dial(node: &Arc<Node>, slot: &Arc<PeerSlot>, addr: SocketAddr) -> Result<(), DialFailure> {
     node.credentials.check_name(&slot.name).map_err(DialFailure::Refused)?;
     let dial = node.next_dial.fetch_add(1, Ordering::Relaxed);
@@ -124,7 +124,7 @@ async fn dial(node: &Arc<Node>, slot: &Arc<PeerSlot>, addr: SocketAddr) -> Resul
     dialed.unwrap_or_else(|_| Err(DialFailure::Unreachable("no answer in time".into())))
 }
 
-/// The dialer's half of the hello.
+/// Performs the dialer's side of the hello.
 async fn say_hello(node: &Arc<Node>, slot: &Arc<PeerSlot>, addr: SocketAddr, dial: u64) -> Result<(), DialFailure> {
     let name = server_name(&node.me.cluster, &slot.name);
     let identity = node.credentials.identity_number();
@@ -133,11 +133,11 @@ async fn say_hello(node: &Arc<Node>, slot: &Arc<PeerSlot>, addr: SocketAddr, dia
         .connect_with(node.client_config(), addr, &name)
         .map_err(|e| DialFailure::Unreachable(e.to_string()))?;
     let conn = connecting.await.map_err(|e| dial_failure(&e))?;
-    // Before the hello, so that a peer that is not let in is never up on its side.
+    // Check before the hello, so that a refused peer never considers the connection up.
     admit_acceptor(node, slot, &conn)?;
     let lost = |conn: &Connection| match conn.close_reason() {
         Some(error) => dial_failure(&error),
-        None => DialFailure::Unreachable("the hello's stream was broken off".into()),
+        None => DialFailure::Unreachable("the hello's stream was aborted".into()),
     };
     let (mut send, mut recv) = conn.open_bi().await.map_err(|_| lost(&conn))?;
     let hello = {
@@ -185,7 +185,7 @@ fn admit_acceptor(node: &Node, slot: &PeerSlot, conn: &Connection) -> Result<(),
     })
 }
 
-/// What the other side has against us, if that is why the connection is closed.
+/// Returns the peer's refusal, if that is why the connection was closed.
 pub(super) fn refusal_by_peer(error: &ConnectionError) -> Option<Refusal> {
     match dial_failure(error) {
         DialFailure::Refused(refusal @ Refusal::ByPeer(_)) => Some(refusal),

@@ -1,4 +1,4 @@
-//! The codec against well-formed, hostile and arbitrary bytes.
+//! Tests of the codec with well-formed, malicious and arbitrary input.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,4 @@
-//! The fuzz functions over the seeds of `fuzz/seeds` and thousands of mutations of them, on any compiler.
+//! Runs the fuzz functions on the seeds in `fuzz/seeds` and on thousands of mutations, without a fuzzing toolchain.
 
 use std::{fs, panic::catch_unwind, path::PathBuf};
 
@@ -18,7 +18,7 @@ fn seeds(target: &str) -> Vec<Vec<u8>> {
     paths.iter().map(|path| fs::read(path).expect("readable")).collect()
 }
 
-/// What a fuzzer does to an input. Places and seeds are counted round and round, however many there are.
+/// A change to an input. Positions and seed indexes wrap around.
 #[derive(Clone, Debug)]
 enum Mutation {
     Set(usize, u8),
@@ -29,7 +29,8 @@ enum Mutation {
     Splice(usize, usize),
 }
 
-/// Any of them. Drawn here, for `proptest` takes far longer to make an input than the functions take to read it.
+/// Returns a random mutation. `proptest` is not used, because it generates inputs far more slowly than they are
+/// checked.
 fn mutation(random: &mut StdRng) -> Mutation {
     let at = random.random_range(0..usize::MAX);
     match random.random_range(0..6) {
@@ -87,7 +88,7 @@ fn hold(target: &str, fuzz: fn(&[u8])) {
     let seeds = seeds(target);
     seeds.iter().for_each(|seed| fuzz(seed));
     fuzz(&[]);
-    // Others each time.
+    // Different mutations on each run.
     let mut random = StdRng::seed_from_u64(rand::random());
     for _ in 0..CASES {
         let seed = &seeds[random.random_range(0..seeds.len())];
@@ -97,7 +98,7 @@ fn hold(target: &str, fuzz: fn(&[u8])) {
         if !breaks(&mutations) {
             continue;
         }
-        // Without those that have no part in it.
+        // Remove the mutations that do not contribute to the failure.
         let mut at = 0;
         while at < mutations.len() {
             let fewer = [&mutations[..at], &mutations[at + 1..]].concat();
@@ -136,7 +137,7 @@ fn datagrams_hold_over_mutated_seeds() {
     hold("datagram", datagram);
 }
 
-/// Writes the seeds anew if `PHALANX_WRITE_SEEDS` is set: by hand, when a message gets a field.
+/// Set `PHALANX_WRITE_SEEDS` to regenerate the seeds, for example after adding a field to a message.
 #[test]
 fn the_seeds_are_what_this_build_sends() {
     let exit = phalanx_actors::Exit::Panic { message: "boom".into(), location: Some("a.rs:1".into()) };
@@ -231,14 +232,14 @@ fn the_seeds_are_what_this_build_sends() {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../fuzz/seeds");
     for (target, name, bytes) in all {
         let path = root.join(target).join(name);
-        // A certificate's key is another each time.
+        // A certificate has a new key on each run.
         let is_random = matches!(target, "certificate" | "proof");
         if std::env::var_os("PHALANX_WRITE_SEEDS").is_some() && !(is_random && path.exists()) {
             fs::create_dir_all(root.join(target)).expect("writable");
             fs::write(&path, &bytes).expect("writable");
         }
         let held = fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
-        // A certificate's key is another each time.
+        // A certificate has a new key on each run.
         assert!(
             matches!(target, "certificate" | "proof") || held == bytes,
             "{} is not what is sent today",

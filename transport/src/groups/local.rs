@@ -1,4 +1,4 @@
-//! Members of this node: served to others and announced, as they come and go.
+//! Local group members, which are served to other nodes and announced as they join and leave.
 
 use std::{
     collections::BTreeMap,
@@ -21,15 +21,16 @@ use crate::{
     tells::{Rest, Teller},
 };
 
-/// Where a member is served on its node. With the number of the boot, for the next boot counts its members anew.
+/// Returns the path at which a member is served. It includes the node's incarnation, because member numbers restart
+/// with each boot.
 pub(super) fn member_path(incarnation: u64, number: u64) -> String {
     format!("@member/{incarnation}/{number}")
 }
 
-/// What has become of a member since the last look; `None`: it has left.
+/// The changes since the last announcement. `None` means that the member left.
 type Changes<M> = BTreeMap<u64, Option<Recipient<M>>>;
 
-/// Serves and announces the members of this node, as they come and go.
+/// Serves and announces local members as they join and leave.
 pub(super) async fn pump<M>(node: Weak<Node>, key: Key, serial: u64, members: Vec<Member<M>>, mut watch: GroupWatch<M>)
 where
     M: Remote + Message<Reply = <M as Remote>::Reply>,
@@ -38,7 +39,7 @@ where
     let mut numbers = BTreeMap::new();
     loop {
         let mut changes = Changes::new();
-        // All who were there before any event, for an event may be of them.
+        // Announce all initial members before any event, because an event may refer to them.
         for member in members.by_ref().filter(is_own).take(IDS_MAX) {
             changes.insert(member.id(), Some(member.recipient().clone()));
         }
@@ -57,12 +58,12 @@ where
             return;
         }
         drop(node);
-        // Others of this runtime have their turns, however many come and go.
+        // Yield, so that heavy churn does not starve other tasks.
         tokio::task::yield_now().await;
     }
 }
 
-/// Those that were entered by hand are somebody else's to announce.
+/// Returns whether a member is a local actor. Members added with `Group::enter` are not announced.
 fn is_own<M: Message>(member: &Member<M>) -> bool {
     member.pid().is_some()
 }
@@ -74,7 +75,7 @@ fn note<M: Message>(event: GroupEvent<M>, changes: &mut Changes<M>) {
     let id = event.member().id();
     match event {
         GroupEvent::Joined(member) => drop(changes.insert(id, Some(member.recipient().clone()))),
-        // One that came just now was never announced, and need not be taken back.
+        // A member that joined in this batch was never announced, so its leave is not either.
         GroupEvent::Left(_) => match changes.remove(&id) {
             Some(Some(_)) => {}
             _ => drop(changes.insert(id, None)),
@@ -82,7 +83,7 @@ fn note<M: Message>(event: GroupEvent<M>, changes: &mut Changes<M>) {
     }
 }
 
-/// False if the group is not spread any more. `numbers`: what each member is announced as.
+/// Returns false if the group is no longer distributed. `numbers` maps each member to its announced number.
 fn publish<M>(node: &Arc<Node>, key: &Key, serial: u64, numbers: &mut BTreeMap<u64, u64>, changes: Changes<M>) -> bool
 where
     M: Remote + Message<Reply = <M as Remote>::Reply>,
@@ -96,7 +97,7 @@ where
             Some(recipient) => {
                 let number = node.groups.next_member.fetch_add(1, Ordering::Relaxed);
                 numbers.insert(id, number);
-                // Served before anybody can know of it.
+                // Serve the member before announcing it.
                 serve(node, number, recipient);
                 joined.push(number);
             }
@@ -108,11 +109,11 @@ where
             }
         }
     }
-    let is_spread = node.groups.changed(key, serial, joined.clone(), left);
-    if !is_spread {
+    let is_distributed = node.groups.changed(key, serial, joined.clone(), left);
+    if !is_distributed {
         joined.into_iter().for_each(|number| unserve(node, number));
     }
-    is_spread
+    is_distributed
 }
 
 pub(super) fn unserve(node: &Node, number: u64) {
@@ -127,7 +128,7 @@ where
     node.registry.serve(&path, Envelope::of::<M>(), Arc::new(MemberHere { recipient, node: Arc::downgrade(node) }));
 }
 
-/// A member of this node, to the others.
+/// Serves a local member to other nodes.
 struct MemberHere<M: Message> {
     recipient: Recipient<M>,
     node: Weak<Node>,
@@ -138,7 +139,7 @@ where
     M: Remote + Message<Reply = <M as Remote>::Reply>,
 {
     fn ask(&self, _: Peer, body: Bytes, _: Instant) -> BoxFuture<'static, Outcome> {
-        // The node is not held while the member takes its time: one that waits for its own actor would keep itself from closing.
+        // Do not hold the node while awaiting the member, or a slow actor would keep the node from closing.
         let message = self.node.upgrade().ok_or(Failure::NoProc).and_then(|node| refs::read::<M>(&node, &body));
         let recipient = self.recipient.clone();
         Box::pin(async move { answered(recipient.ask(message?).await) })

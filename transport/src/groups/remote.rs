@@ -1,4 +1,4 @@
-//! Members of other nodes, as this node's groups have them.
+//! Members on other nodes, as they appear in this node's groups.
 
 use std::{
     marker::PhantomData,
@@ -10,7 +10,7 @@ use phalanx_actors::{
     AskError as LocalAskError, Exit, Group, Membership, Message, Receive, Rejected, SendError as LocalSendError,
 };
 
-use super::Door;
+use super::MemberSink;
 use super::local::member_path;
 use crate::{
     ask::{DEADLINE_MAX, Request},
@@ -22,13 +22,13 @@ use crate::{
     remote::{Envelope, Remote},
 };
 
-/// By which members of other nodes enter a group of ours.
-pub(super) struct DoorOf<M: Message> {
+/// Adds remote members to a local group.
+pub(super) struct GroupSink<M: Message> {
     pub(super) group: Group<M>,
     pub(super) node: Weak<Node>,
 }
 
-impl<M> Door for DoorOf<M>
+impl<M> MemberSink for GroupSink<M>
 where
     M: Remote + Message<Reply = <M as Remote>::Reply>,
 {
@@ -43,7 +43,7 @@ where
     }
 }
 
-/// A member on another node. Serves as long as the connection over which it was announced.
+/// A member on another node. It is reachable only over the connection that announced it.
 struct Elsewhere<M> {
     own: Weak<Node>,
     link: Weak<Link>,
@@ -53,7 +53,7 @@ struct Elsewhere<M> {
 }
 
 impl<M> Elsewhere<M> {
-    fn way(&self) -> Option<(Arc<Node>, Arc<Link>)> {
+    fn connection(&self) -> Option<(Arc<Node>, Arc<Link>)> {
         let own = self.own.upgrade().filter(|own| own.is_running())?;
         Some((own, self.link.upgrade()?))
     }
@@ -64,7 +64,7 @@ where
     M: Remote + Message<Reply = <M as Remote>::Reply>,
 {
     fn try_tell(&self, message: M) -> Result<(), Rejected<M>> {
-        let Some((_own, link)) = self.way() else {
+        let Some((_own, link)) = self.connection() else {
             return Err(Rejected { error: LocalSendError::Closed, message });
         };
         let told = refs::tell(&link, &self.path, None, &message);
@@ -72,21 +72,21 @@ where
     }
 
     fn send(&self, message: M) -> BoxFuture<'static, Result<(), LocalSendError>> {
-        let (way, path) = (self.way(), self.path.clone());
+        let (connection, path) = (self.connection(), self.path.clone());
         Box::pin(async move {
-            let (_own, link) = way.ok_or(LocalSendError::Closed)?;
+            let (_own, link) = connection.ok_or(LocalSendError::Closed)?;
             refs::send(link, &path, None, message).await.map_err(local_send_error)
         })
     }
 
     fn ask(&self, message: M) -> BoxFuture<'static, Result<<M as Message>::Reply, LocalAskError>> {
         let path = self.path.clone();
-        let way = self.way().map(|(own, _)| {
+        let connection = self.connection().map(|(own, _)| {
             let request = Request::new(&own, &self.node, &path, Envelope::of::<M>(), DEADLINE_MAX).at_once();
             (own, request)
         });
         Box::pin(async move {
-            let (own, request) = way.ok_or(LocalAskError::Exited(Exit::NoConnection))?;
+            let (own, request) = connection.ok_or(LocalAskError::Exited(Exit::NoConnection))?;
             refs::ask(&own, request, &path, message).await.map_err(local_ask_error)
         })
     }

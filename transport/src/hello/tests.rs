@@ -1,5 +1,5 @@
-//! The hello's rules one by one, and the protocol as a whole: two nodes that dial each other, with every message delivered
-//! at any time, end on one connection.
+//! Tests of each hello rule, and of the whole protocol: two nodes that dial each other end up with one connection,
+//! whatever the message timing.
 
 use std::collections::VecDeque;
 
@@ -39,14 +39,14 @@ fn a_hello_replaces_a_link_only_if_its_sender_has_had_that_link() {
     let up = |dialed_by_us, dial| View { newest: Some(5), up: Some(Origin { dialed_by_us, dial }), ..View::default() };
     let hello = |dial, accepted| Hello { dial, accepted, ..hello_of("b") };
     let accepted = |verdict| matches!(verdict, Verdict::Accept(_));
-    // We dialed: it must have accepted that dial, of this incarnation of ours.
+    // This node dialed, so the peer must have accepted that dial from this incarnation.
     assert!(!accepted(judge(&a, &hello(9, (5, 2)), up(true, 3))));
     assert!(!accepted(judge(&a, &hello(9, (4, 7)), up(true, 3))));
     assert!(accepted(judge(&a, &hello(9, (5, 3)), up(true, 3))));
-    // It dialed: a later dial of its own.
+    // The peer dialed, so only a later dial replaces the link.
     assert!(!accepted(judge(&a, &hello(3, (0, 0)), up(false, 3))));
     assert!(accepted(judge(&a, &hello(4, (0, 0)), up(false, 3))));
-    // A newer boot of it replaces whatever is up.
+    // A newer incarnation replaces any link.
     let newer = Hello { incarnation: 6, ..hello(1, (0, 0)) };
     assert!(accepted(judge(&a, &newer, up(true, 3))));
 }
@@ -96,12 +96,12 @@ fn versions_must_overlap() {
     assert!(matches!(me("a").judge_welcome("b", &welcome, View::default()), Err(Refusal::Version { .. })));
 }
 
-/// A connection on its way from one node to the other.
+/// A connection attempt from one node to the other.
 #[derive(Debug)]
 struct Conn {
     dialer: usize,
     dial: u64,
-    /// In order, each way: to the dialer, to the acceptor.
+    /// The ordered messages in each direction.
     to_dialer: VecDeque<Word>,
     to_acceptor: VecDeque<Word>,
 }
@@ -113,7 +113,7 @@ enum Word {
     Close,
 }
 
-/// What the endpoint and the peer's slot keep, one for each of the two nodes.
+/// The state that one node's endpoint and peer slot keep.
 #[derive(Debug)]
 struct Side {
     me: Me,
@@ -138,7 +138,7 @@ impl Pair {
         Self { sides: [side("a"), side("b")], conns: vec![] }
     }
 
-    /// Something that can happen now, chosen by `choice`; false when nothing can.
+    /// Performs one possible step, selected by `choice`. Returns false if there is none.
     fn step(&mut self, choice: usize) -> bool {
         let mut possible: Vec<Happening> = vec![];
         for who in 0..2 {
@@ -173,7 +173,7 @@ impl Pair {
         true
     }
 
-    /// The handshake begins; its end, `say_hello`, comes at any time later.
+    /// Begins the handshake. `say_hello` completes it at any later time.
     fn dial(&mut self, who: usize) {
         let conn = Conn { dialer: who, dial: 0, to_dialer: VecDeque::new(), to_acceptor: VecDeque::new() };
         self.conns.push(conn);
@@ -250,7 +250,7 @@ impl Pair {
         side.view.up = Some(origin);
     }
 
-    /// The connection that both have is lost; both learn of it, whenever they do.
+    /// Loses the shared connection. Each side notices at an arbitrary later time.
     fn lose(&mut self, conn: usize) {
         self.conns[conn].to_dialer.push_back(Word::Close);
         self.conns[conn].to_acceptor.push_back(Word::Close);
@@ -268,7 +268,7 @@ proptest! {
     #[test]
     fn two_nodes_that_dial_each_other_settle_on_one_connection_and_keep_it(seed in any::<u64>(), losses in 0usize..3) {
         let mut pair = Pair::new();
-        // As many as are needed: to make hundreds for each case would take longer than all else.
+        // Draw choices on demand. Generating hundreds per case would dominate the test's time.
         let mut choices = StdRng::seed_from_u64(seed);
         for round in 0..=losses {
             let mut steps = 0;
@@ -277,7 +277,7 @@ proptest! {
                 prop_assert!(steps < 500, "does not settle: {:?}", pair.sides);
             }
             prop_assert!(pair.settled(), "{:?}", pair.sides);
-            // Up once a round, on each side: no connection came up only to be replaced.
+            // Each side comes up once per round, so no connection was established only to be replaced.
             prop_assert_eq!((pair.sides[0].ups, pair.sides[1].ups), (round + 1, round + 1));
             if round < losses {
                 pair.lose(pair.sides[0].link.expect("settled"));

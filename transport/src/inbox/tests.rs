@@ -1,4 +1,4 @@
-//! The inboxes' order and bounds, with receivers that are held up by a gate.
+//! Tests of inbox ordering and limits, with receivers that a gate can block.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -7,13 +7,13 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::*;
 
-/// Says which messages it has handled; each waits for a permit of the gate first.
+/// Reports the messages that it handles. Each first waits for a permit from the gate.
 struct Gated {
     path: Arc<str>,
     gate: Arc<Semaphore>,
     done: mpsc::UnboundedSender<u32>,
     took: AtomicUsize,
-    /// For each message that was dropped, whether it was the first.
+    /// For each dropped message, whether it was the first in a series.
     dropped: Mutex<Vec<bool>>,
 }
 
@@ -58,7 +58,7 @@ fn number(body: &[u8]) -> u32 {
     body.first_chunk().map_or(u32::MAX, |n| u32::from_be_bytes(*n))
 }
 
-/// A body of so many bytes that bears a number.
+/// Returns a body of this size that contains the number `n`.
 fn body(n: u32, bytes: usize) -> Vec<u8> {
     let mut body = n.to_be_bytes().to_vec();
     body.resize(bytes.max(4), 0);
@@ -197,7 +197,7 @@ async fn all_paths_together_are_bounded_and_one_where_nothing_waits_still_takes_
     assert!((10..=13).contains(&dropped), "{dropped}");
     inboxes.deliver(Lane::Tells, batch(&idle, [100], 2 << 10)).await;
     assert_eq!(handled.recv().await, Some(100));
-    // Not so one that nobody serves.
+    // This does not apply to a path that is not served.
     let nowhere = gated("nowhere", 99, &done);
     inboxes.deliver(Lane::Tells, batch(&nowhere, [103], 3 << 10)).await;
     assert_eq!(nowhere.dropped.lock().len(), 1);
@@ -212,7 +212,7 @@ async fn all_paths_together_are_bounded_and_one_where_nothing_waits_still_takes_
 }
 
 proptest! {
-    /// However messages are put together, none is lost, each path keeps its order, and no account is left open.
+    /// However messages are batched, none is lost, each path stays in order, and all counters return to zero.
     #[test]
     fn in_whatever_batches_they_come_messages_keep_their_order_and_their_number(
         batches in prop::collection::vec((0..3usize, prop::collection::vec(4..400usize, 1..20)), 1..12),

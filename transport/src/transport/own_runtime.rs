@@ -1,17 +1,17 @@
-//! The runtime of the transport's own thread, where no busy actor delays a packet.
+//! The runtime of the dedicated transport thread, where no busy actor can delay a packet.
 
 use std::{future::Future, io};
 
 use tokio::runtime::{Handle, Runtime};
 
-/// After so many turns of tasks the transport's thread looks for tasks that other threads have woken. tokio's own 31 turns
-/// would let a tell wait for as many batches of a bulk stream's packets, several milliseconds.
+/// How many task polls pass between checks for tasks woken by other threads. With tokio's default of 31, a tell could
+/// wait several milliseconds behind a bulk stream's packets.
 const REMOTE_WAKES_EVERY: u32 = 2;
 
-/// After so many turns it looks for packets and timers, if it was not idle before; tokio's own number is 61.
+/// How many task polls pass between checks for I/O and timers. tokio's default is 61.
 const EVENTS_EVERY: u32 = 8;
 
-/// The runtime of the transport's thread. Tokio's own panics when it is dropped in async code, where `start` may fail.
+/// Wraps the runtime so that it can be dropped in async code, as when `start` fails. A plain `Runtime` panics there.
 pub(super) struct OwnRuntime(Option<Runtime>);
 
 impl OwnRuntime {
@@ -24,7 +24,7 @@ impl OwnRuntime {
         Ok((runtime.handle().clone(), Self(Some(runtime))))
     }
 
-    /// Runs until the future ends; whatever else runs on it ends then.
+    /// Runs until `main` completes, then drops all other tasks.
     pub(super) fn run(mut self, main: impl Future<Output = ()>) {
         if let Some(runtime) = self.0.take() {
             runtime.block_on(main);

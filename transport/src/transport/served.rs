@@ -1,6 +1,6 @@
-//! Who takes what is sent to a path: a function, or a local actor.
+//! The two kinds of handler for a path: a function and a local actor.
 //!
-//! Both know the node weakly: a transport that nobody holds any more ends, whatever it serves.
+//! Both hold the node weakly, so that serving a path does not keep an otherwise unused transport alive.
 
 use std::{
     future::Future,
@@ -100,7 +100,7 @@ where
 }
 
 fn read_message<M: Remote>(node: &Weak<Node>, body: &[u8]) -> Result<M, Failure> {
-    // Without a node there is nobody left to answer.
+    // The node is gone, so no reply could be sent.
     let node = node.upgrade().ok_or(Failure::NoProc)?;
     refs::read(&node, body)
 }

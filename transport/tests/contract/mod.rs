@@ -1,11 +1,11 @@
-//! The contract of the transport, as properties over seeds. Three nodes tell, ask, monitor, stream and send datagrams to
-//! each other at random while the network suffers at random; then it heals, everything must work again, and what
-//! everybody saw is held against the contract. Each seed is one whole simulation, and the same each time.
+//! The transport's guarantees, checked as properties of seeded simulations.
 //!
-//! That the promises can be seen to be broken is shown in `planted`.
+//! Three nodes randomly tell, ask, monitor, stream and send datagrams while random faults (the "weather") hit the
+//! network. The network then heals, everything must work again, and the recorded history is checked against each
+//! guarantee. `planted` shows that the checks detect violations.
 //!
-//! A seed that fails is named in the failure. `CONTRACT_SEED=<seed>` runs that seed alone and prints its history;
-//! `CONTRACT_SEEDS=<count>` runs that many for each weather.
+//! A failure reports its seed. `CONTRACT_SEED=<seed>` runs only that seed and prints its history, and
+//! `CONTRACT_SEEDS=<count>` sets the number of seeds per scenario.
 
 mod planted;
 mod promises;
@@ -23,30 +23,31 @@ use rand::{SeedableRng, rngs::StdRng};
 
 pub const NODES: [&str; 3] = ["a", "b", "c"];
 
-/// Seeds of each weather in a normal run.
+/// The default number of seeds per fault scenario.
 const SEEDS: u64 = 6;
 
-/// The same in a calm, where only the nodes' own work differs, and all others try that, too: one with quick receivers and one with slow ones.
+/// The number of seeds without faults: one with fast receivers and one with slow ones. The other scenarios cover the
+/// same workload.
 const CALM_SEEDS: u64 = 2;
 
-/// Nobody who was not heard for so long is up.
+/// The idle timeout of the nodes.
 const IDLE_TIMEOUT_MS: u64 = 400;
 
-/// Inbox of a slow receiver, and outbox of who tells it.
+/// The capacity of a slow receiver's inbox, and of its senders' outboxes.
 const SLOW_INBOX_MESSAGES: usize = 3;
 const SLOW_INBOX_BYTES: usize = 2_000;
 const SLOW_OUTBOX_MESSAGES: usize = 40;
 
-/// How long the network suffers.
+/// How long faults are injected.
 const STORM: Duration = Duration::from_millis(2_000);
 
-/// When it has healed, all nodes are connected again within this.
+/// All nodes must reconnect within this time after the network heals.
 const RECOVERY_MAX: Duration = Duration::from_secs(5);
 
-/// After the last message, everything that is under way ends within this: an ask's longest deadline, and more.
+/// All operations finish within this time after the last message. It exceeds the longest ask deadline.
 const QUIET: Duration = Duration::from_millis(1_300);
 
-/// Slow receivers have handled everything within this more.
+/// The additional time that slow receivers get to drain their backlog.
 const BACKLOG_MAX: Duration = Duration::from_secs(10);
 
 #[test]
@@ -113,7 +114,7 @@ fn over_seeds(weather: Weather) {
     }
 }
 
-/// Runs one simulation; gives each promise that it broke, and what everybody saw.
+/// Runs one simulation and returns the violations and the records.
 fn simulate(weather: Weather, seed: u64, print: bool) -> (Vec<String>, Records) {
     let mut random = StdRng::seed_from_u64(seed);
     let (mut stage, records) = set(seed);
@@ -136,15 +137,15 @@ fn simulate(weather: Weather, seed: u64, print: bool) -> (Vec<String>, Records) 
     (broken, records)
 }
 
-/// Three nodes at work.
+/// Starts three nodes with their workload.
 fn set(seed: u64) -> (Stage, Shared) {
     let records = Shared::default();
-    // Every other seed has receivers that are slow for what they can hold, so that lanes stand still at times.
+    // Every other seed has slow receivers with small queues, so that lanes sometimes block.
     let slow = seed % 2 == 1;
     records.lock().slow = slow;
     let mut stage = Stage::new(seed, Duration::from_millis(1)..=Duration::from_millis(8));
     stage.configure(move |config| {
-        // Quicker than in earnest, for a second of a storm is then longer.
+        // Shorter than the defaults, so that more happens per simulated second.
         config.timings = Timings {
             keep_alive_ms: 80,
             idle_timeout_ms: IDLE_TIMEOUT_MS,
@@ -167,7 +168,7 @@ fn set(seed: u64) -> (Stage, Shared) {
     (stage, records)
 }
 
-/// After the storm all nodes are connected again, and every one answers every other.
+/// Checks that all nodes reconnect and answer each other after the faults end.
 fn recovered(stage: &mut Stage, records: &Shared) -> Vec<String> {
     let since = stage.elapsed();
     let probes = workload::probes(stage, records);

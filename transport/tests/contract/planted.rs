@@ -1,6 +1,7 @@
-//! The promises, held against histories that break them: a real history of a simulation, in which nothing is wrong, with one
-//! fault planted in what was seen. Exactly the promise that the fault breaks must say so. Must never plant what the workload
-//! could not have seen; whoever adds a promise adds what breaks it here.
+//! Tests of the checks themselves. Each plants one violation in a correct simulated history, and exactly one check must
+//! report it.
+//!
+//! Plant only what the workload could have recorded. When you add a check, add a violation for it here.
 
 use std::{sync::OnceLock, time::Duration};
 
@@ -15,7 +16,7 @@ use super::{
     workload::answer,
 };
 
-/// A seed whose receivers are quick, so that control tells are held to all promises, too.
+/// A seed with fast receivers, so that all guarantees also apply to control tells.
 const SEED: u64 = 2;
 
 const TELLS: &str = "tells_are_handled_at_most_once_and_in_order";
@@ -31,7 +32,7 @@ const EVENTS: &str = "ups_and_downs_alternate_and_monitors_fire_before_the_down"
 const BODIES: &str = "bodies_are_whole_or_broken";
 const DATAGRAMS: &str = "datagrams_come_at_most_once";
 
-/// What everybody saw in this weather, with nothing wrong.
+/// Returns a correct history of this fault scenario.
 fn history(weather: Weather) -> Records {
     static CALM: OnceLock<Records> = OnceLock::new();
     static CUTS: OnceLock<Records> = OnceLock::new();
@@ -48,7 +49,7 @@ fn history(weather: Weather) -> Records {
     .clone()
 }
 
-/// The fault is found by this promise and by no other.
+/// Asserts that this check, and no other, reports the violation.
 fn found_by(name: &str, records: &Records) {
     let breaches = |(promise, held): (&'static str, Promise)| {
         let mut breaches = vec![];
@@ -60,7 +61,7 @@ fn found_by(name: &str, records: &Records) {
     assert_eq!(names, [name], "{broken:#?}");
 }
 
-/// Plants a fault in a calm history.
+/// Plants a violation in a history without faults.
 fn planted(name: &str, plant: impl FnOnce(&mut Records)) {
     planted_in(Weather::Calm, name, plant);
 }
@@ -71,7 +72,7 @@ fn planted_in(weather: Weather, name: &str, plant: impl FnOnce(&mut Records)) {
     found_by(name, &records);
 }
 
-/// What was handled of the first flow of which so much was.
+/// Returns the first flow with at least this many handled tells.
 fn told(records: &mut Records, at_least: usize) -> (&Flow, &mut Vec<Handled>) {
     let mut flows = records.told.iter_mut();
     flows.find(|(_, told)| told.len() >= at_least).expect("a flow that was told so much")
@@ -134,7 +135,7 @@ fn tells_handled_twice_or_in_the_wrong_order_or_side_by_side_are_found() {
         let (_, told) = told(records, 5);
         told.insert(2, told[2].clone());
     });
-    // Much later, as what is sent again would be.
+    // Much later, as a resent message would be.
     planted(TELLS, |records| {
         let (_, told) = told(records, 5);
         told.push(told[0].clone());
@@ -143,14 +144,14 @@ fn tells_handled_twice_or_in_the_wrong_order_or_side_by_side_are_found() {
         let (_, told) = told(records, 5);
         told.swap(2, 3);
     });
-    // The last two alone.
+    // Only the last two.
     planted(TELLS, |records| {
         let (_, told) = told(records, 5);
         let last = told.len() - 1;
         told.swap(last - 1, last);
     });
     planted(TELLS, |records| told(records, 5).1[3].alone = false);
-    // Of one connection after the next is up.
+    // From one connection, after the next is up.
     planted_in(Weather::Cuts, TELLS, |records| {
         let (flow, first, other) = (records.tells.iter())
             .find_map(|(flow, tells)| {
@@ -266,14 +267,14 @@ fn an_ask_handled_twice_or_answered_wrongly_is_found() {
             ask.ended.as_mut().expect("answered").1 = Err(error);
         });
     };
-    // Handled, so it cannot have been nobody's.
+    // It was handled, so `NoProc` is wrong.
     end(|ask| AskError::NoProc { node: ask.to.clone(), path: ask.path.clone() });
-    // In a calm nobody is lost.
+    // Without faults, no connection is lost.
     end(|ask| AskError::NoConnection { node: ask.to.clone() });
-    end(|ask| AskError::BadReply { path: ask.path.clone(), reason: "the stream was broken off".into() });
+    end(|ask| AskError::BadReply { path: ask.path.clone(), reason: "the stream was aborted".into() });
     end(|_| AskError::Remote("no 1".into()));
     end(|_| AskError::Closed);
-    // Not handled, but somebody was there.
+    // It was not handled, although the path was served.
     planted(ASKS, |records| {
         let (id, ask) = ask(records, |records, id, ask| ask.path == "p" && was_answered(records, id, ask));
         ask.ended.as_mut().expect("answered").1 =
@@ -296,7 +297,7 @@ fn a_monitor_that_fires_twice_or_never_or_without_a_reason_is_found() {
         let watch = watch(records, fired("nothing", Exit::NoProc));
         watch.fired.push(watch.fired[0].clone());
     });
-    // Never: though nothing is there, though it was unserved, though its connection was lost, though there was none.
+    // The monitor never fires, for each reason: no such path, unserved, connection lost, no connection.
     planted(MONITORS, |records| watch(records, fired("nothing", Exit::NoProc)).fired.clear());
     planted(MONITORS, |records| {
         let armed =
@@ -308,11 +309,11 @@ fn a_monitor_that_fires_twice_or_never_or_without_a_reason_is_found() {
     planted_in(Weather::Cuts, MONITORS, |records| watch(records, lost).fired.clear());
     let unconnected = |_: &Records, watch: &Watch| watch.connection.is_none();
     planted_in(Weather::Cuts, MONITORS, |records| watch(records, unconnected).fired.clear());
-    // At another time than the Down; late, without a connection.
+    // At a different time than the `Down`, and late when there is no connection.
     let by = Duration::from_millis(1);
     planted_in(Weather::Cuts, MONITORS, |records| watch(records, lost).fired[0].0 -= by);
     planted_in(Weather::Cuts, MONITORS, |records| watch(records, unconnected).fired[0].0 += by);
-    // For something that there was not.
+    // With a reason that did not occur.
     planted_in(Weather::Cuts, MONITORS, |records| watch(records, unconnected).fired[0].1 = Exit::NoProc);
     for reason in [Exit::NoConnection, Exit::NoProc, Exit::Shutdown] {
         planted(MONITORS, |records| {
@@ -322,7 +323,7 @@ fn a_monitor_that_fires_twice_or_never_or_without_a_reason_is_found() {
     }
     for reason in [Exit::NoProc, Exit::Shutdown] {
         planted(MONITORS, |records| {
-            // Set when the path had been served for a while, and fired before it was unserved.
+            // Set while the path was served, and fired before it was unserved.
             let served = records.served.clone();
             let watch = watch(records, |_, watch| {
                 let key = (watch.to.clone(), watch.path.clone());
@@ -349,11 +350,11 @@ fn events_out_of_turn_and_a_monitor_after_its_down_are_found() {
             events.push(Event { at, peer: (node, incarnation + boots), change });
         });
     };
-    // Up twice, without a Down between, also as another boot.
+    // Two `Up`s without a `Down` between them, also with a different incarnation.
     push(Change::Up, 0);
     push(Change::Up, 1);
     planted_in(Weather::Cuts, EVENTS, |records| {
-        // A Down without an Up before it; of the last connection, so that no other promise counts it.
+        // A `Down` without an `Up`. It is on the last connection, so that no other check counts it.
         let gone = (records.events.values_mut())
             .flat_map(|events| events.iter_mut())
             .find(|event| matches!(event.change, Change::Down(_)))
@@ -361,13 +362,13 @@ fn events_out_of_turn_and_a_monitor_after_its_down_are_found() {
         gone.peer.1 += 1;
     });
     planted(EVENTS, |records| {
-        // Somebody who was never up.
+        // A peer that was never up.
         let (_, events) = events(records);
         let at = events[0].at;
         events.insert(0, Event { at, peer: ("d".into(), 1), change: down() });
     });
     planted_in(Weather::Cuts, EVENTS, |records| {
-        // Back as an older boot than before.
+        // Reconnects with an older incarnation.
         let again = (records.events.values_mut())
             .find_map(|events| {
                 let first = events.iter().find(|event| matches!(event.change, Change::Down(_)))?.peer.clone();
@@ -399,7 +400,7 @@ fn a_body_a_byte_short_or_read_twice_or_unfinished_is_found() {
         body.read.push(body.read[0].clone());
     });
     planted(BODIES, |records| {
-        // Broken off, and seen as whole by its reader.
+        // Aborted, but seen as complete by its reader.
         let body = body(records, |body| body.opener_ended && !body.finished && body.bytes > 1);
         body.read = vec![Ok(body.bytes / 2)];
     });

@@ -1,5 +1,6 @@
-//! The contract's promises, one function each, held against what everybody saw. Each gives a line for each breach, and for
-//! one fault no other does. Called by `main` on every history and by `planted` on false ones; must know nothing but records.
+//! The checks of the transport's guarantees, one function each. They read only the records and return one line per
+//! violation. Each kind of violation is reported by exactly one check. They run on every simulated history, and on the
+//! falsified ones of `planted`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,15 +14,15 @@ use super::{
     workload::answer,
 };
 
-/// A timer may be so late: two of its ticks.
+/// A timer may be late by two ticks.
 const TIMER_SLACK: Duration = Duration::from_millis(2);
 
-/// A connection that is closed may be noticed so much before its `Down`: what arrived before the close is still handled.
+/// A close may be noticed this long before its `Down`, because data that arrived earlier is still handled.
 const DRAIN_MAX: Duration = Duration::from_millis(100);
 
 pub type Promise = fn(&Records, &mut Vec<String>);
 
-/// Every promise, by its name.
+/// All checks, by name.
 pub const PROMISES: [(&str, Promise); 12] = [
     ("tells_are_handled_at_most_once_and_in_order", tells_are_handled_at_most_once_and_in_order),
     (
@@ -43,7 +44,7 @@ pub const PROMISES: [(&str, Promise); 12] = [
     ("datagrams_come_at_most_once", datagrams_come_at_most_once),
 ];
 
-/// Every breach of every promise, each after the name of the promise.
+/// Returns all violations, each prefixed with the name of its check.
 pub fn broken(records: &Records) -> Vec<String> {
     let mut broken: Vec<_> = records.wrong.iter().map(|wrong| format!("seen at once: {wrong}")).collect();
     for (name, promise) in PROMISES {
@@ -54,8 +55,8 @@ pub fn broken(records: &Records) -> Vec<String> {
     broken
 }
 
-/// **tell**: at most once; handled one after the other in the order sent, for one sender, lane and path. Also over
-/// reconnects and restarts of the receiver.
+/// **tell**: handled at most once, sequentially and in order per sender, lane and path, even across reconnects and
+/// receiver restarts.
 fn tells_are_handled_at_most_once_and_in_order(records: &Records, broken: &mut Vec<String>) {
     for (flow, told) in &records.told {
         for pair in told.windows(2) {
@@ -69,7 +70,7 @@ fn tells_are_handled_at_most_once_and_in_order(records: &Records, broken: &mut V
     }
 }
 
-/// What was queued on a connection when it was lost is lost: the end of it, and nothing in the middle.
+/// A lost connection loses only the tail of its tells, never any in the middle.
 fn of_what_was_told_on_a_connection_only_the_end_can_be_lost(records: &Records, broken: &mut Vec<String>) {
     for (flow, connection, taken, handled) in by_connection(records) {
         if !taken.starts_with(&handled) {
@@ -78,7 +79,7 @@ fn of_what_was_told_on_a_connection_only_the_end_can_be_lost(records: &Records, 
     }
 }
 
-/// Without a `Down`, nothing that was taken is lost.
+/// Without a `Down`, no accepted tell is lost.
 fn what_was_told_on_a_connection_that_lasts_is_handled(records: &Records, broken: &mut Vec<String>) {
     for (flow, connection, taken, handled) in by_connection(records) {
         if lasts(records, &flow.from, &flow.to, connection) && taken.len() != handled.len() {
@@ -87,14 +88,14 @@ fn what_was_told_on_a_connection_that_lasts_is_handled(records: &Records, broken
     }
 }
 
-/// Whether something that will be handled has not been yet.
+/// Returns whether any tell that must be handled is still pending.
 pub fn is_backlogged(records: &Records) -> bool {
     by_connection(records).any(|(flow, connection, taken, handled)| {
         lasts(records, &flow.from, &flow.to, connection) && taken.len() != handled.len()
     })
 }
 
-/// Without a connection a tell is refused at once; with one, only where a queue is full.
+/// Without a connection a tell is rejected immediately. With one, it is rejected only if a queue is full.
 fn tells_are_refused_for_a_reason(records: &Records, broken: &mut Vec<String>) {
     for (flow, tells) in &records.tells {
         for (number, tell) in tells.iter().enumerate() {
@@ -112,7 +113,7 @@ fn tells_are_refused_for_a_reason(records: &Records, broken: &mut Vec<String>) {
     }
 }
 
-/// What a sender was told not to be sent is never handled.
+/// A rejected message is never handled.
 fn what_was_refused_is_never_handled(records: &Records, broken: &mut Vec<String>) {
     for (flow, told) in &records.told {
         let tells = records.tells.get(flow).map_or(&[][..], |tells| tells);
@@ -142,7 +143,7 @@ fn every_ask_ends_by_its_deadline(records: &Records, broken: &mut Vec<String>) {
             None if ask.given_up || records.gone.contains(&ask.from) => {}
             None => broken.push(format!("ask {id} never ended: {ask:?}")),
         }
-        // An open ended time-out would hide that the deadline is not kept.
+        // A timeout before the deadline is also a violation.
         if let Some((at, Err(AskError::Timeout { .. }))) = &ask.ended
             && *at + TIMER_SLACK < ask.deadline
         {
@@ -151,8 +152,8 @@ fn every_ask_ends_by_its_deadline(records: &Records, broken: &mut Vec<String>) {
     }
 }
 
-/// **ask**: at most once; an answer is the handler's; `NoProc` means that nothing was there and it was not handled;
-/// `NoConnection`, that a connection was lost or that none came in time.
+/// **ask**: handled at most once, and the reply is the handler's. `NoProc` means that the path was not served and the
+/// ask was not handled. `NoConnection` means that the connection was lost or not made in time.
 fn asks_are_handled_at_most_once_and_answered_rightly(records: &Records, broken: &mut Vec<String>) {
     for (id, times) in &records.handled {
         if *times > 1 {
@@ -170,7 +171,7 @@ fn asks_are_handled_at_most_once_and_answered_rightly(records: &Records, broken:
             Some(Err(AskError::NoConnection { node })) => *node == ask.to && was_unconnected(records, ask),
             Some(Err(AskError::Timeout { node, path })) => (node, path) == (&ask.to, &ask.path),
             Some(Err(AskError::Closed)) => records.gone.contains(&ask.from),
-            // An old boot of a node that the new one has replaced.
+            // An old incarnation of a node that a new one has replaced.
             Some(Err(AskError::Refused { .. })) => !handled,
             Some(Err(_)) => false,
             None => true,
@@ -181,7 +182,7 @@ fn asks_are_handled_at_most_once_and_answered_rightly(records: &Records, broken:
     }
 }
 
-/// Whether nothing was served at the path at some time of the ask.
+/// Returns whether the path was unserved at some point during the ask.
 fn was_unserved(records: &Records, ask: &Ask) -> bool {
     let Some((ended, _)) = &ask.ended else { return false };
     let served = served(records, &ask.to, &ask.path);
@@ -190,14 +191,14 @@ fn was_unserved(records: &Records, ask: &Ask) -> bool {
     ask.path == "nothing" || ask.path == "mortal" && (within || before.is_none_or(|(_, served)| !served))
 }
 
-/// Whether the ask ended with a connection, or with its deadline.
+/// Returns whether the ask ended at the loss of a connection or at its deadline.
 fn was_unconnected(records: &Records, ask: &Ask) -> bool {
     let Some((ended, _)) = &ask.ended else { return false };
     let lost = downs(records, &ask.from, &ask.to).any(|(down, _)| (*ended..=*ended + DRAIN_MAX).contains(&down));
     lost || *ended + TIMER_SLACK >= ask.deadline || records.gone.contains(&ask.from)
 }
 
-/// When the asker gives up or is lost, the handler's future is dropped.
+/// When the caller cancels or disconnects, the handler's future is dropped.
 fn nobody_handles_what_nobody_waits_for(records: &Records, broken: &mut Vec<String>) {
     for (id, times) in &records.handling {
         if *times > 0 {
@@ -206,7 +207,7 @@ fn nobody_handles_what_nobody_waits_for(records: &Records, broken: &mut Vec<Stri
     }
 }
 
-/// **monitor**: resolves exactly once, with what there was a reason for; and resolves if there was a reason.
+/// **monitor**: resolves exactly once if there is cause, and only with a reason that occurred.
 fn monitors_fire_once_and_for_a_reason(records: &Records, broken: &mut Vec<String>) {
     for (id, watch) in &records.watches {
         let served = served(records, &watch.to, &watch.path);
@@ -222,7 +223,7 @@ fn monitors_fire_once_and_for_a_reason(records: &Records, broken: &mut Vec<Strin
     }
 }
 
-/// Why a monitor should have fired.
+/// Returns why a monitor should have fired.
 fn missing(records: &Records, watch: &Watch, served: &[(Duration, bool)]) -> Option<&'static str> {
     let Some(connection) = watch.connection else {
         return Some("did not fire without a connection");
@@ -243,7 +244,7 @@ fn missing(records: &Records, watch: &Watch, served: &[(Duration, bool)]) -> Opt
     }
 }
 
-/// Why a monitor should not have fired as it did.
+/// Returns why a monitor should not have fired as it did.
 fn unfounded(
     records: &Records,
     watch: &Watch,
@@ -261,7 +262,7 @@ fn unfounded(
         }
         (Exit::NoProc, _) if watch.path == "nothing" => None,
         (Exit::NoProc, _) if watch.path == "mortal" => {
-            // Unserved for some while between the setting and the firing.
+            // The path was unserved at some point between setting and firing.
             let before = served.iter().rev().find(|(when, _)| *when <= watch.set);
             let within = served.iter().any(|(when, served)| !served && (watch.set..=at).contains(when));
             (!within && before.is_some_and(|(_, served)| *served)).then_some("NoProc of a path that is served")
@@ -274,8 +275,8 @@ fn unfounded(
     }
 }
 
-/// **events**: for one node `Up` and `Down` alternate, starting with `Up`; incarnations never go back; a `Down` comes after
-/// all monitors on that node have fired; and a peer that comes back is another connection, not the same.
+/// **events**: for each node, `Up` and `Down` alternate, starting with `Up`. Incarnations never decrease, a `Down`
+/// follows all monitors on that node, and a reconnect is a new connection.
 fn ups_and_downs_alternate_and_monitors_fire_before_the_down(records: &Records, broken: &mut Vec<String>) {
     for (boot, events) in &records.events {
         let mut last: BTreeMap<&str, (u64, bool)> = BTreeMap::new();
@@ -325,9 +326,9 @@ fn datagrams_come_at_most_once(records: &Records, broken: &mut Vec<String>) {
     }
 }
 
-/// For each flow and each of the sender's connections: the numbers taken and those handled, each once and sorted, for how
-/// often and in which order is another promise. Not for control tells to a slow receiver, for those may be dropped when its
-/// inbox is full.
+/// Returns the accepted and the handled numbers for each flow and connection. Both are sorted and deduplicated, since
+/// another check covers order and duplicates. Control tells to a slow receiver are excluded, because a full inbox may
+/// drop them.
 fn by_connection(records: &Records) -> impl Iterator<Item = (&Flow, usize, Vec<usize>, Vec<usize>)> {
     let counts = |flow: &Flow| !records.slow || flow.lane == Lane::Tells;
     records.tells.iter().filter(move |(flow, _)| counts(flow)).flat_map(|(flow, tells)| {
@@ -336,7 +337,7 @@ fn by_connection(records: &Records) -> impl Iterator<Item = (&Flow, usize, Vec<u
             connections.entry(tell.connection).or_default().0.push(number);
         }
         for Handled { number, .. } in records.told.get(flow).into_iter().flatten() {
-            // What was never taken is another promise.
+            // Another check covers tells that were never accepted.
             if let Some(tell) = tells.get(*number).filter(|tell| tell.is_taken()) {
                 connections.entry(tell.connection).or_default().1.insert(*number);
             }
@@ -347,7 +348,7 @@ fn by_connection(records: &Records) -> impl Iterator<Item = (&Flow, usize, Vec<u
     })
 }
 
-/// Whether this connection of a boot to a node is up to the end, on a node that lives.
+/// Returns whether this connection stays up until the end, with its node alive.
 pub fn lasts(records: &Records, boot: &Boot, node: &str, connection: usize) -> bool {
     !records.gone.contains(boot) && downs(records, boot, node).count() < connection
 }
@@ -363,7 +364,7 @@ pub fn downs<'a>(
     })
 }
 
-/// When a path of a node was served (true) and unserved.
+/// Returns the times at which a node's path was served (true) and unserved (false).
 fn served<'a>(records: &'a Records, node: &str, path: &str) -> &'a [(Duration, bool)] {
     records.served.get(&(node.to_owned(), path.to_owned())).map_or(&[], |served| served)
 }

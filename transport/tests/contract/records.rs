@@ -1,5 +1,5 @@
-//! What everybody did and saw. Outlives the nodes that write it; holds no promise against it. The workload writes it, the
-//! promises read it, and `planted` falsifies copies of it.
+//! The record of everything that the nodes did and observed. The workload writes it, the checks read it, and `planted`
+//! falsifies copies of it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +21,7 @@ pub enum Lane {
     Tells,
 }
 
-/// What was told, by what must be kept in order.
+/// A sequence of tells that must stay in order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Flow {
     pub from: Boot,
@@ -30,19 +30,19 @@ pub struct Flow {
     pub path: String,
 }
 
-/// One tell; its number is its place in its flow.
+/// One tell. Its number is its index in its flow.
 #[derive(Clone, Debug)]
 pub struct Tell {
-    /// Which of the sender's connections to the receiver it was told on, counted from 1; 0 before the first.
+    /// The number of the sender's connection to the receiver, from 1. 0 before the first connection.
     pub connection: usize,
     /// Whether that connection was up.
     pub up: bool,
-    /// What `tell` said when it did not take it.
+    /// The error, if `tell` rejected the message.
     pub refused: Option<SendError>,
 }
 
 impl Tell {
-    /// Whether `tell` said `Ok`.
+    /// Returns whether `tell` returned `Ok`.
     pub fn is_taken(&self) -> bool {
         self.refused.is_none()
     }
@@ -52,7 +52,7 @@ impl Tell {
 #[derive(Clone, Debug)]
 pub struct Handled {
     pub number: usize,
-    /// No other of its flow was being handled.
+    /// No other tell of its flow was being handled at the time.
     pub alone: bool,
 }
 
@@ -62,10 +62,10 @@ pub struct Ask {
     pub to: String,
     pub path: String,
     pub begun: Duration,
-    /// When it must have ended.
+    /// When the ask must have ended.
     pub deadline: Duration,
     pub ended: Option<(Duration, Result<u64, AskError>)>,
-    /// The asker did not wait for its end.
+    /// The caller canceled the ask.
     pub given_up: bool,
 }
 
@@ -75,12 +75,12 @@ pub struct Watch {
     pub to: String,
     pub path: String,
     pub set: Duration,
-    /// From when on it was known to be registered with the other side.
+    /// When the monitor was known to be registered on the other side.
     pub armed: Option<Duration>,
     /// The watcher's connection at that time; `None` without one.
     pub connection: Option<usize>,
     pub fired: Vec<(Duration, Exit)>,
-    /// Had not fired when its watcher saw the `Down` of that connection.
+    /// The monitor had not fired when the `Down` of its connection was seen.
     pub late: bool,
 }
 
@@ -103,32 +103,32 @@ pub struct Body {
     pub bytes: usize,
     /// The opener wrote all of it and finished.
     pub finished: bool,
-    /// The opener got the size that the reader counted.
+    /// The size that the reader counted, as reported to the opener.
     pub answered: Option<usize>,
-    /// What each reader saw: a whole body of so many bytes, or an error.
+    /// Each reader's result: the size of the complete body, or an error.
     pub read: Vec<Result<usize, String>>,
     pub opener_ended: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Records {
-    /// Receivers take their time, and all queues are short: tells may be refused, and control tells dropped.
+    /// Receivers are slow and queues are short, so tells may be rejected and control tells dropped.
     pub slow: bool,
-    /// Nobody starts anything new.
+    /// No new operations are started.
     pub quiet: bool,
     /// When the simulation ended.
     pub ended_at: Duration,
     /// Boots that crashed or closed.
     pub gone: BTreeSet<Boot>,
     pub tells: BTreeMap<Flow, Vec<Tell>>,
-    /// What was handled, in the order of handling.
+    /// The handled tells, in order.
     pub told: BTreeMap<Flow, Vec<Handled>>,
-    /// How many of a flow are being handled by a boot.
+    /// How many tells of a flow each boot is currently handling.
     pub busy: BTreeMap<(Flow, Boot), usize>,
     pub asks: BTreeMap<u64, Ask>,
-    /// How often each ask was begun to be handled.
+    /// How often a handler was started for each ask.
     pub handled: BTreeMap<u64, usize>,
-    /// Asks whose handler's future lives.
+    /// The asks whose handler future is alive.
     pub handling: BTreeMap<u64, usize>,
     pub watches: BTreeMap<u64, Watch>,
     /// When a path was served (true) and unserved, by node.
@@ -136,25 +136,25 @@ pub struct Records {
     pub events: BTreeMap<Boot, Vec<Event>>,
     pub bodies: BTreeMap<u64, Body>,
     pub datagrams_sent: BTreeSet<u64>,
-    /// Those that `datagram` did not take.
+    /// The datagrams that were rejected.
     pub datagrams_refused: BTreeSet<u64>,
-    /// How often each arrived.
+    /// How often each datagram arrived.
     pub datagrams: BTreeMap<u64, usize>,
     /// Probes that were handled.
     pub probes: BTreeMap<u64, usize>,
-    /// What was seen to be wrong on the spot.
+    /// Violations that the workload detected directly.
     pub wrong: Vec<String>,
     next: u64,
 }
 
 impl Records {
-    /// A number that nothing else has.
+    /// Returns a unique number.
     pub fn number(&mut self) -> u64 {
         self.next += 1;
         self.next
     }
 
-    /// How much of everything there was, so that nobody takes an empty run for a good one.
+    /// Summarizes how much happened, so that an empty run is not mistaken for a good one.
     pub fn summary(&self) -> String {
         let taken: usize = self.tells.values().map(|flow| flow.iter().filter(|tell| tell.is_taken()).count()).sum();
         let told: usize = self.told.values().map(Vec::len).sum();

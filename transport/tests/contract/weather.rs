@@ -1,5 +1,5 @@
-//! What the network and the machines suffer, at random: the script's part of a simulation, called by `main`. Must decide
-//! nothing about what is right; that is the promises'.
+//! The fault scenarios ("weather"): random network and machine failures, injected by the simulation's script. This
+//! module checks nothing.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ pub enum Weather {
     Reordering,
     Duplication,
     Delay,
-    /// Partitions, cuts of one direction, and their ends.
+    /// Partitions, one-way cuts, and their repair.
     Cuts,
-    /// A node is not heard and hears nothing for a while, and then everything at once.
+    /// A node's traffic stalls for a while and is then delivered all at once.
     Standstill,
-    /// Power cuts, orderly ends, restarts.
+    /// Power failures, graceful stops and restarts.
     Crashes,
     Everything,
 }
@@ -33,7 +33,7 @@ fn direction(random: &mut StdRng) -> Direction {
     [Direction::Both, Direction::In, Direction::Out][random.random_range(0..3)]
 }
 
-/// Lets the time of the storm pass, with a misfortune every now and then.
+/// Injects random faults for this duration.
 pub fn storm(weather: Weather, stage: &mut Stage, records: &Shared, random: &mut StdRng, duration: Duration) {
     let mut gone: Vec<&str> = vec![];
     while stage.elapsed() < duration {
@@ -63,11 +63,11 @@ fn misfortune(kind: Weather, stage: &mut Stage, records: &Shared, random: &mut S
     let pick = random.random_range(0..4);
     match kind {
         Weather::Calm => {}
-        Weather::Loss => suffer(stage, one, move |f| f.drop_way(Target::All, way, chance)),
-        Weather::Reordering => suffer(stage, one, move |f| f.reorder_way(Target::All, way, chance, by)),
-        Weather::Duplication => suffer(stage, one, move |f| f.duplicate_way(Target::All, way, chance)),
+        Weather::Loss => suffer(stage, one, move |f| f.drop_direction(Target::All, way, chance)),
+        Weather::Reordering => suffer(stage, one, move |f| f.reorder_direction(Target::All, way, chance, by)),
+        Weather::Duplication => suffer(stage, one, move |f| f.duplicate_direction(Target::All, way, chance)),
         Weather::Delay if pick == 0 => stage.latency(one, other, by),
-        Weather::Delay => suffer(stage, one, move |f| f.delay_way(Target::All, way, by)),
+        Weather::Delay => suffer(stage, one, move |f| f.delay_direction(Target::All, way, by)),
         Weather::Cuts => match pick {
             0 => stage.partition(one, other),
             1 => stage.cut(one, other),
@@ -75,7 +75,7 @@ fn misfortune(kind: Weather, stage: &mut Stage, records: &Shared, random: &mut S
             _ => NODES.iter().filter(|node| **node != one).for_each(|node| stage.repair(one, node)),
         },
         Weather::Standstill => {
-            // Half of them are over before anybody misses the node.
+            // Half of the stalls end before the idle timeout.
             let still = ms(random.random_range(20..2 * IDLE_TIMEOUT_MS));
             let others = || NODES.iter().filter(|node| **node != one);
             others().for_each(|node| stage.hold(one, node));
@@ -87,7 +87,7 @@ fn misfortune(kind: Weather, stage: &mut Stage, records: &Shared, random: &mut S
                 gone.remove(at);
                 stage.restart(one);
             } else if pick == 0 {
-                // At once again: the others may still hold the old connection.
+                // Restart immediately, while the others may still hold the old connection.
                 end(stage, records, one);
                 stage.crash(one);
                 stage.restart(one);
@@ -95,7 +95,7 @@ fn misfortune(kind: Weather, stage: &mut Stage, records: &Shared, random: &mut S
                 stage.note(format_args!("close of {one}"));
                 end(stage, records, one);
                 stage.start(one, |node| async move { node.transport.close().await });
-                // Begun before anything else may happen to the node.
+                // Let it begin before any other fault hits the node.
                 stage.pass(ms(1));
                 gone.push(one);
             } else if pick == 2 {
@@ -114,13 +114,13 @@ fn suffer(stage: &mut Stage, node: &str, change: impl Fn(phalanx_transport::Faul
     });
 }
 
-/// Notes that the present boot of a node has ended, before it does.
+/// Records that a node's current boot is about to end.
 fn end(stage: &Stage, records: &Shared, node: &str) {
     let boot = (node.to_owned(), stage.boots(node));
     records.lock().gone.insert(boot);
 }
 
-/// The network is whole, and every node runs.
+/// Heals the network and restarts every stopped node.
 pub fn clear(stage: &mut Stage, records: &Shared) {
     stage.note("the storm is over");
     for (i, one) in NODES.iter().enumerate() {

@@ -1,5 +1,5 @@
-//! What the nodes do: everything that the transport offers, at random, all at once, and all of it recorded. Started by
-//! `main` at each boot. Must judge nothing but what no record can hold: bytes that are not those that were sent.
+//! The workload that each boot runs: every transport operation, randomly and concurrently, all recorded. It checks only
+//! what the records cannot hold, which is that the received bytes match those sent.
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
 
@@ -21,7 +21,7 @@ use super::{
     records::{Ask, Body, Boot, Change, Event, Flow, Handled, Lane, Shared, Tell, Watch},
 };
 
-/// Paths that are told and asked, and served for as long as their node lives.
+/// Paths that receive tells and asks, and are served for the node's whole life.
 const PATHS: [&str; 2] = ["p", "q"];
 
 /// A path that is served and unserved at random.
@@ -30,14 +30,15 @@ const MORTAL: &str = "mortal";
 /// A path that is never served.
 const NOTHING: &str = "nothing";
 
-/// Tells of a burst.
+/// The number of tells in a burst.
 const BURST_TELLS: usize = 60;
 
-/// An ask whose handler takes so long is never answered.
+/// A handler delay that means the ask is never answered.
 const NEVER_MS: u64 = 1_000_000;
 
-/// Deadline of an ask that is given up by then: longer than the simulation, so that no deadline ends what nobody waits for.
-const PATIENT: Duration = Duration::from_secs(60);
+/// The deadline of an ask that will be canceled. It outlasts the simulation, so only the cancellation can end the
+/// handler.
+const LONG_DEADLINE: Duration = Duration::from_secs(60);
 
 #[derive(Serialize, Deserialize)]
 struct Told {
@@ -65,7 +66,7 @@ impl Remote for Question {
     type Reply = u64;
 }
 
-/// What the right answer to an ask is.
+/// Returns the correct reply to an ask.
 pub fn answer(id: u64) -> u64 {
     id * 3 + 1
 }
@@ -88,13 +89,13 @@ struct Task {
     pending: Rc<RefCell<Vec<Pending>>>,
 }
 
-/// A monitor on a connection: the peer, which connection to it, the watch's number, and what it resolves to.
+/// A pending monitor: the peer, the connection number, the monitor number and its future.
 type Pending = (&'static str, usize, u64, future::Shared<future::Map<Monitor, fn(Down) -> Exit>>);
 
-/// The boot's connections, counted by its own events: exact, for it is read before each act.
+/// The boot's connections, counted from its own events. The events are read before each action, so the count is exact.
 struct Links {
     events: broadcast::Receiver<PeerEvent>,
-    /// How many there were to each peer, and whether the last one is up.
+    /// For each peer, the number of connections so far and whether the last one is up.
     counts: BTreeMap<String, (usize, bool)>,
 }
 
@@ -114,7 +115,7 @@ impl Links {
     }
 }
 
-/// Sets a boot of a node up and lets it work.
+/// Sets up a boot of a node and starts its workload.
 pub fn boot(node: &Node, records: &Shared, seed: u64) {
     let transport = &node.transport;
     let boot = (transport.node().to_string(), transport.incarnation());
@@ -141,7 +142,7 @@ pub fn boot(node: &Node, records: &Shared, seed: u64) {
     node.spawn(task.clone().live_and_die(random(6)));
 }
 
-/// Starts a probe from every node to every other: done when its ask, its tell and its monitor have come through.
+/// Starts a probe from every node to every other. It completes when its ask, tell and monitor have all worked.
 pub fn probes(stage: &Stage, records: &Shared) -> Vec<((&'static str, &'static str), Started<()>)> {
     let mut probes = vec![];
     for from in NODES {
@@ -175,7 +176,7 @@ async fn probe(node: Node, to: &'static str, records: Shared) {
     }
 }
 
-/// The life of a handler's future.
+/// Tracks the lifetime of a handler's future.
 struct Handling(Shared, u64);
 
 impl Handling {
@@ -195,7 +196,7 @@ impl Drop for Handling {
     }
 }
 
-/// The handling of a tell.
+/// Tracks the handling of a tell.
 struct Busy(Shared, (Flow, Boot));
 
 impl Busy {
@@ -257,7 +258,7 @@ impl Task {
         });
     }
 
-    /// The `Down` of a connection has been seen: every monitor of it must be ready now.
+    /// Checks that every monitor of a connection is ready when its `Down` is seen.
     fn judge_pending(&self, peer: &str, connection: usize) {
         let judged = self
             .pending
@@ -379,7 +380,7 @@ impl Task {
     async fn tell(self, mut random: StdRng) {
         while !self.is_quiet() {
             sleep(ms(random.random_range(1..30))).await;
-            // Now and then a burst to one receiver, which a slow one has before it for long.
+            // Occasionally send a burst to one receiver, which gives a slow one a long backlog.
             let burst = random.random_bool(0.02).then(|| self.other(&mut random));
             let count = if burst.is_some() { BURST_TELLS } else { random.random_range(1..12) };
             for _ in 0..count {
@@ -390,7 +391,7 @@ impl Task {
                 let (connection, up) = self.links.borrow_mut().count(to);
                 let flow = Flow { from: self.boot.clone(), to: to.into(), lane, path: path.into() };
                 let mut records = self.records.lock();
-                // So that a small one would fit where a large one before it does not.
+                // Vary the size, so that a small tell could fit where a larger earlier one does not.
                 let padding = vec![7; if records.slow { random.random_range(0..SLOW_INBOX_BYTES) } else { 0 }];
                 let tells = records.tells.entry(flow).or_default();
                 let number = tells.len();
@@ -410,7 +411,7 @@ impl Task {
             let path = [PATHS[0], PATHS[1], MORTAL, NOTHING][random.random_range(0..4)];
             let waits = ms(random.random_range(20..900));
             let gives_up = random.random_bool(0.2);
-            let within = if gives_up { PATIENT } else { waits };
+            let within = if gives_up { LONG_DEADLINE } else { waits };
             let takes_ms = [0, 0, 5, 100, NEVER_MS][random.random_range(0..5)];
             let task = self.clone();
             self.node.spawn(async move {
@@ -426,7 +427,7 @@ impl Task {
                 };
                 task.records.lock().asks.insert(id, ask);
                 let asking = task.node.transport.ask(to, path, &Question { id, takes_ms }, within);
-                // Dropped when it is given up.
+                // Dropping the future cancels the ask.
                 let answered: Option<Result<u64, AskError>> =
                     if gives_up { timeout(waits, asking).await.ok() } else { Some(asking.await) };
                 if let Some(ask) = task.records.lock().asks.get_mut(&id) {
@@ -444,10 +445,10 @@ impl Task {
             let path = [PATHS[0], MORTAL, MORTAL, NOTHING][random.random_range(0..4)];
             let (count, up) = self.links.borrow_mut().count(to);
             let monitor = self.node.transport.monitor(to, path).map((|down| down.reason) as fn(Down) -> Exit).shared();
-            // On the same lane after it: when this one has fired, the first was there.
+            // This follows on the same lane, so once it has fired the first monitor is registered.
             let fence = self.node.transport.monitor(to, NOTHING);
             if random.random_bool(0.1) {
-                // Nobody's business any more; the others stay.
+                // Cancel this monitor. The others must be unaffected.
                 drop(monitor);
                 continue;
             }
@@ -489,7 +490,7 @@ impl Task {
             sleep(ms(random.random_range(30..250))).await;
             let to = self.other(&mut random);
             let bytes = random.random_range(0..20_000);
-            // Some are broken off in the middle.
+            // Abort some streams halfway.
             let written = if random.random_bool(0.2) { bytes / 2 } else { bytes };
             let task = self.clone();
             self.node.spawn(async move {

@@ -1,4 +1,4 @@
-//! Announcements of a peer without manners.
+//! Group announcements from a malicious peer.
 
 use super::*;
 
@@ -23,7 +23,7 @@ async fn announcements_that_lie_repeat_or_cannot_be_read_cost_nothing_but_what_t
     let mut narrow = config(&ca, "a", 1);
     narrow.limits.group_members = 1_000;
     let a = Place::new(narrow).await;
-    let group = a.spread(GROUP);
+    let group = a.distribute(GROUP);
     let (evil, mut control, _recv) =
         Evil::connect(&ca, &a.transport).await.welcome(&hello(1, 2, CLUSTER, "evil")).await;
     let (_, mut watch) = group.watch();
@@ -31,7 +31,7 @@ async fn announcements_that_lie_repeat_or_cannot_be_read_cost_nothing_but_what_t
     let mut say = async |frames: &[Vec<u8>]| {
         within(control.write_all(&frames.concat())).await.expect("still let in");
     };
-    // Changes before there is a list; a list of another version; of groups and messages that nobody has spread.
+    // Changes before any list, a list of another version, and lists for groups and messages that are not distributed.
     say(&[
         news(&joined([1, 2])),
         news(&left([1])),
@@ -46,20 +46,20 @@ async fn announcements_that_lie_repeat_or_cannot_be_read_cost_nothing_but_what_t
     .await;
     say(&[news(&members([5, 5, 6])), news(&joined([6, 7, 7])), news(&left([8, 7, 7]))]).await;
     told.until(&mut watch, 3, 1).await;
-    // Another list: who is in both stays.
+    // A new list keeps the members that are in both.
     say(&[news(&members([6, 9]))]).await;
     told.until(&mut watch, 4, 2).await;
-    // A flood, in announcements that are long enough to be read and in one that is not.
+    // A flood: announcements within the size limit, and one beyond it.
     say(&[news(&joined(100_000..200_000))]).await;
     let floods: Vec<_> = (0..100).map(|n| news(&joined(n * 1_000..(n + 1) * 1_000))).collect();
     say(&floods).await;
     say(&[news(&left([6]))]).await;
-    // 998 beside the two, then one less; the one that makes room comes first in what follows.
+    // 998 join the two. Then one leaves, which is the first of the following events.
     told.until(&mut watch, 1_002, 3).await;
     assert_eq!(group.len(), 999);
-    // Members that nobody serves.
+    // The peer does not serve these members.
     assert_eq!(group.tell_all(Job::Do(1)), 999);
-    // To be asked for the list again and again is answered each time, as long as the answers are read.
+    // Repeated requests for the list are all answered, as long as the peer reads the answers.
     let again = [
         news(&News::Gone { group: GROUP, message: MESSAGE }),
         news(&News::Spread { group: GROUP, message: MESSAGE, version: 1, version_min: 1 }),
@@ -82,7 +82,7 @@ async fn whoever_asks_for_members_without_end_and_reads_nothing_is_thrown_out() 
     let mut narrow = config(&ca, "a", 1);
     narrow.limits.outbox_bytes = 1 << 10;
     let a = Place::new(narrow).await;
-    a.spread(GROUP);
+    a.distribute(GROUP);
     let mut dial = Dial::new(&ca);
     dial.quic.stream_receive_window(1_024u32.into());
     let evil = dial.dial(&ca, &a.transport).await.expect("the certificate is valid");
@@ -91,8 +91,8 @@ async fn whoever_asks_for_members_without_end_and_reads_nothing_is_thrown_out() 
         news(&News::Gone { group: GROUP, message: MESSAGE }),
         news(&News::Spread { group: GROUP, message: MESSAGE, version: 1, version_min: 1 }),
     ];
-    // Until it is thrown out.
+    // Write until the node disconnects the peer.
     while within(control.write_all(&again.concat())).await.is_ok() {}
-    assert_eq!(evil.thrown_out().await, "reads nothing of the groups that it has spread");
+    assert_eq!(evil.thrown_out().await, "the peer is not reading its group announcements");
     a.end().await;
 }

@@ -1,4 +1,4 @@
-//! Tells without end, to nowhere, and against their credit.
+//! Floods of tells, tells to unserved paths, and abuse of credit.
 
 use super::*;
 
@@ -33,17 +33,17 @@ async fn a_flood_of_tells_to_a_stuck_path_is_dropped_and_starves_nobody() {
     for _ in 0..4_000 {
         within(lane.write_all(&told)).await.expect("open");
     }
-    // Its own other paths go on.
+    // The peer's other paths still work.
     within(lane.write_all(&tell("echo", &Echo("small".into())))).await.expect("open");
     until(|| of_evil(&node).received_messages == 4_001).await;
-    // At 1,500 bytes each with what they cost, one being handled.
+    // Each costs 1,500 bytes with overhead, and one is being handled.
     let kept = 4_001 - of_evil(&node).dropped_messages;
     assert!((150..=180).contains(&kept), "{kept} kept");
     serves(&ca, &node, &decent).await;
     close(&[&node, &decent]).await;
 }
 
-/// Everything that a peer can say about the room in its inboxes, and has no reason to say.
+/// Returns every kind of false flow control signal that a peer can send.
 fn lies(path: &str) -> Vec<u8> {
     let windows = [(0, 0), (u32::MAX, u64::MAX), (1, u64::MAX), (u32::MAX, 1)];
     let credits = [(u32::MAX, u64::MAX), (u32::MAX, 0), (0, u64::MAX), (0, 0), (1_000, 1_000)];
@@ -69,14 +69,14 @@ async fn credit_for_what_it_does_not_read_makes_a_node_hold_no_more() {
                 held += node.tell("evil", "p", &told).map_or(0, |()| 1_000);
             }
             control.write_all(&lies("p")).await.expect("open");
-            // Whatever comes after them on their lane.
+            // A marker that follows them on the same lane.
             control.write_all(&tell("nowhere", &Echo("seen".into()))).await.expect("open");
             until(|| of_evil(&node).received_messages == round).await;
         }
-        // What waits to be written, what waits for credit, and what fits into the stream.
+        // The tells waiting to be written, those waiting for credit, and those that fit in the stream.
         let most = 2 * OUTBOX_BYTES + (2 << 10);
         assert!((OUTBOX_BYTES * 9 / 10..=most).contains(&held), "{held} bytes held");
-        // Its other lane, and everybody else.
+        // The peer's other lane, and all other peers, still work.
         node.tell_control("evil", "p", &told).expect("room");
         assert!(evil.conn.close_reason().is_none() && node.is_connected("evil"));
         serves(&ca, &node, &decent).await;
@@ -88,12 +88,12 @@ async fn credit_for_what_it_does_not_read_makes_a_node_hold_no_more() {
 async fn a_path_that_is_given_no_credit_or_too_much_of_it_stops_no_other() {
     let (ca, node, decent) = scene_with(|config| config.limits.outbox_messages = 50).await;
     let (evil, mut control, _recv) = Evil::welcomed(&ca, &node).await;
-    // A window of one message, and then never anything for `stuck`.
+    // A window of one message, and no credit for `stuck` afterward.
     control.write_all(&window(0, 0)).await.expect("open");
     control.write_all(&tell("nowhere", &Echo("seen".into()))).await.expect("open");
     until(|| of_evil(&node).received_messages == 1).await;
     let told = (0..200).filter(|n| node.tell("evil", "stuck", &Number(*n)).is_ok()).count();
-    // On its way, and held: as much as it leaves to the others.
+    // One is in flight, and the path holds as many as it leaves free for the others.
     assert_eq!(told, 26);
     let mut lane = within(evil.conn.accept_uni()).await.expect("told");
     for n in 0..100u64 {
@@ -103,7 +103,7 @@ async fn a_path_that_is_given_no_credit_or_too_much_of_it_stops_no_other() {
             }
         })
         .await;
-        // Credit for what was not told yet, and more than there was.
+        // Credit for tells that were not sent yet, and more credit than was used.
         let credits = [credit("quick", u32::MAX, u64::MAX), credit("never/told", 1, 1)].concat();
         control.write_all(&credits).await.expect("open");
     }
@@ -112,7 +112,7 @@ async fn a_path_that_is_given_no_credit_or_too_much_of_it_stops_no_other() {
     let mut read = vec![0; expected.len()];
     within(lane.read_exact(&mut read)).await.expect("open");
     assert_eq!(read, expected);
-    // At last.
+    // Finally grant the credit.
     for _ in 0..25 {
         control.write_all(&credit("stuck", 1, 1)).await.expect("open");
     }
@@ -145,14 +145,14 @@ async fn tells_by_numbers_go_where_the_numbers_say_and_no_more_are_kept_than_the
     until(|| of_evil(&node).dropped_messages == 1).await;
     within(lane.write_all(&route(8_192, "said"))).await.expect("open");
     let told = evil.thrown_out().await;
-    assert!(told.contains("route 8192") && told.contains("one too many"), "{told}");
+    assert!(told.contains("route 8192") && told.contains("or over the limit"), "{told}");
     serves(&ca, &node, &decent).await;
-    // The same for their texts.
+    // The total size of route names is limited too.
     let (evil, _control, _recv) = Evil::welcomed(&ca, &node).await;
     let mut lane = evil.conn.open_uni().await.expect("the first");
     let long = "p".repeat(512);
     for number in 0..2_100 {
-        // The last ones may come after the end.
+        // The connection may close before the last ones are written.
         let _ = within(lane.write_all(&route(number, &long))).await;
     }
     let told = evil.thrown_out().await;

@@ -1,4 +1,4 @@
-//! A QUIC client that speaks the wire format by hand: with a certificate of the cluster or without, and no manners.
+//! A malicious QUIC client that speaks the wire format directly, with or without a certificate of the cluster.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -17,14 +17,14 @@ pub struct Evil {
     pub conn: Connection,
 }
 
-/// What a node knows of the client.
+/// Returns the node's status entry for the client.
 pub fn of_evil(node: &Transport) -> PeerInfo {
     node.peers().into_iter().find(|peer| &*peer.node == "evil").expect("known")
 }
 
-/// How a client dials.
+/// The dial settings of a client.
 pub struct Dial {
-    /// Shown to the node; a stranger has none.
+    /// The certificate to present. `None` for an unauthenticated client.
     pub identity: Option<Identity>,
     /// The client's own address.
     pub from: SocketAddr,
@@ -67,7 +67,7 @@ impl Dial {
         config
     }
 
-    /// Dials; what comes of it.
+    /// Dials the node.
     pub async fn dial(self, ca: &Ca, to: &Transport) -> Result<Evil, ConnectionError> {
         let endpoint = Endpoint::client(self.from).expect("binds");
         let name = server_name(CLUSTER, to.node());
@@ -82,12 +82,12 @@ impl Evil {
         Dial::new(ca).dial(ca, to).await.expect("the certificate is valid")
     }
 
-    /// Connects and says a proper hello.
+    /// Connects and sends a valid hello.
     pub async fn welcomed(ca: &Ca, to: &Transport) -> (Self, SendStream, RecvStream) {
         Self::connect(ca, to).await.welcome(&hello(1, 1, CLUSTER, "evil")).await
     }
 
-    /// Says this hello and is welcomed.
+    /// Sends this hello and waits for the welcome.
     pub async fn welcome(self, hello: &[u8]) -> (Self, SendStream, RecvStream) {
         let (send, mut recv) = self.say(hello).await;
         let mut welcome = [0; 6];
@@ -95,14 +95,14 @@ impl Evil {
         (self, send, recv)
     }
 
-    /// Writes these bytes first on a new stream.
+    /// Opens a stream and writes these bytes.
     pub async fn say(&self, bytes: &[u8]) -> (SendStream, RecvStream) {
         let (mut send, recv) = self.conn.open_bi().await.expect("open");
         send.write_all(bytes).await.expect("open");
         (send, recv)
     }
 
-    /// The reason with which the node closed the connection.
+    /// Waits for the node to close the connection and returns the reason.
     pub async fn thrown_out(self) -> String {
         let error = within(self.conn.closed()).await;
         self.endpoint.close(0u32.into(), b"");
@@ -113,7 +113,7 @@ impl Evil {
     }
 }
 
-/// A server without manners, dialed as `evil`; says hello and leaves the rest to the test.
+/// A malicious server named `evil`. It completes the hello and leaves the rest to the test.
 pub struct EvilServer {
     pub endpoint: Endpoint,
     pub conn: Connection,
@@ -121,7 +121,7 @@ pub struct EvilServer {
 }
 
 impl EvilServer {
-    /// Binds, has `node` dial it, and welcomes it.
+    /// Binds a socket, makes `node` dial it, and sends the welcome.
     pub async fn dialed_by(ca: &Ca, node: &Transport) -> Self {
         let identity = ca.node("evil");
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -146,7 +146,7 @@ impl EvilServer {
     }
 }
 
-/// The answer to an ask.
+/// Encodes the reply to an ask.
 pub fn reply<R: Serialize>(reply: &R) -> Vec<u8> {
     let body = rmp_serde::to_vec(reply).expect("encodes");
     packed(8, &(0u8, Bytes::new(&body)))
@@ -163,7 +163,7 @@ pub fn hello(version_min: u8, version_max: u8, cluster: &str, node: &str) -> Vec
     packed(1, &(version_min, version_max, cluster, node, 1u64, 1u64, (0u64, 0u64)))
 }
 
-/// The hello of a later boot.
+/// Encodes the hello of a later incarnation.
 pub fn hello_of_boot(incarnation: u64) -> Vec<u8> {
     packed(1, &(1u8, 1u8, CLUSTER, "evil", incarnation, 1u64, (0u64, 0u64)))
 }
@@ -176,7 +176,7 @@ pub fn monitor(id: u64, path: &str) -> Vec<u8> {
     packed(3, &(id, path))
 }
 
-/// What a receiver says about the room in its inboxes, as it is on the wire.
+/// The wire format of flow control signals.
 #[derive(Serialize, Deserialize)]
 pub enum Flow {
     Window((u32, u64)),
@@ -188,7 +188,7 @@ impl Remote for Flow {
     type Reply = ();
 }
 
-/// The first and only window that counts.
+/// Encodes a window. Only the first one on a connection has an effect.
 pub fn window(messages: u32, bytes: u64) -> Vec<u8> {
     tell(FLOW_PATH, &Flow::Window((messages, bytes)))
 }
@@ -197,33 +197,33 @@ pub fn credit(path: &str, messages: u32, bytes: u64) -> Vec<u8> {
     tell(FLOW_PATH, &Flow::Credit(path.into(), messages, bytes))
 }
 
-/// Where both are told, on the control lane.
+/// The reserved path for both signals, on the control lane.
 const FLOW_PATH: &str = "\0flow";
 
-/// Values of a signal, between an actor of the node and one of the client's.
+/// The signal codes for links between a node's actor and the client's.
 pub const LINK: u8 = 2;
 pub const UNLINK: u8 = 3;
 pub const EXIT: u8 = 4;
 
-/// A signal to an actor of the node.
+/// Encodes a signal to an actor on the node.
 pub fn signal(what: u8, to: (&str, u64), from: (&str, u64)) -> Vec<u8> {
     let reason = rmp_serde::to_vec(&Exit::Shutdown).expect("encodes");
     let reason = if what == EXIT { &reason[..] } else { &[] };
     packed(11, &(to.0, Some(to.1), Some(from), what, Bytes::new(reason)))
 }
 
-/// A message `M` to this path, its body as it is on the wire.
+/// Encodes a tell of `M` to this path.
 pub fn tell<M: Remote>(path: &str, msg: &M) -> Vec<u8> {
     let body = rmp_serde::to_vec(msg).expect("encodes");
     packed(6, &(path, M::NAME, M::VERSION, Bytes::new(&body)))
 }
 
-/// A number for a route to this path.
+/// Encodes the announcement of a route number for this path.
 pub fn route(number: u32, path: &str) -> Vec<u8> {
     packed(12, &(number, path, Echo::NAME, Echo::VERSION, Echo::VERSION, None::<u64>))
 }
 
-/// A message by the number of its route.
+/// Encodes a tell on a numbered route.
 pub fn routed<M: Remote>(number: u32, msg: &M) -> Vec<u8> {
     frame(13, &[&number.to_be_bytes()[..], &rmp_serde::to_vec(msg).expect("encodes")].concat())
 }
@@ -234,7 +234,7 @@ pub fn ask<M: Remote>(path: &str, msg: &M) -> Vec<u8> {
     packed(7, &(path, M::NAME, M::VERSION, deadline_ms, Bytes::new(&body)))
 }
 
-/// A datagram to this path.
+/// Encodes a datagram to this path.
 pub fn datagram(path: &str, body: &[u8]) -> Vec<u8> {
     let length = u16::try_from(path.len()).expect("short");
     [&[1], &length.to_be_bytes()[..], path.as_bytes(), body].concat()
@@ -244,7 +244,7 @@ pub fn open(path: &str, header: &[u8]) -> Vec<u8> {
     packed(9, &(path, Bytes::new(header)))
 }
 
-/// What a node announces of a group, as it is on the wire.
+/// The wire format of group announcements.
 #[derive(Serialize)]
 pub enum News<'a> {
     Spread {
@@ -274,11 +274,11 @@ pub enum News<'a> {
         group: &'a str,
         message: &'a str,
     },
-    /// Of a kind that nobody knows.
+    /// An announcement of an unknown kind.
     Rumour(u64),
 }
 
-/// An announcement, whatever it says.
+/// Encodes an announcement with an arbitrary body.
 pub fn announcement(body: &[u8]) -> Vec<u8> {
     let tell = ("@groups", "groups/News", 1u16, Bytes::new(body));
     packed(6, &tell)
@@ -290,12 +290,12 @@ pub fn news(news: &News<'_>) -> Vec<u8> {
 
 pub const FOUR_GIGABYTES: [u8; 6] = [0xff, 0xff, 0xff, 0xff, 1, 6];
 
-/// A node with a decent peer beside the hostile one.
+/// Starts a node and a well-behaved peer.
 pub async fn scene() -> (Ca, Transport, Transport) {
     scene_with(|_| ()).await
 }
 
-/// The same, the node with other limits.
+/// Like `scene`, with a modified configuration for the node.
 pub async fn scene_with(change: impl FnOnce(&mut TransportConfig)) -> (Ca, Transport, Transport) {
     let ca = Ca::new();
     let mut config = ca.config("a", 1);
@@ -306,7 +306,7 @@ pub async fn scene_with(change: impl FnOnce(&mut TransportConfig)) -> (Ca, Trans
     (ca, node, decent)
 }
 
-/// Whatever has been done to the node: its other peer is served, and a new one too.
+/// Asserts that the node still serves its well-behaved peer and accepts a new one.
 pub async fn serves(ca: &Ca, node: &Transport, decent: &Transport) {
     assert_eq!(echo(decent, "a", "echo").await, Ok("b: hello".into()));
     assert!(node.is_connected("b"));

@@ -1,4 +1,4 @@
-//! Test clusters in one process: certificates of a CA made for the test, nodes on 127.0.0.1:0.
+//! Test clusters in one process, with a test CA and nodes on 127.0.0.1:0.
 #![allow(dead_code)] // Each test file uses a part of it.
 
 pub mod evil;
@@ -22,8 +22,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
-/// Longest wait for anything; only a failing test waits so long.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout for any step. Only a failing test waits this long.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub const CLUSTER: &str = "test";
 
@@ -53,7 +53,7 @@ impl Ca {
         }
     }
 
-    /// As `node`, but only in force on these days (year, month, day), each from midnight UTC.
+    /// Like `node`, but valid only between these dates (year, month, day), at midnight UTC.
     pub fn node_within(&self, node: &str, from: (i32, u8, u8), to: (i32, u8, u8)) -> Identity {
         let mut params = CertificateParams::new(vec![server_name(CLUSTER, node)]).expect("valid names");
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -80,7 +80,7 @@ impl Ca {
             self.node(node),
             vec![self.root.clone()],
         );
-        // The machine that runs tests may stall for a second; nothing here waits for this but what says so.
+        // The test machine may stall for a second. Only tests that say so wait for these timeouts.
         config.timings = Timings { idle_timeout_ms: 5_000, connect_timeout_ms: 10_000, ..Timings::default() };
         config
     }
@@ -98,7 +98,7 @@ pub async fn pair() -> (Ca, Transport, Transport) {
     (ca, a, b)
 }
 
-/// `from` keeps `to` connected; both are up.
+/// Makes `from` dial `to`, and waits until both sides are connected.
 pub async fn connect(from: &Transport, to: &Transport) {
     from.set_peer(to.node(), to.local_addr());
     until(|| from.is_connected(to.node()) && to.is_connected(from.node())).await;
@@ -111,7 +111,7 @@ pub async fn close(transports: &[&Transport]) {
 }
 
 pub async fn within<F: Future>(future: F) -> F::Output {
-    tokio::time::timeout(PATIENCE, future).await.expect("in time")
+    tokio::time::timeout(TIMEOUT, future).await.expect("in time")
 }
 
 /// Waits for a condition that has no event of its own.
@@ -124,7 +124,7 @@ pub async fn until(mut condition: impl FnMut() -> bool) {
     .await;
 }
 
-/// The next event that matches.
+/// Waits for the next matching event.
 pub async fn event(
     events: &mut broadcast::Receiver<PeerEvent>,
     mut wanted: impl FnMut(&PeerEvent) -> bool,
@@ -140,7 +140,7 @@ pub async fn event(
     .await
 }
 
-/// Every event there is by now.
+/// Returns all pending events.
 pub fn events_so_far(events: &mut broadcast::Receiver<PeerEvent>) -> Vec<PeerEvent> {
     let mut all = vec![];
     while let Ok(event) = events.try_recv() {
@@ -169,16 +169,16 @@ impl Remote for Number {
     type Reply = ();
 }
 
-/// Serves `Echo` at `path`: answers with the sender's name and the text.
+/// Serves `Echo` at `path`, replying with the sender's name and the text.
 pub fn serve_echo(transport: &Transport, path: &str) {
     transport.serve::<Echo, _, _>(path, |peer: Peer, Echo(text)| async move { Ok(format!("{}: {text}", peer.node)) });
 }
 
 pub async fn echo(from: &Transport, to: &str, path: &str) -> Result<String, phalanx_transport::AskError> {
-    from.ask(to, path, &Echo("hello".into()), PATIENCE).await
+    from.ask(to, path, &Echo("hello".into()), TIMEOUT).await
 }
 
-/// A wall clock that only the test moves.
+/// A wall clock that only the test advances.
 #[derive(Debug)]
 pub struct ManualClock(AtomicU64);
 

@@ -1,4 +1,4 @@
-//! An actor that refers to others, also on other nodes, and writes down what it hears of them.
+//! A test actor that monitors and links to other actors, local or remote, and records what it observes.
 
 #![allow(dead_code)] // Each test file uses a part of it.
 
@@ -14,7 +14,7 @@ use tokio::{sync::mpsc, time::Instant};
 
 use super::within;
 
-/// What a worker hears.
+/// An event that a worker records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Heard {
     Down {
@@ -27,7 +27,7 @@ pub enum Heard {
     },
     Number(u64),
     Trace(Option<Trace>),
-    /// It ends, in order.
+    /// The worker is stopping gracefully.
     Stopping(Exit),
 }
 
@@ -38,7 +38,7 @@ pub struct Worker {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Do {
-    /// Adds to its sum, and answers with it.
+    /// Adds to the sum and replies with it.
     Add(u64),
     Crash,
     Monitor(RemoteRef<Worker>),
@@ -47,11 +47,11 @@ pub enum Do {
     TrapExits,
     /// Tells another worker to add.
     Forward(RemoteRef<Worker>, u64),
-    /// Writes down in which span it was sent.
+    /// Records the current span.
     Trace,
-    /// Answers how many milliseconds are left until its deadline, rounded up; 0 without one.
+    /// Replies with the milliseconds until the deadline, rounded up, or 0 if there is none.
     Left,
-    /// Keeps its thread until the test lets it go.
+    /// Blocks the thread until the test releases it.
     Stick(Stick),
     /// Never answers.
     Hold,
@@ -59,7 +59,7 @@ pub enum Do {
     Ignore,
 }
 
-/// Where an actor is stuck; only within its own process.
+/// Blocks an actor. It works only within one process.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Stick {
@@ -69,7 +69,7 @@ pub struct Stick {
 }
 
 impl Stick {
-    /// Says so on the one channel, and goes on when the sender of the other is gone.
+    /// Signals on `stuck`, then blocks until the sender of `gate` is dropped.
     pub fn new(stuck: std_mpsc::Sender<()>, gate: std_mpsc::Receiver<()>) -> Self {
         Self { ends: Some((stuck, gate)), never: () }
     }
@@ -91,7 +91,7 @@ impl Remote for Do {
     type Reply = u64;
 }
 
-/// Not in the protocol.
+/// A message that is not in the worker's protocol.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Private;
 
@@ -104,7 +104,7 @@ impl Remote for Private {
     type Reply = ();
 }
 
-/// A reference to the actor itself.
+/// Asks for a reference to the actor itself.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct WhoAreYou;
 
@@ -207,11 +207,11 @@ impl RemoteActor for Hidden {
     fn protocol(_: &mut Protocol<Self>) {}
 }
 
-/// A node's actors: workers `top/w` and `top/v`, an `top/other`, and a `top/hidden`.
+/// A node's actors: the workers `top/w` and `top/v`, `top/other`, and `top/hidden`.
 pub struct Crew {
     pub system: System,
     pub heard: mpsc::UnboundedReceiver<Heard>,
-    /// Of the first incarnations.
+    /// The pids of the first incarnations.
     pids: Vec<Pid>,
 }
 
@@ -237,7 +237,7 @@ pub async fn crew(transport: &Transport, restart: Restart) -> Crew {
 }
 
 impl Crew {
-    /// What is heard next.
+    /// Waits for the next recorded event.
     pub async fn next(&mut self) -> Heard {
         within(self.heard.recv()).await.expect("not ended")
     }
@@ -247,12 +247,12 @@ impl Crew {
         self.system.lookup(path).expect("runs")
     }
 
-    /// The pid of a worker, which may have ended.
+    /// Returns the pid of a worker, which may have exited.
     pub fn pid(&self, path: &str) -> Pid {
         self.pids.iter().find(|pid| pid.path() == path).expect("was started").clone()
     }
 
-    /// Has a worker of this node do something, and waits until it has.
+    /// Sends a local worker a command and waits until it is done.
     pub async fn does(&self, path: &str, what: Do) {
         within(self.worker(path).ask(what)).await.expect("lives");
     }

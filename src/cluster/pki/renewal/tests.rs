@@ -180,7 +180,7 @@ impl World {
 
 /// Has a member look at the clock now.
 fn look(member: &Member) {
-    member.shared().transport.look_at_clock();
+    member.shared().transport.check_certificates();
     // One that is being restarted looks by itself.
     let _ = member.system().named::<Renewal>("member/renewal").tell(Look);
 }
