@@ -4,7 +4,7 @@
 //! its own pace, so some seeds produce a very slow actor. A message is in the receiver's mailbox when `tell` returns,
 //! so messages from one sender are never reordered, and every interleaving could also occur with real threads.
 //!
-//! Only simulated systems have a schedule. It is created by [`crate::SystemBuilder::seed`] and [`crate::testkit`].
+//! Only simulated systems have a schedule. It is created by [`crate::SystemBuilder::seed`] and `testkit`.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;

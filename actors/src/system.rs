@@ -158,7 +158,7 @@ impl SystemBuilder {
     }
 
     /// Like [`SystemBuilder::local`], but schedules ready actors in a pseudo-random order determined by `seed`. This
-    /// finds races in tests, at some cost in speed. [`crate::testkit::simulate`] also sets up the clock and the
+    /// finds races in tests, at some cost in speed. `testkit::simulate` also sets up the clock and the
     /// `LocalSet`.
     pub fn seed(self, seed: u64) -> Self {
         self.schedule(Arc::new(Schedule::new(seed)))
