@@ -1,15 +1,16 @@
-//! Addresses and node ports of Services: chosen before a write is proposed, and recorded in the transaction that writes the
-//! Service.
+//! Allocates the IP addresses and node ports of Services. They are chosen before the write is proposed, and recorded in
+//! the transaction that writes the Service.
 //!
 //! ```text
 //! /phalanx/services/clusterips/<address>    namespace/name
 //! /phalanx/services/nodeports/<port>        namespace/name
 //! /phalanx/services/balancers/<address>     namespace/name
 //! ```
-//! A record exists exactly as long as the Service that holds it: every transaction that adds a holding to a Service demands that
-//! its record is absent and writes it, and every one that takes a holding away, or the Service, removes it. So two servers cannot
-//! give one address twice, and a crash leaves neither an address without its Service nor a Service without its address. There is no allocator
-//! with a map of its own, and so no loop that repairs one. With the record of a cluster IP comes and goes its IPAddress (`ranges`).
+//! A record exists exactly as long as its Service holds the address or port (a `Holding`). A transaction that adds a
+//! holding requires its record to be absent and writes it. A transaction that removes a holding, or the Service,
+//! deletes the record. So two servers cannot allocate the same address, and a crash can neither leak an address nor
+//! leave a Service without one. There is no separate allocation bitmap, and so no repair loop. A cluster IP's IPAddress
+//! object is created and deleted together with its record (see `ranges`).
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -24,21 +25,21 @@ use phalanx_api::service::{self, Family, Holding, NODE_PORTS};
 use phalanx_api::{Cause, Kind, Object, Status, meta};
 use phalanx_store::{Compare, Consistency, KeyValue, Op, RangeRequest, Txn};
 
-/// The range of services' addresses when nobody names another; what kubeadm takes.
+/// The default Service range, the same as kubeadm's.
 pub(super) const SERVICES: (Ipv4Addr, u8) = (Ipv4Addr::new(10, 96, 0, 0), 12);
 const RECORDS: &str = "/phalanx/services/";
 pub(super) const CLUSTER_IPS: &str = "/phalanx/services/clusterips/";
-/// No more of an IPv6 range than this is given, as Kubernetes has it.
+/// The maximum number of host bits used from an IPv6 range, as in Kubernetes.
 const SERVICES_V6_BITS_MAX: u8 = 20;
-/// Random tries before all records are read to find what is free.
+/// The number of random attempts before all records are read to find a free value.
 const TRIES: usize = 8;
 
-/// What one kind of holding is chosen from.
+/// A range of addresses or ports to allocate from.
 #[derive(Clone, Copy)]
 struct Pool {
     first: u128,
     count: u32,
-    /// So many at the start are given last: they are for those who name what they want (KEP-3070).
+    /// The size of the lower band, which is allocated last to leave room for static assignments (KEP-3070).
     band: u32,
     make: fn(u128) -> Holding,
 }
@@ -54,11 +55,11 @@ impl Pool {
     fn addresses(range: Ipv4Net) -> Pool {
         let size = 1_u32 << (32 - u32::from(range.prefix_len())).min(31);
         Pool {
-            // Neither the network's own address nor the last.
+            // Exclude the network address and the last address.
             first: u128::from(u32::from(range.network())) + 1,
             count: size.saturating_sub(2),
             band: (size / 16).clamp(16, 256),
-            // The range is one of IPv4.
+            // The range is IPv4, so the conversion cannot fail.
             make: |number| Holding::ClusterIp(Ipv4Addr::from(u32::try_from(number).unwrap_or_default()).into()),
         }
     }
@@ -66,7 +67,7 @@ impl Pool {
     fn addresses_v6(range: Ipv6Net) -> Pool {
         let size = 1_u32 << (128 - range.prefix_len()).min(SERVICES_V6_BITS_MAX);
         Pool {
-            // The last address of all has none behind it, and is a range without room.
+            // Saturates for the highest IPv6 address, whose range has no usable addresses.
             first: u128::from(range.network()).saturating_add(1),
             count: size - 1,
             band: (size / 16).clamp(16, 256),
@@ -80,12 +81,12 @@ impl Pool {
             first: u128::from(*NODE_PORTS.start()),
             count,
             band: (count / 32).clamp(16, 128),
-            // The range is one of ports.
+            // The range contains only ports, so the conversion cannot fail.
             make: |number| Holding::NodePort(u16::try_from(number).unwrap_or_default()),
         }
     }
 
-    /// A free one, at random above the band, else the first that is free from a random place on.
+    /// Picks a free value: at random above the band, else the first free one from a random offset.
     fn choose(&self, rng: &mut impl Rng, is_free: impl Fn(Holding) -> bool) -> Option<Holding> {
         let band = self.band.min(self.count);
         let upper = self.count - band;
@@ -103,7 +104,7 @@ pub(super) fn record(holding: Holding) -> String {
     }
 }
 
-/// All that is there exactly as long as somebody has it.
+/// The store keys that exist exactly as long as the holding is allocated.
 fn traces(holding: Holding) -> Vec<String> {
     let own = record(holding);
     match holding {
@@ -112,12 +113,13 @@ fn traces(holding: Holding) -> Vec<String> {
     }
 }
 
-/// Whether objects of this kind hold anything.
+/// Whether objects of this kind have holdings.
 pub(super) fn holds(kind: &Kind) -> bool {
     kind.is("", "Service")
 }
 
-/// Makes a transaction that brings an object from `old` to `new` (absent: created, removed) keep the records.
+/// Adds the record updates for a change from `old` to `new` to a transaction. `old` is `None` for a create, and `new`
+/// for a delete.
 pub(super) fn keep_records(kind: &Kind, txn: &mut Txn, old: Option<&Object>, new: Option<&Object>) {
     if !holds(kind) {
         return;
@@ -141,10 +143,11 @@ pub(super) fn keep_records(kind: &Kind, txn: &mut Txn, old: Option<&Object>, new
 }
 
 impl Registry {
-    /// Chooses what a Service should get, and refuses what it asks for and cannot have. `old` is the state it replaces.
+    /// Allocates the addresses and ports that a Service needs, and validates those that it specifies. `old` is the
+    /// state being replaced.
     ///
     /// # Errors
-    /// 422 in Kubernetes' words for an address or a port that is taken or out of range, 500 when none is free.
+    /// 422 for an address or port that is taken or out of range, and 500 if none is free.
     pub(super) async fn allocate(&self, kind: &Kind, old: Option<&Object>, object: &mut Object) -> Result<(), Status> {
         if !holds(kind) {
             return Ok(());
@@ -163,7 +166,7 @@ impl Registry {
         for family in wants.cluster_ips {
             let mut chosen = self.choose_address(family, false, &mut taken).await;
             if chosen.is_err() {
-                // Another server may know of a new range.
+                // Retry with a linearizable read, in case a range was just added.
                 chosen = self.choose_address(family, true, &mut taken).await;
             }
             if let Holding::ClusterIp(address) = chosen? {
@@ -171,7 +174,7 @@ impl Registry {
             }
         }
         for at in wants.node_ports {
-            // One port of the same number may have got it for both.
+            // Ports with the same number share a node port, so this one may already be set.
             if service::wants(object).node_ports.contains(&at)
                 && let Holding::NodePort(port) = self.choose(&[Pool::node_ports()], &mut taken).await?
             {
@@ -186,7 +189,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Why a Service cannot have what it names.
+    /// The reason why a Service cannot have a holding that it specifies, if any.
     async fn refused(&self, object: &Object, holding: Holding) -> Result<Option<Cause>, Status> {
         let (field, value, out_of_range, taken) = match holding {
             Holding::ClusterIp(address) => {
@@ -207,7 +210,7 @@ impl Registry {
                 let taken = format!("{failed}provided IP is already allocated");
                 ("spec.clusterIPs".to_owned(), value, (!fits).then_some(outside), taken)
             }
-            // Which there are is the controller's to know.
+            // Only the controller knows the valid load balancer addresses.
             Holding::LoadBalancer(address) => {
                 let field = format!("metadata.annotations[{}]", service::BALANCED);
                 let taken = format!("another service has the address {address}");
@@ -228,7 +231,7 @@ impl Registry {
         };
         let why = match out_of_range {
             Some(why) => why,
-            // A refusal must be the newest state's word.
+            // Confirm with a linearizable read before rejecting.
             None if self.is_held(holding, Consistency::Local).await?
                 && self.is_held(holding, Consistency::Linearizable).await? =>
             {
@@ -259,7 +262,7 @@ impl Registry {
         self.choose(&ranges.into_iter().map(Pool::of).collect::<Vec<_>>(), taken).await
     }
 
-    /// One that is free, of the first pool that is not full.
+    /// Picks a free value from the first pool that is not full.
     async fn choose(&self, pools: &[Pool], taken: &mut BTreeSet<Holding>) -> Result<Holding, Status> {
         for pool in pools {
             for _ in 0..TRIES {
@@ -282,7 +285,7 @@ impl Registry {
         Ok(holding)
     }
 
-    /// What the store has below a prefix, without values.
+    /// Lists the keys with a prefix, without their values.
     pub(super) async fn keys(&self, prefix: &str) -> Result<Vec<KeyValue>, Status> {
         let request = RangeRequest { keys_only: true, ..RangeRequest::prefix(prefix) };
         self.store.range(request, Consistency::Linearizable).await.map(|found| found.kvs).map_err(codec::store_status)

@@ -1,8 +1,9 @@
-//! Pods get their nodes: the scheduler's bindings, many in one entry of the log.
+//! Binds pods to nodes, with many bindings in one log entry.
 //!
-//! A pod that waits differs from one that is bound in one field, one condition, and the labels that say where its node is (`places`). So its stored text
-//! is read once, and copied with these in their places, which gives the same as reading and writing the whole pod, for a fraction of the work. A pod
-//! that is not as expected, or gets more with its node, is bound the long way, which knows why it may not be.
+//! Binding changes only one field, one condition, and the node's topology labels (see `topology`). So the fast path
+//! scans the pod's stored text once and splices these in. The result is the same as decoding and encoding the whole
+//! pod, for a fraction of the work. A pod that is not in the expected form, or whose binding adds more metadata, takes
+//! the general path, which also reports errors.
 
 use jiff::Timestamp;
 use serde::de::IgnoredAny;
@@ -14,25 +15,25 @@ use super::{Registry, codec};
 use phalanx_api::{Kind, Object, Status, meta, validate_update};
 use phalanx_store::{Consistency, Txn};
 
-/// What binding a pod adds to its text, beside the name of the node: a field, and a condition with its list.
+/// The bytes that binding adds to a pod's text, excluding the node name: one field, and a list with one condition.
 const ADDED_BYTES: usize = 160;
-/// What of a binding's metadata the pod gets.
+/// The metadata fields that are copied from a binding to its pod.
 const TOLD: [&str; 2] = ["annotations", "labels"];
 
-/// Where one pod shall run.
+/// The assignment of one pod to a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Binding {
     pub namespace: String,
     pub name: String,
-    /// The pod the decision was made for; empty for whichever has the name.
+    /// The UID of the pod that was scheduled. If empty, any pod with the name matches.
     pub uid: String,
     pub node: String,
-    /// `labels` and `annotations` that the pod gets with it, in place of its own of the same names; null for none.
+    /// `labels` and `annotations` to set on the pod, overwriting those with the same keys. Null for none.
     pub metadata: Value,
 }
 
 impl Binding {
-    /// What the pod gets with its node, by field.
+    /// The labels and annotations to copy to the pod, by field name.
     fn told(&self) -> impl Iterator<Item = (&'static str, &Map<String, Value>)> {
         let told = TOLD.into_iter().filter_map(move |field| Some((field, self.metadata[field].as_object()?)));
         told.filter(|(_, told)| !told.is_empty())
@@ -40,10 +41,11 @@ impl Binding {
 }
 
 impl Registry {
-    /// Assigns pods to nodes; the answers are in the order of `bindings`.
+    /// Assigns pods to nodes. The results are in the order of `bindings`.
     ///
     /// # Errors
-    /// For each pod: 404; 409 when it is another pod by now, is going, or has a node; 422 when it may not have what the binding gives it.
+    /// For each pod: 404; 409 if its UID differs, it is terminating, or it already has a node; 422 if the binding's
+    /// metadata is not a valid update.
     pub async fn bind_many(&self, bindings: Vec<Binding>) -> Vec<Result<(), Status>> {
         let Some(kind) = self.kinds.by_kind("", "v1", "Pod").cloned() else {
             return bindings.iter().map(|_| Err(Status::unknown_resource())).collect();
@@ -64,7 +66,7 @@ impl Registry {
         results.into_iter().flatten().collect()
     }
 
-    /// Tells a new pod that names its node where that is.
+    /// Adds the topology labels to a new pod that already specifies its node.
     pub(super) fn tell_place(&self, pod: &mut Object) {
         let Some(node) = pod["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()) else { return };
         if let Some(place) = self.places().get(node) {
@@ -72,7 +74,7 @@ impl Registry {
         }
     }
 
-    /// Binds the pods that wait as the scheduler thinks they do. Says nothing of the others, which only a closer look can judge.
+    /// The fast path: binds the pods that are pending as the scheduler expects. Leaves the others to the general path.
     async fn bind_waiting(
         &self,
         kind: &Kind,
@@ -106,7 +108,7 @@ impl Registry {
         results
     }
 
-    /// Whether a pod could be assigned to a node now; stores nothing.
+    /// Checks whether a binding would succeed, without storing anything.
     ///
     /// # Errors
     /// As [`Registry::bind_many`].
@@ -117,8 +119,8 @@ impl Registry {
     }
 }
 
-/// The pod with its node, which is at `place`, and the condition `PodScheduled` (Kubernetes' `BindingREST.setPodNodeAndMetadata`). `now` is as objects
-/// have it.
+/// Sets the pod's node, the topology labels in `place`, and the `PodScheduled` condition, like Kubernetes'
+/// `BindingREST.setPodNodeAndMetadata`. `now` is an API timestamp.
 fn bind(kind: &Kind, mut pod: Object, binding: &Binding, place: Option<&Place>, now: &str) -> Result<Object, Status> {
     let name = meta::name(&pod);
     same_uid(kind, &pod, &binding.uid)?;
@@ -138,7 +140,7 @@ fn bind(kind: &Kind, mut pod: Object, binding: &Binding, place: Option<&Place>, 
     if binding.told().next().is_some() {
         let before = pod.clone();
         binding.told().for_each(|(field, told)| tell(&mut pod, field, told));
-        // It may no more than a user's own update.
+        // A binding may change no more than a user's update could.
         let causes = validate_update(kind, "", &before, &pod);
         if !causes.is_empty() {
             return Err(Status::invalid(kind, meta::name(&pod), causes));
@@ -152,12 +154,12 @@ fn bind(kind: &Kind, mut pod: Object, binding: &Binding, place: Option<&Place>, 
     Ok(pod)
 }
 
-/// Gives a pod labels or annotations, in place of its own of the same names.
+/// Sets labels or annotations on a pod, overwriting those with the same keys.
 fn tell(pod: &mut Object, field: &str, told: &Map<String, Value>) {
     meta::child_mut(&mut pod["metadata"], field).extend(told.clone());
 }
 
-/// In the status of a pod.
+/// Sets the `PodScheduled` condition.
 fn note_scheduled(pod: &mut Object, now: &str) {
     let condition = json!({
         "type": "PodScheduled",
@@ -174,16 +176,17 @@ fn note_scheduled(pod: &mut Object, now: &str) {
     }
 }
 
-/// As [`bind`], from stored text to stored text; `None` where the pod is not one that waits, or is written in another way than the registry does.
+/// Like [`bind`], but works directly on the stored text. Returns `None` if the pod is not pending or its text is not in
+/// canonical form.
 fn bound_text(stored: &[u8], binding: &Binding, place: Option<&Place>, now: &str) -> Option<Vec<u8>> {
     if binding.told().next().is_some() {
         return None;
     }
     let text = std::str::from_utf8(stored).ok()?;
-    // Where that begins which ends with the text.
+    // The offset at which a suffix of the text starts.
     let at = |rest: &str| text.len() - rest.len();
     let (mut is_meant, mut waits) = (binding.uid.is_empty(), true);
-    // Where the node's name goes, and whether another field follows it: the registry writes fields in the order of their names.
+    // Where to insert `nodeName`, and whether another field follows. Stored fields are sorted by name.
     let mut gap = None;
     let (mut labels, mut status) = (None, None);
     let behind = walk(text, &mut |name, value| match name {
@@ -202,7 +205,7 @@ fn bound_text(stored: &[u8], binding: &Binding, place: Option<&Place>, now: &str
             let behind = walk(value, &mut |name, value| {
                 waits &= !matches!(name, "nodeName" | "schedulingGates");
                 if next.is_none() && name > "nodeName" {
-                    // Before the name are a quote, and behind it another one and a colon.
+                    // The name is preceded by a quote, and followed by a quote and a colon.
                     next = Some(at(value) - name.len() - 3);
                 }
                 skip(value)
@@ -249,8 +252,9 @@ fn bound_text(stored: &[u8], binding: &Binding, place: Option<&Place>, now: &str
     Some(bound)
 }
 
-/// Goes through the fields of the object that some JSON begins with, and answers with what is behind it. `each` is told a field's name and all text
-/// from its value on, and answers with what is behind the value. `None` for an object without fields, or with spaces between them.
+/// Visits the fields of the JSON object at the start of `text`, and returns the text after it. `each` receives a
+/// field's name and the text from its value onward, and returns the text after the value. Returns `None` for an empty
+/// object or one with whitespace.
 fn walk<'a>(text: &'a str, each: &mut dyn FnMut(&'a str, &'a str) -> Option<&'a str>) -> Option<&'a str> {
     let mut rest = text.strip_prefix('{')?;
     loop {
@@ -264,7 +268,7 @@ fn walk<'a>(text: &'a str, each: &mut dyn FnMut(&'a str, &'a str) -> Option<&'a 
     }
 }
 
-/// What is behind the value that some JSON begins with.
+/// Returns the text after the JSON value at the start of `text`.
 fn skip(text: &str) -> Option<&str> {
     let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
     values.next()?.ok()?;
@@ -288,7 +292,7 @@ mod tests {
         Place::from_iter([("zone".to_owned(), json!("a"))])
     }
 
-    /// What is written in a pod that waits, besides what every one has.
+    /// Variations of a pending pod.
     fn pods() -> Vec<Value> {
         let odd = "} \"spec\":{\\ \u{e9}\u{1f980}\n,";
         let spec =

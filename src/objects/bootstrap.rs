@@ -1,4 +1,4 @@
-//! What every cluster has from its first moment.
+//! Creates the objects that every cluster starts with.
 
 use futures::future::{BoxFuture, try_join_all};
 use serde_json::json;
@@ -9,13 +9,14 @@ use phalanx_api::{Object, Status, flowcontrol, meta, priority, runtime_class};
 
 /// The namespaces that Kubernetes creates.
 const NAMESPACES: &[&str] = &["kube-system", "kube-public", "kube-node-lease"];
-/// The namespace that is made last: who finds it finds all the others.
+/// The namespace that is created last. If it exists, so do all the others.
 const LAST_NAMESPACE: &str = "default";
 
-/// The runtimes that pods can ask for with `runtimeClassName`, if their nodes have them. See [`Registry::with_runtime`] for one more.
+/// The runtimes that pods can select with `runtimeClassName`, on nodes that have them. [`Registry::with_runtime`] adds
+/// one more.
 const RUNTIMES: &[&str] = &["oci", "process"];
 
-/// The class of claims that name none: directories on the node of their pod.
+/// The default StorageClass: directories on the pod's node.
 fn storage_class() -> Object {
     json!({
         "apiVersion": "storage.k8s.io/v1",
@@ -27,7 +28,7 @@ fn storage_class() -> Object {
     })
 }
 
-/// The class of Ingresses that name none: served by the cluster's own nodes.
+/// The default IngressClass, served by the cluster's own nodes.
 fn ingress_class() -> Object {
     json!({
         "apiVersion": "networking.k8s.io/v1",
@@ -38,8 +39,8 @@ fn ingress_class() -> Object {
 }
 
 impl Registry {
-    /// Creates what every cluster has. Repeating it changes nothing. Classes are made with a new cluster alone: who deletes one wants
-    /// none.
+    /// Creates the objects that every cluster has. Idempotent. Classes are created only in a new cluster, so that a
+    /// deleted class stays deleted.
     pub async fn ensure_bootstrap(&self) -> Result<(), Status> {
         let namespace = |name: &str| json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
         let last = namespace(LAST_NAMESPACE);
@@ -49,7 +50,7 @@ impl Registry {
             found => found.map(|_| false)?,
         };
         let mut wanted = vec![self.service_range()];
-        // Clusters that began before there were such have them from their next start on.
+        // Older clusters get these on their next start.
         wanted.extend(priority::system_classes());
         wanted.extend(NAMESPACES.iter().copied().map(namespace));
         if is_new {
@@ -57,7 +58,7 @@ impl Registry {
             wanted.extend([storage_class(), ingress_class()]);
             wanted.extend(RUNTIMES.iter().copied().chain(self.runtime).map(runtime_class::named_as_its_handler));
         }
-        // All at once: the store writes them to its disk together.
+        // Concurrently, so that the store writes them to disk in one batch.
         try_join_all(wanted.into_iter().map(|object| self.ensure(object))).await?;
         self.ensure_roles().await?;
         self.ensure_priorities().await?;
@@ -65,9 +66,9 @@ impl Registry {
         self.ensure_addresses().await
     }
 
-    /// Creates the FlowSchemas and PriorityLevelConfigurations that are missing of those that every cluster has. As in Kubernetes they come back when
-    /// somebody deletes them: who wants none of one changes it.
-    // Not `async`, so that it is compiled here, and not by whoever awaits it.
+    /// Creates the missing default FlowSchemas and PriorityLevelConfigurations. As in Kubernetes, deleted ones are
+    /// recreated, so disable one by editing it.
+    // Not `async`, so that it is compiled once here instead of in each caller.
     pub fn ensure_priorities(&self) -> BoxFuture<'_, Result<(), Status>> {
         Box::pin(async move {
             try_join_all(flowcontrol::levels().into_iter().map(|level| self.ensure(level))).await?;
@@ -75,7 +76,7 @@ impl Registry {
         })
     }
 
-    /// From where services have their addresses.
+    /// The ServiceCIDR for the cluster's initial Service range.
     fn service_range(&self) -> Object {
         let ranges = [Some(self.services.to_string()), self.services_v6.map(|range| range.to_string())];
         json!({
@@ -86,12 +87,12 @@ impl Registry {
         })
     }
 
-    /// Lets pods ask for a runtime by its own name.
+    /// Creates a RuntimeClass with the same name as the runtime, if it is missing.
     pub async fn ensure_runtime_class(&self, runtime: &str) -> Result<(), Status> {
         self.ensure(runtime_class::named_as_its_handler(runtime)).await
     }
 
-    /// A FlowSchema that says from its first moment that its level is there.
+    /// Creates a FlowSchema whose status already reports that its priority level exists.
     async fn ensure_schema(&self, schema: Object) -> Result<(), Status> {
         let kind = self.kind_of(&schema).ok_or_else(Status::unknown_resource)?;
         let name = meta::name(&schema).to_owned();
@@ -103,7 +104,7 @@ impl Registry {
         let judged = flowcontrol::judged(&present, &flowcontrol::levels(), jiff::Timestamp::now());
         let Some(judged) = judged else { return Ok(()) };
         match self.update(&kind, None, &name, Some("status"), judged, &WriteOptions::default()).await {
-            // Another server was faster.
+            // Another server created it first.
             Err(status) if status.http_code() < 500 => Ok(()),
             result => result.map(drop),
         }

@@ -1,7 +1,8 @@
-//! Kubernetes' bootstrap tokens: by one of them a machine that is to join shows itself before it has a certificate.
+//! Kubernetes' bootstrap tokens, which authenticate a joining machine before it has a certificate.
 //!
-//! A token is `ID.SECRET`. The Secret `bootstrap-token-ID` of `kube-system` says what it may be used for, and when it ends. What its bearer may do is
-//! for roles to say, and `controllers::bootstraptokens` removes what has ended. Must never believe one that is not for `authentication`.
+//! A token has the form `ID.SECRET`. The Secret `bootstrap-token-ID` in `kube-system` holds its allowed usages and its
+//! expiration. RBAC decides what the bearer may do, and the bootstrap token controller deletes expired tokens. Must
+//! never accept a token without the `authentication` usage.
 
 use std::collections::BTreeSet;
 
@@ -15,29 +16,30 @@ use phalanx_api::{Object, Status, meta};
 use phalanx_security::fingerprint;
 use phalanx_security::service_account::NamedUid;
 
-/// The type of these Secrets, and where they count.
+/// The type and the namespace of bootstrap token Secrets.
 pub const BOOTSTRAP_TOKEN_TYPE: &str = "bootstrap.kubernetes.io/token";
 pub const BOOTSTRAP_TOKEN_NAMESPACE: &str = "kube-system";
-/// When a token ends, in its Secret: RFC 3339.
+/// The Secret key that holds the token's expiration, in RFC 3339 format.
 pub const BOOTSTRAP_TOKEN_EXPIRATION: &str = "expiration";
 
-/// The group of all bearers; other groups that a Secret names begin with it and a colon.
+/// The group of all bearers. Extra groups in a Secret must start with this name and a colon.
 const GROUP: &str = "system:bootstrappers";
 const GROUP_CHARS_MAX: usize = 256;
 const ID_CHARS: usize = 6;
 const SECRET_CHARS: usize = 16;
 
-/// The bearer of a bootstrap token that is believed.
+/// The authenticated bearer of a bootstrap token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bootstrapper {
-    /// The part of the token that is no secret.
+    /// The public part of the token.
     pub id: String,
     pub groups: Vec<String>,
-    /// Its Secret, with which the token ends.
+    /// The token's Secret. Deleting it revokes the token.
     pub tie: Tie,
 }
 
-/// When a token with this `expiration` ends; `None`: never. What cannot be read has ended, as in Kubernetes.
+/// Parses an `expiration` value. `None` means that the token never expires. An invalid value counts as expired, as in
+/// Kubernetes.
 pub fn bootstrap_token_end(expiration: &str) -> Option<Timestamp> {
     (!expiration.is_empty()).then(|| expiration.parse().unwrap_or(Timestamp::MIN))
 }
@@ -46,7 +48,7 @@ fn is_word(byte: u8) -> bool {
     byte.is_ascii_lowercase() || byte.is_ascii_digit()
 }
 
-/// The id and the secret of what has the form of such a token.
+/// Splits a well-formed token into its ID and secret.
 fn parts(token: &str) -> Option<(&str, &str)> {
     let is = |part: &str, chars: usize| part.len() == chars && part.bytes().all(is_word);
     token.split_once('.').filter(|(id, secret)| is(id, ID_CHARS) && is(secret, SECRET_CHARS))
@@ -59,31 +61,31 @@ fn is_extra_group(name: &str) -> bool {
         && rest.bytes().all(|byte| is_word(byte) || matches!(byte, b':' | b'-'))
 }
 
-/// The groups of who bears `id.given`, by the Secret that has this id in its name.
+/// Checks the token `id.given` against its Secret, and returns the bearer's groups.
 fn groups(secret: &Object, id: &str, given: &str, now: Timestamp) -> Result<Vec<String>, &'static str> {
     let text = |key: &str| {
         let value = secret["data"][key].as_str().and_then(|value| STANDARD.decode(value).ok());
         value.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default()
     };
     if secret["type"] != BOOTSTRAP_TOKEN_TYPE || meta::is_terminating(secret) {
-        return Err("its Secret is of another type, or is being deleted");
+        return Err("its Secret has the wrong type or is being deleted");
     }
-    // Hashes are compared: what differs in them tells nothing about the secret.
+    // Compare hashes, so that the timing reveals nothing about the secret.
     if fingerprint(text("token-secret").as_bytes()) != fingerprint(given.as_bytes()) || text("token-id") != id {
-        return Err("its Secret has another token");
+        return Err("it does not match its Secret");
     }
     if bootstrap_token_end(&text(BOOTSTRAP_TOKEN_EXPIRATION)).is_some_and(|end| end <= now) {
-        return Err("it has ended");
+        return Err("it has expired");
     }
     if text("usage-bootstrap-authentication") != "true" {
-        return Err("it is not for authentication");
+        return Err("it lacks the authentication usage");
     }
     let mut groups = BTreeSet::new();
     groups.insert(GROUP.to_owned());
     let extra = text("auth-extra-groups");
     for group in extra.split(',').filter(|_| !extra.is_empty()) {
         if !is_extra_group(group) {
-            return Err("its Secret names a group that is not for bootstrappers");
+            return Err("its Secret lists a group outside system:bootstrappers");
         }
         groups.insert(group.to_owned());
     }
@@ -91,14 +93,14 @@ fn groups(secret: &Object, id: &str, given: &str, now: Timestamp) -> Result<Vec<
 }
 
 impl Registry {
-    /// Who bears a bootstrap token; `None` for what has not the form of one.
+    /// Authenticates a bootstrap token. Returns `None` if `token` does not have that format.
     ///
     /// # Errors
-    /// 401 when there is no such token, or it does not count.
+    /// 401 if the token is unknown or invalid.
     pub async fn bootstrapper(&self, token: &str) -> Result<Option<Bootstrapper>, Status> {
         let Some((id, given)) = parts(token) else { return Ok(None) };
         let refused = |why: &str| {
-            tracing::debug!(id, why, "a bootstrap token is not believed");
+            tracing::debug!(id, why, "rejected a bootstrap token");
             Status::unauthorized()
         };
         let kind = self.kinds.by_kind("", "v1", "Secret").ok_or_else(Status::unknown_resource)?;

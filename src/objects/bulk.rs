@@ -1,4 +1,4 @@
-//! Many small writes in one entry of the log: the nodes' reports, and new Events. Bindings are in `binding`.
+//! Batches many small writes into one log entry: status reports from nodes, and new Events. Bindings are in `binding`.
 
 use std::collections::HashMap;
 
@@ -10,12 +10,12 @@ use phalanx_api::managed::{self, Author};
 use phalanx_api::{Kind, Object, Status, meta, prepare_update};
 use phalanx_store::{Compare, Consistency, OpResponse, Txn, TxnResult};
 
-/// Transactions handed to the store at a time.
+/// The maximum number of transactions submitted to the store at once.
 pub(super) const BULK_TXNS_MAX: usize = 1_024;
-/// How often a write is computed anew because another one came first.
+/// The number of attempts for a write that conflicts with others.
 const BULK_ROUNDS: usize = 8;
 
-/// Who owns reported statuses, where owners of those are recorded.
+/// The field manager of reported statuses.
 const REPORTER: &str = "kubelet";
 
 /// One object's new status.
@@ -24,19 +24,19 @@ pub struct StatusReport {
     /// Empty for cluster-scoped kinds.
     pub namespace: String,
     pub name: String,
-    /// The object it is about; another one of the same name is not touched. Empty for whichever has the name.
+    /// The object's UID. Another object with the same name is not touched. If empty, any object with the name matches.
     pub uid: String,
-    /// What `.status` becomes.
+    /// The new `.status`.
     pub status: Object,
 }
 
-/// One write of many.
+/// One write in a batch.
 pub(super) struct Item<'a> {
     pub namespace: &'a str,
     pub name: &'a str,
 }
 
-/// A new object as it is stored, complete.
+/// A complete new object in its stored form.
 pub(super) struct NewText {
     pub namespace: String,
     pub name: String,
@@ -44,13 +44,14 @@ pub(super) struct NewText {
 }
 
 impl Registry {
-    /// Replaces the status of many objects; the answers are in the order of `reports`. Equal ones are not written.
+    /// Replaces the status of many objects. The results are in the order of `reports`. Unchanged statuses are not
+    /// written.
     pub async fn update_status_many(&self, kind: &Kind, reports: Vec<StatusReport>) -> Vec<Result<Object, Status>> {
         self.update_status_many_while(kind, reports, || Ok(())).await
     }
 
-    /// As [`Registry::update_status_many`], for as long as `still` agrees: it is asked before each write is computed, also when
-    /// that is computed anew since somebody else's came first.
+    /// Like [`Registry::update_status_many`], but only while `still` allows it. `still` is called before each write is
+    /// computed, including retries after a conflict.
     pub async fn update_status_many_while(
         &self,
         kind: &Kind,
@@ -68,7 +69,8 @@ impl Registry {
         .await
     }
 
-    /// Replaces the status of one object by what `status` makes of the newest state, also when somebody else writes meanwhile.
+    /// Replaces an object's status with the result of `status`, which is called again with the latest state after a
+    /// conflict.
     pub async fn update_status_from(
         &self,
         kind: &Kind,
@@ -82,10 +84,12 @@ impl Registry {
         written.pop().unwrap_or_else(|| Err(Status::not_found(kind, name)))
     }
 
-    /// Stores new objects that name their namespaces, and that nothing else keeps account of; the answers are in the order of `objects`.
+    /// Creates objects that specify their namespace and need no quota or allocation. The results are in the order of
+    /// `objects`.
     ///
     /// # Errors
-    /// For each as [`Registry::create`], and 503 for one that cannot be written with the others: by itself it may be.
+    /// For each object, as [`Registry::create`], and 503 if it cannot be batched. Creating it on its own may then
+    /// succeed.
     pub(super) async fn create_many(
         &self,
         kind: &Kind,
@@ -103,7 +107,7 @@ impl Registry {
         results.into_iter().flatten().collect()
     }
 
-    /// As [`Registry::create_many`], for objects that are complete. Not for kinds that quotas count.
+    /// Like [`Registry::create_many`], for objects that are already encoded. Not for kinds that quotas count.
     pub(super) async fn create_texts(
         &self,
         kind: &Kind,
@@ -125,12 +129,12 @@ impl Registry {
         results.into_iter().flatten().collect()
     }
 
-    /// Whether new objects of a kind are now as the kind's own rules make them: no guard, policy or webhook has a say.
+    /// Whether no guard, policy or webhook currently applies to new objects of a kind.
     pub(super) fn asks_nobody(&self, kind: &Kind) -> bool {
         self.guard.is_none() && matches!((self.has_policies(), self.has_webhooks(kind)), (Ok(false), Ok(false)))
     }
 
-    /// Writes new objects, each with its place among the results and its name.
+    /// Writes new objects, each given with its name and its index in the results.
     async fn store_new(
         &self,
         kind: &Kind,
@@ -145,9 +149,10 @@ impl Registry {
                         results[at] = Some(match answer.first() {
                             _ if answer.succeeded => Ok(()),
                             Some(_) => Err(Status::already_exists(kind, &name)),
-                            None => {
-                                Err(Status::service_unavailable("the namespace was written meanwhile; try again", 1))
-                            }
+                            None => Err(Status::service_unavailable(
+                                "the namespace was modified concurrently; try again",
+                                1,
+                            )),
                         });
                     }
                 }
@@ -159,7 +164,7 @@ impl Registry {
         }
     }
 
-    /// The name of a new object and the transaction that makes it.
+    /// Returns a new object's name and the transaction that creates it.
     async fn prepare_new(
         &self,
         kind: &Kind,
@@ -191,8 +196,8 @@ impl Registry {
         Ok((name, txn))
     }
 
-    /// What must hold so that nothing is created in a namespace that went while this was under way. `known` are namespaces that were seen to be
-    /// there, with their revisions.
+    /// The precondition that keeps an object from being created in a namespace that was deleted in the meantime.
+    /// `known` caches the revisions of namespaces that were found to exist.
     async fn takes_new(
         &self,
         kind: &Kind,
@@ -222,7 +227,7 @@ impl Registry {
         next: impl Fn(usize, Object) -> Result<Next, Status> + Send + Sync,
     ) -> Vec<Result<Object, Status>> {
         let mut results: Vec<Option<Result<Object, Status>>> = items.iter().map(|_| None).collect();
-        // What each write is computed from; told by the store when it was out of date.
+        // The state that each write is computed from. A failed transaction returns the current one.
         let mut newest: Vec<Option<Object>> = items.iter().map(|_| None).collect();
         for _ in 0..BULK_ROUNDS {
             let mut writes = Vec::new();
@@ -263,7 +268,7 @@ impl Registry {
             .collect()
     }
 
-    /// The object one write would make and the transaction for it; none when it changes nothing.
+    /// Computes one write's new object and its transaction. There is no transaction if nothing changes.
     async fn prepare_one(
         &self,
         kind: &Kind,
@@ -285,7 +290,7 @@ impl Registry {
         let mut revision = meta::resource_version(&current).unwrap_or(0);
         let mut wanted = next(current);
         if may_be_old && !matches!(wanted, Ok(Next::Write(_))) {
-            // A refusal, or nothing to do: only the newest state may say so.
+            // A rejection or a no-op must be confirmed against the latest state.
             let current = self.get(kind, namespace, item.name).await?;
             revision = meta::resource_version(&current).unwrap_or(0);
             wanted = next(current);
@@ -305,16 +310,16 @@ fn with_status(kind: &Kind, object: Object, status: Object, now: Timestamp) -> N
     let mut next = status_part(&object["metadata"], status);
     meta::child_mut(&mut next, "metadata");
     prepare_update(kind, "status", &object, &mut next, now);
-    // Costs nothing but where a user owns a part of the status.
+    // This is cheap unless a user owns a part of the status.
     let author = Author { manager: REPORTER, subresource: "status", is_user: false, now };
     managed::update(kind, &object, &mut next, &author);
     if next == object { Next::Keep(object) } else { Next::Write(next) }
 }
 
-/// What becomes of an object.
+/// The outcome of computing one write.
 pub(super) enum Next {
     Write(Object),
-    /// It is so already.
+    /// The object is unchanged.
     Keep(Object),
 }
 

@@ -1,14 +1,16 @@
-//! What an informer holds of each object: the text that the store has anyway, and the object that was decoded from it.
+//! An informer's cache: for each object, the stored text and optionally the object decoded from it.
 //!
 //! ```text
-//!   few objects:   all are held decoded
-//!   many objects:  decoded are those that were looked at last, and those that somebody else holds, too; the text of the others is decoded when
-//!                  somebody asks for them
+//!   few objects:   all stay decoded
+//!   many objects:  only recently used objects, and objects that are referenced elsewhere, stay decoded;
+//!                  the others are decoded from their text on demand
 //! ```
-//! A decoded pod takes some eight times the memory of its text, and the text costs nothing here, as it is the store's own. Who holds all objects for
-//! himself, as controllers do, shares them with the informer: they stay decoded, once for all.
+//! A decoded pod takes about eight times the memory of its text, and the text is free because it is shared with the
+//! store. A consumer that keeps all objects, as controllers do, shares them with the informer, so each is decoded only
+//! once.
 //!
-//! Pure. Nothing here knows the type of an object, so it is compiled once for all kinds. Must never let go of what it could not read again.
+//! Pure. The cache is type-erased, so it is compiled once for all kinds. It must never drop a decoded object that it
+//! could not decode again.
 
 use std::any::Any;
 use std::collections::{HashMap, VecDeque};
@@ -20,29 +22,29 @@ use parking_lot::{Mutex, RwLock};
 use super::warm_cache::OBJECTS_MAX;
 use phalanx_store::KeyValue;
 
-/// Of many objects so many stay decoded because somebody has looked at them lately.
+/// With many objects, this number of recently used ones stay decoded.
 const RECENT_MAX: usize = 4_096;
-/// Decoded objects that are judged whenever there is one more of them.
+/// The number of eviction candidates examined each time an object is decoded.
 const JUDGED: usize = 4;
 
-/// An object as its type, to whoever does not know that.
+/// A type-erased decoded object.
 pub(super) type Decoded = Arc<dyn Any + Send + Sync>;
 
 /// One state of an object.
-pub(super) struct Kept {
-    /// Without a value where the store has it in another form: then it stays decoded.
+pub(super) struct CacheEntry {
+    /// Has no value if the store holds the object in another form. The object then always stays decoded.
     pub stored: KeyValue,
-    /// In seconds since 1970; the least there is for an object that does not say it.
+    /// The creation time in seconds since 1970, or `i64::MIN` if the object has none.
     pub created_s: i64,
     decoded: Mutex<Option<Decoded>>,
 }
 
-impl Kept {
-    pub fn new(stored: KeyValue, created_s: i64, decoded: Decoded) -> Arc<Kept> {
-        Arc::new(Kept { stored, created_s, decoded: Mutex::new(Some(decoded)) })
+impl CacheEntry {
+    pub fn new(stored: KeyValue, created_s: i64, decoded: Decoded) -> Arc<CacheEntry> {
+        Arc::new(CacheEntry { stored, created_s, decoded: Mutex::new(Some(decoded)) })
     }
 
-    /// `None` where the text has to be decoded.
+    /// The decoded object, or `None` if it has to be decoded from the text.
     pub fn decoded(&self) -> Option<Decoded> {
         self.decoded.lock().clone()
     }
@@ -52,28 +54,28 @@ impl Kept {
     }
 }
 
-/// The objects of a kind by their names, with their namespaces where they have any.
-pub(super) struct Copies {
-    /// Under one lock, so that a copy of all is of one moment.
-    objects: RwLock<HashMap<Arc<str>, Arc<Kept>>>,
-    /// Those that are decoded, first those that have been so for longest. Nothing is held here: what is replaced or removed is gone at once, however
-    /// many others are in front of it. `None` as long as there were never many.
-    recent: Mutex<Option<VecDeque<Weak<Kept>>>>,
-    /// With more objects there are many.
+/// The objects of one kind, by `namespace/name` or `name`.
+pub(super) struct Cache {
+    /// Under one lock, so that a snapshot is consistent.
+    objects: RwLock<HashMap<Arc<str>, Arc<CacheEntry>>>,
+    /// The decoded objects, oldest first. The references are weak, so a replaced or removed object is freed at once.
+    /// `None` until the cache has held many objects.
+    recent: Mutex<Option<VecDeque<Weak<CacheEntry>>>>,
+    /// Above this count, there are "many" objects.
     few_max: usize,
     recent_max: usize,
 }
 
-impl Default for Copies {
-    fn default() -> Copies {
-        Copies::with(OBJECTS_MAX, RECENT_MAX)
+impl Default for Cache {
+    fn default() -> Cache {
+        Cache::with(OBJECTS_MAX, RECENT_MAX)
     }
 }
 
-impl Copies {
-    /// With other limits than everybody's.
-    pub fn with(few_max: usize, recent_max: usize) -> Copies {
-        Copies { objects: RwLock::default(), recent: Mutex::default(), few_max, recent_max }
+impl Cache {
+    /// Creates a cache with custom limits.
+    pub fn with(few_max: usize, recent_max: usize) -> Cache {
+        Cache { objects: RwLock::default(), recent: Mutex::default(), few_max, recent_max }
     }
 
     pub fn len(&self) -> usize {
@@ -84,18 +86,18 @@ impl Copies {
         self.objects.read().keys().map(|name| String::from(&**name)).collect()
     }
 
-    pub fn get(&self, name: &str) -> Option<Arc<Kept>> {
+    pub fn get(&self, name: &str) -> Option<Arc<CacheEntry>> {
         self.objects.read().get(name).cloned()
     }
 
-    /// In no order.
-    pub fn all(&self) -> Vec<(Arc<str>, Arc<Kept>)> {
+    /// All objects, in no particular order.
+    pub fn all(&self) -> Vec<(Arc<str>, Arc<CacheEntry>)> {
         self.objects.read().iter().map(|(name, kept)| (Arc::clone(name), Arc::clone(kept))).collect()
     }
 
-    /// First those that were made first, and by their names, without the namespace, those of the same second.
-    pub fn in_order(&self) -> Vec<Arc<Kept>> {
-        let mut all: Vec<(i64, Arc<str>, Arc<Kept>)> = self
+    /// All objects, oldest first. Those created in the same second are sorted by name, ignoring the namespace.
+    pub fn in_order(&self) -> Vec<Arc<CacheEntry>> {
+        let mut all: Vec<(i64, Arc<str>, Arc<CacheEntry>)> = self
             .objects
             .read()
             .iter()
@@ -108,7 +110,7 @@ impl Copies {
         all.into_iter().map(|(_, _, kept)| kept).collect()
     }
 
-    /// There are so many objects, or will be in a moment.
+    /// Announces that the cache has, or is about to have, `count` objects.
     pub fn expect(&self, count: usize) {
         if count <= self.few_max {
             return;
@@ -119,8 +121,8 @@ impl Copies {
         }
     }
 
-    /// Takes in the newest state of an object. Gives the one before.
-    pub fn put(&self, name: &str, kept: Arc<Kept>) -> Option<Arc<Kept>> {
+    /// Inserts the latest state of an object and returns the previous one.
+    pub fn put(&self, name: &str, kept: Arc<CacheEntry>) -> Option<Arc<CacheEntry>> {
         let (before, count) = {
             let mut objects = self.objects.write();
             let before = match objects.get_mut(name) {
@@ -134,23 +136,23 @@ impl Copies {
         before
     }
 
-    pub fn remove(&self, name: &str) -> Option<Arc<Kept>> {
+    pub fn remove(&self, name: &str) -> Option<Arc<CacheEntry>> {
         let removed = self.objects.write().remove(name);
         self.judge(None);
         removed
     }
 
-    /// An object was decoded anew, and is held for the next who asks.
-    pub fn hold(&self, kept: &Arc<Kept>, decoded: Decoded) {
+    /// Caches an object that was decoded again.
+    pub fn hold(&self, kept: &Arc<CacheEntry>, decoded: Decoded) {
         let before = kept.decoded.lock().replace(decoded);
         if before.is_none() {
             self.judge(Some(kept));
         }
     }
 
-    /// There may be one more that is decoded. Where there are many, others are let go of.
-    fn judge(&self, more: Option<&Arc<Kept>>) {
-        // Dropped at the end, when nobody waits for it.
+    /// Records a newly decoded object, if any, and evicts others if there are many.
+    fn judge(&self, more: Option<&Arc<CacheEntry>>) {
+        // Dropped last, after the lock is released.
         let mut gone: [Option<Decoded>; JUDGED] = Default::default();
         let mut recent = self.recent.lock();
         let Some(recent) = recent.as_mut() else { return };
@@ -161,7 +163,8 @@ impl Copies {
             }
             let Some(first) = recent.pop_front().and_then(|first| first.upgrade()) else { continue };
             let mut decoded = first.decoded.lock();
-            // To let go of what others hold would free nothing, and whoever asks next would make another one.
+            // Evicting an object that is referenced elsewhere would free nothing, and the next read would create a
+            // duplicate.
             if decoded.as_ref().is_some_and(|object| Arc::strong_count(object) > 1) {
                 recent.push_back(Arc::downgrade(&first));
             } else {
@@ -175,13 +178,13 @@ impl Copies {
 mod tests {
     use super::*;
 
-    fn kept(number: usize) -> Arc<Kept> {
+    fn kept(number: usize) -> Arc<CacheEntry> {
         let (key, value) = (format!("/registry/things/{number}").into(), "text".into());
         let stored = KeyValue { key, value, create_revision: 1, mod_revision: number as u64, version: 1 };
-        Kept::new(stored, 0, Arc::new(number))
+        CacheEntry::new(stored, 0, Arc::new(number))
     }
 
-    fn decoded(copies: &Copies) -> Vec<u64> {
+    fn decoded(copies: &Cache) -> Vec<u64> {
         let all = copies.all().into_iter();
         let mut decoded: Vec<u64> =
             all.filter(|(_, kept)| kept.decoded().is_some()).map(|(_, kept)| kept.stored.mod_revision).collect();
@@ -189,19 +192,19 @@ mod tests {
         decoded
     }
 
-    fn put(copies: &Copies, numbers: impl Iterator<Item = usize>) {
+    fn put(copies: &Cache, numbers: impl Iterator<Item = usize>) {
         numbers.for_each(|number| drop(copies.put(&number.to_string(), kept(number))));
     }
 
     #[test]
     fn few_objects_stay_decoded_and_of_many_the_last_ones() {
-        let copies = Copies::with(10, 3);
+        let copies = Cache::with(10, 3);
         put(&copies, 0..10);
         assert_eq!(decoded(&copies).len(), 10);
         put(&copies, 10..30);
         assert_eq!(decoded(&copies), [27, 28, 29]);
         assert_eq!(copies.len(), 30);
-        let announced = Copies::with(10, 3);
+        let announced = Cache::with(10, 3);
         announced.expect(11);
         put(&announced, 0..8);
         assert_eq!(decoded(&announced), [5, 6, 7], "not all that come before there are many");
@@ -209,7 +212,7 @@ mod tests {
 
     #[test]
     fn what_others_hold_stays_until_they_let_go_of_it() {
-        let copies = Copies::with(0, 2);
+        let copies = Cache::with(0, 2);
         put(&copies, 0..2);
         let held = copies.get("0").unwrap().decoded();
         put(&copies, 2..9);
@@ -223,9 +226,9 @@ mod tests {
 
     #[test]
     fn what_was_replaced_or_removed_is_held_no_more_though_others_have_looked_at_it() {
-        let copies = Copies::with(0, 2);
-        let all: Vec<Arc<Kept>> = (0..9).map(kept).collect();
-        let states: Vec<Weak<Kept>> = all.iter().map(Arc::downgrade).collect();
+        let copies = Cache::with(0, 2);
+        let all: Vec<Arc<CacheEntry>> = (0..9).map(kept).collect();
+        let states: Vec<Weak<CacheEntry>> = all.iter().map(Arc::downgrade).collect();
         let looked_at: Vec<Option<Decoded>> = all.iter().map(|kept| kept.decoded()).collect();
         for (number, kept) in all.into_iter().enumerate() {
             copies.put(&number.to_string(), kept);
@@ -240,7 +243,7 @@ mod tests {
 
     #[test]
     fn what_cannot_be_read_again_stays_decoded() {
-        let copies = Copies::with(0, 1);
+        let copies = Cache::with(0, 1);
         let mut selected = kept(0);
         Arc::get_mut(&mut selected).unwrap().stored.value = "".into();
         copies.put("0", selected);
@@ -250,7 +253,7 @@ mod tests {
 
     #[test]
     fn a_state_takes_the_place_of_the_one_before() {
-        let copies = Copies::with(0, 9);
+        let copies = Cache::with(0, 9);
         assert!(copies.put("a/b", kept(1)).is_none());
         assert_eq!(copies.put("a/b", kept(2)).unwrap().stored.mod_revision, 1);
         assert_eq!((copies.names(), copies.len()), (vec!["a/b".to_owned()], 1));
@@ -260,7 +263,7 @@ mod tests {
 
     #[test]
     fn who_was_made_first_is_first_and_what_was_made_together_stays_together() {
-        let copies = Copies::default();
+        let copies = Cache::default();
         for (number, (name, created_s)) in [("y/b-1", 7), ("x/c", 3), ("x/a", 9), ("z/b-0", 7)].into_iter().enumerate()
         {
             let mut kept = kept(number);

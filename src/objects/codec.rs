@@ -1,4 +1,4 @@
-//! Between objects and the bytes of the store, and between the store's errors and Kubernetes' statuses.
+//! Converts between objects and stored bytes, and from store errors to Kubernetes statuses.
 
 use std::cell::RefCell;
 
@@ -10,22 +10,24 @@ use serde_json::{Map, Value};
 use phalanx_api::{FieldSelector, Kind, Object, Status, from_text, is_too_deep, meta, stored};
 use phalanx_store::{KeyValue, StoreError, WatchError};
 
-/// Seconds after which a client should repeat what failed because no leader could be reached.
+/// The `Retry-After` in seconds when no leader could be reached.
 const RETRY_AFTER_S: u32 = 1;
-/// The same for a full disk: a person has to do something first.
+/// The `Retry-After` in seconds for a full disk, which needs an operator.
 const RETRY_AFTER_DISK_FULL_S: u32 = 10;
-/// Room that each thread keeps for writing texts. Hardly any is longer.
+/// The capacity of each thread's encoding buffer. Few objects are larger.
 const WRITING_BYTES_KEPT: usize = 64 * 1024;
 
 thread_local! {
-    /// Where a text is written before its length is known.
+    /// The buffer that an object is encoded into before its length is known.
     static WRITING: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The bytes to store: canonical JSON (sorted keys), without `resourceVersion`, in the version of the kind that is stored.
+/// Encodes an object for the store: canonical JSON (sorted keys), without `resourceVersion`, in the kind's storage
+/// version.
 ///
 /// # Errors
-/// 400 for what nobody could read again: it would be neither shown nor deleted. Who owns its fields is nested more deeply than they are.
+/// 400 if the object is nested too deeply to be decoded again, which would make it impossible to read or delete. Note
+/// that `managedFields` is nested more deeply than the fields that it describes.
 pub fn encode(kind: &Kind, object: &Object) -> Result<Bytes, Status> {
     if is_too_deep(object) {
         return Err(Status::bad_request(format!(
@@ -45,14 +47,14 @@ pub fn encode(kind: &Kind, object: &Object) -> Result<Bytes, Status> {
     encoded.map_err(Status::internal)
 }
 
-/// Its JSON, in no more room than that takes: it stays in memory for as long as it is stored. A buffer of its own would be moved each time it grows,
-/// which costs as much as the writing.
+/// Encodes JSON into an allocation of exactly its size, because it stays in memory while it is stored. Growing a new
+/// buffer each time would cost as much as the encoding itself.
 fn text(value: &impl Serialize) -> serde_json::Result<Bytes> {
     WRITING.with_borrow_mut(|buffer| {
         buffer.clear();
         let written = serde_json::to_writer(&mut *buffer, value);
         let text = written.map(|()| Bytes::copy_from_slice(buffer));
-        // It may be a Secret, which is not to outlive what is stored.
+        // The object may be a Secret, so leave no copy behind.
         buffer.fill(0);
         buffer.truncate(WRITING_BYTES_KEPT);
         buffer.shrink_to(WRITING_BYTES_KEPT);
@@ -60,7 +62,7 @@ fn text(value: &impl Serialize) -> serde_json::Result<Bytes> {
     })
 }
 
-/// An object without its `resourceVersion`, and without a copy of it.
+/// Serializes an object without its `resourceVersion`, avoiding a copy.
 struct Bare<'a>(&'a Object);
 
 impl Serialize for Bare<'_> {
@@ -85,17 +87,18 @@ impl Serialize for Unnumbered<'_> {
     }
 }
 
-/// The object of a key in the version of this kind, with the key's revision as its `resourceVersion`.
+/// Decodes a stored object in the version of `kind`, with the key's revision as its `resourceVersion`.
 pub fn decode(kind: &Kind, kv: &KeyValue) -> Result<Object, Status> {
     decode_at(kind, kv, kv.mod_revision)
 }
 
-/// As [`decode`] for one object of many: a value that is damaged is named in the log and must not hide all others.
+/// Like [`decode`], for one object of a list. A corrupt value is logged and skipped, so that it does not hide the
+/// others.
 pub fn legible(kind: &Kind, kv: &KeyValue) -> Option<Object> {
-    decode(kind, kv).inspect_err(|status| tracing::error!(%status, "an object is left out")).ok()
+    decode(kind, kv).inspect_err(|status| tracing::error!(%status, "skipped an object that cannot be decoded")).ok()
 }
 
-/// As [`decode`], but with another revision: a deleted object carries that of its deletion.
+/// Like [`decode`], with an explicit revision. A deleted object carries the revision of its deletion.
 pub fn decode_at(kind: &Kind, kv: &KeyValue, revision: u64) -> Result<Object, Status> {
     let mut object = from_text(&kv.value).map_err(|error| illegible(kv, &error))?;
     kind.read(&mut object);
@@ -103,7 +106,7 @@ pub fn decode_at(kind: &Kind, kv: &KeyValue, revision: u64) -> Result<Object, St
     Ok(object)
 }
 
-/// What there is of an object in an outline.
+/// The fields that an outline keeps.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Outline {
@@ -121,7 +124,7 @@ struct Outlined {
     metadata: Outline,
 }
 
-/// As [`decode_at`], but no more than who the object is, who owns it, and whether and for whom it goes. All else is passed over, and not read.
+/// Like [`decode_at`], but decodes only the object's identity, owners, deletion state and finalizers.
 pub fn outline_at(kv: &KeyValue, revision: u64) -> Result<Object, Status> {
     let Outlined { metadata: of } = serde_json::from_slice(&kv.value).map_err(|error| illegible(kv, &error))?;
     let fields = [
@@ -138,7 +141,7 @@ pub fn outline_at(kv: &KeyValue, revision: u64) -> Result<Object, Status> {
     Ok(Value::Object([("metadata".to_owned(), metadata)].into_iter().collect()))
 }
 
-/// What says whether a namespace goes.
+/// The fields that show whether a namespace is terminating.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Going {
@@ -146,7 +149,7 @@ struct Going {
     status: Value,
 }
 
-/// Whether a namespace goes: each new object asks, and nothing else of it is read.
+/// Whether a namespace is terminating. Decodes nothing else, because every create checks this.
 pub fn is_going(namespace: &KeyValue) -> Result<bool, Status> {
     let going: Going = serde_json::from_slice(&namespace.value).map_err(|error| illegible(namespace, &error))?;
     let is_deleted = going.metadata.deletion_timestamp.as_str().is_some_and(|time| !time.is_empty());
@@ -154,22 +157,22 @@ pub fn is_going(namespace: &KeyValue) -> Result<bool, Status> {
 }
 
 fn illegible(kv: &KeyValue, error: &serde_json::Error) -> Status {
-    Status::internal(format!("the store holds no JSON under {}: {error}", kv.key))
+    Status::internal(format!("the store holds invalid JSON at {}: {error}", kv.key))
 }
 
-/// What a refusal of the store means to a client.
+/// Converts a store error to the status that the client receives.
 pub fn store_status(error: StoreError) -> Status {
     match error {
-        // Another server may take over.
+        // The client can retry on another server.
         StoreError::Closed | StoreError::Corrupt { .. } => {
             Status::service_unavailable(error.to_string(), RETRY_AFTER_S)
         }
-        // The store has waited for a leader already: now people are to know.
+        // The store has already waited for a leader, so report the outage now.
         StoreError::Unavailable { .. } => Status::service_unavailable(error.to_string(), RETRY_AFTER_S).in_text_alone(),
         StoreError::DiskFull { .. } => {
             Status::service_unavailable(error.to_string(), RETRY_AFTER_DISK_FULL_S).in_text_alone()
         }
-        // Whoever repeats it unasked may make a second object, or be told that his own is in the way.
+        // The outcome is unknown. An automatic retry could create a duplicate, or conflict with the client's own write.
         StoreError::Unknown { .. } => Status::timeout(error, RETRY_AFTER_S).in_text_alone(),
         StoreError::Compacted { wanted, oldest } => Status::gone(wanted, oldest),
         StoreError::FutureRevision { wanted, current } => Status::resource_version_too_large(wanted, current),
@@ -187,20 +190,21 @@ pub fn watch_status(error: WatchError) -> Status {
     }
 }
 
-/// Whether it says that the store of this server is closed: the server ends, which is no fault.
+/// Whether the status means that this server's store is closed, which is normal during shutdown.
 pub fn is_closed(status: &Status) -> bool {
     status.message == StoreError::Closed.to_string()
 }
 
-/// Whether an object may be selected by what its key and its text say at a glance. Who wants one of ten thousand need not read the others, nor need who
-/// wants the pods of one node: agents of many kinds do, on each node.
+/// A cheap pre-filter on the key and the raw text: returns false if the object cannot match the field selector. It
+/// avoids decoding ten thousand objects to find one by name, or to find one node's pods, as many agents do on every
+/// node.
 pub fn may_be_selected(kind: &Kind, field: &FieldSelector, kv: &KeyValue) -> bool {
     let is_named = field.required("metadata.name").is_none_or(|name| kv.key.rsplit('/').next() == Some(name));
     let node = field.required("spec.nodeName").filter(|_| kind.is_served_as_stored());
     is_named && node.is_none_or(|node| stored::may_say(&kv.value, node))
 }
 
-/// The keys of all objects of `kind`, or of those in one namespace.
+/// The key prefix for all objects of `kind`, or for those in one namespace.
 pub fn prefix(kind: &Kind, namespace: Option<&str>) -> String {
     match namespace.filter(|_| kind.namespaced) {
         Some(namespace) => kind.storage_key(namespace, ""),
@@ -257,7 +261,7 @@ mod tests {
             let stored = encode(kind, &object).expect("encoded");
             assert_eq!(stored, serde_json::to_vec(&bare).expect("encoded"));
         }
-        // Also behind one that was longer than what is kept.
+        // Also after an object that was larger than the retained buffer.
         for data in ["x".repeat(2 * WRITING_BYTES_KEPT), "y".to_owned()] {
             let object = json!({ "data": data });
             assert_eq!(encode(kind, &object).expect("encoded"), object.to_string());
@@ -291,7 +295,7 @@ mod tests {
             ("spec.nodeName=n1", "n12", false),
             ("spec.nodeName=n1,status.phase!=Failed", "n2", false),
             ("spec.nodeName!=n1", "n2", true),
-            // Those that have none, of which some say so.
+            // Pods without a node, whether the field is absent or empty.
             ("spec.nodeName=", "", true),
         ] {
             let field = FieldSelector::parse(pods, selector).expect("one");

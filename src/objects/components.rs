@@ -1,5 +1,5 @@
-//! ComponentStatus, a view of whether the parts of the control plane live. Scheduler and controllers run with the leader, so they do where
-//! there is one; and the store does when a majority answers.
+//! ComponentStatus, a view of the control plane's health. The scheduler and controllers run on the leader, so they are
+//! healthy if there is one. The store is healthy if a quorum responds.
 
 use serde_json::json;
 
@@ -7,12 +7,12 @@ use super::Registry;
 use phalanx_api::{Kind, Object};
 use phalanx_store::Consistency;
 
-/// As Kubernetes names them.
+/// The components that run on the leader, under their Kubernetes names.
 const WITH_THE_LEADER: [&str; 2] = ["controller-manager", "scheduler"];
 const STORE: &str = "etcd-0";
 
 impl Registry {
-    /// Whether the objects of this kind are seen and not stored.
+    /// Whether objects of this kind are computed instead of stored.
     pub(super) fn is_view(kind: &Kind) -> bool {
         kind.is("", "ComponentStatus")
     }

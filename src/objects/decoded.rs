@@ -1,7 +1,8 @@
-//! What was made of stored texts before, for what each write asks about: the account of a pod, the limits and the standards of its namespace.
+//! Memoizes the decoding of objects that admission reads on every write: a pod's ServiceAccount, and its namespace's
+//! LimitRanges and Pod Security labels.
 //!
-//! Who asks reads the store each time, and is spared the decoding alone: he gets what was made of the very same keys, texts and revisions. So nothing
-//! here can be out of date, and what is forgotten is made again.
+//! The caller still reads the store each time, and saves only the decoding. A result is reused only for identical keys,
+//! values and revisions, so it is never stale. An evicted result is simply decoded again.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,12 +12,12 @@ use parking_lot::Mutex;
 use phalanx_api::Status;
 use phalanx_store::KeyValue;
 
-/// Reads that are remembered. Once there are as many, all are forgotten.
+/// The maximum number of cached reads. When it is reached, the cache is cleared.
 const READS_MAX: usize = 256;
-/// Most bytes that one of them may have in the store; decoded it takes up to ten times as many.
+/// The maximum stored size of a cached read. Its decoded form is up to ten times larger.
 const READ_BYTES_MAX: usize = 4 * 1024;
 
-/// By the first key that was read.
+/// Decoded results, indexed by the first key of the read.
 pub(super) struct Decoded<T>(Mutex<HashMap<Arc<str>, Made<T>>>);
 
 struct Made<T> {
@@ -31,10 +32,10 @@ impl<T> Default for Decoded<T> {
 }
 
 impl<T> Decoded<T> {
-    /// What `make` makes of what was just `read`, or has made of the same before.
+    /// Returns the cached result for `read`, or computes it with `make`.
     ///
     /// # Errors
-    /// Those of `make`, which are not remembered.
+    /// The error from `make`, which is not cached.
     pub fn of(&self, read: &[KeyValue], make: impl FnOnce() -> Result<T, Status>) -> Result<Arc<T>, Status> {
         let Some(first) = read.first() else { return make().map(Arc::new) };
         if let Some(known) = self.0.lock().get(&first.key).filter(|known| known.of == read) {

@@ -1,4 +1,4 @@
-//! Deleting objects: preconditions, finalizers, the grace of pods, namespaces that end first.
+//! Deletes objects: preconditions, finalizers, pod grace periods and namespace termination.
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -14,51 +14,52 @@ use phalanx_api::webhook::{Asked, Operation};
 use phalanx_api::{Kind, Object, Status, meta};
 use phalanx_store::{Compare, Consistency, OpResponse, Revision, Txn};
 
-/// A pod's grace when its spec names none; Kubernetes' default.
+/// The default grace period of a pod, as in Kubernetes.
 const POD_GRACE_S: i64 = 30;
-/// Namespaces that Kubernetes does not let go (admission plugin NamespaceLifecycle).
+/// Namespaces that cannot be deleted (Kubernetes' NamespaceLifecycle admission plugin).
 const IMMORTAL_NAMESPACES: &[&str] = &["default", "kube-system", "kube-public"];
-/// Objects that a deletecollection reads at a time.
+/// The page size of a deletecollection.
 const COLLECTION_PAGE: usize = 500;
-/// Objects of it that are being deleted at a time.
+/// The number of concurrent deletions in a deletecollection.
 const COLLECTION_CONCURRENCY: usize = 64;
 
-/// The finalizer of an object whose dependents are to stay.
+/// The finalizer that orphans an object's dependents.
 pub const ORPHAN: &str = "orphan";
-/// That of one which waits for its dependents.
+/// The finalizer that waits until an object's dependents are deleted.
 pub const FOREGROUND: &str = "foregroundDeletion";
 
-/// What becomes of the objects that name the deleted one as their owner: `propagationPolicy`.
+/// The `propagationPolicy`: what happens to the deleted object's dependents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Propagation {
-    /// They lose the reference.
+    /// The dependents stay and lose their owner reference.
     Orphan,
-    /// The garbage collector removes them afterwards.
+    /// The garbage collector deletes the dependents afterwards.
     Background,
-    /// They go first.
+    /// The dependents are deleted first.
     Foreground,
 }
 
-/// How to delete.
+/// Options for a deletion.
 #[derive(Clone, Debug, Default)]
 pub struct DeleteOptions {
     pub grace_period_seconds: Option<i64>,
-    /// Only this incarnation of the name.
+    /// Precondition: the object has this UID.
     pub uid: Option<String>,
-    /// Only in this state.
+    /// Precondition: the object has this `resourceVersion`.
     pub resource_version: Option<String>,
-    /// Only while another object is in the state by which this was decided: its key in the store, and the revision that wrote it last.
+    /// Precondition: another object, on which the decision was based, is unchanged. Holds its store key and its last
+    /// modification revision.
     pub decided_by: Option<(String, Revision)>,
     pub propagation: Option<Propagation>,
     pub dry_run: bool,
 }
 
-/// What became of it.
+/// The outcome of a deletion.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Deleted {
-    /// It is gone; this was its last state, with the revision of the deletion.
+    /// The object was removed. Holds its last state, with the revision of the deletion.
     Removed(Object),
-    /// It is marked, and goes when its finalizers are done or its node has stopped it.
+    /// The object is marked for deletion. It is removed once its finalizers are done or its node has stopped it.
     Terminating(Object),
 }
 
@@ -70,21 +71,21 @@ impl Deleted {
     }
 }
 
-/// The next step of a deletion, decided on one state.
+/// The next step of a deletion, computed from one state of the object.
 #[derive(Debug, PartialEq)]
 enum Step {
     Remove,
     Mark(Object),
-    /// Under way already, and nothing about it changes.
+    /// The deletion is already in progress and nothing changes.
     Keep,
 }
 
 impl Registry {
-    /// Deletes one object, or marks it so that it goes in time.
+    /// Deletes an object, or marks it for deletion.
     ///
     /// # Errors
-    /// 404; 409 when a precondition does not hold; 403 for the namespaces and priority classes that every cluster has.
-    // Not `async`, so that it is compiled here, and not by whoever awaits a deletion.
+    /// 404; 409 if a precondition fails; 403 for system namespaces and system priority classes.
+    // Not `async`, so that it is compiled once here instead of in each caller.
     pub fn delete<'a>(
         &'a self,
         kind: &'a Kind,
@@ -124,7 +125,7 @@ impl Registry {
                 Ok(Step::Mark(next)) => {
                     (Txn::replace(key.clone(), self.encode(kind, &next).await?, current.revision), Some(next))
                 }
-                // Refused, or nothing to do: that has to be the newest state's word.
+                // A rejection or a no-op must be confirmed against the latest state.
                 undecided => {
                     if !current.fresh {
                         current = self.fresh(kind, namespace, name).await?;
@@ -182,7 +183,7 @@ impl Registry {
                 Some(OpResponse::Get { kv: Some(kv) })
                     if options.decided_by.is_some() && kv.mod_revision == current.revision =>
                 {
-                    let why = "the object by which this was decided has been modified";
+                    let why = "the object on which this deletion was based has been modified";
                     return Err(Status::precondition_failed(kind, name, why));
                 }
                 Some(OpResponse::Get { kv: Some(kv) }) => {
@@ -193,8 +194,8 @@ impl Registry {
         }
     }
 
-    /// Deletes all objects that a list would show; answers with them as they were. One that is gone already is no error. With a
-    /// `limit`, that is one page.
+    /// Deletes all objects that a list would return, and returns their previous states. An object that is already gone
+    /// is not an error. With a `limit`, deletes one page.
     pub async fn delete_collection(
         &self,
         kind: &Kind,
@@ -205,7 +206,7 @@ impl Registry {
         self.delete_list(kind, namespace, list, options).await.map(|deleted| deleted.items)
     }
 
-    /// As [`Registry::delete_collection`], with the token that continues after a `limit`.
+    /// Like [`Registry::delete_collection`], but also returns the continue token.
     pub async fn delete_list(
         &self,
         kind: &Kind,
@@ -218,7 +219,7 @@ impl Registry {
         loop {
             let mut objects = self.list(kind, namespace, &page).await?;
             objects.items.retain(|object| immortal(kind, meta::name(object)).is_none());
-            // Side by side, so that the store can put many into one entry of its log.
+            // Concurrently, so that the store can batch many deletions into one log entry.
             let deletions = futures::stream::iter(objects.items).map(|object| async move {
                 let own = Some(meta::namespace(&object)).filter(|namespace| !namespace.is_empty());
                 let result = self.delete(kind, own, meta::name(&object), options).await;
@@ -242,7 +243,7 @@ impl Registry {
     }
 }
 
-/// Why nobody may delete an object of this name, if every cluster has to have it.
+/// The rejection message if this is a system object that must not be deleted.
 fn immortal(kind: &Kind, name: &str) -> Option<&'static str> {
     if kind.is("", "Namespace") {
         return IMMORTAL_NAMESPACES.contains(&name).then_some("this namespace may not be deleted");
@@ -251,7 +252,7 @@ fn immortal(kind: &Kind, name: &str) -> Option<&'static str> {
     is_system.then_some("this is a system priority class and cannot be deleted")
 }
 
-/// Whether this is the object, and the state of it, that is to be deleted.
+/// Checks the UID and `resourceVersion` preconditions.
 pub(super) fn check(kind: &Kind, object: &Object, options: &DeleteOptions) -> Result<(), Status> {
     let name = meta::name(object);
     let own = meta::uid(object);
@@ -298,7 +299,7 @@ fn decide(kind: &Kind, object: &Object, options: &DeleteOptions, now: Timestamp)
     }
 }
 
-/// A later delete may only shorten the wait, counted from when the first one asked, and only by naming a shorter one (`rest.BeforeDelete`).
+/// A later delete can only shorten the grace period, counted from the first request (Kubernetes' `rest.BeforeDelete`).
 fn shorten(object: &mut Object, options: &DeleteOptions, now: Timestamp) {
     let held = object["metadata"]["deletionGracePeriodSeconds"].as_i64();
     let grace = match (held, options.grace_period_seconds.map(not_negative)) {
@@ -312,12 +313,12 @@ fn shorten(object: &mut Object, options: &DeleteOptions, now: Timestamp) {
     mark(object, after(asked, grace), grace);
 }
 
-/// Further than times go is the last of them.
+/// Adds seconds to a timestamp, saturating at the maximum.
 fn after(from: Timestamp, seconds: i64) -> Timestamp {
     from.checked_add(SignedDuration::from_secs(seconds)).unwrap_or(Timestamp::MAX)
 }
 
-/// A negative grace means one second.
+/// A negative grace period means one second.
 fn not_negative(grace: i64) -> i64 {
     if grace < 0 { 1 } else { grace }
 }
@@ -328,7 +329,8 @@ fn mark(object: &mut Object, until: Timestamp, grace: i64) {
     metadata.insert("deletionGracePeriodSeconds".to_owned(), grace.into());
 }
 
-/// Seconds until the object may go: 0 for all but pods that a node has taken on (`podStrategy.CheckGracefulDelete`).
+/// The grace period in seconds. It is 0 for everything except pods that are active on a node
+/// (`podStrategy.CheckGracefulDelete`).
 fn grace_seconds(kind: &Kind, object: &Object, options: &DeleteOptions) -> i64 {
     if !kind.graceful_delete {
         return 0;
@@ -374,13 +376,14 @@ mod tests {
         Timestamp::from_second(1_800_000_000 + second).unwrap()
     }
 
-    /// A pod with this spec and status; a finalizer keeps it, so that each step can be seen.
+    /// A pod with this spec and phase. A finalizer keeps it, so that each step can be observed.
     fn pod(spec: Value, phase: &str) -> Object {
         json!({"metadata": {"name": "p", "generation": 1, "finalizers": ["example.org/hold"]}, "spec": spec,
             "status": {"phase": phase}})
     }
 
-    /// The pod after a delete with this grace: when it is to have ended, in seconds after the beginning, and the grace that it has.
+    /// Deletes the pod with this grace period. Returns its deadline in seconds from the start, and its resulting grace
+    /// period.
     fn deleted(pod: &mut Object, grace: Option<i64>, now: i64) -> (i64, i64) {
         let kinds = Kinds::builtin();
         let kind = kinds.by_any_name("pod").unwrap();
@@ -402,10 +405,10 @@ mod tests {
             (own(45), "Running", Some(90), 90),
             (own(45), "Running", Some(0), 0),
             (own(0), "Running", None, 0),
-            // A negative one means one second.
+            // A negative grace period means one second.
             (own(45), "Running", Some(-7), 1),
             (own(-1), "Running", None, 1),
-            // Nobody has to end it.
+            // The pod has no node, so there is nothing to stop.
             (json!({"terminationGracePeriodSeconds": 45}), "Pending", Some(45), 0),
             (own(45), "Succeeded", None, 0),
             (own(45), "Failed", Some(45), 0),
@@ -422,7 +425,7 @@ mod tests {
             assert_eq!(deleted(&mut pod, same, 5), (20, 20), "{same:?}");
         }
         assert_eq!(deleted(&mut pod, Some(10), 5), (10, 10), "from when it was deleted first");
-        // Its node has ended it, later than it was to end. It did not end any later for that.
+        // The node confirms termination after the deadline. That does not move the deadline.
         assert_eq!(deleted(&mut pod, Some(0), 12), (0, 0));
         assert_eq!(deleted(&mut pod, None, 60), (0, 0));
         assert_eq!(pod["metadata"]["generation"], 2, "told once");

@@ -1,9 +1,11 @@
-//! Kubernetes Events: what happened to an object, for people. Repeats are counted, not listed.
+//! Records Kubernetes Events. Repeats increment a count instead of creating new events.
 //!
-//! An event's name ends with the time when it was first recorded, as client-go's do: times in events are whole seconds, and in the order of
-//! their names events of one object are in the order in which they happened. A new leader finds what the last one has recorded and counts on.
-//! Recording never waits and never fails its caller: when the queue is full the oldest entry is dropped and counted. What is to be known for longer
-//! is in [`history`].
+//! As in client-go, an event's name ends with the time when it was first recorded. Event timestamps have whole seconds,
+//! but sorting one object's events by name gives their exact order. A new leader finds the previous leader's events and
+//! continues their counts.
+//!
+//! Recording never blocks and never fails: if the queue is full, the oldest entry is dropped and counted. Events that
+//! must be kept for longer are handled by [`history`].
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -24,20 +26,21 @@ use phalanx_store::{Consistency, RangeRequest};
 pub mod history;
 mod text;
 
-/// Records that wait to be written: as many as the scheduler has bindings under way.
+/// The queue's capacity, equal to the scheduler's maximum number of bindings in flight.
 const QUEUE_MAX: usize = 4_096;
-/// Records that are written together.
+/// The maximum number of records written in one batch.
 const BATCH_RECORDS: usize = 1_024;
-/// Distinct events whose names are remembered; when there are more they are looked up again.
+/// The maximum number of distinct events whose names are cached. Others are looked up in the store again.
 const SERIES_MAX: usize = 4_096;
-/// Longest message in characters; Kubernetes' own limit is 1,024.
+/// The maximum message length in characters, as in Kubernetes.
 const MESSAGE_CHARS_MAX: usize = 1_024;
-/// Longest name of an object without the time behind it: 253 characters are a name's limit.
+/// The maximum length of an event name without its time suffix. Names are limited to 253 characters.
 const ABOUT_CHARS_MAX: usize = 253 - 17;
-/// How often a write is tried before the record is given up.
+/// The number of write attempts before a record is dropped.
 const WRITE_TRIES: u32 = 3;
-/// How long what still waits may take when nobody records any more. Where that is because a leader stepped down, the next one is elected by then.
-const LAST_PATIENCE: Duration = Duration::from_secs(10);
+/// The time allowed for flushing the queue after the last recorder is dropped. If a leader stepped down, this is long
+/// enough for the next to be elected.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EventType {
@@ -64,7 +67,7 @@ pub struct ObjectRef {
     pub name: String,
     pub uid: String,
     pub resource_version: String,
-    /// A part of it, such as `spec.containers{web}`; mostly empty.
+    /// A part of the object, such as `spec.containers{web}`. Usually empty.
     pub field_path: String,
 }
 
@@ -81,7 +84,7 @@ impl ObjectRef {
         }
     }
 
-    /// Of a typed object.
+    /// A reference to a typed object.
     pub fn of_typed<K: super::ApiObject>(object: &K) -> ObjectRef {
         let metadata = object.metadata();
         ObjectRef {
@@ -95,7 +98,7 @@ impl ObjectRef {
         }
     }
 
-    /// The same object, a part of it.
+    /// A reference to a part of the same object.
     #[must_use]
     pub fn part(mut self, field_path: impl Into<String>) -> ObjectRef {
         self.field_path = field_path.into();
@@ -110,23 +113,23 @@ struct Record {
     reason: String,
     message: String,
     component: String,
-    /// The machine it happened on, if that matters.
+    /// The node where the event happened, if relevant.
     host: String,
-    /// Later than that of every record before it.
+    /// Strictly later than the time of every earlier record.
     at: Timestamp,
-    /// It is to be known for longer.
+    /// Set if the event belongs in the long-term history.
     memory: Option<Memory>,
-    /// It happens once: nobody has told it before.
+    /// The event occurs only once, so there is no earlier one to count it with.
     is_once: bool,
 }
 
-/// What makes two records the same event, as a number: no two of the few that are remembered have the same.
+/// A hash of the fields that make two records the same event. Few are cached, so collisions are negligible.
 type Series = u64;
 
-/// The events that were recorded lately, by their names.
+/// The names of recently recorded events.
 #[derive(Default)]
 struct Names {
-    /// Random: nobody can write two messages that share a number.
+    /// A random hash key, so that messages cannot be crafted to collide.
     secret: RandomState,
     known: HashMap<Series, String>,
 }
@@ -134,7 +137,7 @@ struct Names {
 impl Names {
     fn series(&self, record: &Record) -> Series {
         let Record { about, event_type, reason, message, component, host, at: _, memory: _, is_once: _ } = record;
-        // The revision of the object differs each time and makes no other event of it.
+        // The object's `resourceVersion` changes all the time and does not distinguish events.
         let ObjectRef { api_version, kind, namespace, name, uid, resource_version: _, field_path } = about;
         self.secret.hash_one((
             (api_version, kind, namespace, name, uid, field_path),
@@ -146,14 +149,14 @@ impl Names {
 #[derive(Default)]
 struct Queue {
     records: Mutex<VecDeque<Record>>,
-    /// The time of the last record; changed under the lock of `records`.
+    /// The time of the last record. Changed only while `records` is locked.
     newest: Mutex<Timestamp>,
     wake: Notify,
     dropped: AtomicU64,
 }
 
 impl Queue {
-    /// The oldest records.
+    /// Removes and returns the oldest batch of records.
     fn take(&self) -> Vec<Record> {
         let mut records = self.records.lock();
         let count = records.len().min(BATCH_RECORDS);
@@ -161,11 +164,11 @@ impl Queue {
     }
 }
 
-/// Writes events in the background until its last clone is dropped, and then those that still wait. Cheap to clone.
+/// Writes events in the background. After the last clone is dropped, it flushes the queue and stops. Cheap to clone.
 #[derive(Clone)]
 pub struct Recorder {
     queue: Arc<Queue>,
-    /// As in the queue, for Prometheus.
+    /// The queue's count of dropped records, as a Prometheus metric.
     dropped: metrics::Counter,
     /// Closed when the last clone is gone.
     _open: watch::Sender<()>,
@@ -176,14 +179,14 @@ impl Recorder {
     pub fn start(registry: Registry) -> Recorder {
         let queue = Arc::new(Queue::default());
         let dropped = registry.metrics().record(
-            || metrics::counter!(description: "Events that were never written", "phalanx_events_dropped_total"),
+            || metrics::counter!(description: "Events that were dropped without being written", "phalanx_events_dropped_total"),
         );
         let (open, is_open) = watch::channel(());
         let mut closed = is_open.clone();
         let (writing, given_up) = (write_all(registry, queue.clone(), is_open), async move {
             // Nothing is ever sent.
             let _ = closed.changed().await;
-            tokio::time::sleep(LAST_PATIENCE).await;
+            tokio::time::sleep(FLUSH_TIMEOUT).await;
         });
         tokio::spawn(async move {
             tokio::select! {
@@ -194,12 +197,12 @@ impl Recorder {
         Recorder { queue, dropped, _open: open }
     }
 
-    /// Notes that something happened. `component` is who says so, such as `default-scheduler`.
+    /// Records an event. `component` is its source, such as `default-scheduler`.
     pub fn record(&self, about: &ObjectRef, event_type: EventType, reason: &str, message: &str, component: &str) {
         self.record_on(about, event_type, reason, message, component, "");
     }
 
-    /// As [`Recorder::record`], with the machine it happened on.
+    /// Like [`Recorder::record`], with the node where the event happened.
     pub fn record_on(
         &self,
         about: &ObjectRef,
@@ -222,8 +225,8 @@ impl Recorder {
         }]);
     }
 
-    /// Notes what happened to many objects, to each of them once for ever, and each with a message of its own. They are written together, without a
-    /// look for those that say the same.
+    /// Records one event for each of many objects, each with its own message. Each must occur only once, because they
+    /// are written in a batch without looking for duplicates.
     pub fn record_once(&self, what: Vec<(ObjectRef, String)>, event_type: EventType, reason: &str, component: &str) {
         if what.is_empty() {
             return;
@@ -234,18 +237,18 @@ impl Recorder {
             let (reason, component, host) = (reason.to_owned(), component.to_owned(), String::new());
             Record { about, event_type, reason, message, component, host, at, memory: None, is_once: true }
         });
-        // Made before the queue is locked.
+        // Build the records before locking the queue.
         self.push(records.collect::<Vec<_>>());
     }
 
-    /// Notes something about a pod, or a node, that people will ask about later. It outlives the pod: see [`history`].
+    /// Records an event about a pod or node in the long-term history, where it outlives the pod.
     pub fn remember<K: super::ApiObject>(&self, about: &K, reason: &str, message: &str, component: &str) {
         let owner = about.metadata().owner_references.iter().flatten().find(|owner| owner.controller == Some(true));
         let memory = Memory { owner: owner.cloned() };
         self.keep(ObjectRef::of_typed(about), EventType::Normal, reason, message, component, memory);
     }
 
-    /// Notes something about a workload itself, whoever answers for that, for as long as it exists.
+    /// Records a history event on the workload itself instead of on its owner. It is kept while the workload exists.
     pub fn remember_own<K: super::ApiObject>(
         &self,
         about: &K,
@@ -279,7 +282,7 @@ impl Recorder {
         }]);
     }
 
-    /// Whoever writes them is woken once for all.
+    /// Enqueues records and wakes the writer once.
     fn push(&self, new: impl IntoIterator<Item = Record>) {
         let mut records = self.queue.records.lock();
         let mut newest = self.queue.newest.lock();
@@ -298,24 +301,24 @@ impl Recorder {
         self.queue.wake.notify_one();
     }
 
-    /// Records that were lost because the queue was full.
+    /// The number of records dropped because the queue was full.
     pub fn dropped(&self) -> u64 {
         self.queue.dropped.load(Ordering::Relaxed)
     }
 }
 
-/// The moment behind another.
+/// The next timestamp after `at`.
 fn next(at: Timestamp) -> Timestamp {
     at.saturating_add(SignedDuration::from_nanos(1)).unwrap_or(Timestamp::MAX)
 }
 
-/// No more of a message than is kept.
+/// Truncates a message to the maximum length.
 fn shortened(message: &str) -> &str {
     message.char_indices().nth(MESSAGE_CHARS_MAX).map_or(message, |(end, _)| &message[..end])
 }
 
 impl Record {
-    /// Whether a stored event says the same.
+    /// Whether a stored event is the same as this record.
     fn is_told_by(&self, event: &Object) -> bool {
         let (about, source) = (&event["involvedObject"], &event["source"]);
         let same = |value: &Value, text: &str| value.as_str().unwrap_or_default() == text;
@@ -333,7 +336,7 @@ impl Record {
 async fn write_all(registry: Registry, queue: Arc<Queue>, mut is_open: watch::Receiver<()>) {
     let mut names = Names::default();
     loop {
-        // Asked first: what comes until then is in the queue.
+        // Check this before taking from the queue, so that no record is missed.
         let is_last = is_open.has_changed().is_err();
         let records = queue.take();
         if records.is_empty() {
@@ -353,7 +356,7 @@ async fn write_all(registry: Registry, queue: Arc<Queue>, mut is_open: watch::Re
     }
 }
 
-/// Most records are of events that nobody has seen before, which are stored together. The others change what is there, one by one.
+/// Most records are new events, which are created in one batch. The others update existing events one at a time.
 async fn write_batch(registry: &Registry, names: &mut Names, records: Vec<Record>) {
     let Some(kind) = registry.kinds().by_kind("", "v1", "Event").cloned() else { return };
     let (mut new, mut series_of_new) = (Vec::with_capacity(records.len()), HashSet::with_capacity(records.len()));
@@ -364,7 +367,7 @@ async fn write_batch(registry: &Registry, names: &mut Names, records: Vec<Record
         }
         let series = names.series(&record);
         if series_of_new.contains(&series) {
-            // It is to be counted.
+            // The record repeats an earlier one, so write the pending events before counting it.
             create_all(registry, &kind, names, std::mem::take(&mut new)).await;
             series_of_new.clear();
         }
@@ -379,7 +382,7 @@ async fn write_batch(registry: &Registry, names: &mut Names, records: Vec<Record
     create_all(registry, &kind, names, new).await;
 }
 
-/// Stores new events in one entry of the log. Those with a series may come again.
+/// Creates new events in one log entry. Those with a series may be repeated later.
 async fn create_all(registry: &Registry, kind: &Kind, names: &mut Names, new: Vec<(Option<Series>, Record)>) {
     if new.is_empty() {
         return;
@@ -403,9 +406,9 @@ async fn create_all(registry: &Registry, kind: &Kind, names: &mut Names, new: Ve
 async fn write_patiently(registry: &Registry, names: &mut Names, record: &Record) {
     let mut tries = 1;
     while let Err(status) = write(registry, names, record).await {
-        // A namespace that goes takes no more events; that is no fault.
+        // A terminating namespace rejects new events, which is expected.
         if !matches!(status.http_code(), 409 | 429 | 500..) || tries == WRITE_TRIES {
-            tracing::debug!(%status, reason = record.reason, object = record.about.name, "an event was not written");
+            tracing::debug!(%status, reason = record.reason, object = record.about.name, "failed to write an event");
             break;
         }
         tries += 1;
@@ -426,7 +429,7 @@ async fn write(registry: &Registry, names: &mut Names, record: &Record) -> Resul
     };
     if let Some(name) = known {
         match count(registry, &kind, record, &name, &options).await {
-            // It was deleted meanwhile: begin anew.
+            // The event was deleted in the meantime, so create a new one.
             Err(status) if status.http_code() == 404 => {}
             result => {
                 names.known.insert(series, name);
@@ -449,13 +452,13 @@ fn name(record: &Record) -> String {
     format!("{}{:016x}", prefix(&record.about), record.at.as_nanosecond())
 }
 
-/// What the names of all events about an object begin with.
+/// The name prefix of all events about an object.
 fn prefix(about: &ObjectRef) -> String {
     let name: String = about.name.chars().take(ABOUT_CHARS_MAX).collect();
     format!("{}.", name.trim_end_matches(['-', '.']))
 }
 
-/// The event that says the same already: a leader before this one has recorded it. Only those about objects of this name are looked at.
+/// Finds an equal event that an earlier leader recorded. Searches only the events about objects with this name.
 async fn recorded(registry: &Registry, kind: &Kind, record: &Record) -> Result<Option<String>, Status> {
     let events = about(registry, kind, &record.about).await?;
     let same =
@@ -464,10 +467,10 @@ async fn recorded(registry: &Registry, kind: &Kind, record: &Record) -> Result<O
 }
 
 impl Registry {
-    /// The events about an object that are still kept, in the order in which each was first recorded. From this server's memory.
+    /// The stored events about an object, in the order in which they were first recorded. Reads the local replica.
     ///
     /// # Errors
-    /// 503 while the store is away.
+    /// 503 while the store is unavailable.
     pub async fn events_about(&self, of: &ObjectRef) -> Result<Vec<Object>, Status> {
         let kind = self.kinds().by_kind("", "v1", "Event").cloned().ok_or_else(Status::unknown_resource)?;
         let mut events = about(self, &kind, of).await?;
@@ -479,14 +482,14 @@ impl Registry {
     }
 }
 
-/// Those about objects of this name, in the order in which they were recorded.
+/// The events about objects with this name, in the order in which they were recorded.
 async fn about(registry: &Registry, kind: &Kind, about: &ObjectRef) -> Result<Vec<Object>, Status> {
     let prefix = codec::key(kind, Some(home(about)), &prefix(about));
     let found = registry.store().range(RangeRequest::prefix(&prefix), Consistency::Local).await;
     Ok(found.map_err(codec::store_status)?.kvs.iter().filter_map(|kv| codec::legible(kind, kv)).collect())
 }
 
-/// Adds one to what is stored, whoever has counted so far.
+/// Increments the count of a stored event.
 async fn count(
     registry: &Registry,
     kind: &Kind,
@@ -506,7 +509,7 @@ fn home(about: &ObjectRef) -> &str {
     if about.namespace.is_empty() { "default" } else { &about.namespace }
 }
 
-/// An object as events name it.
+/// The object reference as it appears in an event.
 fn reference(about: &ObjectRef) -> Object {
     let mut reference = serde_json::Map::new();
     for (field, value) in [

@@ -1,4 +1,5 @@
-//! Evicting a pod: a deletion that its PodDisruptionBudget allows. What a budget comes to is in [`phalanx_api::disruption`].
+//! Evicts pods: deletes them if their PodDisruptionBudget allows it. The budget arithmetic is in
+//! [`phalanx_api::disruption`].
 
 use std::collections::HashMap;
 
@@ -13,15 +14,15 @@ use phalanx_api::kinds::{parse_group_version, pod_has_ended};
 use phalanx_api::webhook::{Asked, Operation};
 use phalanx_api::{Cause, Kind, Object, Status, disruption, meta};
 
-/// How often an eviction is decided anew because another one of the same budget came first.
+/// The number of attempts for an eviction that conflicts with others on the same budget.
 const ATTEMPTS: usize = 16;
 
 impl Registry {
-    /// Deletes a pod unless too few of its application would be left.
+    /// Deletes a pod, unless that would violate its disruption budget.
     ///
     /// # Errors
-    /// 429 in Kubernetes' words when its budget does not allow it now, and as [`Registry::delete`].
-    // Not `async`, as `delete`.
+    /// 429 if the budget currently allows no disruption, and as [`Registry::delete`].
+    // Not `async`, for the same reason as `delete`.
     pub fn evict<'a>(
         &'a self,
         kind: &'a Kind,
@@ -40,9 +41,9 @@ impl Registry {
         options: &DeleteOptions,
     ) -> Result<Deleted, Status> {
         let pod = self.get(kind, Some(namespace), name).await?;
-        // Who may not delete it takes nothing off its budget either.
+        // A caller that may not delete the pod must not consume its budget.
         self.ask_guard(&Write { kind, subresource: "", old: Some(&pod), new: None })?;
-        // Nor does who means another one of the same name.
+        // Nor must a request whose preconditions fail.
         check(kind, &pod, options)?;
         let eviction = json!({
             "apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name, "namespace": namespace},
@@ -61,11 +62,11 @@ impl Registry {
         self.ask_about(&asked, &eviction).await?;
         let mut options = options.clone();
         if !disruption::is_over(&pod) {
-            // What is left of a budget is the cluster's to write, whoever asks: a node may not. Meanwhile other writes of the namespace wait, and so
-            // no webhook is asked.
+            // Update the budget with the cluster's permissions, because the caller, such as a node, may lack them. Skip
+            // webhooks, because other writes in the namespace are blocked meanwhile.
             let cluster = Registry { guard: None, ..self.unasked() };
             cluster.spend(kind, namespace, &pod, options.dry_run).await?;
-            // What is wrong with the pod stops the deletion, too.
+            // Ignore an error here: a problem with the pod makes the deletion below fail too.
             if !options.dry_run
                 && let Ok(told) = cluster.announce(kind, namespace, name, &options).await
             {
@@ -73,11 +74,11 @@ impl Registry {
                 options.resource_version = options.resource_version.and(version);
             }
         }
-        // Policies and webhooks are asked about evictions, and not again about the deletion that becomes of one.
+        // Policies and webhooks admit the eviction, so they are not called again for the resulting deletion.
         self.unasked().delete(kind, Some(namespace), name, &options).await
     }
 
-    /// Writes on the pod that it is evicted, unless somebody has written there why he does that.
+    /// Sets the pod's `DisruptionTarget` condition, unless it already has one with its own reason.
     async fn announce(
         &self,
         kind: &Kind,
@@ -103,11 +104,12 @@ impl Registry {
         self.update_status_from(kind, namespace, name, told).await
     }
 
-    /// Takes the pod off what its budget allows; a dry run only asks.
+    /// Deducts the pod from its budget. A dry run only checks.
     async fn spend(&self, pods: &Kind, namespace: &str, pod: &Object, dry_run: bool) -> Result<(), Status> {
         let Some(kind) = self.kinds.by_kind("policy", "v1", "PodDisruptionBudget").cloned() else { return Ok(()) };
         let as_system = WriteOptions::default();
-        // Each counts all pods of its application. At once, all but one would count in vain, and a drained node has many.
+        // Each eviction counts all pods of the application. Serialize them: during a drain there are many, and all but
+        // one would conflict.
         let _turn = self.turn(namespace).await;
         for _ in 0..ATTEMPTS {
             let budgets = self.list(&kind, Some(namespace), &ListOptions::default()).await?.items;
@@ -130,7 +132,7 @@ impl Registry {
             let count = disruption::count(&budget, selected.iter().map(|pod| Member::of(pod)), scale, now);
             if !disruption::is_ready(pod) {
                 let always = budget["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow";
-                // It does not count, so nothing is lost with it.
+                // An unhealthy pod does not count toward the budget, so evicting it costs nothing.
                 if always || (count.desired > 0 && count.healthy >= count.desired) {
                     return Ok(());
                 }
@@ -150,15 +152,15 @@ impl Registry {
                 written => return written.map(drop),
             }
         }
-        Err(Status::too_many_requests("too much is evicted at once; try again", 1))
+        Err(Status::too_many_requests("too many concurrent evictions; try again", 1))
     }
 
-    /// How many pods these want. A pod without a controller that has a scale counts for itself.
+    /// The total desired replicas of these owners. A pod without a scalable controller counts as one.
     ///
     /// # Errors
-    /// When a controller cannot be read.
+    /// Returns an error if a controller cannot be read.
     pub async fn wanted_pods(&self, namespace: &str, owners: &Owners) -> Result<i64, Status> {
-        // Two ReplicaSets may be of one Deployment.
+        // Two ReplicaSets can belong to the same Deployment.
         let mut scales: HashMap<String, i64> = HashMap::new();
         let mut others = owners.alone;
         for (reference, pods) in owners.controllers.values() {
@@ -170,7 +172,8 @@ impl Registry {
         Ok(others + scales.values().sum::<i64>())
     }
 
-    /// Whose scale decides about pods with this controller, and what it wants: a ReplicaSet has its own from its Deployment.
+    /// The object whose scale governs pods with this controller, and its desired replicas. For a ReplicaSet, this is
+    /// its Deployment.
     async fn scale_above(&self, namespace: &str, reference: &Object) -> Result<Option<(Object, i64)>, Status> {
         let Some(own) = self.scale_at(namespace, reference).await? else { return Ok(None) };
         let above = meta::controller(&own.0)
@@ -182,7 +185,7 @@ impl Registry {
         Ok(Some(above.unwrap_or(own)))
     }
 
-    /// The object of a reference with its scale. None when it has none, or is not there any more.
+    /// The referenced object and its scale. `None` if it has no scale or no longer exists.
     async fn scale_at(&self, namespace: &str, reference: &Object) -> Result<Option<(Object, i64)>, Status> {
         let (group, version) = parse_group_version(text(reference, "apiVersion"));
         let Some(kind) = self.served().by_kind(group, version, text(reference, "kind")).cloned() else {
@@ -202,16 +205,17 @@ impl Registry {
     }
 }
 
-/// Whose pods there are, for [`Registry::wanted_pods`].
+/// The controllers of a set of pods, for [`Registry::wanted_pods`].
 #[derive(Debug, Default)]
 pub struct Owners {
-    /// By uid: the reference to a controller, and how many pods have it.
+    /// By UID: each controller's owner reference and its number of pods.
     controllers: HashMap<String, (Object, i64)>,
     alone: i64,
 }
 
 impl Owners {
-    /// Takes in a pod. `uid` is that of its controller, empty without one; `reference` is asked for once for each.
+    /// Adds a pod. `uid` is its controller's UID, or empty if it has none. `reference` is called once for each
+    /// controller.
     pub fn add(&mut self, uid: &str, reference: impl FnOnce() -> Object) {
         if uid.is_empty() {
             self.alone += 1;

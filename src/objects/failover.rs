@@ -21,7 +21,8 @@ impl Registry {
         Ok(Settings { exclusive, ..Settings::default() }.with_config_map(&self.failover_config_map().await?))
     }
 
-    /// Whether StatefulSet pods are fenced by default only because an earlier version founded the cluster, and nobody has chosen since.
+    /// Whether StatefulSet pods are fenced by default only because an earlier version founded the cluster and the
+    /// setting was never changed.
     ///
     /// # Errors
     /// The store cannot be read.
@@ -36,13 +37,13 @@ impl Registry {
         Ok(self.store.get(UNFENCED_KEY, Consistency::Local).await.map_err(codec::store_status)?.0.is_some())
     }
 
-    /// Null where there is none.
+    /// The failover ConfigMap, or null if there is none.
     async fn failover_config_map(&self) -> Result<Object, Status> {
         let kind = self.kinds.by_kind("", "v1", "ConfigMap").ok_or_else(Status::unknown_resource)?;
         Ok(Status::found(self.get_local(kind, Some(SETTINGS_NAMESPACE), SETTINGS_NAME).await)?.unwrap_or_default())
     }
 
-    /// Marks a new cluster.
+    /// Marks a new cluster as unfenced by default.
     pub(super) async fn found_unfenced(&self) -> Result<(), Status> {
         self.store.txn(Txn::create(UNFENCED_KEY.to_owned(), "true")).await.map(drop).map_err(codec::store_status)
     }

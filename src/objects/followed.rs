@@ -1,5 +1,5 @@
-//! A range of the store, followed without a task: whoever needs it takes what has changed in this server's memory since the last look, which costs
-//! a look at a number when nothing has.
+//! Follows a key range without a background task. The caller polls for changes in the local replica, which costs one
+//! revision comparison if there are none.
 
 use std::sync::Arc;
 
@@ -7,16 +7,16 @@ use futures::FutureExt;
 
 use phalanx_store::{Consistency, KeyValue, RangeRequest, Store, Watch, WatchEventKind, prefix_end};
 
-/// All keys that begin with the same.
+/// All keys with a given prefix.
 pub(super) struct Followed {
     prefix: String,
-    /// None before the first look, and after a watch that ended.
+    /// `None` before the first poll, and after the watch has ended.
     watch: Option<Watch>,
 }
 
-/// Something that has changed.
+/// A change to the range.
 pub(super) enum Change {
-    /// What was known is void: this is all there is.
+    /// The complete contents, which replace all earlier state.
     All(Vec<KeyValue>),
     Put(KeyValue),
     Gone(Arc<str>),
@@ -27,7 +27,7 @@ impl Followed {
         Followed { prefix, watch: None }
     }
 
-    /// What has changed since the last look, in its order. While the store does not answer, nothing has.
+    /// The changes since the last poll, in order. Returns none while the store is unavailable.
     pub fn changes(&mut self, store: &dyn Store) -> Vec<Change> {
         let mut changes = Vec::new();
         loop {
@@ -46,14 +46,14 @@ impl Followed {
         }
     }
 
-    /// Whether the last look has seen all that this server has.
+    /// Whether the last poll caught up with the local replica.
     pub fn is_current(&self) -> bool {
         self.watch.is_some()
     }
 
-    /// Reads all, and watches from there.
+    /// Reads the whole range and starts a watch from that revision.
     fn begin(&mut self, store: &dyn Store) -> Option<Vec<KeyValue>> {
-        // A read from this server's own memory never waits.
+        // A read from the local replica never blocks.
         let read = store.range(RangeRequest::prefix(&self.prefix), Consistency::Local).now_or_never()?.ok()?;
         self.watch = Some(store.watch(self.prefix.clone(), prefix_end(&self.prefix), read.revision + 1).ok()?);
         Some(read.kvs)

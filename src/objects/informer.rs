@@ -1,18 +1,20 @@
-//! An informer: a typed copy of a kind's objects in memory, kept up to date, with an event for each change.
+//! Informers: a typed, in-memory cache of one kind's objects that stays up to date and emits an event for each change.
 //!
-//! It lists, watches, and lists again by itself when the watch ends (too slow, a new leader's snapshot, a store that
-//! is away), with backoff. The difference between two lists is told like events, so no final state is missed; states
-//! in between may be. The queue of events is bounded and a full one makes the informer wait: then history in the store is the
-//! buffer, and a list the way out when that was not enough. A holder that reads no events should drop the receiver.
+//! An informer lists and then watches. If the watch ends (a slow reader, a new leader's snapshot, an unavailable
+//! store), it lists again, with backoff. The difference between two lists is emitted as events, so no final state is
+//! missed, although intermediate states may be. The event queue is bounded, and the informer blocks when it is full.
+//! The store's history then acts as the buffer, and a new list recovers if that is not enough. A consumer that reads no
+//! events should drop the receiver.
 //!
-//! An object whose new state does not fit its type stays as it was last read, and is gone only when it is deleted: whoever acts on
-//! what is gone would else take down what depends on it.
+//! If an object's new state cannot be decoded, the informer keeps its last good state until the object is deleted.
+//! Otherwise a controller would treat the object as deleted and tear down its dependents.
 //!
-//! Who holds all objects of a kind reads each from the store's own text into its type, in one pass. Who selects needs the [`Object`] to select by.
-//! What was read ahead ([`super::warm_cache`]) is not decoded again. Of very many objects most are held as that text alone ([`super::cached`]).
+//! An informer for all objects of a kind decodes the stored text directly into the type, in one pass. One with
+//! selectors first needs the generic [`Object`]. Objects from the warm cache ([`super::warm_cache`]) are not decoded
+//! again. With very many objects, most are held only as text ([`super::cached`]).
 //!
-//! What keeps the copy and passes events on knows no type ([`AnyInformer`], [`AnyEvent`]), so it is compiled once, not for each of more than forty
-//! kinds. [`Informer`] and [`InformerEvents`] are for who knows the type.
+//! The core is type-erased ([`AnyInformer`], [`AnyEvent`]), so it is compiled once instead of for each of more than
+//! forty kinds. [`Informer`] and [`InformerEvents`] are the typed wrappers.
 
 use std::collections::{HashMap, HashSet};
 use std::marker::PhantomData;
@@ -28,7 +30,7 @@ use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 
-use super::cached::{Copies, Decoded, Kept};
+use super::cached::{Cache, CacheEntry, Decoded};
 use super::typed::{ApiObject, Model, model, served_now};
 use super::warm_cache::Held;
 use super::{ListOptions, ObjectEvent, ObjectWatch, Registry, WatchOptions, codec};
@@ -37,17 +39,17 @@ use phalanx_store::{
     Consistency, KeyValue, RangeRequest, Watch, WatchBatch, WatchError, WatchEvent, WatchEventKind, prefix_end,
 };
 
-/// Events that wait for their reader.
+/// The capacity of the event queue.
 const EVENTS_MAX: usize = 1_024;
-/// Changes that are read before any of them is told: whoever waits for the first finds the others there, and is woken once for all.
+/// The number of changes applied before any is emitted, so that the reader is woken once for the whole batch.
 const BURST_CHANGES: usize = 64;
-/// Before it lists again.
+/// The backoff before listing again.
 const PAUSES: Backoff = Backoff::doubling(Duration::from_millis(20), Duration::from_secs(2));
 
-/// Which objects to hold.
+/// Selects the objects that an informer caches.
 #[derive(Clone, Debug, Default)]
 pub struct InformerOptions {
-    /// All namespaces without it.
+    /// `None` means all namespaces.
     pub namespace: Option<String>,
     pub label: LabelSelector,
     pub field: FieldSelector,
@@ -60,7 +62,7 @@ impl InformerOptions {
     }
 }
 
-/// A change of what the informer holds; made after the change of the copy.
+/// A change to an informer's cache. It is emitted after the cache has been updated.
 #[derive(Clone, Debug)]
 pub enum InformerEvent<K> {
     Applied {
@@ -69,11 +71,12 @@ pub enum InformerEvent<K> {
     },
     /// The last state that was seen.
     Deleted(Arc<K>),
-    /// A list is complete: the first, or one after a watch that ended. Everything missed has been told before it.
+    /// A list has completed, either the first or one after a watch ended. All missed changes were emitted before this
+    /// event.
     Resynced,
 }
 
-/// An [`InformerEvent`], to whoever does not know the type.
+/// A type-erased [`InformerEvent`].
 #[derive(Clone)]
 pub enum AnyEvent {
     Applied { new: Decoded, old: Option<Decoded> },
@@ -82,7 +85,7 @@ pub enum AnyEvent {
 }
 
 impl AnyEvent {
-    /// As the type of the informer that it is from.
+    /// Converts to a typed event. `K` must be the type of the informer that emitted it.
     pub fn typed<K: ApiObject>(self) -> InformerEvent<K> {
         match self {
             AnyEvent::Applied { new, old } => InformerEvent::Applied { new: typed(new), old: old.map(typed) },
@@ -103,25 +106,25 @@ pub struct InformerEvents<K> {
 }
 
 impl<K: ApiObject> InformerEvents<K> {
-    /// Of a queue that an informer of this type fills: to take an object of another type out of it panics.
+    /// Wraps the queue of an informer of type `K`. Receiving an object of another type panics.
     pub fn of(events: mpsc::Receiver<AnyEvent>) -> InformerEvents<K> {
         InformerEvents { events, _type: PhantomData }
     }
 
-    /// The queue itself.
+    /// Returns the underlying queue.
     pub fn untyped(self) -> mpsc::Receiver<AnyEvent> {
         self.events
     }
 
-    /// The next event; `None` when there will be no more. Cancel safe.
+    /// Receives the next event, or `None` once the informer has stopped. Cancel safe.
     pub async fn recv(&mut self) -> Option<InformerEvent<K>> {
         self.events.recv().await.map(AnyEvent::typed)
     }
 
-    /// The next event, if it is there.
+    /// Receives the next event without waiting.
     ///
     /// # Errors
-    /// There is none, now or ever.
+    /// The queue is empty or closed.
     pub fn try_recv(&mut self) -> Result<InformerEvent<K>, TryRecvError> {
         self.events.try_recv().map(AnyEvent::typed)
     }
@@ -131,22 +134,22 @@ struct Shared {
     /// `None` when this cluster does not serve it.
     kind: Option<Arc<Kind>>,
     model: &'static dyn Model,
-    objects: Copies,
+    objects: Cache,
     synced: watch::Sender<bool>,
 }
 
 impl Shared {
-    fn new(kind: Option<Arc<Kind>>, model: &'static dyn Model, objects: Copies) -> Shared {
+    fn new(kind: Option<Arc<Kind>>, model: &'static dyn Model, objects: Cache) -> Shared {
         Shared { kind, model, objects, synced: watch::Sender::new(false) }
     }
 
-    /// Read anew where only its text is held.
-    fn look(&self, kept: &Kept) -> Option<Decoded> {
+    /// Returns the object, decoding it if only its text is cached.
+    fn look(&self, kept: &CacheEntry) -> Option<Decoded> {
         kept.decoded().or_else(|| self.model.stored(self.kind.as_deref()?, &kept.stored))
     }
 
-    /// The same, and holds what it has read: others will ask for it, too.
-    fn open(&self, kept: &Arc<Kept>) -> Option<Decoded> {
+    /// Like `look`, but caches the decoded object for later reads.
+    fn open(&self, kept: &Arc<CacheEntry>) -> Option<Decoded> {
         if let Some(object) = kept.decoded() {
             return Some(object);
         }
@@ -156,7 +159,7 @@ impl Shared {
     }
 }
 
-/// The copy. It is kept up to date until the last clone is dropped.
+/// A cache of the objects of type `K`. It stays up to date until the last clone is dropped.
 pub struct Informer<K> {
     any: AnyInformer,
     _type: PhantomData<fn() -> K>,
@@ -168,7 +171,7 @@ impl<K> Clone for Informer<K> {
     }
 }
 
-/// An [`Informer`], to whoever does not know the type.
+/// A type-erased [`Informer`].
 #[derive(Clone)]
 pub struct AnyInformer {
     shared: Arc<Shared>,
@@ -192,14 +195,14 @@ impl AnyInformer {
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
         let (group, version, kind) = model.name();
         let served = registry.served().by_kind(group, version, kind).cloned();
-        let shared = Arc::new(Shared::new(served, model, Copies::default()));
+        let shared = Arc::new(Shared::new(served, model, Cache::default()));
         let ahead = Mutex::new(if options.want_all() { registry.ahead.take(model) } else { HashMap::new() });
         let follower = Follower { shared: shared.clone(), events, ahead };
         let driver = Driver { registry: registry.clone(), name: kind, options, follower };
         (AnyInformer { shared, _task: Arc::new(Abort(driver.start())) }, receiver)
     }
 
-    /// All objects as of now, each when its turn comes: who has waited longest is first, and what was made together stays together.
+    /// A snapshot of all objects, decoded lazily, oldest first. Objects that were created together stay together.
     pub fn in_order(&self) -> Box<dyn Iterator<Item = Decoded> + Send> {
         let shared = Arc::clone(&self.shared);
         Box::new(shared.objects.in_order().into_iter().filter_map(move |kept| shared.open(&kept)))
@@ -222,7 +225,7 @@ impl<K: ApiObject> Informer<K> {
         &self.any
     }
 
-    /// By `namespace/name`, or `name` for cluster-scoped kinds.
+    /// Looks up an object by `namespace/name`, or by `name` for cluster-scoped kinds.
     pub fn get(&self, key: &str) -> Option<Arc<K>> {
         let shared = &self.any.shared;
         shared.open(&shared.objects.get(key)?).map(typed)
@@ -234,18 +237,18 @@ impl<K: ApiObject> Informer<K> {
         all.filter_map(|(key, kept)| Some((String::from(&*key), self.look(&kept)?))).collect()
     }
 
-    /// All objects, in no order.
+    /// All objects, in no particular order.
     pub fn objects(&self) -> Vec<Arc<K>> {
         self.some(|_| true)
     }
 
-    /// Those that are wanted, in no order. Takes no memory for the others, however many there are.
+    /// The objects that match the predicate, in no particular order. The others take no additional memory.
     pub fn some(&self, is_wanted: impl Fn(&K) -> bool) -> Vec<Arc<K>> {
         let all = self.any.shared.objects.all().into_iter();
         all.filter_map(|(_, kept)| self.look(&kept)).filter(|object| is_wanted(object)).collect()
     }
 
-    fn look(&self, kept: &Kept) -> Option<Arc<K>> {
+    fn look(&self, kept: &CacheEntry) -> Option<Arc<K>> {
         self.any.shared.look(kept).map(typed)
     }
 
@@ -264,12 +267,12 @@ impl<K: ApiObject> Informer<K> {
 
     /// Waits for the first list.
     pub async fn synced(&self) {
-        // The sender lives in `shared`, so this ends with the first list only.
+        // The sender lives in `shared`, so the wait cannot fail.
         let _ = self.any.shared.synced.subscribe().wait_for(|synced| *synced).await;
     }
 }
 
-/// `namespace/name`, or `name` for cluster-scoped kinds.
+/// The cache key of an object: `namespace/name`, or `name` for cluster-scoped kinds.
 pub fn object_key<K: ApiObject>(object: &K) -> String {
     key_in(object.metadata())
 }
@@ -286,38 +289,38 @@ fn key_of(object: &Object) -> String {
     key(meta::namespace(object), meta::name(object))
 }
 
-/// What an informer is told by the cluster.
+/// A change received from the store.
 enum Change {
-    /// As it is stored. It may have been read before.
+    /// An object in its stored form. It may already have been seen.
     Stored(KeyValue),
     Applied(Object),
-    /// With its last state as it was stored, at the revision at which it went.
+    /// A deletion, with the last stored state at the revision of the deletion.
     Removed(String, Option<KeyValue>),
-    /// With its last state that was selected.
+    /// A deletion, with the last state that matched the selectors.
     Deleted(String, Object),
     /// A list is complete.
     Resynced,
 }
 
-/// Keeps the copy, and tells of it.
+/// Updates the cache and emits the events.
 struct Follower {
     shared: Arc<Shared>,
     events: mpsc::Sender<AnyEvent>,
-    /// What was read ahead, until the first list is complete.
+    /// Objects from the warm cache, kept until the first list is complete.
     ahead: Mutex<Held>,
 }
 
 impl Follower {
-    /// Changes the copy at once, and then tells of it.
+    /// Applies all changes to the cache, then emits their events.
     async fn change(&self, kind: &Kind, changes: Vec<Change>) {
         let told: Vec<AnyEvent> = changes.into_iter().filter_map(|change| self.take_in(kind, change)).collect();
         for event in told {
-            // A reader that left only wants the copy.
+            // A consumer that dropped the receiver uses only the cache.
             let _ = self.events.send(event).await;
         }
     }
 
-    /// `None`: nothing that has to be told.
+    /// Applies one change. Returns its event, or `None` if there is nothing to emit.
     fn take_in(&self, kind: &Kind, change: Change) -> Option<AnyEvent> {
         let model = self.shared.model;
         match change {
@@ -344,7 +347,7 @@ impl Follower {
     fn apply(&self, new: Decoded, stored: KeyValue) -> Option<AnyEvent> {
         let metadata = self.shared.model.metadata(&new)?;
         let (created, revision) = (metadata.creation_timestamp.as_ref(), stored.mod_revision);
-        let kept = Kept::new(stored, created.map_or(i64::MIN, |at| at.0.as_second()), new.clone());
+        let kept = CacheEntry::new(stored, created.map_or(i64::MIN, |at| at.0.as_second()), new.clone());
         match self.shared.objects.put(&key_in(metadata), kept) {
             Some(before) if before.stored.mod_revision == revision => None,
             before => Some(AnyEvent::Applied { new, old: before.and_then(|before| self.shared.look(&before)) }),
@@ -357,22 +360,22 @@ impl Follower {
     }
 }
 
-/// Of an object that was selected or converted, which cannot be read again from what is stored.
+/// A cache entry without text, for a selected or converted object that cannot be decoded again from the store.
 fn without_text(object: &Object) -> KeyValue {
     let mod_revision = meta::resource_version(object).unwrap_or(0);
     KeyValue { key: Arc::default(), value: Bytes::new(), create_revision: 0, mod_revision, version: 0 }
 }
 
-/// What tells of changes after a list.
+/// The watch that follows a list.
 enum News {
-    /// Of all objects under a prefix, as they are stored.
+    /// Watches all objects under a prefix, in their stored form.
     Stored(String, Watch),
-    /// Of some objects, or of those that may have to be converted.
+    /// Watches with selectors, or objects that may need conversion.
     Selected(Box<ObjectWatch>),
 }
 
 impl News {
-    /// `None` when there will be no more.
+    /// The next changes, or `None` if the watch has ended.
     async fn next(&mut self) -> Option<Result<Vec<Change>, Status>> {
         match self {
             News::Stored(prefix, watch) => watch.next().await.map(|batch| stored_changes(prefix, batch)),
@@ -380,7 +383,7 @@ impl News {
         }
     }
 
-    /// What can be told without waiting.
+    /// The changes that are available without waiting.
     fn try_next(&mut self) -> Option<Result<Vec<Change>, Status>> {
         match self {
             News::Stored(prefix, watch) => watch.try_next().map(|batch| stored_changes(prefix, batch)),
@@ -409,14 +412,14 @@ fn selected_changes(event: ObjectEvent) -> Result<Vec<Change>, Status> {
     }
 }
 
-/// What an informer calls an object that is stored under `key`.
+/// The cache key for the store key `key`.
 fn key_below(prefix: &str, key: &str) -> String {
     key.strip_prefix(prefix).unwrap_or(key).to_owned()
 }
 
 struct Driver {
     registry: Registry,
-    /// For the log.
+    /// The kind's name, for log messages.
     name: &'static str,
     options: InformerOptions,
     follower: Follower,
@@ -433,9 +436,10 @@ impl Driver {
             let followed = self.follow(&mut failures).await;
             let pause = PAUSES.delay(failures, 0.0);
             match followed {
-                // History was not long enough, and the next list makes up for it at once; or this server ends.
+                // Expected errors: the history was compacted, which the next list fixes, or this server is shutting
+                // down.
                 Err(status) if status.http_code() == 410 || codec::is_closed(&status) => {
-                    tracing::debug!(kind = self.name, %status, "the informer lists again");
+                    tracing::debug!(kind = self.name, %status, "the informer is listing again");
                 }
                 Err(status) => {
                     tracing::warn!(kind = self.name, %status, retry_ms = pause.as_millis() as u64, "the informer lost its watch");
@@ -447,7 +451,7 @@ impl Driver {
         }
     }
 
-    /// `failures` in a row start over with the first event.
+    /// Lists and watches once. The first event resets the count of consecutive `failures`.
     async fn follow(&self, failures: &mut u32) -> Result<(), Status> {
         let Shared { kind, model, .. } = &*self.follower.shared;
         let kind = served_now(&self.registry, kind.as_ref(), model.name())?;
@@ -473,12 +477,12 @@ impl Driver {
         Ok(())
     }
 
-    /// Whether all there is is wanted as it is stored. Custom kinds may have to be converted.
+    /// Whether all objects are wanted in their stored form. Custom kinds may need conversion.
     fn wants_stored(&self, kind: &Kind) -> bool {
         self.options.want_all() && kind.custom.is_none() && !Registry::is_view(kind)
     }
 
-    /// What happens after a revision.
+    /// Starts a watch after the revision `from`.
     async fn news(&self, kind: &Kind, from: u64) -> Result<News, Status> {
         if self.wants_stored(kind) {
             let prefix = codec::prefix(kind, None);
@@ -491,12 +495,12 @@ impl Driver {
             resource_version: from.to_string(),
             ..WatchOptions::default()
         };
-        // (A watch from 0 begins with what is there, which the copy has already.)
+        // A watch from revision 0 would replay the objects that the cache already has.
         let watch = self.registry.watch(kind, self.options.namespace.as_deref(), &options).await?;
         Ok(News::Selected(Box::new(watch)))
     }
 
-    /// All there is, by its keys, and the revision at which this server had it.
+    /// Lists all objects by cache key, with the revision of the local replica.
     async fn present(&self, kind: &Kind) -> Result<(Vec<(String, Change)>, u64), Status> {
         if self.wants_stored(kind) {
             let prefix = codec::prefix(kind, None);
@@ -516,7 +520,7 @@ impl Driver {
         Ok((present.collect(), list.resource_version))
     }
 
-    /// What is there and cannot be read is not gone.
+    /// Replaces the cache's contents. An object that exists but cannot be decoded is not treated as deleted.
     async fn replace(&self, kind: &Kind, present: Vec<(String, Change)>) {
         let copies = &self.follower.shared.objects;
         let mut gone = copies.names();
@@ -529,7 +533,7 @@ impl Driver {
         self.change(kind, gone.chain(present.into_iter().map(|(_, change)| change)).chain([Change::Resynced])).await;
     }
 
-    /// A few at a time: the reader begins with the first, and others have their turns.
+    /// Applies changes in small batches, so that the reader can start early and other tasks can run.
     async fn change(&self, kind: &Kind, mut changes: impl Iterator<Item = Change>) {
         loop {
             let burst: Vec<Change> = changes.by_ref().take(BURST_CHANGES).collect();

@@ -1,8 +1,9 @@
-//! The keys for tokens of ServiceAccounts: where they lie, who makes them, and how another one takes over.
+//! Stores, creates and rotates the keys that sign ServiceAccount tokens.
 //!
-//! They lie in the store beside the objects, out of reach of the API: the server that needs one first makes it, and all have it. In a backup of a
-//! cluster that encrypts they are encrypted, too. Nobody keeps a key for longer than it is there: each question looks at the revision that this server
-//! has of them, in its memory. Which of them signs, and which are believed, is in `phalanx_security::account_keys`. Called by `tokens`.
+//! The keys are in the store, out of reach of the API. The first server that needs a key creates it, and it is
+//! replicated to the others. If the cluster uses encryption at rest, the keys are encrypted in backups too. Cached keys
+//! are never stale, because every lookup checks their revision in the local replica. `phalanx_security::account_keys`
+//! decides which key signs and which are accepted. Used by `tokens`.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -20,46 +21,49 @@ use phalanx_security::account_keys::{AccountKeys, EARLIER_KEYS_MAX};
 use phalanx_security::service_account::{AccountKey, NamedUid, SecretClaims, TokenClaims, mark_of};
 use phalanx_store::{Consistency, KeyValue, Revision, Txn, Watch, prefix_end};
 
-/// Where the keys are.
+/// The store key of the signing keys.
 pub const KEY: &str = "/phalanx/account-key";
-/// Marks of the tokens that a Secret had before, the newest first: copies of them count for as long as their keys.
+/// The annotation with fingerprints of a Secret's earlier tokens, newest first. Those tokens stay valid as long as
+/// their keys do.
 const EARLIER_TOKENS: &str = "phalanx.dev/earlier-tokens";
 
-/// For how long a token's signature need not be looked at again: that costs more than all else about a request. Kubernetes' own figure.
+/// How long a verified signature is cached, as in Kubernetes. Verification costs more than the rest of a request.
 const READ_FOR: Duration = Duration::from_secs(10);
-/// Tokens whose signatures are remembered; with one more all are looked at anew.
+/// The maximum number of cached signatures. When it is exceeded, the cache is cleared.
 const READ_MAX: usize = 4_096;
-/// Between two questions to the other servers whether there is a key that this one has not heard of: anybody can show a token that names one.
+/// The minimum interval between linearizable reads for an unknown key. Any unauthenticated client can present a token
+/// that names one.
 const ASK_PAUSE: Duration = Duration::from_secs(1);
-/// Requests that wait for the answer; others are told to come back. Strangers must not take the places of everybody else while no server leads.
+/// The maximum number of requests that wait for that read. Others must retry, so that unauthenticated clients cannot
+/// occupy all request slots while there is no leader.
 const WAITING_MAX: usize = 64;
 
-/// What a token says that is this cluster's.
+/// The claims of a token that this cluster signed.
 #[derive(Clone)]
 pub(super) enum Claims {
     Bound(TokenClaims),
     Lying(SecretClaims),
 }
 
-/// A token that is this cluster's.
+/// A token that this cluster signed.
 #[derive(Clone)]
 pub(super) struct Signed {
     pub claims: Claims,
-    /// The id of the key that has signed it.
+    /// The ID of the signing key.
     pub key: Arc<str>,
 }
 
-/// The keys as of a revision, and the tokens that were just held against them.
+/// The keys at one revision, and the tokens recently verified with them.
 pub(super) struct Keyring {
     revision: Revision,
     keys: AccountKeys,
     read: Mutex<HashMap<String, (Instant, Signed)>>,
 }
 
-/// What a server knows of the keys.
+/// A server's cache of the keys.
 pub(super) struct Keyrings {
     newest: Mutex<Option<Arc<Keyring>>>,
-    /// When the others were last asked. Held meanwhile: who comes then hears of the answer.
+    /// The time of the last linearizable read. Locked during that read, so that concurrent requests share its result.
     asked: tokio::sync::Mutex<Option<Instant>>,
     waiting: Semaphore,
 }
@@ -76,10 +80,10 @@ impl Keyring {
         self.keys.signing()
     }
 
-    /// Whoever takes it looks for whom it is.
+    /// Verifies a token. The caller must check its audience.
     ///
     /// # Errors
-    /// Why the token is not this cluster's, or does not count.
+    /// The reason why the token is not from this cluster or is invalid.
     pub fn read(&self, token: &str) -> Result<Signed, String> {
         let known = self.read.lock().get(token).filter(|(until, _)| *until > Instant::now()).cloned();
         if let Some((_, signed)) = known {
@@ -105,7 +109,7 @@ impl Keyring {
 }
 
 impl Keyrings {
-    /// The keys that lie there, unless newer ones are known.
+    /// The keys stored in `kv`, unless newer ones are already cached.
     fn of(&self, kv: &KeyValue) -> Result<Arc<Keyring>, Status> {
         let mut newest = self.newest.lock();
         if let Some(known) = newest.as_ref().filter(|known| known.revision >= kv.mod_revision) {
@@ -119,7 +123,7 @@ impl Keyrings {
 }
 
 impl Registry {
-    /// The keys that this server knows.
+    /// The keys in the local replica.
     pub(super) async fn keyring(&self) -> Result<Arc<Keyring>, Status> {
         self.keyring_as(Consistency::Local).await
     }
@@ -131,44 +135,47 @@ impl Registry {
         }
         let new = AccountKey::generate_pem().map_err(Status::internal)?;
         let result = self.store.txn(Txn::create(KEY, new)).await.map_err(codec::store_status)?;
-        // What is there now: ours, or that of a server which was faster.
-        let kv = result.first().ok_or_else(|| Status::internal("the key for tokens cannot be read"))?;
+        // The stored key is either ours or that of a server that won the race.
+        let kv = result.first().ok_or_else(|| Status::internal("cannot read the token signing key"))?;
         self.keyrings.of(kv)
     }
 
-    /// What a token says, if it is this cluster's. Where it names a key that this server does not know, the others may have heard of one sooner.
+    /// Verifies a token. If it names an unknown key, retries with a linearizable read, because the local replica may be
+    /// behind.
     ///
     /// # Errors
-    /// The store cannot be read. Within: why the token is not believed.
+    /// The outer error means that the store cannot be read. The inner error is the reason why the token is rejected.
     pub(super) async fn signed(&self, token: &str) -> Result<Result<Signed, String>, Status> {
         let keyring = self.keyring().await?;
         let read = keyring.read(token);
         if read.is_ok() || !keyring.keys.lacks_key_of(token) {
             return Ok(read);
         }
-        // In a box of its own: few tokens need it.
+        // Boxed to keep the future small, because few tokens need it.
         Ok(Box::pin(self.asked_keyring()).await?.read(token))
     }
 
-    /// The keys as the other servers know them, who are asked if that was not just done.
+    /// The keys after a linearizable read, unless one was just made.
     async fn asked_keyring(&self) -> Result<Arc<Keyring>, Status> {
-        let busy = |_| Status::service_unavailable("too many wait to hear which keys sign tokens; try again", 1);
+        let busy =
+            |_| Status::service_unavailable("too many requests are waiting for the token signing keys; try again", 1);
         let _place = self.keyrings.waiting.try_acquire().map_err(busy)?;
         let mut asked = self.keyrings.asked.lock().await;
         if asked.is_some_and(|at| at.elapsed() < ASK_PAUSE) {
             return self.keyring().await;
         }
-        // Also now: who asks may go away before there is an answer.
+        // Also set before the read, because the request may be canceled during it.
         *asked = Some(Instant::now());
         let newest = self.keyring_as(Consistency::Linearizable).await;
         *asked = Some(Instant::now());
         newest
     }
 
-    /// Has another key sign all tokens from now on. The one before is believed for `keep_s` more seconds; with 0 no earlier one is, from now on.
+    /// Rotates the signing key. The previous key is accepted for `keep_s` more seconds. With 0, all earlier keys are
+    /// revoked immediately.
     ///
     /// # Errors
-    /// The store does not take it, too many earlier keys are believed, or somebody else was faster.
+    /// The store rejects the write, too many earlier keys are still accepted, or a concurrent rotation won.
     pub async fn replace_token_key(&self, keep_s: u32) -> Result<(), Status> {
         let known = self.keyring_as(Consistency::Linearizable).await?;
         let new = AccountKey::generate_pem().map_err(Status::internal)?;
@@ -177,39 +184,40 @@ impl Registry {
         let written = self.store.txn(Txn::replace(KEY, next, known.revision)).await.map_err(codec::store_status)?;
         match written.succeeded {
             true => Ok(()),
-            false => Err(Status::service_unavailable("somebody else has just replaced the key; try again", 0)),
+            false => Err(Status::service_unavailable("the key was just replaced by another request; try again", 0)),
         }
     }
 
-    /// What all tokens begin with that are given now. Those that begin otherwise are of an earlier key, and to be replaced.
+    /// The prefix of all tokens signed with the current key. A token with another prefix is from an earlier key and
+    /// should be replaced.
     ///
     /// # Errors
-    /// When the store cannot be read.
+    /// The store cannot be read.
     pub async fn token_beginning(&self) -> Result<String, Status> {
         Ok(self.keyring().await?.signing().beginning().to_owned())
     }
 
-    /// The keys by which others can tell that a token is this cluster's: a JSON Web Key Set.
+    /// The public keys that verify this cluster's tokens, as a JSON Web Key Set.
     ///
     /// # Errors
-    /// When the store cannot be read.
+    /// The store cannot be read.
     pub async fn token_keys(&self) -> Result<Value, Status> {
         Ok(self.keyring().await?.keys.published(Timestamp::now().as_second()))
     }
 
-    /// Of which keys tokens are believed now, by the ids of the keys.
+    /// The IDs of the keys whose tokens are currently accepted.
     ///
     /// # Errors
-    /// When the store cannot be read.
+    /// The store cannot be read.
     pub async fn believed_token_keys(&self) -> Result<HashSet<String>, Status> {
         let (keyring, now_s) = (self.keyring().await?, Timestamp::now().as_second());
         Ok(keyring.keys.believed_ids(now_s).map(str::to_owned).collect())
     }
 
-    /// Whether the token that lies in a Secret is the account's, and of an earlier key.
+    /// Whether a Secret's token belongs to the account and was signed with an earlier key.
     ///
     /// # Errors
-    /// When the store cannot be read.
+    /// The store cannot be read.
     pub async fn is_earlier_token(
         &self,
         namespace: &str,
@@ -223,7 +231,7 @@ impl Registry {
         Ok(self.keyring().await?.signing().has_not_signed(token, &claims))
     }
 
-    /// Says each time that the keys for tokens have changed. Never ends.
+    /// A stream that yields whenever the signing keys change. It never ends.
     pub fn token_key_changes(&self) -> impl Stream<Item = ()> + use<> {
         let store = Arc::clone(&self.store);
         let begin = move || store.watch(KEY.to_owned(), prefix_end(KEY), 0).ok();
@@ -235,7 +243,7 @@ impl Registry {
             };
             let watch = match watch.next().await {
                 Some(Ok(_)) => Some(watch),
-                // It may have missed one.
+                // A change may have been missed.
                 _ => begin(),
             };
             Some(((), (watch, begin)))
@@ -243,7 +251,7 @@ impl Registry {
     }
 }
 
-/// Notes in the annotations of a Secret which token it had until now. Copies of that one count until the time of its key is over.
+/// Records a Secret's previous token in its annotations. That token stays valid until its key expires.
 pub fn remember_secret_token(annotations: &mut BTreeMap<String, String>, token: &[u8]) {
     let before = annotations.remove(EARLIER_TOKENS).unwrap_or_default();
     let before = before.split(',').filter(|mark| !mark.is_empty()).map(str::to_owned);
@@ -251,7 +259,7 @@ pub fn remember_secret_token(annotations: &mut BTreeMap<String, String>, token: 
     annotations.insert(EARLIER_TOKENS.to_owned(), marks.join(","));
 }
 
-/// Somebody has taken a Secret's token back, and with it those before.
+/// Revokes all of a Secret's earlier tokens, for use when its current token has been revoked.
 pub fn forget_secret_tokens(annotations: &mut BTreeMap<String, String>) {
     annotations.remove(EARLIER_TOKENS);
 }

@@ -1,31 +1,37 @@
-//! Generic operations on objects of any kind: Kubernetes' "generic registry" over the store.
+//! The object registry: generic operations on objects of any kind, like Kubernetes' "generic registry", on top of the
+//! store.
 //!
 //! ```text
 //!   gateway (JSON)      controllers, scheduler, agents (typed)
 //!        │                   │  Api<K>, Informer<K>, Recorder
 //!        ▼                   ▼
 //!   Registry   create get list update patch delete watch, bindings and statuses in bulk
-//!        │     who has a say in a write:
+//!        │     stages of a write:
 //!        ├── api         the kind's own rules: prepare_*, set_defaults, validate_*, apply_patch
 //!        ├── guard       what this user may write
-//!        ├── admission   other objects: limits, accounts, priorities, classes, pod security; then administrators' policies
-//!        ├── webhooks    programs of others, which also convert custom kinds
-//!        ├── quota       counted in the transaction that writes
+//!        ├── admission   built-in plugins (limits, accounts, priorities, classes, pod security), then policies
+//!        ├── webhooks    admission and conversion webhooks
+//!        ├── quota       charged in the same transaction as the write
 //!        ▼
 //!   trait Store   bytes under /registry/<group>/<plural>/<namespace>/<name>
 //! ```
 //!
-//! An object is stored as canonical JSON without its `resourceVersion`, which is the revision of its key and is put in on
-//! reading. Who only passes objects on gets that text, and nothing is decoded for it (`texts`).
-//! Whatever is not determined by the request (uid, time, generated name) is chosen here, before the transaction.
-//! What a user replaces or somebody deletes stays readable for a while (`versions`).
-//! `allocation` gives Services their addresses and ports, out of `ranges`.
-//! `served` knows which kinds there are now, `tokens` (with the keys of `keyring`) and `bootstrap_tokens` who bears a token, `bootstrap` and `roles`
-//! what every cluster has.
-//! Whoever needs a few objects with each request keeps them with `followed` or has them from `at_hand`, or `decoded` remembers what they say; who needs
-//! all of a kind, with an [`Informer`]. What informers will need in a hurry is in [`ReadAhead`], and how they hold a million objects in `kept`.
-//! Nothing here may know HTTP, or a rule that holds for one kind only unless Kubernetes' own registry has it there
-//! (the grace of pods, the finalizer of namespaces, scale, binding, the addresses of services).
+//! An object is stored as canonical JSON without its `resourceVersion`, which is the revision of its key and is filled
+//! in on reading. Everything that the request does not determine (UID, time, generated name) is chosen here, before the
+//! transaction.
+//!
+//! - `texts` serves the stored text without decoding it, to callers that only pass objects on.
+//! - `versions` keeps replaced and deleted objects readable for a while.
+//! - `allocation` gives Services their addresses and ports, from `ranges`.
+//! - `served` tracks which kinds are currently served.
+//! - `tokens` (with the keys in `keyring`) and `bootstrap_tokens` authenticate bearer tokens.
+//! - `bootstrap` and `roles` create the objects that every cluster has.
+//! - `followed`, `small_cache` and `decoded` cache the few objects that each request needs.
+//! - An [`Informer`] caches all objects of a kind. [`ReadAhead`] warms it up before a failover, and `cached` lets it
+//!   hold a million objects.
+//!
+//! This crate must not know about HTTP. It contains rules for a single kind only where Kubernetes' own registry does:
+//! pod grace periods, the namespace finalizer, scale, binding and Service addresses.
 #![forbid(unsafe_code)]
 
 use std::net::Ipv4Addr;
@@ -105,64 +111,63 @@ pub use warm_cache::ReadAhead;
 pub use watch::{INITIAL_EVENTS_END, ObjectEvent, ObjectWatch, WatchOptions};
 pub use webhooks::{Caller, Webhooks};
 
-/// Who writes, and how.
+/// Options for a write.
 #[derive(Clone, Debug, Default)]
 pub struct WriteOptions {
-    /// The `fieldManager` parameter: whom server-side apply will name as owner.
+    /// The `fieldManager` parameter: the owner that server-side apply records.
     pub field_manager: Option<String>,
-    /// Run the whole chain, store nothing, answer with the object as it would be.
+    /// Runs all stages and returns the resulting object, but stores nothing.
     pub dry_run: bool,
-    /// What a patch may do with fields that its kind does not have.
+    /// How a patch treats unknown fields.
     pub field_validation: FieldValidation,
-    /// A user of the API writes, and no part of the cluster.
+    /// The write comes from an API user, not from a cluster component.
     pub by_user: bool,
-    /// The uid of what is created, where its trace has begun already (see [`requested_uid`]).
+    /// The UID for the created object, if its trace has already started (see [`requested_uid`]).
     pub uid: Option<String>,
 }
 
-/// All objects of one cluster. Cheap to clone.
+/// The object registry: a handle to all objects of one cluster. Cheap to clone.
 #[derive(Clone)]
 pub struct Registry {
-    /// Those that are compiled in.
+    /// The built-in kinds.
     kinds: Arc<Kinds>,
-    /// With those that definitions add.
+    /// The built-in kinds plus those from CustomResourceDefinitions.
     table: Arc<served::Table>,
     store: Arc<dyn Store>,
     /// See [`quota::Turns`].
     turns: Arc<quota::Turns>,
-    /// Services' addresses.
+    /// The IPv4 Service range.
     services: Ipv4Net,
-    /// Their second ones, where the cluster has any.
+    /// The IPv6 Service range, if the cluster has one.
     services_v6: Option<Ipv6Net>,
     /// See [`Registry::with_runtime`].
     runtime: Option<&'static str>,
-    /// Sign the tokens of service accounts, and are read when that is first needed.
+    /// The keys that sign ServiceAccount tokens, loaded on first use.
     keyrings: Arc<keyring::Keyrings>,
-    /// Has a say in what is written; see [`Registry::guarded`].
+    /// Authorizes writes; see [`Registry::guarded`].
     guard: Option<Arc<dyn Guard>>,
-    /// Who asks; see [`Registry::asked_by`].
+    /// The requesting user; see [`Registry::asked_by`].
     user: Option<Arc<Object>>,
-    /// What he is to be told beside the answer.
+    /// The request's warnings and audit annotations.
     notes: Option<Arc<notes::Notes>>,
-    /// What administrators demand of writes.
+    /// The admission policies.
     policies: Arc<admission::Policies>,
-    /// What other objects say that new ones ask about.
+    /// Caches of the objects that admission reads.
     consulted: Arc<admission::Consulted>,
-    /// Are asked about what is written; see [`Registry::with_webhooks`].
+    /// The admission webhooks; see [`Registry::with_webhooks`].
     webhooks: Option<Arc<Webhooks>>,
-    /// Writes past them; see [`Registry::unasked`].
+    /// Bypasses policies and webhooks; see [`Registry::unasked`].
     is_unasked: bool,
-    /// Where is counted what is done with it.
-    figures: Metrics,
-    /// The priority classes: each new pod asks which one is everybody's.
-    classes: Arc<small_cache::AtHand>,
-    /// The ServiceCIDRs: each new Service asks from where it gets its address.
-    ranges: Arc<small_cache::AtHand>,
-    /// Where nodes are: each binding asks.
-    places: Arc<topology::Places>,
-    /// What informers need not decode; see [`Registry::with_read_ahead`].
+    metrics: Metrics,
+    /// The PriorityClasses. Every new pod needs the global default.
+    classes: Arc<small_cache::SmallCache>,
+    /// The ServiceCIDRs. Every new Service needs them for its address.
+    ranges: Arc<small_cache::SmallCache>,
+    /// The nodes' topology labels. Every binding needs them.
+    places: Arc<topology::TopologyCache>,
+    /// Objects that are already decoded for informers; see [`Registry::with_read_ahead`].
     ahead: ReadAhead,
-    /// Bytes of versions that were kept since the last look at all of them; see [`versions`].
+    /// The bytes of versions stored since the last cleanup; see [`versions`].
     versions_added: Arc<AtomicUsize>,
 }
 
@@ -186,7 +191,7 @@ impl Registry {
             consulted: Arc::default(),
             webhooks: None,
             is_unasked: false,
-            figures: Metrics::default(),
+            metrics: Metrics::default(),
             classes: Arc::default(),
             ranges: Arc::default(),
             places: Arc::default(),
@@ -195,21 +200,21 @@ impl Registry {
         }
     }
 
-    /// With the figures of the member that it belongs to.
+    /// Records metrics in those of the member that owns this registry.
     #[must_use]
-    pub fn with_metrics(self, figures: Metrics) -> Registry {
-        Registry { figures, ..self }
+    pub fn with_metrics(self, metrics: Metrics) -> Registry {
+        Registry { metrics, ..self }
     }
 
-    /// With objects that its first informers take over: they begin sooner, and hold the same.
+    /// Supplies decoded objects for the first informers to take over, so that they sync sooner.
     #[must_use]
     pub fn with_read_ahead(self, ahead: ReadAhead) -> Registry {
         Registry { ahead, ..self }
     }
 
-    /// Where everybody who works on its objects counts.
+    /// The metrics that all users of this registry record in.
     pub fn metrics(&self) -> &Metrics {
-        &self.figures
+        &self.metrics
     }
 
     #[doc(hidden)]
@@ -224,19 +229,19 @@ impl Registry {
         self.metrics()
     }
 
-    /// With another range for services' addresses. All servers of a cluster must have the same.
+    /// Sets the IPv4 Service range. It must be the same on all servers of a cluster.
     #[must_use]
     pub fn with_services(self, services: Ipv4Net) -> Registry {
         Registry { services, ..self }
     }
 
-    /// With a range for services' IPv6 addresses; likewise.
+    /// Sets the IPv6 Service range. It must be the same on all servers of a cluster.
     #[must_use]
     pub fn with_services_v6(self, services_v6: Option<Ipv6Net>) -> Registry {
         Registry { services_v6, ..self }
     }
 
-    /// With one more runtime that pods can ask for by its name from a new cluster's beginning on, if the program has it.
+    /// Adds a runtime for which a new cluster gets a RuntimeClass, if the program includes that runtime.
     #[must_use]
     pub fn with_runtime(self, runtime: Option<&'static str>) -> Registry {
         Registry { runtime, ..self }
@@ -247,12 +252,12 @@ impl Registry {
         Ipv4Addr::from(u32::from(self.services.network()).wrapping_add(1))
     }
 
-    /// The kinds that every cluster serves. Where a user's own may be meant, ask [`Registry::served`].
+    /// The built-in kinds. Use [`Registry::served`] to include custom kinds.
     pub fn kinds(&self) -> &Arc<Kinds> {
         &self.kinds
     }
 
-    /// The store below, for its status and its leadership.
+    /// The underlying store, for its status and leadership.
     pub fn store(&self) -> &Arc<dyn Store> {
         &self.store
     }

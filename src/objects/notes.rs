@@ -1,4 +1,4 @@
-//! What admission has to say beside its decision: warnings for who asks, and notes for the audit log.
+//! Side outputs of admission: warnings for the client, and annotations for the audit log.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +6,10 @@ use parking_lot::Mutex;
 
 use super::Registry;
 
-/// Warnings that one request can give; what comes then is dropped.
+/// The maximum number of warnings for one request. Further ones are dropped.
 const WARNINGS_MAX: usize = 64;
 
-/// Of one request.
+/// The warnings and audit annotations of one request.
 #[derive(Debug, Default)]
 pub(super) struct Notes(Mutex<Said>);
 
@@ -20,12 +20,12 @@ struct Said {
 }
 
 impl Registry {
-    /// What who asks is to be told beside the answer. Only a registry of [`Registry::asked_by`] has any.
+    /// The warnings to return to the client. Only a handle from [`Registry::asked_by`] collects them.
     pub fn warnings(&self) -> Vec<String> {
         self.notes.as_ref().map(|notes| notes.0.lock().warnings.clone()).unwrap_or_default()
     }
 
-    /// What the audit log is to be told, by its keys; likewise.
+    /// The annotations for the audit log. Only a handle from [`Registry::asked_by`] collects them.
     pub fn audit_annotations(&self) -> BTreeMap<String, String> {
         let Some(notes) = &self.notes else { return BTreeMap::new() };
         notes.0.lock().annotations.iter().map(|(key, values)| (key.clone(), values.join(", "))).collect()

@@ -1,7 +1,7 @@
-//! Objects whose namespace is gone.
+//! Cleans up objects whose namespace no longer exists.
 //!
-//! A namespace goes with all that is in it, if the server that empties it knows all kinds. One of an older version does not know the newer ones:
-//! what it leaves would be shown and counted for ever.
+//! Deleting a namespace deletes its contents, but only of the kinds that the server knows. An older server leaves
+//! objects of newer kinds behind, and they would be listed and counted forever.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -11,21 +11,22 @@ use phalanx_api::{Kind, Status, meta};
 use phalanx_store::{Consistency, RangeRequest};
 
 impl Registry {
-    /// Deletes them; answers how many there were.
+    /// Deletes the objects whose namespace no longer exists, and returns their number.
     ///
     /// # Errors
-    /// The last refusal, after all have been tried.
+    /// The last error, after all deletions have been attempted.
     pub async fn remove_strays(&self) -> Result<usize, Status> {
         let (served, mut seen, mut present) = (self.served(), BTreeSet::new(), HashSet::new());
         let (mut count, mut refusal) = (0, None);
         let stored = |kind: &Kind| kind.namespaced && !kind.is_another_version() && !Self::is_view(kind);
-        // Versions of a custom kind have the same objects.
+        // All versions of a custom kind share the same objects.
         for kind in served.iter().filter(|kind| stored(kind) && seen.insert(kind.storage_prefix())) {
             for namespace in self.namespaces_of(kind).await? {
                 if present.contains(&namespace) {
                     continue;
                 }
-                // Listed first: what is made in a new namespace of this name is none of them.
+                // List before checking the namespace, so that objects in a new namespace of the same name are not
+                // deleted.
                 let objects = self.list(kind, Some(&namespace), &ListOptions::default()).await?.items;
                 if !matches!(self.namespace_state(&namespace, true).await?, NamespaceState::Missing) {
                     present.insert(namespace);
@@ -45,7 +46,7 @@ impl Registry {
         refusal.map_or(Ok(count), Err)
     }
 
-    /// Where this server knows objects of a kind.
+    /// The namespaces that have objects of this kind in the local replica.
     async fn namespaces_of(&self, kind: &Kind) -> Result<BTreeSet<String>, Status> {
         let prefix = kind.storage_prefix();
         let keys = RangeRequest { keys_only: true, ..RangeRequest::prefix(&prefix) };

@@ -1,7 +1,9 @@
-//! ResourceQuotas: what a namespace has is counted in the transaction that writes, so that two requests cannot both take the last place.
+//! Enforces ResourceQuotas. Usage is charged in the same transaction as the write, so two requests cannot both take the
+//! last slot.
 //!
-//! What takes more writes the quota's status with itself, and only if the quota is as it was read. What takes less writes nothing: a
-//! controller counts anew ([`Registry::recount`]). What quotas say is in [`phalanx_api::quota`].
+//! A write that increases usage also updates the quota's status, on the condition that the quota is unchanged. A write
+//! that decreases usage does not: a controller recounts afterwards ([`Registry::recount`]). The quota rules are in
+//! [`phalanx_api::quota`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,32 +17,35 @@ use phalanx_api::quota::{self, Usage};
 use phalanx_api::{Kind, Object, Status, meta};
 use phalanx_store::{Compare, Consistency, Op, RangeRequest, Txn, Watch, WatchEvent, WatchEventKind};
 
-/// Where all objects are.
+/// The key range of all objects.
 const OBJECTS: (&str, &str) = ("/registry/", "/registry0");
-/// Phases of pods that have ended, as they are stored.
+/// The terminal pod phases, as they appear in stored text.
 const ENDED: [&[u8]; 2] = [b"\"phase\":\"Succeeded\"", b"\"phase\":\"Failed\""];
 /// A pod that gets this field leaves the scope `NotTerminating`.
 const DEADLINE: &[u8] = b"\"activeDeadlineSeconds\":";
 
-/// Where writes wait for each other whose quota somebody else has changed first, by namespace. One after another each is written once; all at once, all
-/// but one of them would be written in vain each time, and a set of five hundred pods would fill the log. Evictions wait here, too.
+/// Locks, selected by namespace, that serialize writes after a conflict on a quota. Without them, all but one
+/// concurrent write would fail in each round, and creating five hundred pods would flood the log. Evictions use these
+/// locks too.
 pub(super) type Turns = [Mutex<()>; 32];
-/// Who has waited so long for his turn tries without: whoever has it may be waiting for a store that does not answer.
+/// After waiting this long, a write proceeds without the lock, because the holder may be blocked on an unresponsive
+/// store.
 const TURN_WITHIN: Duration = Duration::from_secs(3);
-/// How often a count is written before it is given up and taken anew. Each failure is the success of somebody who makes an object.
+/// The number of attempts to write a recount before it is discarded and redone. Each conflict means that a create
+/// succeeded.
 const CORRECTIONS_MAX: usize = 64;
 
 impl Registry {
-    /// The turn of a write in a namespace, for as long as the answer is kept.
+    /// Takes the namespace's lock until the returned guard is dropped.
     pub(super) async fn turn(&self, namespace: &str) -> Option<MutexGuard<'_, ()>> {
         let at = namespace.bytes().map(usize::from).sum::<usize>() % self.turns.len();
         tokio::time::timeout(TURN_WITHIN, self.turns[at].lock()).await.ok()
     }
 
-    /// What a write adds to its transaction so that the quotas of its namespace know of it. `old` is the state it replaces.
+    /// The transaction operations that charge a write to its namespace's quotas. `old` is the state being replaced.
     ///
     /// # Errors
-    /// 403 in Kubernetes' words when there is no room.
+    /// 403 if a quota would be exceeded.
     pub(super) async fn charge(
         &self,
         kind: &Kind,
@@ -50,7 +55,7 @@ impl Registry {
     ) -> Result<Txn, Status> {
         let mut txn = Txn::default();
         let Some(quotas) = self.quotas().filter(|_| quota::counts(kind)) else { return Ok(txn) };
-        // Most namespaces have none, and each new object asks.
+        // Most namespaces have no quota, and every create checks, so keep this cheap.
         let own = RangeRequest::prefix(&codec::prefix(&quotas, Some(namespace)));
         let own = self.store.range(own, Consistency::Local).await.map_err(codec::store_status)?.kvs;
         if own.is_empty() {
@@ -66,7 +71,7 @@ impl Registry {
                     txn.success.extend(part.success);
                     at += 1;
                 }
-                // Refused only by the newest state's word.
+                // Confirm with a linearizable read before rejecting.
                 Err(status) if status.http_code() == 403 && !is_newest => {
                     found = self.list(&quotas, Some(namespace), &ListOptions::default()).await?.items;
                     (txn, at, is_newest) = (Txn::default(), 0, true);
@@ -117,13 +122,14 @@ impl Registry {
         self.kinds.by_kind("", "v1", "ResourceQuota").cloned()
     }
 
-    /// The status of a quota by what there is, read as `options` say. Whatever is written after the quota was read changes the quota, too.
+    /// Computes a quota's status from the existing objects, read with `options`. Any later write also changes the
+    /// quota.
     async fn count(&self, quota: &Object, options: &ListOptions) -> Result<Value, Status> {
         let mut used = Usage::new();
         let (served, mut seen) = (self.served(), BTreeSet::new());
-        // Versions of a custom kind have the same objects.
+        // All versions of a custom kind share the same objects.
         for kind in served.iter().filter(|kind| quota::counts(kind) && seen.insert(kind.storage_prefix())) {
-            // An object without anything says whether the quota counts its kind.
+            // The usage of an empty object shows whether the quota tracks this kind.
             let names = quota::usage(kind, &Value::Null);
             let storage = kind.is("", "PersistentVolumeClaim");
             if quota::counted(quota, &names).is_empty() && !kind.is("", "Pod") && !storage {
@@ -140,14 +146,15 @@ impl Registry {
         Ok(quota::status(quota, &used))
     }
 
-    /// Counts anew what is used of the quotas of a namespace; false when it has none.
+    /// Recounts the usage of a namespace's quotas. Returns false if it has none.
     ///
     /// # Errors
-    /// 409 when a quota was changed by somebody meanwhile: count again. Objects that are made meanwhile do no harm.
+    /// 409 if a quota was modified in the meantime, in which case the caller should recount. Concurrent creates do not
+    /// cause this.
     pub async fn recount(&self, namespace: &str) -> Result<bool, Status> {
         let Some(kind) = self.quotas() else { return Ok(false) };
         let quotas = self.list(&kind, Some(namespace), &ListOptions::default()).await?;
-        // All as it was at one moment, so that what is charged later can be told from what is counted here.
+        // Read a consistent snapshot, so that later charges can be distinguished from what is counted here.
         let moment = ListOptions {
             resource_version: quotas.resource_version.to_string(),
             version_match: Some(VersionMatch::Exact),
@@ -162,10 +169,10 @@ impl Registry {
         Ok(!quotas.items.is_empty())
     }
 
-    /// Writes what was counted of a quota as it was `read`, with what has been charged since.
+    /// Writes the usage that was counted for the quota as `read`, plus everything charged since.
     async fn correct(&self, kind: &Kind, read: &Object, counted: &Value) -> Result<(), Status> {
         let (namespace, name) = (meta::namespace(read), meta::name(read));
-        // Who has lost against another writer waits, too; only those that come anew are in the way.
+        // Writers that lost a conflict wait for this lock too, so only new requests can interfere.
         let _turn = self.turn(namespace).await;
         for _ in 0..CORRECTIONS_MAX {
             let mut quota = self.get(kind, Some(namespace), name).await?;
@@ -180,7 +187,7 @@ impl Registry {
         Err(Status::conflict(kind, name, Status::MODIFIED))
     }
 
-    /// Follows in which namespaces quotas have to be counted anew.
+    /// Watches for namespaces whose quotas need a recount.
     ///
     /// # Errors
     /// As [`Registry::list`].
@@ -198,7 +205,7 @@ impl Registry {
     }
 }
 
-/// What a new state takes more than the old one.
+/// The usage that the new state adds to the old one.
 fn increase(kind: &Kind, old: Option<&Object>, new: &Object) -> Usage {
     let before = old.map(|old| quota::usage(kind, old)).unwrap_or_default();
     let mut more = quota::usage(kind, new);
@@ -215,14 +222,15 @@ fn increase(kind: &Kind, old: Option<&Object>, new: &Object) -> Usage {
 /// See [`Registry::quota_changes`].
 pub struct QuotaChanges {
     first: Option<BTreeSet<String>>,
-    /// Those with quotas.
+    /// The namespaces that have quotas.
     namespaces: BTreeSet<String>,
     watch: Watch,
     kinds: Arc<phalanx_api::Kinds>,
 }
 
 impl QuotaChanges {
-    /// The next ones; first all that have quotas. `None` when the watch has ended: begin again.
+    /// The next namespaces to recount, starting with all that have quotas. `None` means that the watch has ended and
+    /// must be restarted.
     pub async fn next(&mut self) -> Option<BTreeSet<String>> {
         if let Some(first) = self.first.take() {
             return Some(first);
@@ -254,7 +262,7 @@ impl QuotaChanges {
         let less = || match plural {
             _ if event.kind == WatchEventKind::Delete => true,
             "pods" => is_core && (ended(&event.kv.value) || got_deadline()),
-            // One that was changed may have fewer ports, or have asked for less.
+            // An update may have removed ports or lowered a request.
             "services" | "persistentvolumeclaims" => is_core && event.prev.is_some(),
             _ => false,
         };

@@ -1,10 +1,10 @@
-//! From where Services get their addresses, and who has which.
+//! Service IP ranges (ServiceCIDRs) and allocated addresses (IPAddresses).
 //!
-//! A cluster has the range that it was made with, which the ServiceCIDR `kubernetes` shows. Each other ServiceCIDR adds its own until somebody deletes
-//! it; its finalizer stays for as long as a Service depends on it (`controllers::ranges`).
+//! The ServiceCIDR `kubernetes` shows the range that the cluster was created with. Every other ServiceCIDR adds its
+//! range until it is deleted, and its finalizer stays while a Service depends on it (`controllers::ranges`).
 //!
-//! Each address of a Service has its IPAddress, which comes and goes in the transaction that writes the Service. One that somebody else has made
-//! keeps its address from all Services.
+//! Each Service address has an IPAddress, which is created and deleted in the transaction that writes the Service. An
+//! IPAddress that a user creates reserves its address, so no Service gets it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,16 +22,16 @@ use phalanx_api::service::{Family, Holding};
 use phalanx_api::{Kind, Object, Status, meta};
 use phalanx_store::{Compare, Consistency, KeyValue, Op, Txn};
 
-/// The ServiceCIDR of the range that a cluster was made with.
+/// The name of the ServiceCIDR for the cluster's initial range.
 pub(super) const FIRST_RANGE: &str = "kubernetes";
-/// Where IPAddresses are stored.
+/// The key prefix of IPAddresses.
 pub(super) const ADDRESSES: &str = "/registry/networking.k8s.io/ipaddresses/";
-/// How Kubernetes marks those of Services.
+/// The label with which Kubernetes marks the IPAddresses of Services.
 const MANAGED_BY: &str = "ipaddress.kubernetes.io/managed-by";
 const ALLOCATOR: &str = "ipallocator.k8s.io";
 const FAMILY: &str = "ipaddress.kubernetes.io/ip-family";
-/// Missing ones that are written at a time.
-const MENDED_AT_ONCE: usize = 64;
+/// The number of IPAddresses repaired at a time.
+const REPAIR_BATCH: usize = 64;
 
 pub(super) fn address_key(address: IpAddr) -> String {
     format!("{ADDRESSES}{address}")
@@ -64,7 +64,8 @@ fn has(ranges: &[IpNet], address: &IpAddr) -> bool {
 }
 
 impl Registry {
-    /// The ranges of a family from which Services get addresses, the cluster's first one first. `is_fresh`: by a majority's word.
+    /// The Service ranges of an IP family, starting with the cluster's initial range. `is_fresh` requests a
+    /// linearizable read.
     pub(super) async fn service_ranges(&self, family: Family, is_fresh: bool) -> Result<Vec<IpNet>, Status> {
         let first = match family {
             Family::IPv4 => Some(IpNet::V4(self.services)),
@@ -85,10 +86,10 @@ impl Registry {
         self.kinds.by_kind("networking.k8s.io", "v1", "ServiceCIDR").ok_or_else(Status::unknown_resource)
     }
 
-    /// Whether a Service has an address of this ServiceCIDR that no other one holds. It may not go then.
+    /// Whether a Service has an address that only this ServiceCIDR covers. If so, the ServiceCIDR must not be deleted.
     ///
     /// # Errors
-    /// 503 when no majority answers.
+    /// 503 without a quorum.
     pub async fn is_range_needed(&self, range: &Object) -> Result<bool, Status> {
         let all = self.list(self.range_kind()?, None, &ListOptions::default()).await?.items;
         let others = all.iter().filter(|other| meta::name(other) != meta::name(range) && !meta::is_terminating(other));
@@ -98,7 +99,7 @@ impl Registry {
         Ok(held.any(|address| has(&own, &address) && !has(&others, &address)))
     }
 
-    /// Refuses to let go of the IPAddress of a Service, which goes with its Service.
+    /// Rejects the deletion of a Service's IPAddress, which is deleted only with the Service.
     ///
     /// # Errors
     /// 403 that names the Service.
@@ -111,13 +112,13 @@ impl Registry {
         Err(Status::forbidden(kind, name, &why))
     }
 
-    /// Gives each address of a Service its IPAddress, and takes away those that no Service has any more: servers of an earlier version do neither.
+    /// Creates the missing IPAddresses of Services and deletes stale ones. Servers of earlier versions do neither.
     pub(super) async fn ensure_addresses(&self) -> Result<(), Status> {
         let held = self.names_below(allocation::CLUSTER_IPS).await?;
         let known = self.names_below(ADDRESSES).await?;
         let mut odd: Vec<String> = held.symmetric_difference(&known).cloned().collect();
         while !odd.is_empty() {
-            let some = odd.split_off(odd.len().saturating_sub(MENDED_AT_ONCE));
+            let some = odd.split_off(odd.len().saturating_sub(REPAIR_BATCH));
             try_join_all(some.into_iter().map(|address| self.mend_address(address))).await?;
         }
         Ok(())
@@ -139,13 +140,13 @@ impl Registry {
                     return Ok(());
                 }
                 let mut txn = Txn::remove(key, left.mod_revision);
-                // A Service may have come to it between the two looks.
+                // A Service may have taken the address between the two reads.
                 txn.compares.push(Compare::Absent { key: record });
                 txn
             }
             _ => return Ok(()),
         };
-        // Where it fails, somebody has written what is right.
+        // If the condition fails, a concurrent write has already made it right.
         self.store.txn(txn).await.map(drop).map_err(codec::store_status)
     }
 
@@ -157,7 +158,7 @@ impl Registry {
         self.store.get(key, Consistency::Linearizable).await.map(|(found, _)| found).map_err(codec::store_status)
     }
 
-    /// What follows on `prefix` in the keys of the store.
+    /// Lists the keys with `prefix`, with the prefix removed.
     async fn names_below(&self, prefix: &str) -> Result<BTreeSet<String>, Status> {
         Ok(self.keys(prefix).await?.iter().filter_map(|kv| Some(kv.key.strip_prefix(prefix)?.to_owned())).collect())
     }

@@ -1,4 +1,4 @@
-//! Reading objects: one, or a list in pages.
+//! Reads objects: gets and paginated lists.
 
 use std::time::Duration;
 
@@ -13,16 +13,16 @@ use super::{Registry, codec};
 use phalanx_api::{Cause, FieldSelector, Kind, LabelSelector, Object, Status, meta};
 use phalanx_store::{Consistency, KeyValue, RangeRequest, StoreError, prefix_end};
 
-/// How long a read waits for a revision that this server has not reached yet; Kubernetes' own figure.
+/// How long a read waits for a revision that this server has not reached yet, as in Kubernetes.
 const FUTURE_REVISION_WAIT: Duration = Duration::from_secs(3);
 const FUTURE_REVISION_POLL: Duration = Duration::from_millis(10);
-/// How long a list can go on as it was on its first page. The store may know it longer, but a client is to learn on every cluster that this ends;
-/// Kubernetes forgets after as long.
+/// How long a continue token is valid, as in Kubernetes. The store may keep the revision for longer, but clients should
+/// see the same expiry on every cluster.
 const CONTINUE_MAX_S: i64 = 300;
-/// Keys read at a time when a selector has to find the objects of a page.
+/// The number of keys read at a time to fill a page when there is a selector.
 const SELECT_CHUNK_KEYS: usize = 500;
 
-/// How continue tokens are written: as Go does it, which does not mind bits behind the end.
+/// The base64 encoding of continue tokens. Like Go's, it ignores trailing bits.
 const TOKEN: GeneralPurpose = GeneralPurpose::new(
     &URL_SAFE,
     GeneralPurposeConfig::new()
@@ -38,32 +38,32 @@ pub enum VersionMatch {
     NotOlderThan,
 }
 
-/// Which objects to list, and how fresh.
+/// Which objects to list, and with what consistency.
 #[derive(Clone, Debug, Default)]
 pub struct ListOptions {
     pub label: LabelSelector,
     pub field: FieldSelector,
-    /// Most objects in the answer; 0 means all.
+    /// The maximum number of objects to return. 0 means no limit.
     pub limit: usize,
-    /// Where the page before this one ended; empty for the first.
+    /// The token from the previous page. Empty for the first page.
     pub continue_token: String,
-    /// Empty: every acknowledged write is seen. `0`: this server's memory, without asking anyone. Else see `version_match`.
+    /// Empty for a linearizable read, and `0` for a read from the local replica. For other values, see `version_match`.
     pub resource_version: String,
     pub version_match: Option<VersionMatch>,
 }
 
 impl ListOptions {
-    /// All objects, from this server's memory.
+    /// Options that list all objects from the local replica.
     pub(super) fn local() -> Self {
         ListOptions { resource_version: "0".to_owned(), ..ListOptions::default() }
     }
 
-    /// Whether not every object is wanted.
+    /// Whether there is a label or field selector.
     pub(super) fn is_selective(&self) -> bool {
         !self.label.is_empty() || !self.field.is_empty()
     }
 
-    /// The object, if it is wanted and can be read.
+    /// Decodes the object, and returns it if it matches the selectors.
     pub(super) fn selected(&self, kind: &Kind, kv: &KeyValue) -> Option<Object> {
         let object = codec::legible(kind, kv)?;
         (self.label.matches(meta::labels(&object)) && self.field.matches(&object)).then_some(object)
@@ -78,7 +78,7 @@ pub struct ObjectList {
     pub resource_version: u64,
     /// Empty on the last page.
     pub continue_token: String,
-    /// Objects behind this page; only known without selectors.
+    /// The number of objects after this page. Known only without selectors.
     pub remaining: Option<u64>,
 }
 
@@ -88,22 +88,22 @@ struct ContinueToken {
     /// [`NOW`], or the revision of the first page.
     rv: i64,
     start: String,
-    /// When the first page was read, in seconds since 1970; 0 if it does not matter.
+    /// When the first page was read, in seconds since 1970. 0 disables the expiry.
     #[serde(default)]
     at: i64,
 }
 
-/// The rest of a list whose revision is no longer kept, as it is now.
+/// Continues an expired list from the current state.
 const NOW: i64 = -1;
 const CONTINUE_VERSION: &str = "meta.k8s.io/v1";
 
 impl Registry {
-    /// One object; sees every write acknowledged before the call.
+    /// Reads one object. Sees every write that was acknowledged before the call.
     pub async fn get(&self, kind: &Kind, namespace: Option<&str>, name: &str) -> Result<Object, Status> {
         self.read(kind, namespace, name, Consistency::Linearizable).await
     }
 
-    /// One object from this server's memory; may be behind.
+    /// Reads one object from the local replica, which may be stale.
     pub async fn get_local(&self, kind: &Kind, namespace: Option<&str>, name: &str) -> Result<Object, Status> {
         self.read(kind, namespace, name, Consistency::Local).await
     }
@@ -139,8 +139,8 @@ impl Registry {
         }
     }
 
-    /// The objects of a kind, in one namespace or in all.
-    // Not `async`, so that it is compiled here, and not by whoever awaits a list.
+    /// Lists the objects of a kind, in one namespace or in all.
+    // Not `async`, so that it is compiled once here instead of in each caller.
     pub fn list<'a>(
         &'a self,
         kind: &'a Kind,
@@ -172,8 +172,8 @@ impl Registry {
         Ok(ObjectList { items, ..list })
     }
 
-    /// As [`Registry::list`], for who decodes the objects himself: `take` is given each that may be selected by its key, and answers whether it is one
-    /// of the page. The list has no items.
+    /// Like [`Registry::list`], for callers that decode the objects themselves. `take` receives each candidate, and
+    /// returns whether it belongs to the page. The returned list has no items.
     pub(super) fn select<'a>(
         &'a self,
         kind: &'a Kind,
@@ -205,13 +205,13 @@ impl Registry {
             let token = parse_continue(&options.continue_token)?;
             range.start = format!("{}{}", kind.storage_prefix(), token.start);
             if !range.start.starts_with(&prefix) {
-                return Err(invalid_continue("continue key is not valid: it is not of this list"));
+                return Err(invalid_continue("continue key is not valid: it belongs to another list"));
             }
             range.end = prefix_end(&prefix);
             revision = u64::try_from(token.rv).ok();
             if let Some(first) = revision {
                 begun = token.at;
-                // Another server may have answered with the first page, and be ahead.
+                // The first page may have come from a server that is ahead of this one.
                 self.reach(first).await?;
             }
         }
@@ -231,7 +231,7 @@ impl Registry {
                 .await
                 .map_err(|e| list_status(e, !options.continue_token.is_empty()))?;
             result.kvs = self.in_version(kind, result.kvs).await?;
-            // The pages of one list fit together: all are read at the revision of the first.
+            // All pages are read at the revision of the first, so that the list is consistent.
             revision = Some(result.revision);
             list.resource_version = result.revision;
             let mut last = None;
@@ -261,8 +261,8 @@ impl Registry {
         }
     }
 
-    /// All objects of a kind that is no custom one, from this server's memory, and of each no more than [`ObjectWatch::in_outline`] tells. Others on
-    /// the same thread have their turns meanwhile.
+    /// Lists a built-in kind from the local replica, decoding only the fields that [`ObjectWatch::in_outline`] keeps.
+    /// Yields to other tasks periodically.
     ///
     /// [`ObjectWatch::in_outline`]: super::ObjectWatch::in_outline
     pub async fn outlines(&self, kind: &Kind) -> Result<ObjectList, Status> {
@@ -273,7 +273,7 @@ impl Registry {
             for kv in some {
                 match codec::outline_at(kv, kv.mod_revision) {
                     Ok(outline) => list.items.push(outline),
-                    Err(status) => tracing::error!(%status, "an object is left out"),
+                    Err(status) => tracing::error!(%status, "skipped an object that cannot be decoded"),
                 }
             }
             tokio::task::yield_now().await;
@@ -281,7 +281,7 @@ impl Registry {
         Ok(list)
     }
 
-    /// What `resourceVersion` and its match ask for: how to read, and at which revision.
+    /// Translates `resourceVersion` and `resourceVersionMatch` into a read consistency and a revision.
     async fn freshness(&self, options: &ListOptions) -> Result<(Consistency, Option<u64>), Status> {
         let given = options.resource_version.as_str();
         if given.is_empty() {
@@ -310,7 +310,7 @@ impl Registry {
     /// Waits until this server has applied `version`.
     ///
     /// # Errors
-    /// 504 when it does not within Kubernetes' three seconds.
+    /// 504 if that takes more than three seconds, as in Kubernetes.
     pub async fn reach(&self, version: u64) -> Result<(), Status> {
         if self.store.revision() >= version {
             return Ok(());
@@ -326,7 +326,7 @@ impl Registry {
     }
 }
 
-/// A `resourceVersion` parameter as a number.
+/// Parses a `resourceVersion` parameter.
 pub fn parse_resource_version(text: &str) -> Result<u64, Status> {
     text.parse().map_err(|_| {
         Status::bad_request(format!(
@@ -394,10 +394,10 @@ fn parse_continue(token: &str) -> Result<ContinueToken, Status> {
     Ok(parsed)
 }
 
-/// Refuses a client's token if the first page of its list is too long ago; what is no token is left to [`Registry::list`].
+/// Rejects a continue token that has expired. Malformed tokens are left for [`Registry::list`] to reject.
 ///
 /// # Errors
-/// 410; [`continue_now`] has the token to go on with.
+/// 410. [`continue_now`] returns a token with which the client can continue.
 pub fn check_continue_age(token: &str, now: Timestamp) -> Result<(), Status> {
     match parse_continue(token) {
         Ok(token) if token.at != 0 && now.as_second().saturating_sub(token.at) > CONTINUE_MAX_S => {
@@ -407,7 +407,8 @@ pub fn check_continue_age(token: &str, now: Timestamp) -> Result<(), Status> {
     }
 }
 
-/// The token for the rest of a list whose own token is too old: what was written since the first page may show up in it. `None`: it is no token.
+/// Returns a token that continues an expired list from the current state, so later pages may include newer writes.
+/// Returns `None` for a malformed token.
 pub fn continue_now(token: &str) -> Option<String> {
     render(NOW, parse_continue(token).ok()?.start, 0).ok()
 }

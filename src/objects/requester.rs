@@ -1,22 +1,22 @@
-//! Who makes an object, where it says so itself: a CertificateSigningRequest names its requester, by whom others judge it.
+//! Records the requesting user in a CertificateSigningRequest, on which approvers base their decision.
 
 use std::sync::Arc;
 
 use super::Registry;
 use phalanx_api::{Kind, Object, meta};
 
-/// What of a user a request names, as in Kubernetes' `UserInfo`.
+/// The fields of Kubernetes' `UserInfo` that a request records.
 const FIELDS: [&str; 4] = ["username", "uid", "groups", "extra"];
 
 impl Registry {
-    /// The same objects for one request of a user: `user` is Kubernetes' `UserInfo`. Policies and webhooks are told who it is; for what they warn of see
-    /// [`Registry::warnings`].
+    /// Returns a handle for one request by `user`, a Kubernetes `UserInfo`. Policies and webhooks receive this user,
+    /// and [`Registry::warnings`] returns their warnings.
     #[must_use]
     pub fn asked_by(&self, user: Object) -> Registry {
         Registry { user: Some(Arc::new(user)), notes: Some(Arc::default()), ..self.clone() }
     }
 
-    /// What a new object says of its maker is not for the maker to say.
+    /// Overwrites the requester fields of a new object, so that the client cannot forge them.
     pub(super) fn name_requester(&self, kind: &Kind, object: &mut Object) {
         if !kind.is("certificates.k8s.io", "CertificateSigningRequest") {
             return;

@@ -1,4 +1,5 @@
-//! The default roles and bindings (`api::rbac::defaults`) in the store: made in a new cluster, and completed in one that has them already.
+//! Stores the default roles and bindings (`api::rbac::defaults`): creates them in a new cluster, and reconciles them in
+//! an existing one.
 
 use futures::future::try_join_all;
 
@@ -7,9 +8,9 @@ use phalanx_api::rbac::defaults;
 use phalanx_api::{Object, Status, meta};
 
 impl Registry {
-    /// Repeating it changes nothing. What people have added to these roles stays, and one that is not to be updated stays whole.
+    /// Idempotent. Keeps what users have added to these roles, and does not touch roles that opt out of updates.
     pub(super) async fn ensure_roles(&self) -> Result<(), Status> {
-        // All at once: the store writes them to its disk together.
+        // Concurrently, so that the store writes them to disk in one batch.
         try_join_all(defaults::objects().into_iter().map(|wanted| self.ensure_role(wanted))).await.map(drop)
     }
 
@@ -27,9 +28,9 @@ impl Registry {
             Err(status) => return Err(status),
         };
         match written {
-            // Another server was faster, or a person has made something of it that cannot be completed. Nothing else waits for it.
+            // Another server won the race, or a user's edit prevents reconciliation. Neither should block startup.
             Err(status) if status.http_code() < 500 => {
-                tracing::debug!(kind = kind.kind, name, %status, "a default role is left as it is");
+                tracing::debug!(kind = kind.kind, name, %status, "left a default role unchanged");
                 Ok(())
             }
             result => result.map(drop),

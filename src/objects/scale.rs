@@ -40,7 +40,7 @@ pub fn of(kind: &Kind, target: &Object) -> Object {
         "spec": {},
         "status": {"replicas": there.as_i64().unwrap_or(0)},
     });
-    // Go leaves out a zero and an empty text here, and clients compare.
+    // Go omits a zero and an empty string here, and clients compare the output.
     if let Some(replicas) = wanted.as_i64().filter(|replicas| *replicas != 0) {
         scale["spec"]["replicas"] = replicas.into();
     }
@@ -50,16 +50,16 @@ pub fn of(kind: &Kind, target: &Object) -> Object {
     scale
 }
 
-/// A Scale that came from outside, with every field of its type: a number that no `replicas` can hold must not reach the target.
+/// Decodes and type-checks a client's Scale, so that a number too large for `replicas` never reaches the target.
 ///
 /// # Errors
-/// 400 in Kubernetes' words.
+/// 400 with Kubernetes' message.
 pub fn typed(scale: &Object, validation: FieldValidation) -> Result<Decoded, Status> {
     let text = serde_json::to_vec(scale).map_err(Status::internal)?;
     decode_as("autoscaling", "v1", "Scale", None, &text, validation)
 }
 
-/// The same for one that a patch has made.
+/// Like [`typed`], for the result of a patch.
 ///
 /// # Errors
 /// 422 that names the patch.
@@ -67,7 +67,7 @@ pub fn patched(scale: Object, validation: FieldValidation) -> Result<Decoded, St
     conform_patched_as("autoscaling", "v1", "Scale", scale, validation)
 }
 
-/// What an applied Scale wants of its target.
+/// Converts an applied Scale into an apply intent for its target.
 ///
 /// # Errors
 /// As [`typed`], and 422 for a number below zero.
@@ -79,7 +79,7 @@ pub fn intent(kind: &Kind, scale: &Object) -> Result<Intent, Status> {
     Ok(Intent::of(if scale["spec"]["replicas"].is_null() { target } else { wanted }))
 }
 
-/// The target as a written Scale wants it.
+/// Applies a Scale to its target and returns the new target.
 pub fn apply(kind: &Kind, current: &Object, scale: &Object) -> Result<Object, Status> {
     // Zero is left out in its canonical form.
     let replicas = scale["spec"]["replicas"].as_i64().unwrap_or(0);
@@ -104,7 +104,7 @@ pub fn apply(kind: &Kind, current: &Object, scale: &Object) -> Result<Object, St
     Ok(next)
 }
 
-/// A `metav1.LabelSelector`, or the labels alone that ReplicationControllers have there, in the form of the `labelSelector` parameter.
+/// Formats a `metav1.LabelSelector`, or a ReplicationController's plain label map, as a `labelSelector` parameter.
 pub fn selector_text(selector: &Value) -> String {
     let mut terms: Vec<String> = Vec::new();
     for (key, value) in [selector, &selector["matchLabels"]].into_iter().filter_map(Value::as_object).flatten() {

@@ -1,7 +1,7 @@
-//! Which kinds are served now: those that are compiled in, and those that CustomResourceDefinitions add.
+//! Tracks the served kinds: the built-in ones and those from CustomResourceDefinitions.
 //!
-//! There is no task that follows the definitions. Whoever asks for the table first takes what has changed in this server's memory, which costs a look
-//! at a number when nothing has. So a definition is served, on each server, from the moment at which that server knows it.
+//! There is no background task. Each lookup first polls the local replica for changes, which costs one revision
+//! comparison if there are none. So each server serves a definition as soon as it has replicated it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,16 +14,16 @@ use phalanx_api::custom::{self, Served, Source, api_order};
 use phalanx_api::{Kind, Kinds, Object};
 use phalanx_store::{KeyValue, Store, prefix_end};
 
-/// The group and the kind of definitions.
+/// The group, version and kind of CustomResourceDefinitions.
 const DEFINITION: (&str, &str, &str) = ("apiextensions.k8s.io", "v1", "CustomResourceDefinition");
 
-/// The table of one registry and of its clones.
+/// The kind table, shared by all clones of a `Registry`.
 pub(super) struct Table(Mutex<State>);
 
 struct State {
-    /// None before the first look.
+    /// `None` before the first poll.
     range: Option<Followed>,
-    /// By their keys.
+    /// By store key.
     definitions: BTreeMap<Arc<str>, Definition>,
     now: Arc<Kinds>,
 }
@@ -40,7 +40,7 @@ impl Table {
 }
 
 impl Registry {
-    /// All kinds that this server serves now. Whoever keeps the table keeps that of this moment.
+    /// A snapshot of all kinds that this server currently serves.
     pub fn served(&self) -> Arc<Kinds> {
         let (group, version, kind) = DEFINITION;
         let Some(kind) = self.kinds.by_kind(group, version, kind) else { return Arc::clone(&self.kinds) };
@@ -51,12 +51,12 @@ impl Registry {
         Arc::clone(&state.now)
     }
 
-    /// Waits until other kinds are served than in `known`, and answers with those.
+    /// Waits until the served kinds differ from `known`, and returns them.
     pub async fn served_after(&self, known: &Arc<Kinds>) -> Arc<Kinds> {
         let (group, version, kind) = DEFINITION;
         let Some(kind) = self.kinds.by_kind(group, version, kind) else { return std::future::pending().await };
         loop {
-            // It begins before the look, so that nothing falls between them.
+            // Start the watch before the check, so that no change is missed.
             let prefix = kind.storage_prefix();
             let watch = self.store.watch(prefix.clone(), prefix_end(&prefix), 0);
             let now = self.served();
@@ -73,8 +73,8 @@ impl Registry {
 }
 
 impl State {
-    /// Takes what has changed since the last look; answers whether the kinds have. While the store does not answer, what was known goes on being
-    /// served.
+    /// Polls for changes and returns whether the kinds changed. While the store is unavailable, the known kinds are
+    /// still served.
     fn follow(&mut self, store: &dyn Store, kind: &Kind) -> bool {
         let range = self.range.get_or_insert_with(|| Followed::new(kind.storage_prefix()));
         let mut changed = false;
@@ -106,7 +106,8 @@ impl State {
         !(old.is_none_or(|old| empty(&old)) && self.definitions.get(&kv.key).is_some_and(empty))
     }
 
-    /// The fixed kinds and the custom ones, by group; of each group the preferred version first. Nothing takes the place of what is compiled in.
+    /// Merges the built-in and custom kinds, by group, with each group's preferred version first. A custom kind never
+    /// replaces a built-in one.
     fn with(&self, fixed: &Kinds) -> Arc<Kinds> {
         let free = |kind: &&Arc<Kind>| {
             !fixed.iter().any(|own| own.group == kind.group && (own.kind == kind.kind || own.plural == kind.plural))
@@ -121,9 +122,9 @@ impl State {
 }
 
 impl Registry {
-    /// The kind of an object's own `apiVersion` and `kind`.
+    /// Looks up the kind for an object's `apiVersion` and `kind`.
     pub fn kind_of(&self, object: &Object) -> Option<Arc<Kind>> {
-        // Most are compiled in, and need no look at the definitions.
+        // Most kinds are built in, which avoids polling the definitions.
         self.kinds.of(object).cloned().or_else(|| self.served().of(object).cloned())
     }
 }

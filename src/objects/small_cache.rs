@@ -1,7 +1,7 @@
-//! All objects of a kind of which there are few, decoded, for what each write asks about.
+//! Caches all objects of a small kind in decoded form, for checks that run on every write.
 //!
-//! As with the table of kinds there is no task: who asks takes what has changed in this server's memory, which costs a look at a number
-//! when nothing has.
+//! There is no background task. Each lookup first polls the local replica for changes, which costs one revision
+//! comparison if there are none.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,19 +15,20 @@ use phalanx_store::{KeyValue, Store};
 
 /// The objects of one kind.
 #[derive(Default)]
-pub(super) struct AtHand(Mutex<State>);
+pub(super) struct SmallCache(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// None before the first look.
+    /// `None` before the first poll.
     range: Option<Followed>,
-    /// By their keys.
+    /// By store key.
     objects: BTreeMap<Arc<str>, Object>,
     all: Arc<Vec<Object>>,
 }
 
-impl AtHand {
-    /// Those that this server knows, by name; `None` while they cannot be read. `kind` is the same in each call.
+impl SmallCache {
+    /// The objects in the local replica, sorted by name, or `None` while they cannot be read. `kind` must be the same
+    /// in every call.
     pub fn objects(&self, store: &dyn Store, kind: &Kind) -> Option<Arc<Vec<Object>>> {
         let State { range, objects, all } = &mut *self.0.lock();
         let range = range.get_or_insert_with(|| Followed::new(codec::prefix(kind, None)));

@@ -1,17 +1,18 @@
-//! What requests do and what becomes of objects, as steps of traces, for who records them.
+//! Trace spans for requests and object writes.
 //!
-//! An object's trace has its uid as id, so that whoever works on it anywhere knows it (see [`Trace::of_uuid`]). Where a request makes it, that request
-//! is the trace's first step. What the cluster makes leads back to its owner's trace.
+//! An object's trace ID is its UID, so every component that handles the object can find its trace (see
+//! [`Trace::of_uuid`]). If a request creates the object, that request is the trace's first span. An object that the
+//! cluster creates links to its owner's trace.
 use phalanx_actors::{Step, Trace};
 use phalanx_api::{Kind, Object, meta};
 
-/// The step that a request is, if somebody records it: one that only reads is recorded where its sender records it, too. Whoever answers it does so
-/// within the step's trace. `sender`: the request's `traceparent`.
+/// Starts the span for a request, if tracing is enabled. A read-only request is traced only if its sender sampled it.
+/// The handler should run within the span's trace. `sender` is the request's `traceparent`.
 pub fn request_step(method: &str, path: &str, sender: Option<&str>) -> Option<Step> {
     if !Step::wanted() {
         return None;
     }
-    // Of a stranger: his trace is named, and not gone on with.
+    // The sender is untrusted, so its trace is linked instead of continued.
     let sender = sender.and_then(|sender| sender.parse::<Trace>().ok()).filter(Trace::sampled);
     if ["GET", "HEAD", "OPTIONS"].contains(&method) && sender.is_none() {
         return None;
@@ -20,15 +21,17 @@ pub fn request_step(method: &str, path: &str, sender: Option<&str>) -> Option<St
     Step::first(trace, method, path, sender)
 }
 
-/// The uid of what the request creates that is being answered, so that it goes on with its trace. A request creates one object at most.
+/// The UID for the object that the current request creates, so that the object continues the request's trace. A request
+/// creates at most one object.
 pub fn requested_uid() -> Option<String> {
     let trace = Trace::current()?;
     let uid = uuid::Uuid::from_u128(trace.trace_id()).to_string();
-    // Only the request's own step may give one away.
+    // Only the request's own span may supply a UID.
     (Trace::of_uuid(&uid) == Some(trace)).then_some(uid)
 }
 
-/// An object is made. `asked`: for a request. What nobody asked for, and belongs to nobody, is of no interest.
+/// The span for an object's creation. `asked` means that a request creates it. Objects with neither a request nor an
+/// owner are not traced.
 pub(super) fn creation(kind: &Kind, namespace: &str, object: &Object, uid: &str, asked: bool) -> Option<Step> {
     if !Step::wanted() {
         return None;
@@ -42,7 +45,7 @@ pub(super) fn creation(kind: &Kind, namespace: &str, object: &Object, uid: &str,
     Step::first(trace, "create", &about, Trace::of_uuid(owner))
 }
 
-/// The store writes, as a step of `of`, or else of what is being worked on.
+/// The span for a store write, in the trace `of` or else in the current trace.
 pub(super) fn writing(of: Option<Trace>) -> Option<Step> {
     Step::within(of.or_else(Trace::current)?, "store", "")
 }

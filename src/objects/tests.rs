@@ -20,7 +20,7 @@ use phalanx_store::{ReplicatedStore, store_of_one};
 
 pub const WAIT: Duration = Duration::from_secs(60);
 
-/// A registry over a real store of one server.
+/// An object registry on a real single-server store.
 pub struct Cluster {
     pub registry: Registry,
     pub store: ReplicatedStore,
@@ -186,7 +186,7 @@ async fn nothing_is_created_in_a_namespace_that_is_missing_or_going() {
         status.message,
         "configmaps \"b\" is forbidden: unable to create new content in namespace nope because it is being terminated"
     );
-    // The namespace goes once its finalizer is taken off.
+    // The namespace is removed together with its finalizer.
     let mut done = going.object().clone();
     done["spec"]["finalizers"] = json!([]);
     cluster.registry.update(&namespaces, None, "nope", Some("finalize"), done, &WriteOptions::default()).await.unwrap();
@@ -232,7 +232,7 @@ async fn finalizers_and_grace_hold_an_object_until_they_are_done() {
     let going = cluster.delete("cm", "b", foreground).await.unwrap();
     assert_eq!(meta::finalizers(going.object()), ["foregroundDeletion"]);
 
-    // A pod goes at once while no node has it, and by its node's word afterwards.
+    // An unscheduled pod is removed at once. A scheduled pod is removed when its node confirms.
     cluster.create(pod("free")).await.unwrap();
     assert!(matches!(cluster.delete("pod", "free", DeleteOptions::default()).await.unwrap(), Deleted::Removed(_)));
     cluster.create(pod("bound")).await.unwrap();
@@ -348,7 +348,7 @@ async fn a_watch_tells_when_an_object_begins_and_ceases_to_match() {
     assert_eq!(meta::label(&last, "on"), Some("yes"), "the last state that matched");
     assert_eq!(meta::resource_version(&last), meta::resource_version(&off), "at the revision it left");
 
-    // A watch-list: what is there, then a bookmark that says so, then what comes.
+    // A watch-list sends the existing objects, then a bookmark, then the changes.
     let options = WatchOptions { send_initial_events: true, bookmarks: true, ..WatchOptions::default() };
     let mut watch = cluster.registry.watch(&kind, Some("default"), &options).await.unwrap();
     assert_eq!(next(&mut watch).await, ObjectEvent::Added(off.clone()));
@@ -449,7 +449,7 @@ async fn statuses_are_written_together_and_equal_ones_not_at_all() {
     let answers = cluster.registry.update_status_many(&kind, vec![report(meta::uid(&created), "Running")]).await;
     assert!(answers[0].is_ok());
     assert_eq!(cluster.store_revision(), revision);
-    // Two reports about one object in one call: the later one stands.
+    // Of two reports about one object in one call, the later one wins.
     let uid = meta::uid(&created);
     let answers =
         cluster.registry.update_status_many(&kind, vec![report(uid, "Pending"), report(uid, "Succeeded")]).await;
@@ -523,7 +523,7 @@ async fn repeated_events_are_counted_in_one_object() {
     assert_eq!(repeated["involvedObject"]["uid"], meta::uid(&created));
     assert_eq!(recorder.dropped(), 0);
 
-    // A new leader's recorder knows nothing of the last one's, and counts on all the same.
+    // A new leader's recorder has none of the previous one's state, but continues the counts.
     drop(recorder);
     let next = Recorder::start(cluster.registry.clone());
     next.record(&about, EventType::Warning, "BackOff", "restarting", "kubelet");
@@ -605,7 +605,7 @@ async fn what_is_remembered_of_a_pod_stays_with_who_answers_for_it() {
     own["metadata"]["ownerReferences"] = owners;
     let own: Pod = serde_json::from_value(cluster.create(own).await.unwrap()).unwrap();
     let recorder = Recorder::start(cluster.registry.clone());
-    // The last one is told twice.
+    // The last one is recorded twice.
     for restart in (0..22).chain([21]) {
         recorder.remember(&own, "ContainerRestarted", &format!("restart {restart}"), "kubelet");
     }
@@ -659,7 +659,7 @@ async fn scale_is_a_view_of_the_replicas() {
         negative.unwrap_err().message,
         "Scale.autoscaling \"web\" is invalid: spec.replicas: Invalid value: -1: must be greater than or equal to 0"
     );
-    // More than the field can hold: with it the Deployment could not be read any more.
+    // A number too large for the field would make the Deployment unreadable.
     let revision = cluster.store_revision();
     let mut huge = scale.clone();
     huge["spec"]["replicas"] = (1_i64 << 31).into();
@@ -737,7 +737,7 @@ async fn other_objects_decide_about_a_new_one() {
     cluster.create(class).await.unwrap();
     assert_eq!(cluster.create(fast).await.unwrap()["spec"]["overhead"], json!({"cpu": "10m"}));
 
-    // A token counts for as long as its account and its pod.
+    // A token is valid while its account and its pod exist.
     let order = TokenOrder { pod: Some(("r".to_owned(), String::new())), ..TokenOrder::default() };
     let registry = &cluster.registry;
     let token = registry.issue_token("default", "robot", &order).await.unwrap().token;
@@ -749,7 +749,7 @@ async fn other_objects_decide_about_a_new_one() {
     assert_eq!(code(registry.authenticate(&token).await), 401);
     let [account, ended] = &ties[..] else { panic!("an account and its pod, and not {ties:?}") };
     assert!(registry.is_there(account).await.unwrap() && !registry.is_there(ended).await.unwrap());
-    // Or as its Secret.
+    // The same holds for its Secret.
     cluster.create(json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "end"}})).await.unwrap();
     let bound = |kind: &str| json!({"spec": {"boundObjectRef": {"kind": kind, "apiVersion": "v1", "name": "end"}}});
     let given = registry.token_request("default", "robot", &bound("Secret")).await.unwrap();

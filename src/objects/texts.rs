@@ -1,6 +1,7 @@
-//! Objects for who passes them on as text: what is stored of most kinds is shown as it is, so it need not be read as an object for that.
+//! Serves objects as text. Most kinds are served exactly as they are stored, so they need no decoding.
 //!
-//! A list of thousands takes little more memory than its own text. How a `resourceVersion` gets into a text is in [`phalanx_api::stored`].
+//! A list of thousands of objects takes little more memory than its own text. [`phalanx_api::stored`] inserts the
+//! `resourceVersion` into a text.
 
 use bytes::Bytes;
 
@@ -10,16 +11,17 @@ use phalanx_api::{Kind, Object, Status, stored, to_text};
 use phalanx_store::{Consistency, KeyValue};
 
 impl Registry {
-    /// Whether the objects of a kind are stored as they are shown, but for their `resourceVersion`. Those of custom kinds may have been written in
-    /// another version, or under another schema.
+    /// Whether a kind's objects are served as stored, apart from their `resourceVersion`. Custom resources are not,
+    /// because they may have been written in another version or under another schema.
     pub fn shows_as_stored(kind: &Kind) -> bool {
         kind.is_served_as_stored() && !Self::is_view(kind)
     }
 
-    /// As [`Registry::get`], for a kind that is shown as it is stored: the text, and the revision that belongs into it.
+    /// Like [`Registry::get`], for a kind that is served as stored. Returns the text and the revision to insert into
+    /// it.
     ///
     /// # Errors
-    /// 404; 500 for what is damaged.
+    /// 404, or 500 for a corrupt value.
     pub async fn get_text(&self, kind: &Kind, namespace: Option<&str>, name: &str) -> Result<(Bytes, u64), Status> {
         let found = self.key_value(kind, namespace, name, Consistency::Linearizable).await?;
         let kv = found.ok_or_else(|| Status::not_found(kind, name))?;
@@ -29,7 +31,7 @@ impl Registry {
         Ok((kv.value, kv.mod_revision))
     }
 
-    /// As [`Registry::create`], with the text that is stored of the object; it is empty when nothing is stored.
+    /// Like [`Registry::create`], but also returns the stored text, which is empty if nothing was stored.
     ///
     /// # Errors
     /// As [`Registry::create`].
@@ -43,11 +45,11 @@ impl Registry {
         self.create_by(kind, namespace, object, options, Some(&author(options, ""))).await
     }
 
-    /// As [`Registry::list`], for a kind that is shown as it is stored: adds the objects to `out`, with commas between them and without
-    /// `apiVersion` and `kind`, which the list says for all. The answer has no items.
+    /// Like [`Registry::list`], for a kind that is served as stored. Appends the objects to `out`, separated by commas
+    /// and without `apiVersion` and `kind`, which the list carries. The returned list has no items.
     ///
     /// # Errors
-    /// As [`Registry::list`]; what was added until then stays.
+    /// As [`Registry::list`]. Anything already appended stays in `out`.
     pub async fn list_text(
         &self,
         kind: &Kind,
@@ -77,12 +79,12 @@ impl Registry {
 fn is_selected(kind: &Kind, options: &ListOptions, kv: &KeyValue) -> bool {
     match stored::labels(&kv.value) {
         Ok(labels) if options.field.is_empty() => options.label.matches(labels.as_object()),
-        // This names what is damaged in the log.
+        // This logs corrupt values.
         _ => options.selected(kind, kv).is_some(),
     }
 }
 
-/// What has been stored in another form is read after all.
+/// Appends one object. One that is not in canonical form is decoded after all.
 fn write(kind: &Kind, kv: &KeyValue, out: &mut Vec<u8>) -> bool {
     let Some(mut object) = codec::legible(kind, kv) else { return false };
     if let Some(fields) = object.as_object_mut() {
@@ -126,7 +128,7 @@ mod tests {
             let (made, text) = registry.update_with_text(kind, namespace, name, None, next, &options).await.unwrap();
             assert_eq!(told(&text, meta::resource_version(&made).unwrap()), made.to_string());
         }
-        // Of another form, and damaged.
+        // One value in non-canonical form, and one corrupt value.
         let old = r#"{"metadata":{"resourceVersion":"1","name":"old"},"kind":"ConfigMap","apiVersion":"v1"}"#;
         for (name, text) in [("old", old), ("damaged", r#"{"kind":"ConfigMap","metadata":{"name":"damaged"},"#)] {
             cluster.store.txn(Txn::put(kind.storage_key("default", name), text)).await.unwrap();

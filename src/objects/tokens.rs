@@ -1,6 +1,7 @@
-//! Tokens of ServiceAccounts: given for an account, bound to a pod or lying in a Secret, and believed for as long as both exist.
+//! Issues and authenticates ServiceAccount tokens. A token belongs to an account, is bound to a pod or stored in a
+//! Secret, and is valid while both objects exist.
 //!
-//! The keys that sign them are `keyring`'s. What the bearer of a token may do is not decided here but by roles (`gateway::rbac`).
+//! The signing keys are in `keyring`. RBAC (`gateway::rbac`) decides what a token's bearer may do.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -16,50 +17,50 @@ use phalanx_api::{Cause, Kind, Object, Status, meta};
 use phalanx_security::service_account::{ISSUER, NamedUid, SecretClaims, TokenClaims, TokenSubject};
 use phalanx_store::Consistency;
 
-/// Life of a token for which nobody asks more, and the shortest and longest there are, in seconds; Kubernetes' own figures.
+/// The default, minimum and maximum token lifetimes in seconds, as in Kubernetes.
 const SECONDS: i64 = 3_600;
 const SECONDS_MIN: i64 = 600;
 const SECONDS_MAX: i64 = 1 << 32;
-/// How long after the end of its pod a token is believed, in seconds: what ends in order may say so.
+/// How many seconds a token stays valid after its pod's deletion time, so that a graceful shutdown can still use it.
 const AFTER_POD_S: i64 = 60;
 
-/// What a token can end with, beside its account.
+/// The kinds that a token can be bound to, besides its account.
 const BOUND_TO: [&str; 3] = ["Node", "Pod", "Secret"];
 
-/// With this label the token of a Secret counts no more, as in Kubernetes.
+/// This label invalidates a Secret's token, as in Kubernetes.
 const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
 
-/// Who a token says its bearer is.
+/// The identity that a token asserts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccountUser {
     pub namespace: String,
     pub name: String,
 }
 
-/// The bearer of a token that is believed.
+/// The authenticated bearer of a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bearer {
     pub account: AccountUser,
-    /// Of the account.
+    /// The account's UID.
     pub uid: String,
-    /// Whose end is the token's, if it has such a pod, and the node that the pod was on.
+    /// The pod that the token is bound to, if any. `node` is then the node that the pod was on.
     pub pod: Option<NamedUid>,
     pub node: Option<NamedUid>,
-    /// The Secret that the token lies in, or ends with.
+    /// The Secret that stores the token, or that the token is bound to.
     pub secret: Option<NamedUid>,
-    /// Of this very token; empty for one that lies in a Secret.
+    /// The token's ID. Empty for a token that is stored in a Secret.
     pub id: String,
-    /// The id of the key that has signed it: it counts no more when that is not believed.
+    /// The ID of the signing key. The token becomes invalid when that key is revoked.
     pub key: Arc<str>,
-    /// Those of the audiences asked for that the token is for.
+    /// The requested audiences for which the token is valid.
     pub audiences: Vec<String>,
 }
 
 impl Bearer {
-    /// The objects with which the token ends.
+    /// The objects whose deletion revokes the token.
     pub fn ties(&self) -> Vec<Tie> {
         let account = Some(NamedUid { name: self.account.name.clone(), uid: self.uid.clone() });
-        // The node of a pod only says where that was.
+        // In a pod-bound token, the node is only informational.
         let node = self.node.clone().filter(|_| self.pod.is_none());
         let all =
             [("ServiceAccount", account), ("Pod", self.pod.clone()), ("Secret", self.secret.clone()), ("Node", node)];
@@ -70,7 +71,7 @@ impl Bearer {
     }
 }
 
-/// An object with which a token ends.
+/// An object whose deletion revokes a token.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Tie {
     pub(super) kind: &'static str,
@@ -78,18 +79,18 @@ pub struct Tie {
     pub(super) object: NamedUid,
 }
 
-/// What a token is for.
+/// The parameters of a token request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TokenOrder {
-    /// Empty: the cluster's own API.
+    /// If empty, the audience is the cluster's own API.
     pub audiences: Vec<String>,
-    /// How long it counts; `None`: an hour.
+    /// The lifetime in seconds. `None` means one hour.
     pub seconds: Option<i64>,
-    /// Name and uid of the pod with which it ends; an empty uid is whichever has the name.
+    /// The name and UID of the pod to bind the token to. An empty UID matches any pod with that name.
     pub pod: Option<(String, String)>,
 }
 
-/// A token, and when it ends.
+/// A token and its expiration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccountToken {
     pub token: String,
@@ -97,16 +98,17 @@ pub struct AccountToken {
 }
 
 impl Registry {
-    /// A token for an account.
+    /// Issues a token for an account.
     ///
     /// # Errors
-    /// 404 without the account or the pod, 400 when the pod runs as somebody else, 409 when it is another of the name, 422 for a
-    /// life that is too short or too long.
+    /// 404 if the account or pod does not exist, 400 if the pod uses another account, 409 if the pod's UID differs, and
+    /// 422 if the lifetime is too short or too long.
     pub async fn issue_token(&self, namespace: &str, name: &str, order: &TokenOrder) -> Result<AccountToken, Status> {
         self.issue(namespace, name, order, None).await
     }
 
-    /// `end`: kind, name and uid of the Secret or the Node that the token ends with; an empty uid is whichever has the name.
+    /// `end` is the kind, name and UID of the Secret or Node to bind the token to. An empty UID matches any object with
+    /// that name.
     async fn issue(
         &self,
         namespace: &str,
@@ -180,10 +182,10 @@ impl Registry {
         Ok(AccountToken { token, expires })
     }
 
-    /// As [`Registry::issue_token`], from a `TokenRequest` and answered with one.
+    /// Like [`Registry::issue_token`], but takes and returns a `TokenRequest`.
     ///
     /// # Errors
-    /// Those, and 422 for what a token cannot be bound to.
+    /// As [`Registry::issue_token`], and 422 for a kind that a token cannot be bound to.
     pub async fn token_request(&self, namespace: &str, name: &str, request: &Object) -> Result<Object, Status> {
         let spec = &request["spec"];
         let bound = &spec["boundObjectRef"];
@@ -214,31 +216,31 @@ impl Registry {
         Ok(answer)
     }
 
-    /// A token that lies in a Secret of its account's namespace. It has no end of its own.
+    /// Issues a token to store in a Secret in the account's namespace. It does not expire.
     ///
     /// # Errors
-    /// When it cannot be signed.
+    /// The token cannot be signed.
     pub async fn secret_token(&self, namespace: &str, secret: &str, account: (&str, &str)) -> Result<String, Status> {
         let account = NamedUid { name: account.0.to_owned(), uid: account.1.to_owned() };
         let claims = SecretClaims::new(namespace, secret, &account);
         self.keyring().await?.signing().sign_for_secret(&claims).map_err(Status::internal)
     }
 
-    /// Who bears this token, towards the cluster's own API.
+    /// Authenticates a token for the cluster's own API.
     ///
     /// # Errors
-    /// 401 when it is not the cluster's, is over, or its account, its pod or its Secret is gone.
+    /// 401 if the token is not from this cluster or has expired, or if its account, pod or Secret no longer exists.
     pub async fn authenticate(&self, token: &str) -> Result<AccountUser, Status> {
         Ok(self.bearer(token, &[]).await?.account)
     }
 
-    /// The same, for any of these audiences; without any, for the cluster's own API.
+    /// Authenticates a token for any of these audiences, or for the cluster's own API if there are none.
     ///
     /// # Errors
-    /// As [`Registry::authenticate`], and 401 for a token that is for nobody of them.
+    /// As [`Registry::authenticate`], and 401 if the token matches none of the audiences.
     pub async fn bearer(&self, token: &str, audiences: &[String]) -> Result<Bearer, Status> {
         let refused = |why: &str| {
-            tracing::debug!(why, "a token is not believed");
+            tracing::debug!(why, "rejected a token");
             Status::unauthorized()
         };
         let own = [ISSUER.to_owned()];
@@ -247,10 +249,10 @@ impl Registry {
         let audiences: Vec<String> = {
             let aud: &[String] = match &claims {
                 Claims::Bound(claims) => &claims.aud,
-                // One that lies in a Secret names none.
+                // A token that is stored in a Secret has no audience claim.
                 Claims::Lying(_) => &own,
             };
-            // Who asks may name very many.
+            // The caller may pass very many audiences.
             let aud: HashSet<&String> = aud.iter().collect();
             audiences.iter().filter(|audience| aud.contains(audience)).cloned().collect()
         };
@@ -271,30 +273,30 @@ impl Registry {
                         key,
                         audiences,
                     }),
-                    None => Err(refused("its Secret or its account is gone")),
+                    None => Err(refused("its Secret or its account no longer exists")),
                 };
             }
         };
         let TokenSubject { namespace, node, pod, secret, serviceaccount } = about;
         let account = self.incarnation("ServiceAccount", &namespace, &serviceaccount).await?;
         if account.is_none() {
-            return Err(refused("its account is gone"));
+            return Err(refused("its account no longer exists"));
         }
         if let Some(pod) = &pod {
             let Some(pod) = self.incarnation("Pod", &namespace, pod).await? else {
-                return Err(refused("its pod is gone"));
+                return Err(refused("its pod no longer exists"));
             };
             let until = meta::deletion_timestamp(&pod).map(|at| at.as_second() + AFTER_POD_S);
             if until.is_some_and(|until| until < Timestamp::now().as_second()) {
-                return Err(refused("its pod has ended"));
+                return Err(refused("its pod has terminated"));
             }
         }
-        // The node of a pod only says where that was.
+        // In a pod-bound token, the node is only informational.
         for (kind, end) in [("Secret", secret.as_ref()), ("Node", node.as_ref().filter(|_| pod.is_none()))] {
             if let Some(end) = end
                 && self.incarnation(kind, &namespace, end).await?.is_none()
             {
-                return Err(refused("what it is bound to is gone"));
+                return Err(refused("the object that it is bound to no longer exists"));
             }
         }
         Ok(Bearer {
@@ -309,15 +311,15 @@ impl Registry {
         })
     }
 
-    /// Whether an object is still there with which a token ends.
+    /// Whether an object that a token is bound to still exists.
     ///
     /// # Errors
-    /// When the store cannot be read.
+    /// The store cannot be read.
     pub async fn is_there(&self, tie: &Tie) -> Result<bool, Status> {
         Ok(self.incarnation(tie.kind, &tie.namespace, &tie.object).await?.is_some())
     }
 
-    /// The Secret that a token lies in, if it counts.
+    /// The Secret that stores the token, if the token is still valid.
     async fn lies_in_its_secret(&self, token: &str, claims: &SecretClaims) -> Result<Option<NamedUid>, Status> {
         let secrets = self.core_kind("Secret")?;
         let secret = match self.get(&secrets, Some(&claims.namespace), &claims.secret).await {
@@ -338,7 +340,7 @@ impl Registry {
         self.kinds.by_kind("", "v1", kind).cloned().ok_or_else(Status::unknown_resource)
     }
 
-    /// The object if it is still this one. That it is not has to be the newest state's word.
+    /// The object, if it still has the expected UID. A negative result is confirmed with a linearizable read.
     async fn incarnation(&self, kind: &str, namespace: &str, wanted: &NamedUid) -> Result<Option<Object>, Status> {
         let kind = self.core_kind(kind)?;
         for consistency in [Consistency::Local, Consistency::Linearizable] {
@@ -359,7 +361,7 @@ impl Registry {
     }
 }
 
-/// The object that a token is to end with, if it is the one that was meant.
+/// The object to bind a token to, if its UID matches the request.
 fn bound(kind: &Kind, found: &Object, uid: &str) -> Result<NamedUid, Status> {
     let (name, own) = (meta::name(found), meta::uid(found));
     if !uid.is_empty() && uid != own {

@@ -1,8 +1,8 @@
-//! Where nodes are: the region and zone that a pod gets as labels with its node, which its containers may be told of (Kubernetes' admission
-//! PodTopologyLabels).
+//! PodTopologyLabels: caches each node's region and zone, which are copied to a pod as labels when it is bound.
+//! Containers can read them through the downward API.
 //!
-//! Each binding asks. As with the table of kinds there is no task: who asks takes what has changed in this server's memory, which costs a look at a
-//! number when nothing has. Most clusters have no zones, and then nothing is known of any node.
+//! Every binding needs this. There is no background task: each lookup first polls the local replica for changes, which
+//! costs one revision comparison if there are none. Most clusters have no zones, and the cache is then empty.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,28 +14,28 @@ use super::Registry;
 use super::followed::{Change, Followed};
 use phalanx_api::stored;
 
-/// What a node's labels say of its place.
+/// The node labels that are copied to pods.
 const LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
 
-/// Those labels, as far as a node has them.
+/// The topology labels that a node has.
 pub(super) type Place = Map<String, Value>;
 
-/// By the names of nodes. One without a place is not there.
+/// Topology labels by node name. Nodes without any are omitted.
 pub(super) type Known = Arc<HashMap<String, Place>>;
 
-/// The nodes of one registry and of its clones.
+/// The topology cache, shared by all clones of a `Registry`.
 #[derive(Default)]
-pub(super) struct Places(Mutex<State>);
+pub(super) struct TopologyCache(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// None before the first look.
+    /// `None` before the first poll.
     range: Option<Followed>,
     nodes: Known,
 }
 
 impl Registry {
-    /// Where the nodes are that this server knows.
+    /// The topology labels of the nodes in the local replica.
     pub(super) fn places(&self) -> Known {
         let Some(kind) = self.kinds.by_kind("", "v1", "Node") else { return Known::default() };
         let State { range, nodes } = &mut *self.places.0.lock();
@@ -56,7 +56,7 @@ impl Registry {
     }
 }
 
-/// Nodes say often how they are, and hardly ever that they are elsewhere: only then is anything written.
+/// Writes to the map only if the labels changed. Nodes are updated often, but their topology rarely changes.
 fn put(nodes: &mut Known, node: String, place: Option<Place>) {
     if nodes.get(&node) == place.as_ref() {
         return;
@@ -68,7 +68,7 @@ fn put(nodes: &mut Known, node: String, place: Option<Place>) {
     }
 }
 
-/// What a stored node says of its place; `None` if that is nothing.
+/// The topology labels of a stored node, or `None` if it has none.
 fn place_in(node: &[u8]) -> Option<Place> {
     let Ok(Value::Object(mut labels)) = stored::labels(node) else { return None };
     labels.retain(|name, value| LABELS.contains(&name.as_str()) && value.is_string());

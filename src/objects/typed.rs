@@ -17,12 +17,12 @@ use super::{
 use phalanx_api::{Kind, Object, Patch, Status};
 use phalanx_store::{Consistency, KeyValue};
 
-/// Since when a condition holds.
+/// The field that holds a condition's transition time.
 const SINCE: &str = "lastTransitionTime";
-/// What stands there in a type that must have a time, where nobody has given one.
+/// The placeholder for a missing time in types that require one.
 const UNDATED: &str = "1970-01-01T00:00:00Z";
 
-/// A Kubernetes type that is served under a name of its own.
+/// A Rust type for a Kubernetes kind that the API serves.
 pub trait ApiObject:
     k8s_openapi::Resource
     + k8s_openapi::Metadata<Ty = ObjectMeta>
@@ -50,7 +50,7 @@ impl<K> ApiObject for K where
 /// The operations of [`Registry`] on one type.
 pub struct Api<K> {
     registry: Registry,
-    /// None when this cluster does not serve the kind: every call answers 404.
+    /// `None` if this cluster does not serve the kind. Every call then returns 404.
     kind: Option<Arc<Kind>>,
     _type: PhantomData<fn() -> K>,
 }
@@ -67,9 +67,9 @@ pub enum TypedEvent<K> {
     Added(K),
     Modified(K),
     Deleted(K),
-    /// Everything up to this `resourceVersion` has been told.
+    /// All changes up to this `resourceVersion` have been sent.
     Bookmark(u64),
-    /// The last word: list again and start from there.
+    /// The final event. List again and restart the watch from there.
     Error(Status),
 }
 
@@ -80,8 +80,8 @@ pub struct TypedWatch<K> {
 }
 
 impl<K: ApiObject> TypedWatch<K> {
-    /// The next event; `None` after an error. Cancel safe. States that do not fit the type are left out, and of a deleted object whose
-    /// last state does not, the metadata is told.
+    /// The next event, or `None` after an error. Cancel safe. States that cannot be decoded are skipped. If a deleted
+    /// object's last state cannot be decoded, the event has only its metadata.
     pub async fn next(&mut self) -> Option<TypedEvent<K>> {
         loop {
             let event = match self.watch.next().await? {
@@ -104,7 +104,7 @@ impl<K: ApiObject> TypedWatch<K> {
 }
 
 impl Registry {
-    /// The operations on one type.
+    /// Returns the typed API for `K`.
     pub fn api<K: ApiObject>(&self) -> Api<K> {
         let kind = self.served().by_kind(K::GROUP, K::VERSION, K::KIND).cloned();
         Api { registry: self.clone(), kind, _type: PhantomData }
@@ -129,7 +129,7 @@ impl<K: ApiObject> Api<K> {
         &self.registry
     }
 
-    /// `namespace` may be `None` when the object names its own, or has none.
+    /// Creates an object. `namespace` may be `None` if the object specifies its own or is cluster-scoped.
     pub async fn create(&self, namespace: Option<&str>, object: &K, options: &WriteOptions) -> Result<K, Status> {
         from_object(&self.registry.create(&*self.current()?, namespace, to_object(object)?, options).await?)
     }
@@ -138,14 +138,14 @@ impl<K: ApiObject> Api<K> {
         self.read(namespace, name, Consistency::Linearizable).await
     }
 
-    /// From this server's memory; may be behind.
+    /// Reads an object from the local replica, which may be stale.
     pub async fn get_local(&self, namespace: Option<&str>, name: &str) -> Result<K, Status> {
         self.read(namespace, name, Consistency::Local).await
     }
 
-    /// The same for who cannot wait; `None` for what is not there, or cannot be read.
+    /// Like [`Api::get_local`], for synchronous callers. Returns `None` if the object does not exist or cannot be read.
     pub fn get_at_once(&self, namespace: Option<&str>, name: &str) -> Option<K> {
-        // A read from this server's own memory never waits.
+        // A read from the local replica never blocks.
         self.get_local(namespace, name).now_or_never()?.ok()
     }
 
@@ -160,7 +160,7 @@ impl<K: ApiObject> Api<K> {
         }
     }
 
-    /// An object that does not fit its type is named in the log and left out.
+    /// Lists objects. One that cannot be decoded is logged and skipped.
     pub async fn list(&self, namespace: Option<&str>, options: &ListOptions) -> Result<Vec<K>, Status> {
         let kind = self.current()?;
         if Registry::is_view(&kind) {
@@ -179,7 +179,7 @@ impl<K: ApiObject> Api<K> {
         Ok(items)
     }
 
-    /// Replaces the object of the same name; only if unchanged since, where it has a `resourceVersion`.
+    /// Replaces the object with the same name. If `object` has a `resourceVersion`, it is a precondition.
     pub async fn update(&self, object: &K, options: &WriteOptions) -> Result<K, Status> {
         self.replace(None, object, options).await
     }
@@ -189,14 +189,14 @@ impl<K: ApiObject> Api<K> {
         self.replace(Some("status"), object, options).await
     }
 
-    /// As [`Api::update_status`], for who needs no answer: what reads one would be compiled for him.
+    /// Like [`Api::update_status`], but does not return the object, so no decoder is compiled for the caller.
     pub async fn write_status(&self, object: &K, options: &WriteOptions) -> Result<(), Status> {
         let (name, namespace) = names(object);
         let kind = self.current()?;
         self.registry.update(&kind, namespace, name, Some("status"), to_object(object)?, options).await.map(drop)
     }
 
-    /// As [`Api::patch`], likewise without an answer.
+    /// Like [`Api::patch`], but does not return the object.
     pub async fn write_patch(
         &self,
         namespace: Option<&str>,
@@ -245,7 +245,7 @@ impl<K: ApiObject> Api<K> {
 /// Group, version and kind.
 pub(super) type Name = (&'static str, &'static str, &'static str);
 
-/// A kind as it is served now: a definition may have come, changed or gone since it was `known`.
+/// The kind as it is currently served. Its definition may have been created, changed or deleted since it was `known`.
 pub(super) fn served_now(registry: &Registry, known: Option<&Arc<Kind>>, name: Name) -> Result<Arc<Kind>, Status> {
     match known {
         Some(kind) if kind.custom.is_none() => Ok(Arc::clone(kind)),
@@ -256,7 +256,7 @@ pub(super) fn served_now(registry: &Registry, known: Option<&Arc<Kind>>, name: N
     }
 }
 
-/// What must be known of a type by code that holds objects of any type. This is compiled for each type, that code once.
+/// The operations that type-erased code needs for a type. Only this trait is compiled for each type.
 pub(super) trait Model: Sync {
     fn id(&self) -> TypeId;
 
@@ -272,7 +272,7 @@ pub(super) trait Model: Sync {
     fn metadata<'a>(&self, object: &'a Decoded) -> Option<&'a ObjectMeta>;
 }
 
-/// What must be known of this type.
+/// The `Model` of type `K`.
 pub(super) fn model<K: ApiObject>() -> &'static dyn Model {
     &Of::<K>(PhantomData)
 }
@@ -306,16 +306,16 @@ fn names<K: ApiObject>(object: &K) -> (&str, Option<&str>) {
     (metadata.name.as_deref().unwrap_or_default(), metadata.namespace.as_deref())
 }
 
-/// An object as everybody else is given it.
+/// Converts a typed object to a generic [`Object`].
 ///
 /// # Errors
-/// 500 when it has no form in JSON.
+/// 500 if it cannot be serialized as JSON.
 pub fn to_object<K: ApiObject>(object: &K) -> Result<Object, Status> {
     let object = serde_json::to_value(object).map_err(Status::internal)?;
     Ok(of_kind(without_dates(object), K::API_VERSION, K::KIND))
 }
 
-/// The same object, which says of which kind it is: types whose JSON is derived do not write that.
+/// Sets `apiVersion` and `kind`, which types with a derived serializer omit.
 fn of_kind(mut object: Object, api_version: &str, kind: &str) -> Object {
     if let Some(fields) = object.as_object_mut() {
         for (field, value) in [("apiVersion", api_version), ("kind", kind)] {
@@ -327,18 +327,18 @@ fn of_kind(mut object: Object, api_version: &str, kind: &str) -> Object {
     object
 }
 
-/// An object as its type.
+/// Converts a generic [`Object`] to its type.
 ///
 /// # Errors
-/// 500 when it does not fit.
+/// 500 if it does not match the type.
 pub fn from_object<K: ApiObject>(object: &Object) -> Result<K, Status> {
     let read = phalanx_api::typed_of(object);
     let read = read.or_else(|error| with_dates(object).map_or(Err(error), |object| phalanx_api::typed_of(&object)));
     read.map_err(|error| misfit(K::KIND, phalanx_api::meta::name(object), &error))
 }
 
-/// The same with a time for each condition that has none. Go's clients write `null` there, and Kubernetes takes it for most kinds; the types of
-/// `k8s-openapi` do not. `None` where that is not what is missing.
+/// Adds a placeholder time to each condition that has none. Go clients write `null` there, which Kubernetes accepts for
+/// most kinds but the `k8s-openapi` types do not. Returns `None` if no time was missing.
 #[cold]
 fn with_dates(object: &Object) -> Option<Object> {
     let is_undated = |condition: &Object| condition.is_object() && condition[SINCE].is_null();
@@ -351,7 +351,7 @@ fn with_dates(object: &Object) -> Option<Object> {
     Some(object)
 }
 
-/// The opposite of [`with_dates`], for who writes what he has read: else users would see that something has been so since 1970.
+/// Reverses [`with_dates`] before a write, so that users never see a transition time of 1970.
 fn without_dates(mut object: Object) -> Object {
     let conditions = object.pointer_mut("/status/conditions").and_then(Object::as_array_mut);
     for condition in conditions.into_iter().flatten().filter(|condition| condition[SINCE] == UNDATED) {
@@ -360,8 +360,8 @@ fn without_dates(mut object: Object) -> Object {
     object
 }
 
-/// What is stored, as its type. In one pass where the kind is served as it is stored. Else, and for what does not fit, by way of the [`Object`] that
-/// everybody else is given; the result is the same.
+/// Decodes a stored value into its type, in one pass if the kind is served as stored. Otherwise, or if that fails,
+/// decodes through the generic [`Object`], with the same result.
 pub(super) fn stored<K: ApiObject>(kind: &Kind, kv: &KeyValue) -> Result<K, Status> {
     if kind.is_served_as_stored()
         && let Ok(mut object) = phalanx_api::typed::<K>(&kv.value)
@@ -374,25 +374,26 @@ pub(super) fn stored<K: ApiObject>(kind: &Kind, kv: &KeyValue) -> Result<K, Stat
 
 #[cold]
 fn misfit(kind: &str, name: &str, error: &serde_json::Error) -> Status {
-    Status::internal(format!("{kind} {name:?} does not fit its type: {error}"))
+    Status::internal(format!("{kind} {name:?} does not match its type: {error}"))
 }
 
-/// One object of many. What does not fit its type (another version may have stored it) is named in the log: it must not hide all others.
+/// Decodes one object of a list. An object that does not match its type (another version may have stored it) is logged
+/// and skipped, so that it does not hide the others.
 fn legible<K: ApiObject>(object: &Object) -> Option<K> {
     from_object(object).map_err(|status| leave_out(K::KIND, phalanx_api::meta::namespace(object), &status)).ok()
 }
 
-/// As [`legible`], of what is stored.
+/// Like [`legible`], for a stored value.
 fn legible_stored<K: ApiObject>(kind: &Kind, kv: &KeyValue) -> Option<K> {
     stored(kind, kv).map_err(|status| leave_out(K::KIND, namespace_of(kind, &kv.key), &status)).ok()
 }
 
-/// Empty for cluster-scoped kinds.
+/// The namespace in a store key. Empty for cluster-scoped kinds.
 fn namespace_of<'a>(kind: &Kind, key: &'a str) -> &'a str {
     key.rsplit('/').nth(1).filter(|_| kind.namespaced).unwrap_or_default()
 }
 
 #[cold]
 fn leave_out(kind: &str, namespace: &str, status: &Status) {
-    tracing::warn!(kind, namespace, %status, "an object cannot be read and is left out; correct it or delete it");
+    tracing::warn!(kind, namespace, %status, "skipped an object that cannot be decoded; correct or delete it");
 }

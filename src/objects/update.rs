@@ -1,4 +1,4 @@
-//! Changing objects that exist: whole, by a patch, or as whoever applies them wants them. All go one way, `modify`.
+//! Changes existing objects by update, patch or server-side apply. All three go through `modify`.
 
 use std::borrow::Cow;
 
@@ -19,27 +19,28 @@ use phalanx_api::{
 };
 use phalanx_store::{Consistency, OpResponse, Txn};
 
-/// How often an apply is computed anew because others own a part of the object in other versions; each of these takes one to three times.
+/// The maximum number of times that an apply is recomputed because other managers own fields in other versions. Each
+/// such version takes one to three rounds.
 const VIEW_ROUNDS_MAX: usize = 16;
 
-/// What a patch made.
+/// The result of a patch.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Patched {
     pub object: Object,
-    /// A server-side apply of an object that did not exist.
+    /// A server-side apply created the object.
     pub created: bool,
-    /// Texts about fields that were dropped.
+    /// Warnings about dropped fields.
     pub warnings: Vec<String>,
-    /// What is stored of the object; empty where nothing was written, and for a subresource that is another object.
+    /// The stored text. Empty if nothing was written, or if the subresource is a different object.
     pub text: Bytes,
 }
 
-/// How an existing object is written.
+/// How a write modifies an existing object.
 #[derive(Clone, Copy)]
 struct Way<'a> {
-    /// What may change: a subresource, or empty for the object itself.
+    /// The part that may change: a subresource, or empty for the object itself.
     part: &'a str,
-    /// The path that the writer becomes the owner through; `None` when the wanted state says already who owns what.
+    /// The subresource recorded in `managedFields`. `None` if the desired state already has its ownership set.
     owner: Option<&'a str>,
     /// The subresource that the request names, as webhooks see it.
     path: &'a str,
@@ -50,24 +51,25 @@ impl<'a> Way<'a> {
         Way { part: subresource, owner: Some(subresource), path: subresource }
     }
 
-    /// `spec.replicas` of the object itself, under another name.
+    /// Writes the object's `spec.replicas` through the `scale` subresource.
     const SCALE: Way<'static> = Way { part: "", owner: Some("scale"), path: "scale" };
 
-    /// The object as the request has it.
+    /// The object as the request sees it.
     fn shown<'o>(self, kind: &Kind, object: &'o Object) -> Cow<'o, Object> {
         if self.path == "scale" { Cow::Owned(scale::of(kind, object)) } else { Cow::Borrowed(object) }
     }
 }
 
-/// Makes the wanted object of the present one.
+/// Computes the desired object from the current one.
 type Next<'a> = dyn FnMut(&Object) -> Result<Object, Status> + Send + 'a;
 
 impl Registry {
-    /// Replaces an object (`subresource` empty), its `status`, or its `scale`. With a `resourceVersion` in `object` only if
-    /// that is still the newest; without, whatever is there, unless a user writes and [`Kind::needs_version`].
+    /// Replaces an object (if `subresource` is empty), its `status`, or its `scale`. A `resourceVersion` in `object` is
+    /// a precondition. Without one the update is unconditional, which users may not do for kinds with
+    /// [`Kind::needs_version`].
     ///
     /// # Errors
-    /// 404, 409 for an old `resourceVersion` or another uid, 422 when it breaks a rule.
+    /// 404, 409 for a stale `resourceVersion` or a different UID, and 422 if validation fails.
     pub async fn update(
         &self,
         kind: &Kind,
@@ -80,7 +82,7 @@ impl Registry {
         self.update_with_text(kind, namespace, name, subresource, object, options).await.map(|(object, _)| object)
     }
 
-    /// As [`Registry::update`], with the text that is stored; see [`Patched::text`].
+    /// Like [`Registry::update`], but also returns the stored text; see [`Patched::text`].
     ///
     /// # Errors
     /// As [`Registry::update`].
@@ -123,7 +125,7 @@ impl Registry {
         .await
     }
 
-    /// Changes an object, its `status` or its `scale` by a patch.
+    /// Patches an object, its `status` or its `scale`.
     pub async fn patch(
         &self,
         kind: &Kind,
@@ -136,7 +138,8 @@ impl Registry {
         self.patch_or_create(kind, namespace, name, subresource, patch, options).await.map(|patched| patched.object)
     }
 
-    /// As [`Registry::patch`], and tells whether the object is new (server-side apply) and what was dropped from it.
+    /// Like [`Registry::patch`], but also returns whether a server-side apply created the object, and which fields were
+    /// dropped.
     pub async fn patch_or_create(
         &self,
         kind: &Kind,
@@ -168,12 +171,12 @@ impl Registry {
         let (object, text) = self
             .modify(kind, namespace, name, Way::through(sub), options, &mut |current| {
                 let next = apply_patch(kind, current, patch)?;
-                // It has passed no decoder yet.
+                // The patched object has not been type-checked yet.
                 let Decoded { object: mut next, warnings: dropped } =
                     conform_patched(kind, next, options.field_validation)?;
                 warnings = dropped;
                 if !kind.namespaced {
-                    // Generators write one into everything. As with a new object it is left out.
+                    // Manifest generators set a namespace on everything. Drop it, as a create does.
                     meta::set_text(&mut next, "namespace", "");
                 }
                 same_identity(current, &next)?;
@@ -183,11 +186,11 @@ impl Registry {
         Ok(Patched { object, created: false, warnings, text })
     }
 
-    /// Server-side apply: `config` holds all that this manager wants of the object, which is made if it is not there. `force` takes fields that
-    /// others own.
+    /// Server-side apply. `config` holds all fields that this manager wants. Creates the object if it does not exist.
+    /// `force` takes over fields that other managers own.
     ///
     /// # Errors
-    /// 409 where others own what would change, with a cause for each field; and as [`Registry::update`].
+    /// 409 with a cause for each field that conflicts with another manager, and as [`Registry::update`].
     #[allow(clippy::too_many_arguments)]
     pub async fn apply(
         &self,
@@ -248,7 +251,7 @@ impl Registry {
             }
             meta::set_text(&mut new, "name", name);
             match self.create_by(kind, Some(namespace), new, options, None).await {
-                // Somebody was faster.
+                // Another request created the object first.
                 Err(status) if status.reason == Some(Reason::AlreadyExists) && attempt < WRITE_ATTEMPTS => attempt += 1,
                 created => {
                     let warnings = Vec::new();
@@ -258,9 +261,9 @@ impl Registry {
         }
     }
 
-    /// The one path by which an existing object changes: read, compute, check, swap; again when another write came first.
-    /// With the new object comes the text that is stored of it; see [`Patched::text`]. Not `async`, so that it is compiled here, and not by whoever
-    /// awaits a write.
+    /// The single path for changing an existing object: read, compute, validate, compare-and-swap, and retry on
+    /// conflict. Returns the new object and its stored text; see [`Patched::text`]. Not `async`, so that it is compiled
+    /// once here instead of in each caller.
     fn modify<'a>(
         &'a self,
         kind: &'a Kind,
@@ -292,7 +295,7 @@ impl Registry {
             let allowed = |wanted: &Object| {
                 self.ask_guard(&Write { kind, subresource: way.part, old: Some(&current.object), new: Some(wanted) })
             };
-            // Who may not write it is told nothing of it, as a patch that fails would.
+            // Check permission first, because the error from a failed patch could reveal the object's contents.
             let wanted = allowed(&current.object)
                 .and_then(|()| next(&current.object))
                 .and_then(|wanted| settle(self, kind, way, options, &current, wanted, &allowed));
@@ -327,14 +330,14 @@ impl Registry {
             };
             let wanted = match wanted {
                 Some(wanted) => self.change(way, options, &current, &written, &asked, wanted).await?,
-                // Operators write thousands of objects as they are. Where nobody has a say in them, that costs no copy.
+                // Operators write thousands of unchanged objects. Avoid the copy if no policy or webhook applies.
                 None if by_user && self.may_ask(&written)? => {
                     Box::pin(self.touch(way, options, &current, &written, &asked)).await?
                 }
                 None => None,
             };
             let Some(mut wanted) = wanted else {
-                // Nothing to write. Whoever asked may rely on the answer being the newest state.
+                // Nothing to write. The caller may rely on the response being the latest state.
                 if current.fresh || options.dry_run {
                     return Ok((current.object, Bytes::new()));
                 }
@@ -347,7 +350,7 @@ impl Registry {
             };
             let gone = is_released(kind, &wanted);
             if !gone && let Err(status) = self.allocate(kind, Some(&current.object), &mut wanted).await {
-                // What it asks for may be its own by now.
+                // The latest state may already hold the requested address or port.
                 let newest = if current.fresh { None } else { Some(self.fresh(kind, namespace, name).await?) };
                 match newest.filter(|newest| newest.revision != current.revision) {
                     Some(newest) => current = newest,
@@ -361,19 +364,19 @@ impl Registry {
                     self.admit_as_it_is(kind, namespace, Some(&current.object), &wanted, options).await?;
                 }
             }
-            // Also about the change by which it goes: somebody takes the last finalizer off.
+            // Also admit the update that removes the last finalizer, and with it the object.
             self.ask_policies(&written, &wanted).await?;
             if self.has_webhooks(kind)? {
                 self.validate(&asked, Some(&*way.shown(kind, &wanted))).await?;
             }
-            // A status says what is so already: no quota refuses it, and what it changes is counted afterwards.
+            // A status reports what has already happened, so no quota rejects it. Its effect is counted afterwards.
             let charged = match quota::grows(kind) && way.part != "status" && !gone {
                 true => self.charge(kind, namespace, Some(&current.object), &wanted).await,
                 false => Ok(Txn::default()),
             };
             let charged = match charged {
                 Err(status) if !current.fresh => {
-                    // What it asks for may be counted as its own by now.
+                    // The latest state may already be charged for this request.
                     let newest = self.fresh(kind, namespace, name).await?;
                     if newest.revision == current.revision {
                         return Err(status);
@@ -420,13 +423,13 @@ impl Registry {
         }
     }
 
-    /// Whether there is any policy or webhook that might be for a write.
+    /// Whether any policy or webhook might apply to a write.
     fn may_ask(&self, written: &Written<'_>) -> Result<bool, Status> {
         Ok(!self.is_past(written, written.old) && self.has_policies()? || self.has_webhooks(written.kind)?)
     }
 
-    /// What becomes of a user's write that by itself changes nothing. Policies and webhooks have their say all the same, as in Kubernetes: so old
-    /// objects get what a new webhook adds, and a dry run tells which of them a new policy would refuse.
+    /// Handles a user's no-op write. As in Kubernetes, policies and webhooks still run. So old objects get the
+    /// mutations of a new webhook, and a dry run shows which of them a new policy would reject.
     async fn touch(
         &self,
         way: Way<'_>,
@@ -444,7 +447,7 @@ impl Registry {
         Ok(changed)
     }
 
-    /// What policies and then webhooks make of a wanted state; `None` when nothing is left to write.
+    /// Runs the mutating policies and then the mutating webhooks. Returns `None` if nothing is left to write.
     async fn change(
         &self,
         way: Way<'_>,
@@ -470,7 +473,8 @@ impl Registry {
         if !has_changed {
             return Ok(Some(wanted));
         }
-        // They give away no rights that who writes does not have, and make nothing that would be refused from him.
+        // A mutation must not grant permissions that the writer lacks, or produce an object that the writer could not
+        // write.
         let allowed = |wanted: &Object| {
             self.ask_guard(&Write { kind, subresource: way.part, old: Some(&current.object), new: Some(wanted) })
         };
@@ -482,7 +486,7 @@ fn other_name(given: &str, name: &str) -> Status {
     Status::bad_request(format!("the name of the object ({given}) does not match the name on the URL ({name})"))
 }
 
-/// The `resourceVersion` that a writer names. Zero is none.
+/// The `resourceVersion` that the writer specified. Zero counts as none.
 fn version(wanted: &Object) -> Option<&str> {
     wanted["metadata"]["resourceVersion"].as_str().filter(|version| !matches!(*version, "" | "0"))
 }
@@ -497,7 +501,7 @@ fn unversioned(kind: &Kind, name: &str) -> Status {
     Status::invalid_kind(&kind.group, &kind.plural, name, vec![cause])
 }
 
-/// A patch may not make another object of this one.
+/// Rejects a patch that changes the object's identity.
 fn same_identity(current: &Object, next: &Object) -> Result<(), Status> {
     let (old, new) = (meta::name(current), meta::name(next));
     if old != new {
@@ -511,7 +515,8 @@ fn same_identity(current: &Object, next: &Object) -> Result<(), Status> {
     Ok(())
 }
 
-/// The state to store for a wanted one, after preconditions, preparation, defaults and validation; `None` when nothing changes.
+/// Checks preconditions, then prepares, defaults and validates the desired state. Returns the state to store, or `None`
+/// if nothing changes.
 fn settle(
     registry: &Registry,
     kind: &Kind,

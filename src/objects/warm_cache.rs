@@ -1,11 +1,13 @@
-//! Objects that are read before anybody needs them: a server that may come to lead has them at hand, decoded, and begins in a moment.
+//! A warm cache on followers: objects are decoded in advance, so that a server that becomes leader can start its
+//! informers at once.
 //!
 //! ```text
-//!   another server leads:  store ──▶ ReadAhead, in small turns, each object by its last state
-//!   this one leads:        store ──▶ Informer: what is there, and at which revision; from ReadAhead what has that revision, decoded anew the rest
+//!   as a follower:  store ──▶ ReadAhead: the latest state of each object, decoded in small batches
+//!   as the leader:  store ──▶ Informer: lists keys and revisions, takes matching objects from ReadAhead,
+//!                             and decodes the rest
 //! ```
-//! What an informer holds is decided by the store alone, so nothing old is ever believed: a revision of a key has one value, on all servers. What is
-//! handed over is here no more. Must never ask another server.
+//! The store alone determines an informer's contents, so stale objects are never used: a key's revision has the same
+//! value on all servers. Objects that are handed over leave this cache. It must never contact another server.
 
 use std::collections::HashMap;
 use std::mem;
@@ -21,23 +23,23 @@ use super::{Registry, codec};
 use phalanx_api::Kind;
 use phalanx_store::{KeyValue, Revision};
 
-/// Most objects of a kind that are held, so that a server that only follows has memory left. The others are read by whoever needs them.
+/// The maximum number of cached objects of one kind, which bounds a follower's memory. Informers decode the rest.
 pub(super) const OBJECTS_MAX: usize = 250_000;
-/// Objects that are decoded in one turn.
+/// The number of objects decoded in one batch.
 const TURN_OBJECTS: usize = 64;
-/// Between two turns: following the leader, and clients, come first.
+/// The pause between batches, because replication and clients have priority.
 const REST: Duration = Duration::from_millis(10);
-/// Between two looks at what has changed. What changes often is read once.
+/// The polling interval. An object that changes several times within it is decoded once.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Decoded objects by their keys in the store, each with the revision that it was read at.
+/// Decoded objects by store key, each with its revision.
 pub(super) type Held = HashMap<Arc<str>, (Revision, Decoded)>;
 
-/// Some kinds whose objects are held. Clones hold the same.
+/// A warm cache for a set of kinds. Clones share their contents.
 #[derive(Clone, Default)]
 pub struct ReadAhead(Vec<Shelf>);
 
-/// One kind.
+/// The cache for one kind.
 #[derive(Clone)]
 struct Shelf {
     model: &'static dyn Model,
@@ -49,13 +51,13 @@ impl Shelf {
         self.objects.lock().len()
     }
 
-    /// Whether it is held in this very state.
+    /// Whether exactly this revision is cached.
     fn has(&self, kv: &KeyValue) -> bool {
         self.objects.lock().get(&kv.key).is_some_and(|(revision, _)| *revision == kv.mod_revision)
     }
 
     fn put(&self, kind: &Kind, kv: &KeyValue) {
-        // What was held of it is old.
+        // The cached state is stale.
         self.remove(&kv.key);
         if self.len() < OBJECTS_MAX
             && let Some(object) = self.model.stored(kind, kv)
@@ -68,13 +70,13 @@ impl Shelf {
         self.objects.lock().remove(key);
     }
 
-    /// Forgets what is not among these.
+    /// Removes all objects that are not in `present`.
     fn keep(&self, present: &HashMap<Arc<str>, Option<KeyValue>>) {
         self.objects.lock().retain(|key, _| present.contains_key(key));
     }
 }
 
-/// A kind that is being read.
+/// A kind that is being followed.
 struct Reading {
     kind: Arc<Kind>,
     shelf: Shelf,
@@ -82,14 +84,14 @@ struct Reading {
 }
 
 impl ReadAhead {
-    /// With the objects of this type, too.
+    /// Adds the type `K` to the cached kinds.
     #[must_use]
     pub fn and<K: ApiObject>(mut self) -> ReadAhead {
         self.0.push(Shelf { model: model::<K>(), objects: Arc::default() });
         self
     }
 
-    /// Reads what this server has, and then what changes, for as long as it is polled.
+    /// Loads the local replica, then follows its changes until the future is dropped.
     pub async fn follow(self, registry: Registry) {
         let mut kinds = self.begin(&registry);
         loop {
@@ -98,12 +100,12 @@ impl ReadAhead {
         }
     }
 
-    /// Reads once what this server has.
+    /// Loads the local replica once.
     pub async fn read(&self, registry: &Registry) {
         look(registry, &mut self.begin(registry)).await;
     }
 
-    /// How many objects are held.
+    /// The number of cached objects.
     pub fn len(&self) -> usize {
         self.0.iter().map(Shelf::len).sum()
     }
@@ -112,7 +114,7 @@ impl ReadAhead {
         self.len() == 0
     }
 
-    /// Hands over the objects of a type.
+    /// Removes and returns the objects of a type.
     pub(super) fn take(&self, model: &dyn Model) -> Held {
         let shelf = self.0.iter().find(|shelf| shelf.model.id() == model.id());
         shelf.map(|shelf| mem::take(&mut *shelf.objects.lock())).unwrap_or_default()
@@ -129,7 +131,7 @@ impl ReadAhead {
     }
 }
 
-/// Takes in what has changed since the last look.
+/// Applies the changes since the last poll.
 async fn look(registry: &Registry, kinds: &mut [Reading]) {
     for Reading { kind, shelf, followed } in kinds {
         let (is_all, last) = last_states(followed.changes(&*registry.store));
@@ -153,7 +155,8 @@ async fn look(registry: &Registry, kinds: &mut [Reading]) {
     }
 }
 
-/// What has to be read of all that has happened: the last state of each object, `None` where it is gone. And whether these are all there are.
+/// Reduces changes to the last state of each object, or `None` if it was deleted. The flag is true if the result is the
+/// complete contents.
 fn last_states(changes: Vec<Change>) -> (bool, HashMap<Arc<str>, Option<KeyValue>>) {
     let (mut is_all, mut last) = (false, HashMap::new());
     for change in changes {
@@ -214,8 +217,8 @@ mod tests {
         }
         let ahead = ReadAhead::default().and::<Secret>().and::<ConfigMap>();
         ahead.read(&registry).await;
-        let at_hand = &ahead.0[1].objects;
-        let same = at_hand.lock()["/registry/configmaps/default/same"].1.clone().downcast::<ConfigMap>().unwrap();
+        let cached = &ahead.0[1].objects;
+        let same = cached.lock()["/registry/configmaps/default/same"].1.clone().downcast::<ConfigMap>().unwrap();
 
         let mut changed = maps.get(Some("default"), "changed").await.unwrap();
         changed.data = Some([("is".to_owned(), "new".to_owned())].into());
@@ -225,7 +228,7 @@ mod tests {
             Informer::<ConfigMap>::start(&registry.clone().with_read_ahead(ahead.clone()), InformerOptions::default());
         drop(events);
         informer.synced().await;
-        assert!(at_hand.lock().is_empty(), "handed over");
+        assert!(cached.lock().is_empty(), "handed over");
         let data = |name: &str| {
             informer.get(&format!("default/{name}")).map(|map| map.data.clone().unwrap_or_default()["is"].clone())
         };

@@ -1,4 +1,4 @@
-//! Following objects: the store's events, decoded, selected, and told in Kubernetes' words.
+//! Watches: decodes and filters the store's events, and converts them to Kubernetes watch events.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,66 +11,68 @@ use super::{ListOptions, Registry, codec};
 use phalanx_api::{FieldSelector, Kind, LabelSelector, Object, Status, meta};
 use phalanx_store::{KeyValue, Watch, WatchBatch, WatchEvent, WatchEventKind, prefix_end};
 
-/// How often a watch that nothing happens on tells how far it has come.
+/// How often an idle watch sends a bookmark.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
-/// Marks the bookmark behind the initial events of a watch-list.
+/// The annotation of the bookmark that follows the initial events of a watch-list.
 pub const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
-/// What to follow, and from where.
+/// What to watch, and from which revision.
 #[derive(Clone, Debug, Default)]
 pub struct WatchOptions {
     pub label: LabelSelector,
     pub field: FieldSelector,
-    /// Empty or `0`: the present objects come first as [`ObjectEvent::Added`]. Else only what came after this revision.
+    /// If empty or `0`, the existing objects are sent first as [`ObjectEvent::Added`]. Otherwise only changes after
+    /// this revision are sent.
     pub resource_version: String,
-    /// A watch-list: the present objects first (none older than `resource_version`), then a bookmark that says so.
+    /// Makes this a watch-list: sends the existing objects, at least as new as `resource_version`, and then a bookmark
+    /// that marks their end.
     pub send_initial_events: bool,
-    /// Send [`ObjectEvent::Bookmark`] now and then.
+    /// Sends [`ObjectEvent::Bookmark`] periodically.
     pub bookmarks: bool,
 }
 
-/// What happened. `Added` and `Deleted` are also told when an object begins or ceases to match the selectors.
+/// A watch event. `Added` and `Deleted` are also sent when an object starts or stops matching the selectors.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ObjectEvent {
     Added(Object),
     Modified(Object),
-    /// The last state that matched, with the revision at which it went.
+    /// The last state that matched, with the revision of the removal.
     Deleted(Object),
-    /// Everything up to the `resourceVersion` of this otherwise empty object has been told.
+    /// All changes up to the `resourceVersion` of this otherwise empty object have been sent.
     Bookmark(Object),
-    /// The last word: list again and start from there.
+    /// The final event. List again and restart the watch from there.
     Error(Status),
 }
 
-/// A stream of events. Dropping it ends it.
+/// A stream of watch events. Dropping it ends the watch.
 pub struct ObjectWatch {
-    /// Whose objects, in the version that was asked for.
+    /// The watched kind, in the requested version.
     kind: Kind,
-    /// Knows what a custom kind looks like now; none for others.
+    /// Used to look up a custom kind's current definition. `None` for built-in kinds.
     changing: Option<Registry>,
     label: LabelSelector,
     field: FieldSelector,
     /// See [`ObjectWatch::in_outline`].
     is_outline: bool,
-    /// What was there when it began, as the store has it. Each is read when its turn comes: together all pods of a large cluster would take
-    /// gigabytes, for as long as their client takes them.
+    /// The initial objects in their stored form. They are decoded one at a time, because all pods of a large cluster
+    /// would take gigabytes until the client has read them.
     present: VecDeque<KeyValue>,
-    /// Comes behind that.
+    /// Events to send after the initial objects.
     ready: VecDeque<ObjectEvent>,
     watch: Watch,
-    /// Waits for a webhook to turn it into the version that was asked for.
+    /// A batch that a webhook must convert to the requested version.
     foreign: Option<WatchBatch>,
     bookmarks: Option<Interval>,
-    /// The revision of the last thing told, so that a bookmark never goes back.
+    /// The revision of the last event sent, so that bookmarks never go backward.
     told: u64,
     ended: bool,
 }
 
 impl Registry {
-    /// Follows the objects of a kind, in one namespace or in all.
+    /// Watches the objects of a kind, in one namespace or in all.
     ///
     /// # Errors
-    /// 410 when the history no longer goes back to `resource_version`: list again.
+    /// 410 if `resource_version` has been compacted. The caller must list again.
     pub async fn watch(
         &self,
         kind: &Kind,
@@ -137,8 +139,8 @@ impl Registry {
 }
 
 impl ObjectWatch {
-    /// Tells from now on no more of an object than its name, who owns it, and whether and for whom it goes: for who follows all there are. Not for a
-    /// watch with selectors.
+    /// Reduces further objects to their identity, owners, deletion state and finalizers, for callers that watch every
+    /// object in the cluster. Not for watches with selectors.
     #[must_use]
     pub fn in_outline(self) -> ObjectWatch {
         ObjectWatch { is_outline: true, ..self }
@@ -154,7 +156,7 @@ impl ObjectWatch {
                 return None;
             }
             if let (Some(batch), Some(registry)) = (&self.foreign, &self.changing) {
-                // It stays where it is until that is done, so that nothing is lost when the caller gives up.
+                // Keep the batch until the conversion completes, so that cancellation loses nothing.
                 let made = registry.batch_in_version(&self.kind, batch.clone()).await;
                 self.foreign = None;
                 match made {
@@ -184,7 +186,7 @@ impl ObjectWatch {
         }
     }
 
-    /// What can be told without waiting.
+    /// The next event, if one is available without waiting.
     pub fn try_next(&mut self) -> Option<ObjectEvent> {
         while self.present.is_empty() && self.ready.is_empty() && !self.ended && self.foreign.is_none() {
             match self.watch.try_next()? {
@@ -195,19 +197,19 @@ impl ObjectWatch {
         self.in_line()
     }
 
-    /// The next of those that wait here.
+    /// The next queued event.
     fn in_line(&mut self) -> Option<ObjectEvent> {
         while let Some(kv) = self.present.pop_front() {
             if let Some(object) = codec::legible(&self.kind, &kv) {
                 return Some(ObjectEvent::Added(object));
             }
         }
-        // There will be no more, and a watch lasts for long.
+        // Free the buffer, because it is not needed again and watches are long-lived.
         self.present = VecDeque::new();
         self.ready.pop_front()
     }
 
-    /// A bookmark of where this watch stands; what is still in line is not counted as told.
+    /// A bookmark for the watch's current position, which excludes events that are still queued.
     pub fn progress(&self) -> Object {
         let is_all_told = self.present.is_empty() && self.ready.is_empty() && self.foreign.is_none();
         let revision = if is_all_told { self.told.max(self.watch.progress()) } else { self.told };
@@ -223,7 +225,8 @@ impl ObjectWatch {
     }
 
     fn receive(&mut self, batch: WatchBatch) {
-        // By an earlier schema, fields that came since would be missing, and who writes the object back would remove them.
+        // With a stale schema, newer fields would be pruned, and a client that writes the object back would remove
+        // them.
         if let Some(registry) = &self.changing {
             let served = registry.served();
             let now = served.by_kind(&self.kind.group, &self.kind.version, &self.kind.kind);
@@ -240,14 +243,15 @@ impl ObjectWatch {
     fn take(&mut self, batch: WatchBatch) {
         self.told = self.told.max(batch.revision);
         for event in batch.events {
-            // One that leaves the selection is told, too, and of one that is gone only the text before says anything.
+            // Check the previous value too: an object may be leaving the selection, and a deleted object has no other
+            // value.
             let may_be = |kv: &KeyValue| codec::may_be_selected(&self.kind, &self.field, kv);
             if !may_be(&event.kv) && !event.prev.as_ref().is_some_and(may_be) {
                 continue;
             }
             match self.tell(&event) {
                 Ok(event) => self.ready.extend(event),
-                Err(status) => tracing::error!(%status, "an event is left out"),
+                Err(status) => tracing::error!(%status, "skipped a watch event that cannot be decoded"),
             }
         }
     }
@@ -271,7 +275,7 @@ impl ObjectWatch {
     fn tell(&self, event: &WatchEvent) -> Result<Option<ObjectEvent>, Status> {
         let selective = !self.label.is_empty() || !self.field.is_empty();
         let revision = event.kv.mod_revision;
-        // The state before is only worth reading where it is sent or decides.
+        // Decode the previous state only if it is sent or needed for filtering.
         let before = match &event.prev {
             Some(prev) if selective || event.kind == WatchEventKind::Delete => {
                 let object = self.decode(prev, revision)?;

@@ -1,5 +1,5 @@
-//! Creating objects, and what all writes share. Every write is a compare-and-swap against the revision it was computed from. What exists is changed
-//! by `update`.
+//! Creates objects, and holds the code that all writes share. Every write is a compare-and-swap against the revision
+//! that it was computed from. Existing objects are changed in `update`.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -18,22 +18,22 @@ use phalanx_api::{
 };
 use phalanx_store::{Compare, Consistency, KeyValue, Txn};
 
-/// How often a write that does not name a `resourceVersion` is computed anew because another one came first.
+/// The number of attempts for a write without a `resourceVersion` that conflicts with others.
 pub(super) const WRITE_ATTEMPTS: usize = 16;
-/// The same for a new object, whose addresses others may take first.
+/// The number of attempts for a create, whose addresses other requests may take first.
 const CREATE_ATTEMPTS: usize = 256;
-/// How often webhooks are asked to change one object: once, and once more for those that want to see what others have changed.
+/// Mutating webhooks run in two rounds. The second is for reinvocation.
 pub(super) const WEBHOOK_ROUNDS: usize = 2;
-/// How often another random name is tried; Kubernetes' own figure.
+/// The number of attempts with a generated name, as in Kubernetes.
 const GENERATE_NAME_ATTEMPTS: usize = 8;
 
 /// The state that a write is computed from.
 pub(super) struct Current {
     pub object: Object,
     pub revision: u64,
-    /// The revision that made it.
+    /// The revision that created the object.
     pub created: u64,
-    /// Read with a majority's word, or told by a transaction: a refusal based on it is final.
+    /// The state is from a linearizable read or a transaction, so a rejection based on it is final.
     pub fresh: bool,
 }
 
@@ -61,10 +61,11 @@ impl NamespaceState {
 }
 
 impl Registry {
-    /// Stores a new object. Its name may come from `metadata.generateName`.
+    /// Creates an object. Its name may come from `metadata.generateName`.
     ///
     /// # Errors
-    /// 409 when it exists, 422 when it breaks a rule, 404 or 403 for a namespace that is missing or going.
+    /// 409 if it already exists, 422 if validation fails, 404 if its namespace is missing, and 403 if its namespace is
+    /// terminating.
     pub async fn create(
         &self,
         kind: &Kind,
@@ -75,8 +76,8 @@ impl Registry {
         self.create_by(kind, namespace, object, options, Some(&author(options, ""))).await.map(|(object, _)| object)
     }
 
-    /// The new object and the text that is stored of it, which is empty when nothing is. Without an author the object says itself who owns what.
-    /// Not `async`, so that it is compiled here, and not by whoever awaits a new object.
+    /// Returns the new object and its stored text, which is empty if nothing was stored. Without an author, the
+    /// object's own `managedFields` are kept. Not `async`, so that it is compiled once here instead of in each caller.
     pub(super) fn create_by<'a>(
         &'a self,
         kind: &'a Kind,
@@ -115,10 +116,10 @@ impl Registry {
         }
     }
 
-    /// A new object with all that others add to it, after everybody who has a say in it was asked. Stores nothing.
+    /// Runs defaulting and all admission stages on a new object. Stores nothing.
     ///
     /// # Errors
-    /// As [`Registry::create`], but for what only the store knows.
+    /// As [`Registry::create`], except for errors that only the store can detect.
     pub(super) async fn complete_new(
         &self,
         kind: &Kind,
@@ -196,7 +197,7 @@ impl Registry {
         loop {
             let _turn = if is_charged { self.turn(namespace).await } else { None };
             if let Some(wanted) = &wanted {
-                // What was chosen before may have been taken.
+                // The values allocated in the previous attempt may have been taken.
                 object = wanted.clone();
                 Box::pin(self.allocate(kind, None, &mut object)).await?;
                 value = self.encode(kind, &object).await?;
@@ -223,7 +224,7 @@ impl Registry {
             }
             let mut txn = Txn::create(key.clone(), value.clone());
             if let Some(revision) = guard {
-                // Nothing is created in a namespace that went while this was under way.
+                // Do not create an object in a namespace that was deleted in the meantime.
                 txn.compares.push(Compare::ModRevision { key: namespace_key(self, namespace), equals: revision });
             }
             allocation::keep_records(kind, &mut txn, None, Some(&object));
@@ -238,15 +239,16 @@ impl Registry {
             if result.first().is_some() {
                 return Err(Status::already_exists(kind, &name));
             }
-            // Each failure is somebody else's success: an address that was chosen is taken, or the namespace was written.
+            // Each conflict means that another write succeeded: it took the chosen address or updated the namespace.
             if attempt >= CREATE_ATTEMPTS {
-                return Err(Status::service_unavailable("too much is created at once; try again", 1));
+                return Err(Status::service_unavailable("too many concurrent creates; try again", 1));
             }
             attempt += 1;
         }
     }
 
-    /// What policies or webhooks have made is a new object like any other: a container that was added needs its token, too.
+    /// Admits the result of policies or webhooks like any new object. For example, an added container needs its token
+    /// mounted.
     async fn complete(
         &self,
         kind: &Kind,
@@ -259,7 +261,7 @@ impl Registry {
         self.name_requester(kind, object);
         self.admit(kind, new.namespace, object, options).await?;
         if kind.group == rbac::GROUP {
-            // They give away no rights that who writes does not have.
+            // A mutation must not grant permissions that the writer lacks.
             self.ask_guard(&Write { kind, subresource: "", old: None, new: Some(&*object) })?;
         }
         Ok(())
@@ -272,10 +274,10 @@ impl Registry {
         }
     }
 
-    /// The namespace to work in: that of the URL, which the object must not contradict.
+    /// The namespace for a request: that of the URL, which the object must not contradict.
     ///
     /// # Errors
-    /// 400 in Kubernetes' words.
+    /// 400 with Kubernetes' message.
     pub fn namespace_of(&self, kind: &Kind, namespace: Option<&str>, object: &Object) -> Result<String, Status> {
         if !kind.namespaced {
             return Ok(String::new());
@@ -300,7 +302,7 @@ impl Registry {
                 return Ok(known);
             }
         }
-        // Refused only by the newest state's word: another one may have its name by now.
+        // Confirm with a linearizable read before rejecting, because the namespace may have been recreated.
         NamespaceState::of(self.store.get(&key, Consistency::Linearizable).await.map_err(codec::store_status)?.0)
     }
 
@@ -319,18 +321,20 @@ pub(super) fn namespace_key(registry: &Registry, namespace: &str) -> String {
     }
 }
 
-/// As [`uuid::Uuid::new_v4`], which asks the kernel each time.
+/// Like [`uuid::Uuid::new_v4`], but without a system call each time.
 pub(super) fn random_uid() -> String {
     uuid::Builder::from_random_bytes(rand::random()).into_uuid().to_string()
 }
 
-/// Whether the text of a namespace has a word that says that it goes. Each new object asks, and hardly any has to read more.
+/// A cheap text search for signs that a namespace is terminating. Every create checks this, and few need to decode the
+/// namespace.
 fn may_go(namespace: &[u8]) -> bool {
     let says = |text: &str| text.contains("deletionTimestamp") || text.contains("Terminating");
     !std::str::from_utf8(namespace).is_ok_and(|text| !says(text))
 }
 
-/// What the preparation of a new object has added may need defaults, too. A pod has all of its own by then, and most of what is made are pods.
+/// Sets defaults for fields that preparation added. Skips pods, which are the most common creates and already have all
+/// their defaults.
 fn complete_defaults(kind: &Kind, object: &mut Object) {
     if !kind.is("", "Pod") {
         set_defaults(kind, object);
@@ -341,18 +345,19 @@ fn is_empty_text(value: &Value) -> bool {
     value.is_null() || value == ""
 }
 
-/// Whom a write makes the owner of what it changes.
+/// The field manager that a write records as the owner of its changes.
 pub(super) fn author<'a>(options: &'a WriteOptions, subresource: &'a str) -> Author<'a> {
     let manager = options.field_manager.as_deref().unwrap_or_default();
     Author { manager, subresource, is_user: options.by_user, now: Timestamp::now() }
 }
 
-/// What a write of a status is about: `prepare_update` takes all else from the present object, and need not be given a copy of it.
+/// The minimal object for a status write. `prepare_update` takes everything else from the current object, which saves a
+/// copy.
 pub(super) fn status_part(metadata: &Value, status: Value) -> Object {
     Value::Object([("metadata".to_owned(), metadata.clone()), ("status".to_owned(), status)].into_iter().collect())
 }
 
-/// Whether nothing holds a terminating object any more, so that this write removes it.
+/// Whether a terminating object has nothing left to wait for, so that this write removes it.
 pub(super) fn is_released(kind: &Kind, object: &Object) -> bool {
     let grace_over = !kind.graceful_delete || object["metadata"]["deletionGracePeriodSeconds"].as_i64() == Some(0);
     let namespace_held = kind.is("", "Namespace")

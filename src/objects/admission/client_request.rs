@@ -1,4 +1,4 @@
-//! Whom a client's certificate may name that somebody asks for (Kubernetes' admission plugin CertificateSubjectRestriction).
+//! CertificateSubjectRestriction: restricts the subject of a requested client certificate.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,7 +9,8 @@ use phalanx_security::{ADMIN_GROUP, subject_of_request};
 const SIGNER: &str = "kubernetes.io/kube-apiserver-client";
 
 /// # Errors
-/// 403 in Kubernetes' words for who would be an administrator by that: others approve a request by its name alone.
+/// 403 if the certificate would make its holder an administrator, because approvers often look only at a request's
+/// name.
 pub(super) fn admit(kind: &Kind, request: &Object) -> Result<(), Status> {
     let spec = &request["spec"];
     if spec["signerName"] != SIGNER {
@@ -21,7 +22,7 @@ pub(super) fn admit(kind: &Kind, request: &Object) -> Result<(), Status> {
             let why = format!("use of {SIGNER} signer with {ADMIN_GROUP} group is not allowed");
             Err(Status::forbidden(kind, meta::name(request), &why))
         }
-        // Why it cannot be signed is said where it would be.
+        // A malformed request is reported by the signer.
         _ => Ok(()),
     }
 }
@@ -33,7 +34,7 @@ mod tests {
     use super::*;
     use crate::tests::Cluster;
 
-    /// For `/O=devs/O=system:masters`, and for `/O=devs/CN=eve`.
+    /// Requests for the subjects `/O=devs/O=system:masters` and `/O=devs/CN=eve`.
     const MASTER: &str = "-----BEGIN CERTIFICATE REQUEST-----
 MIGnMFsCAQAwKDENMAsGA1UECgwEZGV2czEXMBUGA1UECgwOc3lzdGVtOm1hc3Rl
 cnMwKjAFBgMrZXADIQB2X0JyDUbdgnZx2QhM+wk+Aelc1x7siKWnOZ5to/1lIqAA

@@ -1,20 +1,20 @@
-//! DefaultStorageClass and DefaultIngressClass: what names no class gets the default one, if there is one. An empty name means that it
-//! wants none.
+//! DefaultStorageClass and DefaultIngressClass: an object that specifies no class gets the default class, if there is
+//! one. An empty class name opts out.
 
 use serde_json::Value;
 
 use crate::Registry;
 use phalanx_api::{Object, Status, meta};
 
-/// A kind of classes, and where objects name theirs.
+/// A class kind, and where objects reference it.
 pub(super) struct Classes {
     group: &'static str,
     kind: &'static str,
-    /// Marks the default one.
+    /// The annotation that marks the default class.
     annotation: &'static str,
-    /// In the spec of what has a class.
+    /// The spec field that references the class.
     field: &'static str,
-    /// How that named its class before there was a field for it.
+    /// The legacy annotation that referenced the class before the field existed.
     once: &'static str,
 }
 
@@ -40,7 +40,7 @@ pub(super) async fn admit(registry: &Registry, classes: &Classes, object: &mut O
     let Some(kind) = registry.kinds.by_kind(classes.group, "v1", classes.kind) else { return Ok(()) };
     let found = registry.consult_all(kind, None).await?;
     let defaults = found.iter().filter(|class| meta::annotation(class, classes.annotation) == Some("true"));
-    // Of several the newest, as Kubernetes does it.
+    // If there are several defaults, use the newest, as Kubernetes does.
     if let Some(class) = defaults.max_by_key(|class| (meta::creation_timestamp(class), meta::name(class))) {
         let name = Value::from(meta::name(class));
         meta::child_mut(object, "spec").insert(classes.field.to_owned(), name);

@@ -1,5 +1,5 @@
-//! LimitRanger: new pods get the requests and limits of their namespace where they say nothing, and new pods and claims keep within its
-//! bounds. What LimitRanges say is in [`phalanx_api::limits`].
+//! LimitRanger: applies the namespace's default requests and limits to new pods, and enforces its bounds on new pods
+//! and claims. The rules are in [`phalanx_api::limits`].
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use crate::{ListOptions, Registry};
 use phalanx_api::{Object, Status, limits, meta, set_defaults};
 
 /// # Errors
-/// 403 in Kubernetes' words for what asks for too little or too much.
+/// 403 if the object requests too little or too much.
 pub(super) async fn admit(registry: &Registry, request: &Request<'_>, object: &mut Object) -> Result<(), Status> {
     let known = ranges(registry, request).await?;
     if known.is_empty() {
@@ -22,7 +22,7 @@ pub(super) async fn admit(registry: &Registry, request: &Request<'_>, object: &m
     complete(request, object, &newest(registry, request).await?)
 }
 
-/// As [`admit`], for what was made before.
+/// Like [`admit`], for an existing object.
 pub(super) async fn check(registry: &Registry, request: &Request<'_>, object: &Object) -> Result<(), Status> {
     if refuse(request, object, &ranges(registry, request).await?).is_ok() {
         return Ok(());
@@ -35,7 +35,7 @@ async fn ranges(registry: &Registry, request: &Request<'_>) -> Result<Arc<Vec<Ob
     registry.consult_all(kind, Some(request.namespace)).await
 }
 
-/// Something is refused only by their word.
+/// The latest LimitRanges. A rejection must never be based on stale data.
 async fn newest(registry: &Registry, request: &Request<'_>) -> Result<Vec<Object>, Status> {
     let Some(kind) = registry.kinds.by_kind("", "v1", "LimitRange") else { return Ok(Vec::new()) };
     Ok(registry.list(kind, Some(request.namespace), &ListOptions::default()).await?.items)
@@ -43,7 +43,7 @@ async fn newest(registry: &Registry, request: &Request<'_>) -> Result<Vec<Object
 
 fn complete(request: &Request<'_>, object: &mut Object, ranges: &[Object]) -> Result<(), Status> {
     if request.kind.is("", "Pod") && limits::complete(object, ranges) {
-        // Its class follows from its requests and limits.
+        // The QoS class depends on the requests and limits, so it must be recomputed.
         meta::child_mut(object, "status").remove("qosClass");
         set_defaults(request.kind, object);
     }

@@ -1,8 +1,8 @@
-//! What other objects decide about a new one: the built-in admission plugins of Kubernetes that clients rely on. What the object itself
-//! decides is in `api`.
+//! Kubernetes' built-in admission plugins: the checks and defaults that depend on other objects. Rules that depend only
+//! on the object itself are in `phalanx_api`.
 //!
-//! One file each; [`Registry::admit`] says for what each is, and in which order they have their say, which is Kubernetes' own. Administrators' own
-//! rules come after these: policies that change an object before it is checked, and those that allow it after that.
+//! Each plugin has its own file. [`Registry::admit`] selects the plugins for a kind and runs them in Kubernetes' order.
+//! Admission policies run afterwards: mutating ones before validation, and validating ones after it.
 
 mod client_request;
 mod default_class;
@@ -28,28 +28,28 @@ use phalanx_api::pod_security::Policy;
 use phalanx_api::{Cause, Kind, Object, Status, failover, meta, warnings};
 use phalanx_store::{Consistency, RangeRequest};
 
-/// What other objects say that new ones ask about.
+/// Caches of the objects that admission reads.
 #[derive(Default)]
 pub(super) struct Consulted {
     objects: Decoded<Object>,
     lists: Decoded<Vec<Object>>,
-    /// Of namespaces, with what is wrong about them.
+    /// The Pod Security policy of each namespace, with the errors in its labels.
     standards: Decoded<(Policy, Vec<Cause>)>,
 }
 
-/// What is asked for.
+/// An admission request.
 struct Request<'a> {
     kind: &'a Kind,
     namespace: &'a str,
-    /// A user of the API asks, and no part of the cluster.
+    /// The request comes from an API user, not from a cluster component.
     by_user: bool,
 }
 
 impl Registry {
-    /// Completes a new object from others.
+    /// Runs the admission plugins on a new object, which they may modify.
     ///
     /// # Errors
-    /// 403 in Kubernetes' words for what another object forbids.
+    /// 403 if a plugin rejects the object.
     pub(super) async fn admit(
         &self,
         kind: &Kind,
@@ -59,7 +59,7 @@ impl Registry {
     ) -> Result<(), Status> {
         let request = &Request { kind, namespace, by_user: options.by_user };
         match (kind.group.as_str(), kind.kind.as_str()) {
-            // It runs already, as its node's manifest says.
+            // A mirror pod is already running from its node's manifest.
             ("", "Pod") if meta::annotation(object, meta::MIRROR).is_some() => Ok(()),
             ("", "Pod") => {
                 let admitted = async {
@@ -85,10 +85,11 @@ impl Registry {
         }
     }
 
-    /// Whether its namespace allows an object as it will be stored, after policies and webhooks have changed it. Who writes it is told what is odd.
+    /// Validates the final object, after policies and webhooks have mutated it, against its namespace's rules. May add
+    /// warnings to the response.
     ///
     /// # Errors
-    /// As [`Registry::admit`]; 422 for a namespace that wants what nobody knows.
+    /// As [`Registry::admit`], and 422 for a namespace with invalid Pod Security labels.
     pub(super) async fn admit_as_it_is(
         &self,
         kind: &Kind,
@@ -97,14 +98,14 @@ impl Registry {
         new: &Object,
         options: &WriteOptions,
     ) -> Result<(), Status> {
-        // Nobody reads what is said to the cluster's own parts.
+        // Warnings for cluster components would never be read.
         if self.notes.is_some() {
             warnings(kind, old, new).into_iter().for_each(|warning| self.warn(warning));
         }
         if old.is_none() && kind.is("certificates.k8s.io", "CertificateSigningRequest") {
             client_request::admit(kind, new)?;
         }
-        // Only users are refused: a controller must keep creating pods from a template that was stored before this rule.
+        // Reject only users: a controller must keep creating pods from a template that was stored before this rule.
         let causes = if options.by_user { failover::validate(kind, old, new) } else { Vec::new() };
         if !causes.is_empty() {
             return Err(Status::invalid(kind, meta::name(new), causes));
@@ -116,7 +117,7 @@ impl Registry {
         pod_security::check(self, request, old, new).await
     }
 
-    /// Whether other objects allow this change.
+    /// Runs the admission plugins on an update.
     ///
     /// # Errors
     /// As [`Registry::admit`].
@@ -144,7 +145,7 @@ impl Registry {
         }
     }
 
-    /// An object of a kind that is no custom one, if this server knows it; it may be behind.
+    /// Reads an object of a built-in kind from the local replica, which may be stale.
     async fn consult(&self, kind: &Kind, namespace: Option<&str>, name: &str) -> Result<Option<Arc<Object>>, Status> {
         match self.key_value(kind, namespace, name, Consistency::Local).await? {
             Some(kv) => self.consulted.objects.of(std::slice::from_ref(&kv), || codec::decode(kind, &kv)).map(Some),
@@ -152,7 +153,7 @@ impl Registry {
         }
     }
 
-    /// All objects of such a kind, in one namespace or in all, likewise.
+    /// Lists a built-in kind from the local replica, in one namespace or in all.
     async fn consult_all(&self, kind: &Kind, namespace: Option<&str>) -> Result<Arc<Vec<Object>>, Status> {
         let range = RangeRequest::prefix(&codec::prefix(kind, namespace));
         let read = self.store.range(range, Consistency::Local).await.map_err(codec::store_status)?.kvs;
@@ -160,7 +161,7 @@ impl Registry {
     }
 }
 
-/// What the containers of a pod ask for.
+/// The `resources` of a pod's containers.
 fn asked(pod: &Object) -> Vec<&Value> {
     let containers = pod["spec"]["containers"].as_array();
     containers.into_iter().flatten().map(|container| &container["resources"]).collect()

@@ -1,5 +1,5 @@
-//! PodSecurity: a pod does only what the labels of its namespace let it, and who writes what makes such pods is warned. What the standards
-//! forbid is in [`phalanx_api::pod_security`].
+//! PodSecurity: enforces the standard in a namespace's labels on its pods, and warns about workloads that would violate
+//! it. The standards are in [`phalanx_api::pod_security`].
 
 use std::collections::BTreeMap;
 
@@ -9,11 +9,11 @@ use phalanx_api::pod_security::{Level, PREFIX, Policy, Standard, Violations};
 use phalanx_api::{Kind, Object, Status, meta};
 use phalanx_store::{Consistency, KeyValue};
 
-/// Pods of a namespace that are looked at when its labels become stricter; Kubernetes' own figure.
+/// The maximum number of existing pods checked when a namespace's labels become stricter, as in Kubernetes.
 const PODS_MAX: usize = 3_000;
 
 /// # Errors
-/// 403 in Kubernetes' words for a pod that violates what is enforced, 422 for labels of a namespace that cannot be read.
+/// 403 for a pod that violates the enforced standard, and 422 for invalid namespace labels.
 pub(super) async fn check(
     registry: &Registry,
     request: &Request<'_>,
@@ -25,9 +25,9 @@ pub(super) async fn check(
         return Box::pin(namespace(registry, kind, old, new)).await;
     }
     let is_pod = kind.is("", "Pod");
-    // Only of what is enforced somebody hears who is no user.
+    // Cluster components receive no warnings, so for them only enforcement matters.
     let Some(pod) = pod_of(kind, new).filter(|_| is_pod || registry.notes.is_some()) else { return Ok(()) };
-    // It runs already, as its node's manifest says, or does what it did.
+    // Skip mirror pods, which are already running, and updates that change nothing relevant.
     let is_known = is_pod && (meta::annotation(new, meta::MIRROR).is_some() || old.is_some_and(|old| same(old, new)));
     let Some(namespaces) = registry.kinds.by_kind("", "v1", "Namespace").filter(|_| !is_known) else { return Ok(()) };
     let standards = |namespace: &KeyValue| {
@@ -36,12 +36,12 @@ pub(super) async fn check(
     };
     let found = registry.key_value(namespaces, None, request.namespace, Consistency::Local).await?;
     let mut known = found.as_ref().map(standards).transpose()?;
-    // Refused only by the newest state's word.
+    // Confirm with a linearizable read before rejecting.
     if known.as_ref().is_none_or(|known| is_pod && !Violations::of(known.0.enforce, pod).is_empty()) {
         let found = registry.key_value(namespaces, None, request.namespace, Consistency::Linearizable).await?;
         known = found.as_ref().map(standards).transpose()?;
     }
-    // Without it nothing is made there, and that is what the client is told.
+    // If the namespace is missing, the create fails with that error instead.
     let Some(known) = known else { return Ok(()) };
     let (policy, causes) = &*known;
     for cause in causes {
@@ -72,7 +72,7 @@ pub(super) async fn check(
     Ok(())
 }
 
-/// The pod that an object is, or the template of those that it makes.
+/// The object itself if it is a pod, else its pod template.
 fn pod_of<'a>(kind: &Kind, object: &'a Object) -> Option<&'a Object> {
     let spec = &object["spec"];
     let pod = match (kind.group.as_str(), kind.kind.as_str()) {
@@ -86,12 +86,12 @@ fn pod_of<'a>(kind: &Kind, object: &'a Object) -> Option<&'a Object> {
     pod.is_object().then_some(pod)
 }
 
-/// Whether a change of a pod leaves its images as they are, and adds no container: nothing else can change of what counts here.
+/// Whether an update keeps a pod's containers and images. All other fields that the standards check are immutable.
 fn same(old: &Object, new: &Object) -> bool {
     images(old).eq(images(new))
 }
 
-/// Of the containers of a pod, with their names.
+/// The name and image of each of a pod's containers.
 fn images(pod: &Object) -> impl Iterator<Item = (&str, &str)> {
     let containers = ["initContainers", "containers", "ephemeralContainers"].map(|list| pod["spec"][list].as_array());
     let containers = containers.into_iter().flatten().flatten();
@@ -100,7 +100,8 @@ fn images(pod: &Object) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// Labels have to make sense when they are written; and who enforces more is told which pods would be refused now.
+/// Validates a namespace's labels. If the enforced level becomes stricter, warns about the existing pods that violate
+/// it.
 async fn namespace(registry: &Registry, kind: &Kind, old: Option<&Object>, new: &Object) -> Result<(), Status> {
     let (policy, causes) = Policy::of(meta::labels(new));
     let before = old.map(|old| Policy::of(meta::labels(old)));
@@ -121,7 +122,7 @@ async fn namespace(registry: &Registry, kind: &Kind, old: Option<&Object>, new: 
             pods.len()
         ));
     }
-    // By what they do, in the order of their names.
+    // Pod names in order, grouped by violation.
     let mut found: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for pod in pods.iter().take(PODS_MAX) {
         let violations = Violations::of(is, pod);

@@ -1,9 +1,10 @@
-//! ValidatingAdmissionPolicy and MutatingAdmissionPolicy: what administrators demand of writes, and what they change in them, by expressions.
+//! ValidatingAdmissionPolicy and MutatingAdmissionPolicy: CEL expressions that validate and mutate writes.
 //!
-//! Policies are compiled when this server first sees them, and live in its memory; what they say is decided in [`phalanx_api::policy`]. They are asked
-//! about everything that users write, and about what controllers make for them, such as the pods of a ReplicaSet. What the cluster writes for itself
-//! goes past them, or a careless policy would keep nodes from joining and servers from starting. So do policies and bindings: one that refuses
-//! everything can still be deleted.
+//! Each server compiles a policy when it first sees it and keeps it in memory. [`phalanx_api::policy`] evaluates it.
+//! Policies apply to everything that users write, and to what controllers create on their behalf, such as the pods of a
+//! ReplicaSet. The cluster's internal writes bypass them, or a careless policy could keep nodes from joining and
+//! servers from starting. Writes to policies and bindings bypass them too, so that a policy that rejects everything can
+//! still be deleted.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -23,17 +24,17 @@ use phalanx_store::KeyValue;
 
 const GROUP: &str = "admissionregistration.k8s.io";
 const PREFIX: &str = "/registry/admissionregistration.k8s.io/";
-/// The note of the audit log that has all failures which did not deny a request.
+/// The audit annotation that lists the failures that did not deny the request.
 const FAILURES: &str = "validation.policy.admission.k8s.io/validation_failure";
 const FAILURES_MAX: usize = 50;
 
-/// The cluster's own parts, as policies see them: one of the accounts that Kubernetes' controllers have.
+/// The user that policies see for cluster components: one of the service accounts of Kubernetes' controllers.
 static CLUSTER: LazyLock<Value> = LazyLock::new(|| {
     let groups = ["system:serviceaccounts", "system:serviceaccounts:kube-system", "system:authenticated"];
     json!({"username": "system:serviceaccount:kube-system:phalanx", "groups": groups})
 });
 
-/// The policies that this server knows.
+/// This server's compiled policies.
 pub(crate) struct Policies(Mutex<State>);
 
 struct State {
@@ -43,14 +44,14 @@ struct State {
     now: Arc<Hooks>,
 }
 
-/// Policies and bindings of one kind, by their keys.
+/// The policies and bindings of one kind, by store key.
 #[derive(Default)]
 struct Known {
     policies: BTreeMap<Arc<str>, Arc<Policy>>,
     bindings: BTreeMap<Arc<str>, Arc<Binding>>,
 }
 
-/// Policies that are bound.
+/// The policies that have bindings.
 #[derive(Default)]
 struct Hooks {
     validating: Vec<Hook>,
@@ -108,7 +109,7 @@ impl State {
     }
 }
 
-/// A write that policies are asked about.
+/// A write to evaluate policies on.
 #[derive(Clone, Copy)]
 pub(crate) struct Written<'a> {
     pub kind: &'a Kind,
@@ -117,23 +118,23 @@ pub(crate) struct Written<'a> {
     pub operation: Operation,
     pub namespace: &'a str,
     pub name: &'a str,
-    /// What is there now; null for a new object.
+    /// The current object, or null for a create.
     pub old: &'a Object,
     pub by_user: bool,
     pub dry_run: bool,
 }
 
-/// A policy that is for a write, with what one of its bindings says.
+/// A policy and binding that match a write.
 struct Invocation {
     policy: Arc<Policy>,
     binding: Arc<Binding>,
-    /// The version that it wants to see, if that is another one than the request has.
+    /// The version that the policy matches, if it differs from the request's.
     seen: Option<Arc<Kind>>,
-    /// Or why there are none.
+    /// The parameter objects, or the error from resolving them.
     parameters: Result<Vec<Value>, String>,
 }
 
-/// A write in one version.
+/// A write, converted to one API version.
 struct View<'a> {
     seen: Option<Arc<Kind>>,
     object: Cow<'a, Object>,
@@ -141,30 +142,31 @@ struct View<'a> {
     request: Value,
 }
 
-/// Answers what expressions ask about rights.
+/// Implements the `authorizer` variable of expressions.
 pub(crate) struct Rights<'a>(pub Option<&'a dyn Guard>);
 
 impl Authorizer for Rights<'_> {
     fn check(&self, question: &Question) -> Decision {
         match self.0 {
             Some(guard) => guard.decide(question),
-            // Whom nobody guards may do everything.
+            // A request without a guard may do everything.
             None if question.service_account.is_none() => Decision { allowed: true, ..Decision::default() },
-            None => {
-                Decision { error: Some("the rights of others are not known here".to_owned()), ..Decision::default() }
-            }
+            None => Decision {
+                error: Some("the permissions of other users cannot be checked here".to_owned()),
+                ..Decision::default()
+            },
         }
     }
 }
 
 impl Registry {
     /// # Errors
-    /// 503 as long as they cannot be read: nothing is written past a policy.
+    /// 503 while the policies cannot be read, so that no write bypasses them.
     fn known_policies(&self) -> Result<Arc<Hooks>, Status> {
         let state = &mut *self.policies.0.lock();
         let changes = state.range.changes(&*self.store);
         if !state.range.is_current() {
-            return Err(Status::service_unavailable("the policies of the cluster are not known yet", 1));
+            return Err(Status::service_unavailable("the admission policies are not loaded yet", 1));
         }
         if changes.is_empty() {
             return Ok(Arc::clone(&state.now));
@@ -189,16 +191,16 @@ impl Registry {
     /// Whether there is any policy.
     ///
     /// # Errors
-    /// 503 as long as they cannot be read.
+    /// 503 while the policies cannot be read.
     pub(crate) fn has_policies(&self) -> Result<bool, Status> {
         let hooks = self.known_policies()?;
         Ok(!hooks.mutating.is_empty() || !hooks.validating.is_empty())
     }
 
-    /// Lets policies change an object before it is checked. Answers whether one did.
+    /// Applies the mutating policies before validation. Returns whether any of them changed the object.
     ///
     /// # Errors
-    /// 403 in Kubernetes' words for a policy that fails.
+    /// 403 if a policy fails.
     pub(crate) async fn change_by_policies(&self, written: &Written<'_>, object: &mut Object) -> Result<bool, Status> {
         // A scale is not the object that is stored.
         if self.is_past(written, object) || written.subresource == "scale" {
@@ -211,7 +213,8 @@ impl Registry {
         let place = Box::pin(self.place(written)).await;
         let invocations = Box::pin(self.invocations(&hooks.mutating, written, &place, object)).await;
         let rights = Rights(self.guard.as_deref());
-        // How often the object had changed after each had its say. Those that want to see what came then are asked once more.
+        // The change count after each policy ran. A policy that asks for reinvocation runs again if the object changed
+        // after it.
         let (mut changes, mut seen) = (0, vec![0; invocations.len()]);
         for is_again in [false, true] {
             for (at, invocation) in invocations.iter().enumerate() {
@@ -266,10 +269,10 @@ impl Registry {
         Ok(changes > 0)
     }
 
-    /// Asks policies whether they allow a write. `object`: as it will be; null when it is deleted.
+    /// Evaluates the validating policies. `object` is the final object, or null for a deletion.
     ///
     /// # Errors
-    /// What the first policy says that does not, in Kubernetes' words.
+    /// The first denial, with Kubernetes' message.
     pub(crate) async fn ask_policies(&self, written: &Written<'_>, object: &Object) -> Result<(), Status> {
         if self.is_past(written, object) {
             return Ok(());
@@ -284,7 +287,7 @@ impl Registry {
         let rights = Rights(self.guard.as_deref());
         let (mut denied, mut failures, mut views) = (None, Vec::new(), Vec::<View<'_>>::new());
         for Invocation { policy, binding, seen, parameters } in &invocations {
-            // Most want to see the same.
+            // Most policies match the same version, so conversions are reused.
             let at = match views.iter().position(|view| view.seen == *seen) {
                 Some(at) => at,
                 None => {
@@ -340,13 +343,13 @@ impl Registry {
         Call { kind, subresource, operation, namespace, name, old, place, user, dry_run }
     }
 
-    /// Whether a write goes past all policies; see the module.
+    /// Whether a write bypasses all policies. See the module documentation.
     pub(crate) fn is_past(&self, written: &Written<'_>, object: &Object) -> bool {
         let is_for_users = written.operation == Operation::Create && meta::controller(object).is_some();
         self.is_unasked || is_policy_or_binding(written.kind) || !(written.by_user || is_for_users)
     }
 
-    /// A write in the version that a policy wants to see.
+    /// Converts a write to the version that a policy matches.
     async fn view<'a>(
         &self,
         written: &Written<'_>,
@@ -357,7 +360,7 @@ impl Registry {
     ) -> Result<View<'a>, Status> {
         let request = self.call(written, place).request(seen.as_deref().unwrap_or(written.kind));
         let (object, old) = match &seen {
-            // What a subresource carries has one version only.
+            // The object of a subresource has only one version.
             Some(kind) if written.kind.subresource(written.subresource).is_none_or(|sub| sub.kind == kind.kind) => (
                 Cow::Owned(self.as_version(written.kind, kind, object).await?),
                 Cow::Owned(self.as_version(written.kind, kind, old).await?),
@@ -367,14 +370,14 @@ impl Registry {
         Ok(View { seen, object, old, request })
     }
 
-    /// The namespace of a write; null where there is none.
+    /// The Namespace object of a write, or null if there is none.
     async fn place(&self, written: &Written<'_>) -> Object {
         let Some(kind) = self.kinds.by_kind("", "v1", "Namespace").filter(|_| written.kind.namespaced) else {
             return Value::Null;
         };
         match self.get_local(kind, None, written.namespace).await {
             Ok(place) => place,
-            // It may be new. One that is missing is refused by others.
+            // The namespace may be too new for the local replica. If it is missing, the write is rejected elsewhere.
             Err(_) => self.get(kind, None, written.namespace).await.unwrap_or_default(),
         }
     }
@@ -443,7 +446,7 @@ impl Registry {
             Some(name) => {
                 let mut found = self.get_local(&kind, namespace, name).await;
                 if found.as_ref().is_err_and(|status| status.http_code() == 404) {
-                    // Refused only by the newest state's word.
+                    // Confirm with a linearizable read before rejecting.
                     found = self.get(&kind, namespace, name).await;
                 }
                 match found {
@@ -467,7 +470,7 @@ pub(super) fn is_policy_or_binding(kind: &Kind) -> bool {
     kind.group == GROUP && kind.kind.contains("AdmissionPolicy")
 }
 
-/// What a request is about: of a scale that, and not the object that has it.
+/// The object that policies see: the Scale for a `scale` request, else the object itself.
 fn shown<'a>(written: &Written<'_>, object: &'a Object) -> Cow<'a, Object> {
     match written.subresource {
         "scale" if !object.is_null() => Cow::Owned(scale::of(written.kind, object)),
@@ -486,7 +489,7 @@ fn refusal(kind: &Kind, name: &str, why: &str, reason: &str) -> Status {
     because(status, why)
 }
 
-/// A policy that should have changed an object, and failed.
+/// The error for a mutating policy that failed.
 fn changed_in_vain(kind: &Kind, name: &str, why: &str) -> Status {
     let status = Status::forbidden(kind, name, why);
     because(Status { message: why.to_owned(), reason: Some(Reason::Invalid), ..status }, why)

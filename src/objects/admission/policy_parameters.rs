@@ -1,4 +1,5 @@
-//! Whoever gives an admission policy its parameters must be allowed to read them: a policy can print them in its messages.
+//! A user who sets an admission policy's parameters must be allowed to read them, because a policy can print them in
+//! its messages.
 //!
 //! As in Kubernetes, a policy's `paramKind` needs `get` on all objects of that kind, and a binding's `paramRef` needs `get` on the object that it
 //! names, or `list` for a selector. Where the kind is not known yet, the right is needed for everything that it could become. An update that keeps
@@ -72,7 +73,7 @@ fn of_binding(registry: &Registry, guard: &dyn Guard, spec: &Value, policy: Opti
     })
 }
 
-/// Asks for a right on all objects of a `paramKind`, which may be null.
+/// The authorization check for all objects of a `paramKind`, which may be null.
 fn question(registry: &Registry, verb: &str, param_kind: &Value) -> Question {
     let version = text(param_kind, "apiVersion");
     let group = if version.is_empty() { "*" } else { parse_group_version(version).0 };

@@ -1,5 +1,5 @@
-//! Priority: a class that a user's pod names must exist, and says what the pod is worth, for the scheduler and when its node runs short of
-//! something. One class at most is that of pods without any.
+//! Priority: resolves a pod's PriorityClass, which must exist for a user's pod, into the priority used for scheduling
+//! and eviction. At most one class is the global default.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::{ListOptions, Registry};
 use phalanx_api::{Object, Status, meta, priority};
 
 /// # Errors
-/// 403 in Kubernetes' words for a user's pod whose class does not exist, and for one that contradicts its class.
+/// 403 if a user's pod names a missing class, or if a pod contradicts its class.
 pub(super) async fn admit(registry: &Registry, request: &Request<'_>, pod: &mut Object) -> Result<(), Status> {
     let refused = |pod: &Object, why: &str| Status::forbidden(request.kind, meta::name(pod), why);
     let name = pod["spec"]["priorityClassName"].as_str().unwrap_or_default().to_owned();
@@ -27,12 +27,13 @@ pub(super) async fn admit(registry: &Registry, request: &Request<'_>, pod: &mut 
                 None if request.by_user => {
                     return Err(refused(pod, &format!("no PriorityClass with name {name} was found")));
                 }
-                // A template that was stored before there were classes goes on.
+                // Keep templates working that were stored before PriorityClasses were supported.
                 None => &Value::Null,
             }
         }
     };
-    // A controller makes what a user has written into a template. Without a class that is worth no more than if he made it himself.
+    // A controller's pod comes from a user's template. Without a class, it must not get a higher priority than the user
+    // could set directly.
     let is_for_user = !request.by_user && meta::controller(pod).is_some();
     if class.is_null() && is_for_user && pod["spec"]["priority"].as_i64().is_some_and(|given| given > 0) {
         meta::child_mut(pod, "spec").insert("priority".to_owned(), 0.into());
@@ -45,11 +46,11 @@ async fn find(registry: &Registry, name: &str) -> Result<Option<Arc<Object>>, St
     if let Some(class) = registry.consult(kind, None, name).await? {
         return Ok(Some(class));
     }
-    // A cluster of before classes were stored has the system's all the same.
+    // The system classes also apply in a cluster that was created before classes were stored.
     if let Some(class) = priority::system_classes().find(|class| meta::name(class) == name) {
         return Ok(Some(Arc::new(class)));
     }
-    // Refused only by the newest state's word.
+    // Confirm with a linearizable read before rejecting.
     Ok(Status::found(registry.get(kind, None, name).await)?.map(Arc::new))
 }
 
@@ -59,19 +60,19 @@ async fn classes(registry: &Registry) -> Result<Arc<Vec<Object>>, Status> {
     };
     match registry.classes.objects(&*registry.store, kind) {
         Some(classes) => Ok(classes),
-        // It says why they cannot be read.
+        // The cache is unavailable. A list returns the cause as an error.
         None => Ok(Arc::new(registry.list(kind, None, &ListOptions::local()).await?.items)),
     }
 }
 
 /// # Errors
-/// 403 for a second class that is everybody's.
+/// 403 for a second global default class.
 pub(super) async fn admit_class(registry: &Registry, request: &Request<'_>, class: &Object) -> Result<(), Status> {
     if class["globalDefault"] != Value::Bool(true) {
         return Ok(());
     }
     let Some(kind) = registry.kinds.by_kind("scheduling.k8s.io", "v1", "PriorityClass") else { return Ok(()) };
-    // Refused only by the newest state's word.
+    // Use a linearizable read, because a rejection must not be based on stale data.
     let classes = registry.list(kind, None, &ListOptions::default()).await?.items;
     let Some(other) = priority::global_default(&classes) else { return Ok(()) };
     let other = meta::name(other);

@@ -1,4 +1,4 @@
-//! RuntimeClass: a class that a pod names must exist, and says which runtime starts it, where, and what that takes.
+//! RuntimeClass: checks that a pod's class exists, and applies its scheduling constraints and overhead.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use crate::Registry;
 use phalanx_api::{Object, Status, meta, runtime_class};
 
 /// # Errors
-/// 403 in Kubernetes' words for a pod whose class does not exist, or which contradicts it.
+/// 403 if the class does not exist or the pod contradicts it.
 pub(super) async fn admit(registry: &Registry, request: &Request<'_>, pod: &mut Object) -> Result<(), Status> {
     let kind = request.kind;
     let refused = |pod: &Object, why: &str| Status::forbidden(kind, meta::name(pod), why);
@@ -16,7 +16,7 @@ pub(super) async fn admit(registry: &Registry, request: &Request<'_>, pod: &mut 
         (Some(name), Some(classes)) => match registry.consult(classes, None, name).await? {
             Some(class) => class,
             None => {
-                // Refused only by the newest state's word.
+                // Use a linearizable read, because a rejection must not be based on stale data.
                 let found = registry.get(classes, None, name).await;
                 Arc::new(found.map_err(|status| match status.http_code() {
                     404 => refused(pod, &format!("pod rejected: RuntimeClass {name:?} not found")),

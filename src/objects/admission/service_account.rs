@@ -1,4 +1,4 @@
-//! ServiceAccount: an account that a pod names must exist, its pull secrets become the pod's, and its token is mounted.
+//! ServiceAccount: checks that a pod's account exists, copies its image pull secrets to the pod, and mounts its token.
 
 use std::sync::Arc;
 
@@ -9,16 +9,16 @@ use crate::Registry;
 use crate::write::NamespaceState;
 use phalanx_api::{Object, Status, generate_name, meta};
 
-/// The account that every namespace has. A pod may be faster than the controller which makes it.
+/// The account that every namespace has. A pod may be created before the controller has created it.
 const DEFAULT_ACCOUNT: &str = "default";
-/// What the name of the token's volume begins with, by which agents know it.
+/// The name prefix by which agents recognize the token volume.
 const TOKEN_VOLUME: &str = "kube-api-access-";
 const TOKEN_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// Kubernetes' own figure: an hour, and a little by which such tokens are told apart.
+/// One hour plus a few seconds that identify these tokens, as in Kubernetes.
 const TOKEN_SECONDS: i64 = 3_607;
 
 /// # Errors
-/// 403 in Kubernetes' words for a pod whose account does not exist.
+/// 403 if the pod's account does not exist.
 pub(super) async fn admit(registry: &Registry, request: &Request<'_>, pod: &mut Object) -> Result<(), Status> {
     let (kind, namespace) = (request.kind, request.namespace);
     let name = pod["spec"]["serviceAccountName"].as_str().unwrap_or(DEFAULT_ACCOUNT).to_owned();
@@ -26,11 +26,11 @@ pub(super) async fn admit(registry: &Registry, request: &Request<'_>, pod: &mut 
     let account = match registry.consult(accounts, Some(namespace), &name).await? {
         Some(account) => account,
         None if name == DEFAULT_ACCOUNT => Arc::default(),
-        // Refused only by the newest state's word.
+        // Confirm with a linearizable read before rejecting.
         None => match Status::found(registry.get(accounts, Some(namespace), &name).await)? {
             Some(account) => Arc::new(account),
             None => {
-                // Without its namespace nothing exists, and that is what the client is told.
+                // If the namespace is missing, report that instead.
                 if !matches!(registry.namespace_state(namespace, false).await?, NamespaceState::Active { .. }) {
                     return Ok(());
                 }
@@ -49,7 +49,7 @@ pub(super) async fn admit(registry: &Registry, request: &Request<'_>, pod: &mut 
         let volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
         let known = volumes.filter_map(|volume| volume["name"].as_str()).find(|name| name.starts_with(TOKEN_VOLUME));
         let (volume, is_new) = match known {
-            // It was admitted before, and webhooks have added a container since.
+            // The pod was already admitted once, and a webhook has since added a container.
             Some(name) => (name.to_owned(), false),
             None => (generate_name(TOKEN_VOLUME, &mut rand::rng()), true),
         };
@@ -58,8 +58,8 @@ pub(super) async fn admit(registry: &Registry, request: &Request<'_>, pod: &mut 
     Ok(())
 }
 
-/// Gives each container the token of the pod's account, the API's certificate and the pod's namespace, where client libraries
-/// look for them. A runtime that does not isolate leaves it out.
+/// Mounts the account's token, the CA certificate and the pod's namespace in each container, at the path where client
+/// libraries expect them. A runtime without isolation skips the mount.
 fn mount_token(pod: &mut Object, volume: &str, is_new: bool) {
     let mut mounted = false;
     for list in ["initContainers", "containers"] {
@@ -68,7 +68,7 @@ fn mount_token(pod: &mut Object, volume: &str, is_new: bool) {
             let mounts =
                 container.as_object_mut().map(|fields| fields.entry("volumeMounts").or_insert_with(|| json!([])));
             let Some(mounts) = mounts.and_then(Value::as_array_mut) else { continue };
-            // Whoever mounts something there knows better.
+            // Respect an existing mount at that path.
             if !mounts.iter().any(|mount| mount["mountPath"] == TOKEN_PATH) {
                 mounts.push(json!({"name": volume, "mountPath": TOKEN_PATH, "readOnly": true}));
                 mounted = true;
@@ -78,7 +78,7 @@ fn mount_token(pod: &mut Object, volume: &str, is_new: bool) {
     if !mounted || !is_new {
         return;
     }
-    // In one piece: each part that was made before would be copied.
+    // Built in one expression, because `json!` would copy parts that were built separately.
     let volume = json!({"name": volume, "projected": {"defaultMode": 0o644, "sources": [
         {"serviceAccountToken": {"expirationSeconds": TOKEN_SECONDS, "path": "token"}},
         {"configMap": {"name": "kube-root-ca.crt", "items": [{"key": "ca.crt", "path": "ca.crt"}]}},

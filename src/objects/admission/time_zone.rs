@@ -1,14 +1,14 @@
-//! Whether there is such a time zone as a CronJob names: the database of zones is this machine's.
+//! Checks a CronJob's time zone against this machine's time zone database.
 
 use super::Request;
 use phalanx_api::{Cause, Object, Status, meta};
 
 /// # Errors
-/// 422 in Kubernetes' words for a zone that is unknown.
+/// 422 for an unknown zone.
 pub(super) fn admit(request: &Request<'_>, object: &Object) -> Result<(), Status> {
     let Some(zone) = object["spec"]["timeZone"].as_str() else { return Ok(()) };
     let zones = jiff::tz::db();
-    // A machine without the database cannot tell.
+    // Without the database, accept any zone.
     if zones.available().next().is_none() || zones.get(zone).is_ok() {
         return Ok(());
     }

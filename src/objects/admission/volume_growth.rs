@@ -1,5 +1,5 @@
-//! A claim may ask for more only where its class says that its volumes can grow (Kubernetes' `PersistentVolumeClaimResize`): else it would wait for
-//! that for ever, and nobody would know.
+//! PersistentVolumeClaimResize: a claim may grow only if its StorageClass allows volume expansion. Otherwise the resize
+//! would stay pending forever, without an error.
 
 use super::Request;
 use crate::Registry;
@@ -7,7 +7,7 @@ use phalanx_api::quantity::Quantity;
 use phalanx_api::{Object, Status, meta};
 
 /// # Errors
-/// 403 in Kubernetes' words.
+/// 403 if the claim cannot be expanded.
 pub(super) async fn check(
     registry: &Registry,
     request: &Request<'_>,
@@ -25,7 +25,7 @@ pub(super) async fn check(
         Status::found(class).map(|class| class.is_some_and(|class| class["allowVolumeExpansion"] == true))
     };
     if let (Some(class), Some(kind)) = (class, registry.kinds.by_kind("storage.k8s.io", "v1", "StorageClass"))
-        // Refused only by the newest state's word.
+        // Confirm with a linearizable read before rejecting.
         && (grows(registry.get_local(kind, None, class).await)? || grows(registry.get(kind, None, class).await)?)
     {
         return Ok(());

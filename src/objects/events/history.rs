@@ -1,9 +1,10 @@
-//! What is remembered for longer than an hour: why pods were started again, why they left their nodes, and
-//! that workloads went back to an earlier template.
+//! Long-term history: events that are kept for more than an hour, such as why pods restarted, why they left their
+//! nodes, and workload rollbacks.
 //!
-//! It is kept as Events about whoever answers for a pod (not its ReplicaSet, but the Deployment above that), with the label [`HISTORY`], and `related`
-//! says which pod it was. Of each reason an object keeps the newest 20, however old they are, for as long as it exists itself. So they outlive
-//! pods, nodes and leaders. Written by [`Recorder::remember`](super::Recorder::remember), read by `phalanx why`.
+//! They are stored as Events with the label [`HISTORY`]. `involvedObject` is the pod's top-level controller (the
+//! Deployment, not the ReplicaSet), and `related` is the pod. An object keeps the newest 20 events of each reason,
+//! regardless of age, for as long as it exists. So they outlive pods, nodes and leaders. Written by
+//! [`Recorder::remember`](super::Recorder::remember), and read by `phalanx why`.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde_json::json;
@@ -13,14 +14,14 @@ use crate::{DeleteOptions, Registry, WriteOptions};
 use phalanx_api::kinds::parse_group_version;
 use phalanx_api::{Kind, Object, Status, meta};
 
-/// The label of events that are remembered.
+/// The label of history events.
 pub const HISTORY: &str = "phalanx.dev/history";
-/// So many are kept for each object and reason.
+/// The number of history events kept for each object and reason.
 pub const KEPT_MAX: usize = 20;
-/// Owners above a pod that are looked at: there are two in a Deployment and in a CronJob.
+/// The maximum depth of the owner chain that is followed. Deployments and CronJobs need two.
 const OWNERS_MAX: usize = 4;
 
-/// Who answers for what a record is about, as far as that one knows.
+/// The ownership information that a history record has about its subject.
 #[derive(Clone, Debug)]
 pub(super) struct Memory {
     pub owner: Option<OwnerReference>,
@@ -40,7 +41,7 @@ pub(super) async fn write(
     });
     let same = |event: &&Object| event["related"]["uid"] == record.about.uid && event["message"] == record.message;
     if let Some(same) = known.iter().find(same) {
-        // Told twice, by this leader or by the one before.
+        // A repeat of an event from this leader or an earlier one.
         return count(registry, kind, record, meta::name(same), options).await;
     }
     let name = format!("{}{:016x}", prefix(&of), record.at.as_nanosecond());
@@ -48,7 +49,7 @@ pub(super) async fn write(
     object["metadata"]["labels"] = json!({HISTORY: "true"});
     object["related"] = reference(&record.about);
     registry.create(kind, Some(home(&of)), object, options).await?;
-    // In the order of their names the oldest come first.
+    // Sorted by name, the oldest come first.
     for old in known.iter().take((known.len() + 1).saturating_sub(KEPT_MAX)) {
         match registry.delete(kind, Some(home(&of)), meta::name(old), &DeleteOptions::default()).await {
             Err(status) if status.http_code() != 404 => return Err(status),
@@ -62,7 +63,7 @@ fn is_labelled(event: &Object) -> bool {
     meta::label(event, HISTORY).is_some()
 }
 
-/// The topmost controller that is there. A static pod's is its node, which has enough to remember of its own.
+/// The topmost existing controller. A static pod's node is not used, because it has enough history of its own.
 async fn answers_for(registry: &Registry, about: &ObjectRef, owner: Option<&OwnerReference>) -> ObjectRef {
     let mut found = about.clone();
     let mut next = owner.map(|owner| json!({"apiVersion": owner.api_version, "kind": owner.kind, "name": owner.name}));
@@ -82,7 +83,7 @@ async fn answers_for(registry: &Registry, about: &ObjectRef, owner: Option<&Owne
 }
 
 impl Registry {
-    /// Whether an event is to stay though it is old: it is remembered, and the object that it is about still exists.
+    /// Whether an old event must be kept: it is a history event and its object still exists.
     pub async fn remembers(&self, event: &Object) -> bool {
         if !is_labelled(event) {
             return false;
@@ -93,7 +94,7 @@ impl Registry {
         let Some(kind) = self.served().by_kind(group, version, text("kind")).cloned() else { return false };
         let namespace = kind.namespaced.then(|| text("namespace"));
         match self.get_local(&kind, namespace, text("name")).await {
-            // Events about nodes have their name in the place of the uid.
+            // Events about nodes use the node's name as the UID.
             Ok(object) => [meta::uid(&object), meta::name(&object)].contains(&text("uid")),
             Err(status) => status.http_code() != 404,
         }

@@ -1,5 +1,6 @@
-//! New events as they are stored, written down at once: what the registry makes of them where nobody else has a say, for a fraction of the work. A
-//! scheduler tells one for each pod that it binds.
+//! A fast path that encodes new events directly in their stored form. When no guard, policy or webhook applies, the
+//! result equals that of a normal create, for a fraction of the work. The scheduler records one event for each pod that
+//! it binds.
 
 use phalanx_api::Status;
 use phalanx_api::validate::dns_subdomain;
@@ -9,10 +10,10 @@ use super::{Record, home, name};
 use crate::bulk::NewText;
 use crate::write::random_uid;
 
-/// More than most take.
+/// An initial capacity that fits most events.
 const TEXT_BYTES: usize = 1_024;
 
-/// Fields in the order of their names, as the registry writes them.
+/// The fields are sorted by name, as in the canonical encoding.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Event<'a> {
@@ -68,10 +69,10 @@ struct Source<'a> {
     host: &'a str,
 }
 
-/// `now` is as objects have it.
+/// Encodes a new event. `now` is an API timestamp.
 ///
 /// # Errors
-/// 400 for an event about something whose name cannot be that of an event.
+/// 400 if the involved object's name cannot be used in an event name.
 pub(super) fn complete(record: &Record, now: &str) -> Result<NewText, Status> {
     let name = name(record);
     dns_subdomain(&name).map_err(Status::bad_request)?;
@@ -108,7 +109,7 @@ fn written(record: &Record, name: &str, uid: &str, now: &str) -> Result<Vec<u8>,
     };
     let mut text = Vec::with_capacity(TEXT_BYTES);
     serde_json::to_writer(&mut text, &event).map_err(Status::internal)?;
-    // It stays in memory for as long as it is stored.
+    // The text stays in memory while it is stored.
     text.shrink_to_fit();
     Ok(text)
 }

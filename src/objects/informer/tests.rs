@@ -1,4 +1,5 @@
-//! What an informer tells and gives of objects that it does not hold decoded. What it does with a store is in `registry_test`.
+//! Events and reads for objects that the informer does not hold decoded. Tests against a store are in the crate's
+//! `tests` module.
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use phalanx_api::Kinds;
@@ -20,7 +21,7 @@ fn at(map: &ConfigMap) -> &str {
 #[tokio::test]
 async fn objects_that_are_held_as_text_are_told_and_given_as_all_others() {
     let kind = Kinds::builtin().by_kind("", "v1", "ConfigMap").cloned().expect("a kind");
-    let shared = Arc::new(Shared::new(Some(kind.clone()), model::<ConfigMap>(), Copies::with(0, 1)));
+    let shared = Arc::new(Shared::new(Some(kind.clone()), model::<ConfigMap>(), Cache::with(0, 1)));
     let (events, told) = mpsc::channel(EVENTS_MAX);
     let mut told = InformerEvents::<ConfigMap>::of(told);
     let follower = Follower { shared: shared.clone(), events, ahead: Mutex::default() };

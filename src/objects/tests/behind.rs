@@ -1,4 +1,4 @@
-//! A server that has not heard yet of what others have written.
+//! A server whose replica lags behind the others.
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::{Cluster, code, config_map, pod};
 use crate::*;
 
-/// What such a server has: some keys as they were, each until it asks the others for it.
+/// A lagging store: some keys keep their old values until a linearizable read.
 struct Behind {
     store: ReplicatedStore,
     earlier: Mutex<Vec<KeyValue>>,

@@ -1,4 +1,4 @@
-//! What the kinds decide about each other, and objects that two kinds share.
+//! Interactions between kinds, and objects that two kinds share.
 
 use serde_json::{Value, json};
 
@@ -154,7 +154,7 @@ async fn versions_of_a_kind_share_their_objects() {
     cluster.end().await;
 }
 
-/// Somebody who may write pods alone, as a node.
+/// A guard that allows writing only pods, as for a node.
 struct PodsAlone;
 
 impl Guard for PodsAlone {
@@ -176,7 +176,7 @@ async fn nothing_is_stored_that_could_not_be_read_again() {
     };
     make(&cluster, revision("shallow", 60)).await.unwrap();
     assert!(cluster.get("controllerrevisions", "shallow").await.is_ok());
-    // It could be read itself, but not with the owners of its fields.
+    // The object alone could be decoded, but not with its `managedFields`.
     assert_eq!(code(make(&cluster, revision("deep", 124)).await), 400);
     assert_eq!(code(cluster.get("controllerrevisions", "deep").await), 404);
     cluster.end().await;
@@ -203,7 +203,7 @@ async fn a_pod_is_evicted_only_if_its_budget_allows_it() {
         let (registry, pods) = (registry.clone(), pods.clone());
         async move { registry.evict(&pods, "default", name, &DeleteOptions::default()).await }
     };
-    // Who only tries it takes nothing off the budget.
+    // A dry run does not consume the budget.
     let node = registry.guarded(Arc::new(PodsAlone));
     let dry = DeleteOptions { dry_run: true, ..DeleteOptions::default() };
     for name in ["a", "b"] {
@@ -211,7 +211,7 @@ async fn a_pod_is_evicted_only_if_its_budget_allows_it() {
     }
     let other = DeleteOptions { uid: Some("other".to_owned()), ..DeleteOptions::default() };
     assert_eq!(code(registry.evict(&pods, "default", "a", &other).await), 409, "nor who means another pod");
-    // At once, and yet only one of them goes.
+    // Of two concurrent evictions, only one succeeds.
     let (one, other) = tokio::join!(evict("a"), evict("b"));
     let gone = [&one, &other].into_iter().flatten().map(Deleted::object);
     let told = gone.map(|pod| pod["status"]["conditions"].to_string().contains("EvictionByEvictionAPI"));
@@ -223,7 +223,7 @@ async fn a_pod_is_evicted_only_if_its_budget_allows_it() {
     cluster.end().await;
 }
 
-/// Defines widgets in two versions, of which this is the schema, as the controller of definitions would accept them.
+/// Defines widgets in two versions with this schema, and accepts the definition as its controller would.
 pub(crate) async fn define_widgets(cluster: &Cluster, schema: Value) -> Object {
     let names = json!({"plural": "widgets", "singular": "widget", "kind": "Widget", "listKind": "WidgetList"});
     let version = |name: &str| json!({"name": name, "served": true, "storage": name == "v1", "schema": {"openAPIV3Schema": schema}});
@@ -317,7 +317,7 @@ async fn a_user_replaces_a_custom_object_only_in_the_version_he_has_seen() {
             assert_eq!((refused.http_code(), &*refused.message), (422, why), "{part:?} {version:?}");
         }
     }
-    // A Scale and a patch are for whatever is there.
+    // A Scale and a patch need no `resourceVersion`.
     let scale =
         json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": {"name": "a"}, "spec": {"replicas": 7}});
     assert_eq!(put(Some("scale"), &scale).await.unwrap()["spec"]["replicas"], 7);
@@ -444,7 +444,7 @@ async fn two_requests_cannot_both_take_the_last_place() {
     let words = "exceeded quota: q, requested: configmaps=1, used: configmaps=3, limited: configmaps=3";
     assert!(refusals.iter().all(|status| status.message.ends_with(words)), "{refusals:?}");
 
-    // More at once than one of them would try.
+    // More concurrent writes than one write has attempts.
     let more = Patch::Merge(json!({"spec": {"hard": {"secrets": "300"}}}));
     registry.patch(&cluster.kind("quota"), Some("default"), "q", None, &more, &WriteOptions::default()).await.unwrap();
     let secret = |at: usize| json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": format!("s{at}")}});
@@ -452,7 +452,7 @@ async fn two_requests_cannot_both_take_the_last_place() {
     let refusals: Vec<Status> = made.into_iter().filter_map(Result::err).collect();
     assert!(refusals.is_empty(), "{refusals:?}");
 
-    // What goes makes room, as soon as it is counted.
+    // A deletion frees quota after the recount.
     let mut changes = registry.quota_changes().await.unwrap();
     assert_eq!(changes.next().await.unwrap().into_iter().collect::<Vec<_>>(), ["default"]);
     cluster.delete("configmaps", "before", DeleteOptions::default()).await.unwrap();
@@ -503,7 +503,7 @@ async fn what_a_namespace_left_behind_goes_and_nothing_else() {
         }
     }
     assert_eq!(cluster.registry.remove_strays().await.unwrap(), 0);
-    // As a server does that believes it to be empty.
+    // Remove the namespace as a server would that considers it empty.
     let key = cluster.kind("namespaces").storage_key("", "old");
     let gone = Txn::remove(key, meta::resource_version(&namespace).unwrap());
     assert!(cluster.registry.store().txn(gone).await.unwrap().succeeded);

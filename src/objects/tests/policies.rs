@@ -1,4 +1,4 @@
-//! Policies of admission over a real store.
+//! Admission policies on a real store.
 
 use serde_json::{Value, json};
 
@@ -17,7 +17,7 @@ fn for_config_maps(operations: &[&str]) -> Value {
     json!({"resourceRules": [{"apiGroups": [""], "apiVersions": ["v1"], "operations": operations, "resources": ["configmaps"]}]})
 }
 
-/// What a user writes.
+/// Creates an object as a user.
 async fn make(registry: &Registry, object: Value) -> Result<Object, Status> {
     let kind = registry.kind_of(&object).unwrap();
     let user = WriteOptions { by_user: true, ..WriteOptions::default() };
@@ -45,7 +45,7 @@ async fn a_bound_policy_decides_about_writes() {
     let before = make(registry, config_map("a", json!({"color": "blue"}))).await.unwrap_err();
     assert!(before.message.contains("no params found for policy binding"), "{before}");
 
-    // It cannot be made while it is missing, as in Kubernetes: the binding goes first.
+    // As in Kubernetes, the parameter cannot be created while it is missing, so delete the binding first.
     let bindings = cluster.kind("validatingadmissionpolicybindings");
     registry.delete(&bindings, None, "here", &DeleteOptions::default()).await.unwrap();
     make(registry, config_map("rule", json!({"color": "blue"}))).await.unwrap();
@@ -56,7 +56,7 @@ async fn a_bound_policy_decides_about_writes() {
     assert_eq!(refused.message, format!("configmaps \"b\" is forbidden: {why}"));
     assert_eq!((refused.http_code(), refused.reason), (422, Some(Reason::Invalid)));
     assert!(registry.audit_annotations().contains_key("validation.policy.admission.k8s.io/validation_failure"));
-    // What the cluster makes for itself goes past policies, and what it makes for users does not.
+    // The cluster's internal writes bypass policies. Its writes on behalf of users do not.
     cluster.create(config_map("c", json!({"color": "red"}))).await.unwrap();
     let mut owned = config_map("d", json!({"color": "red"}));
     let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "uid": "u", "controller": true});
@@ -127,7 +127,7 @@ async fn a_container_that_a_policy_adds_is_admitted_like_the_others() {
     cluster.end().await;
 }
 
-/// Somebody who may not give away what reads Secrets.
+/// A guard that forbids granting read access to Secrets.
 struct NoSecrets;
 
 impl Guard for NoSecrets {
@@ -201,7 +201,7 @@ async fn a_namespace_says_what_its_pods_may_do() {
     assert!(
         registry.warnings()[0].starts_with("would violate PodSecurity \"restricted:latest\": allowPrivilegeEscalation")
     );
-    // What makes such pods is not refused, and who writes it is told.
+    // A workload that would create such pods is admitted with a warning.
     let registry = ann();
     let template = json!({"metadata": {"labels": {"app": "web"}}, "spec": mighty["spec"]});
     let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "d"},
@@ -232,7 +232,7 @@ async fn who_writes_something_odd_is_told_so() {
         told.len() == 1 && told[0].starts_with("metadata.finalizers: \"resources-finalizer.example.org\": prefer"),
         "{told:?}"
     );
-    // What was there before is no news.
+    // Violations that existed before are not reported again.
     let (registry, labels) = (ann(), Patch::Merge(json!({"metadata": {"labels": {"a": "b"}}})));
     let user = WriteOptions { by_user: true, ..WriteOptions::default() };
     let kind = registry.kind_of(&widget).unwrap();
@@ -241,7 +241,7 @@ async fn who_writes_something_odd_is_told_so() {
     cluster.end().await;
 }
 
-/// A policy with one rule for one resource, bound where `binding` says.
+/// Creates a policy with one rule for one resource, and binds it as `binding` specifies.
 async fn demand(registry: &Registry, name: &str, resource: &str, operation: &str, mut policy: Value, binding: Value) {
     let group = if resource == "widgets" { "example.org" } else { "" };
     let rule = json!({"apiGroups": [group], "apiVersions": ["v1"], "operations": [operation], "resources": [resource]});

@@ -1,4 +1,4 @@
-//! The addresses and node ports of services, and where their endpoints may lead.
+//! Service addresses, node ports and allowed endpoint addresses.
 
 use serde_json::{Value, json};
 
@@ -53,7 +53,7 @@ async fn a_service_gets_the_address_it_names_or_kubernetes_words() {
     let low = json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": 80}]});
     let low = cluster.create(service("b", low)).await.unwrap_err();
     assert!(low.message.contains("spec.ports[0].nodePort: Invalid value: 80: provided port is not in the valid range. The range of valid ports is 30000-32767"), "{low}");
-    // Becoming a NodePort service and back gives a port and takes it.
+    // Changing the type to NodePort allocates a port, and changing it back frees the port.
     let open = cluster.patch("services", "a", json!({"spec": {"type": "NodePort"}})).await.unwrap();
     let port = open["spec"]["ports"][0]["nodePort"].clone();
     let again = |name: &str| service(name, json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": port}]}));
@@ -96,7 +96,7 @@ async fn users_lead_no_service_to_the_nodes_themselves() {
         let refused = registry.create(&kind, Some("default"), object, &user).await.unwrap_err();
         assert!(refused.http_code() == 422 && refused.message.contains(why), "{refused}");
     }
-    // Pods without a network of their own have such addresses. Users may change all else about them.
+    // Pods without their own network have such addresses. Users may change the other fields.
     cluster.create(slice("127.1.0.1")).await.unwrap();
     let kind = cluster.kind("endpointslices");
     let patch =
@@ -123,14 +123,14 @@ async fn each_address_of_a_service_has_its_ip_address_until_it_goes() {
     let held = cluster.delete("ipaddresses", "10.96.0.9", DeleteOptions::default()).await.unwrap_err();
     assert!(held.http_code() == 403 && held.message.contains("service default/web"), "{held}");
 
-    // One that somebody keeps is no Service's.
+    // A reserved address is not given to a Service.
     let mut kept = address.clone();
     kept["metadata"] = json!({"name": "10.96.0.10"});
     cluster.create(kept).await.unwrap();
     let taken = cluster.create(wish("b", "10.96.0.10")).await.unwrap_err();
     assert!(taken.message.ends_with("provided IP is already allocated"), "{taken}");
 
-    // As a server of an earlier version leaves them: one without its IPAddress, and one IPAddress too many.
+    // The state after an earlier version: one IPAddress missing, and one stale.
     let key = |address: &str| format!("{}{address}", ranges::ADDRESSES);
     let text = ranges::address_of("10.96.0.11".parse().unwrap(), "default/gone");
     cluster.store.txn(phalanx_store::Txn::put(key("10.96.0.11"), text)).await.unwrap();

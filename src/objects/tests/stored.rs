@@ -1,4 +1,4 @@
-//! What is stored already, whoever has stored it, and what that does to everybody else.
+//! How existing stored objects, including invalid ones, affect other requests.
 
 use k8s_openapi::api::apps::v1::Deployment;
 use serde_json::{Value, json};
@@ -29,7 +29,7 @@ async fn an_object_that_cannot_be_read_hides_no_other_and_does_not_count_as_gone
     timeout(WAIT, informer.synced()).await.unwrap();
     while !matches!(next(&mut events).await, InformerEvent::Resynced) {}
 
-    // As another version may have left it.
+    // An object as another version might have stored it.
     let kind = cluster.kind("deploy");
     let mut broken = cluster.get("deploy", "broken").await.unwrap();
     broken["spec"]["replicas"] = (1_i64 << 31).into();
@@ -50,7 +50,7 @@ async fn an_object_that_cannot_be_read_hides_no_other_and_does_not_count_as_gone
     timeout(WAIT, late.synced()).await.unwrap();
     assert_eq!(late.len(), 1);
 
-    // It can be mended, and deleted.
+    // The object can be repaired and deleted.
     let mended = Patch::Merge(json!({"spec": {"replicas": 2}}));
     let options = WriteOptions::default();
     cluster.registry.patch(&kind, Some("default"), "broken", Some("scale"), &mended, &options).await.unwrap();
@@ -75,11 +75,11 @@ async fn pods_that_nobody_can_do_without_have_the_priority_of_their_class() {
         assert_eq!(code(cluster.create(wanted).await), 403, "a pod does not choose its priority");
     }
     assert_eq!(cluster.create(pod("plain")).await.unwrap()["spec"]["priority"], 0);
-    // A controller makes it from a template that was stored before there were classes.
+    // A controller creates the pod from a template that predates PriorityClasses.
     let mut old = pod("old");
     old["spec"]["priorityClassName"] = "high".into();
     assert_eq!(cluster.create(old.clone()).await.unwrap()["spec"]["priority"], 0);
-    // Who may write a template does not say by it that others have to go for its pods.
+    // Permission to write a template does not allow preempting other pods.
     for class in [json!("high"), Value::Null] {
         let mut made = old.clone();
         made["metadata"] = json!({"generateName": "made-", "ownerReferences": [

@@ -1,4 +1,4 @@
-//! An object is the same whether its text is read as its type in one pass, or by way of the value that everybody else is given.
+//! Decoding stored text directly into a type gives the same object as decoding through the generic value.
 
 use std::collections::BTreeSet;
 
@@ -22,13 +22,13 @@ use serde_json::{Map, Value, json};
 use crate::codec;
 use crate::typed::{ApiObject, stored, to_object};
 
-/// Deep enough for each field of a Pod; schemas in definitions have no end.
+/// Deep enough for every field of a Pod. CustomResourceDefinition schemas are recursive, so a limit is needed.
 const DEPTH_MAX: usize = 7;
 
-/// Holds both ways of reading a kind against each other, and says of which.
+/// Compares both decoders for one kind, and returns which kind that was.
 type BothWays = fn(&Kinds) -> (String, String);
 
-/// All kinds whose objects can be followed.
+/// All kinds that informers support.
 const ALL: &[BothWays] = &[
     same::<core_v1::ConfigMap>,
     same::<core_v1::Endpoints>,
@@ -119,7 +119,8 @@ fn full_type(id: TypeId, depth: usize) -> Value {
         Form::Object => {
             let fields = id.get().fields.iter().map(|field| (field.name.to_owned(), full(&field.shape, depth + 1)));
             let mut fields = fields.collect::<Map<String, Value>>();
-            // An object in another, as a claim in a StatefulSet, would have to say the truth of its kind, and need not.
+            // An embedded object, such as a claim in a StatefulSet, would need its correct kind, so the kind is
+            // omitted.
             if fields.contains_key("metadata") {
                 fields.retain(|name, _| name != "kind" && name != "apiVersion");
             }
@@ -128,7 +129,7 @@ fn full_type(id: TypeId, depth: usize) -> Value {
     }
 }
 
-/// Such an object of a kind, as the store has it.
+/// A fully populated object of a kind, in its stored form.
 fn full_object(kind: &Kind) -> KeyValue {
     let mut object = full(&Shape::Type(kind.schema), 0);
     object["apiVersion"] = kind.api_version().into();
@@ -137,11 +138,11 @@ fn full_object(kind: &Kind) -> KeyValue {
     KeyValue { key: kind.storage_key("b", "a").into(), value, create_revision: 1, mod_revision: 7, version: 1 }
 }
 
-/// Holds that both ways lead to the same object of a kind; says of which.
+/// Asserts that both decoders produce the same object, and returns which kind that was.
 fn same<K: ApiObject + PartialEq>(kinds: &Kinds) -> (String, String) {
     let kind = kinds.by_kind(K::GROUP, K::VERSION, K::KIND).expect(K::KIND);
     let kv = full_object(kind);
-    // Else the one way would be held against itself.
+    // Otherwise the generic decoder would be compared with itself.
     assert!(!kind.is_served_as_stored() || phalanx_api::typed::<K>(&kv.value).is_ok(), "{}", K::KIND);
     let object = codec::decode(kind, &kv).expect("JSON");
     let by_value: Option<K> = phalanx_api::typed_of(&object).ok();
@@ -160,7 +161,7 @@ fn an_object_of_any_kind_is_the_same_read_in_one_pass() {
     }
 }
 
-/// Holds that a text is read as serde reads the value.
+/// Asserts that decoding the text matches serde's decoding of the value.
 fn as_value<K: ApiObject + PartialEq>(kinds: &Kinds) {
     let kind = kinds.by_kind(K::GROUP, K::VERSION, K::KIND).expect(K::KIND);
     let kv = full_object(kind);
@@ -215,7 +216,7 @@ fn a_condition_without_a_time_hides_no_object() {
     }
 }
 
-/// The type of a kind that `k8s-openapi` does not have. What is not there is left out of its JSON, as everybody else leaves it out.
+/// The type of a kind that `k8s-openapi` does not have. Absent fields are omitted from its JSON, as for other types.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(crate = "k8s_openapi::serde", default)]
 struct Boat {

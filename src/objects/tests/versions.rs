@@ -1,4 +1,4 @@
-//! What objects were: kept with the write that ends it, by name, and no longer than it should be.
+//! Earlier versions of objects: stored by the write that replaces them, and removed in time.
 
 use serde_json::{Value, json};
 
@@ -8,7 +8,7 @@ use phalanx_api::{FieldSelector, Patch, Status, meta};
 use phalanx_store::{Consistency, RangeRequest, Store, Txn};
 
 impl Cluster {
-    /// As a user of the API does it; answers with the revision.
+    /// Patches an object as an API user, and returns the revision.
     async fn change(&self, kind: &str, name: &str, patch: Value) -> u64 {
         let user = WriteOptions { by_user: true, field_manager: Some("kubectl".to_owned()), ..WriteOptions::default() };
         let registry = self.registry.asked_by(json!({"username": "ann"}));
@@ -21,7 +21,7 @@ impl Cluster {
         self.registry.get_at(&self.kind(kind), Some("default"), name, Moment::Revision(revision)).await
     }
 
-    /// Writes all again as it is, as a change of the cluster's keys does.
+    /// Rewrites all keys unchanged, as an encryption key rotation does.
     async fn write_again(&self, prefix: &str) {
         let stored = self.store.range(RangeRequest::prefix(prefix), Consistency::Local).await.unwrap();
         for kv in stored.kvs {
@@ -39,7 +39,7 @@ async fn an_object_is_what_it_was_at_each_revision_also_when_it_is_gone() {
     let cluster = Cluster::start().await;
     let made = meta::resource_version(&cluster.create(config_map("a", json!({"k": "1"}))).await.unwrap()).unwrap();
     let second = cluster.change("cm", "a", json!({"data": {"k": "2"}})).await;
-    // The cluster itself makes no versions: what it does is part of the one that is there.
+    // The cluster's own writes create no versions. They become part of the current one.
     cluster.patch("cm", "a", json!({"data": {"own": "x"}})).await.unwrap();
     let third = cluster.change("cm", "a", json!({"data": {"k": "3"}})).await;
     let versions = cluster.versions("cm", "a").await;
@@ -67,10 +67,10 @@ async fn an_object_is_what_it_was_at_each_revision_also_when_it_is_gone() {
     };
     assert!(ahead(hour).await.is_err_and(|why| why.ends_with(" is in the future")), "there is no version now");
 
-    // Another of the same name is another.
+    // A new object with the same name is a different object.
     let new = cluster.create(config_map("a", json!({"new": "1"}))).await.unwrap();
     assert_eq!(code(cluster.at("cm", "a", gone).await), 404);
-    let made = format!("is in the future: the newest version is of {}", meta::creation_timestamp(&new).unwrap());
+    let made = format!("is in the future: the newest version is from {}", meta::creation_timestamp(&new).unwrap());
     assert!(ahead(hour).await.is_err_and(|why| why.ends_with(&made)), "{made}");
     assert_eq!(ahead(jiff::SignedDuration::from_secs(5)).await, Ok(1), "clocks differ a little");
     let list = async |revision| {
@@ -104,7 +104,7 @@ async fn as_many_versions_are_kept_as_are_worth_it() {
         assert_eq!(list.forgotten, forgotten, "nobody hears of others who asks for {name}");
     }
 
-    // Of the largest objects it is known that they were there; they can be changed as ever.
+    // For very large objects only the existence of a version is recorded. Updates still work.
     cluster.create(config_map("large", json!({"k": "x".repeat(1_048_500)}))).await.unwrap();
     cluster.change("cm", "large", json!({"data": {"k": "y".repeat(1_048_500)}})).await;
     let large = cluster.versions("cm", "large").await;

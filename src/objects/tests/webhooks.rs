@@ -13,7 +13,7 @@ use crate::*;
 use phalanx_api::webhook::{Client, Target};
 use phalanx_api::{Kind, Patch, Status};
 
-/// Answers by the path of the webhook's URL, and remembers what it was asked.
+/// A mock caller that responds according to the webhook's URL path, and records the requests.
 #[derive(Default)]
 struct Script {
     asked: Mutex<Vec<(String, Value)>>,
@@ -64,7 +64,7 @@ fn converted(request: &Value) -> Value {
 }
 
 impl Script {
-    /// Which webhooks were asked since the last time, and for what.
+    /// The webhook calls since the last call of this method.
     fn asked(&self) -> Vec<String> {
         let asked = std::mem::take(&mut *self.asked.lock());
         asked.iter().map(|(path, request)| format!("{path} {}", request["operation"].as_str().unwrap())).collect()
@@ -77,7 +77,7 @@ async fn start() -> (Cluster, Arc<Script>) {
     (cluster, script)
 }
 
-/// Sets up one webhook of this name, which is also the path that it is asked at.
+/// Configures one webhook with this name, which is also its URL path.
 async fn hook(cluster: &Cluster, kind: &str, path: &str, change: Value) {
     let mut hook = json!({
         "name": format!("{path}.example.org"), "sideEffects": "None", "admissionReviewVersions": ["v1"],
@@ -110,7 +110,7 @@ async fn a_webhook_refuses_each_way_to_write() {
         assert_eq!((refused.message.as_str(), refused.code), (denied, 403));
     }
     assert_eq!(script.asked(), ["deny CREATE", "deny UPDATE", "deny DELETE"]);
-    // The way out: nobody is asked about the configurations.
+    // The escape hatch: webhooks are not called for their own configurations.
     let kind = cluster.kind("validatingwebhookconfiguration");
     cluster.registry.delete(&kind, None, "deny", &DeleteOptions::default()).await.unwrap();
     cluster.create(config_map("new", json!({}))).await.unwrap();
@@ -131,7 +131,7 @@ async fn webhooks_have_their_say_when_a_user_writes_an_object_as_it_is() {
     cluster.registry.patch(&kind, Some("default"), "old", None, &same, &user).await.unwrap();
     let labelled = cluster.get("configmap", "old").await.unwrap();
     assert_eq!(labelled["metadata"]["labels"], json!({"a": "1", "b": "2"}));
-    // Now there is nothing to add, and it stays as it is with its version.
+    // Now there is nothing to add, so the object keeps its `resourceVersion`.
     let again = cluster.registry.patch(&kind, Some("default"), "old", None, &same, &user).await.unwrap();
     assert_eq!(again, labelled);
     assert_eq!(script.asked(), ["label UPDATE"; 2]);
@@ -180,7 +180,7 @@ async fn a_webhook_that_fails_stops_only_those_who_need_it() {
     let why =
         "Internal error occurred: failed calling webhook \"nonsense.example.org\": received invalid webhook response: ";
     assert!(refused.message.starts_with(why), "{refused}");
-    // What has to be there before any webhook can answer is written without them.
+    // Objects that must exist before any webhook can run are written without webhooks.
     cluster
         .registry
         .unasked()
@@ -206,7 +206,7 @@ async fn a_webhook_whose_pods_have_all_gone_gets_them_back() {
     hook(&cluster, VALIDATING, "guard", json!({ "clientConfig": client })).await;
     let mut own = pod("a");
     own["metadata"]["labels"] = json!({"app": "guard"});
-    // By a controller, never by a user.
+    // Allowed for a controller, but never for a user.
     let (user, kind) = (cluster.registry.asked_by(json!({"username": "jane"})), cluster.kind("pod"));
     let refused = user.create(&kind, Some("default"), own.clone(), &WriteOptions::default()).await;
     assert_eq!((code(refused), code(cluster.create(pod("b")).await)), (500, 500));
@@ -259,7 +259,7 @@ async fn a_webhook_is_asked_where_its_conditions_hold() {
     assert_eq!(script.asked(), Vec::<String>::new());
     assert_eq!(code(cluster.create(config_map("b", json!({"a": "1"}))).await), 403);
     assert_eq!(script.asked(), ["deny CREATE"]);
-    // What has no answer is decided by `failurePolicy`, and nobody is asked.
+    // If a condition fails to evaluate, `failurePolicy` decides and the webhook is not called.
     let refused = cluster.create(config_map("c", json!({}))).await.unwrap_err();
     assert!(refused.message.contains("resulted in error"), "{refused}");
     assert_eq!((refused.code, script.asked()), (403, Vec::new()));
@@ -369,14 +369,14 @@ async fn owners_are_asked_in_the_version_that_they_applied() {
         ("Apply failed with 1 conflict: conflict with \"one\": .spec.size", 409)
     );
 
-    // What one gives up and the other still wants stays.
+    // A field that one manager gives up stays while another manager owns it.
     apply(&v2, "two", json!({"length": 3}), false).await.unwrap();
     let left = apply(&v1, "one", Value::Null, false).await.unwrap().object;
     assert_eq!((&left["spec"], owners(&left)), (&json!({"size": 3}), vec![json!("two")]));
 
     let taken = apply(&v1, "one", json!({"size": 5}), true).await.unwrap().object;
     assert_eq!((&taken["spec"], owners(&taken)), (&json!({"size": 5}), vec![json!("one")]));
-    // The same manager in another version: he wants the same, by its new name.
+    // The same manager applies the same field in another version, under its new name.
     let moved = apply(&v2, "one", json!({"length": 5}), false).await.unwrap().object;
     assert_eq!((&moved["spec"], owners(&moved)), (&json!({"length": 5}), vec![json!("one")]));
     let gone = apply(&v1, "one", Value::Null, false).await.unwrap().object;

@@ -1,26 +1,30 @@
-//! What objects were before somebody changed or deleted them: infrastructure as code, whose versions the cluster itself keeps.
+//! Keeps the earlier versions of objects that were changed or deleted.
 //!
-//! The transaction that replaces an object also stores what it replaces, under a key of its own:
+//! The transaction that replaces an object also stores the replaced state under its own key:
 //!
 //! ```text
 //!   /phalanx/versions/registry/apps/deployments/default/web/<revision that was replaced, 20 digits>
 //!   {"created":…,"from":…,"until_ms":…,"by":…,"manager":…}\n<the object without its status, as objects are stored>
 //! ```
 //!
-//! Why so:
-//! - *In the same transaction*: no version is missed or invented, whichever server leads or dies, and there is no task that follows. It is replicated,
-//!   in snapshots and in backups as all else is. Servers of older versions of the program pass these keys over; what is changed through them has no
-//!   version of its own.
-//! - *What was, and not what is*: an object that nobody changes costs nothing, and what an older version of the program has stored has its first
-//!   version as soon as it is changed.
-//! - *The revision that is replaced is the name*: it is replaced once, and keys are in the order of time. The revision that made the key is the end.
-//! - *The key of the object is a part of the key*: whoever treats values by their keys, as encryption at rest does, must treat
-//!   `/phalanx/versions/registry/secrets/` as `/registry/secrets/`.
+//! Design:
+//! - *The same transaction*: no version is missed or invented, whichever server leads or fails, and no background task
+//!   is needed. Versions are replicated, snapshotted and backed up like all other keys. Older servers ignore these
+//!   keys, and changes made through them create no version.
+//! - *Only past states are stored*: an object that never changes costs nothing, and an object stored by an older
+//!   release gets its first version on its first change.
+//! - *The key ends with the replaced revision*: a revision is replaced only once, and the keys sort by time. The
+//!   revision that created the key marks the end of the version.
+//! - *The key contains the object's key*: code that treats values by key, such as encryption at rest, must treat
+//!   `/phalanx/versions/registry/secrets/` like `/registry/secrets/`.
 //!
-//! A version ends when a user changes more than status, or when the object goes, whoever removes it. What controllers change in between (replicas, by an
-//! autoscaler) is part of it. Of what a controller owns nothing is kept, nor of kinds whose objects are reports (`Kind::keeps_versions`).
-//! Who may read an object may read its versions: the gateway asks for the same right. Each bound is a constant below. Of an object that is there the
-//! note of its last change outlives all bounds, without the object: else it would seem to have been for ever as it is.
+//! A version ends when a user changes more than the status, or when the object is deleted for any reason. Changes by
+//! controllers in between, such as an autoscaler's, are part of the version. No versions are kept for objects that a
+//! controller owns, or for kinds whose objects are reports (`Kind::keeps_versions`). The gateway requires the same
+//! permission for an object's versions as for the object.
+//!
+//! The retention limits are the constants below. For an existing object, the record of its last change is kept beyond
+//! all limits, without the old contents. Otherwise the object would appear never to have changed.
 
 mod timeline;
 
@@ -38,54 +42,56 @@ use phalanx_store::{Consistency, KeyValue, Op, RangeRequest, Revision, StoreErro
 use timeline::{Found, find, name_makers};
 pub use timeline::{Moment, Point, Version};
 
-/// Before the key of the object.
+/// The prefix of version keys. The object's key follows it.
 pub const PREFIX: &str = "/phalanx/versions";
-/// Versions of one object beside the present one; as many as Deployments keep by default.
+/// The maximum number of past versions of one object, the same as a Deployment's default revision history.
 const VERSIONS_MAX: usize = 10;
-/// Bytes of them together; the oldest go first. Of one that is larger by itself it is kept that there was one.
+/// The maximum total size of one object's versions. The oldest are removed first. A single larger version is recorded
+/// without its contents.
 const OBJECT_BYTES_MAX: usize = 1024 * 1024;
-/// Bytes of all versions of all objects; the oldest go first, at the next look.
+/// The maximum total size of all versions. The next cleanup removes the oldest first.
 const ALL_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Bytes that a server adds before it has such a look itself: who makes and deletes large objects all the time must not fill the memory until then.
+/// A server runs a cleanup itself after adding this many bytes, so that rapid churn of large objects cannot exhaust
+/// memory between regular cleanups.
 const ADDED_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// How long a version is kept after its end.
+/// How long a version is kept after it was replaced.
 const KEPT: SignedDuration = SignedDuration::from_hours(30 * 24);
-/// What the rest of a transaction may need beside the values that it writes.
+/// The space reserved in a transaction for everything except its values.
 const TXN_HEADROOM_BYTES: usize = 64 * 1024;
-/// Versions that are removed at a time.
+/// The number of versions removed at a time.
 const REMOVALS: usize = 1_000;
-/// As far ahead of this server's clock that of whoever asks may be. So little later than now is now.
+/// The tolerated clock skew. A time at most this far in the future is treated as now.
 const AHEAD_MAX: SignedDuration = SignedDuration::from_mins(1);
 
-/// What is noted of a version. New fields come at the end, with defaults.
+/// A version's metadata. Add new fields at the end, with defaults.
 #[derive(Debug, Deserialize, Serialize)]
 struct Note {
     created: Point,
     from: Point,
     until_ms: i64,
-    /// Who ended it.
+    /// The user who replaced the version.
     #[serde(default)]
     by: String,
-    /// With which program.
+    /// That user's field manager.
     #[serde(default)]
     manager: String,
 }
 
 impl Note {
-    /// The note and the object; `None` if this is neither.
+    /// Splits a stored value into the note and the object. Returns `None` if it is malformed.
     fn read(value: &Bytes) -> Option<(Note, Bytes)> {
         let end = value.iter().position(|byte| *byte == b'\n')?;
         let note = serde_json::from_slice(value.get(..end)?).ok()?;
         Some((note, value.slice(end + 1..)))
     }
 
-    /// When the version ended that lies under `kv`: when that was made. It may have been written again since, without the object or with another key
-    /// of the cluster.
+    /// When the version stored in `kv` ended, which is when that key was created. The key may have been rewritten
+    /// since, without the object or with another encryption key.
     fn end(&self, kv: &KeyValue) -> Point {
         Point { revision: kv.create_revision, time_ms: self.until_ms }
     }
 
-    /// As it is stored, before the object.
+    /// The stored form, which precedes the object.
     fn line(&self) -> Result<Vec<u8>, Status> {
         let mut line = serde_json::to_vec(self).map_err(Status::internal)?;
         line.push(b'\n');
@@ -101,18 +107,18 @@ impl Note {
     }
 }
 
-/// The objects of a kind as they were.
+/// The objects of a kind at a past moment.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PastList {
     pub items: Vec<Object>,
-    /// `namespace/name` of those that were there, though nobody knows any more what they were.
+    /// The `namespace/name` of objects that existed then, but whose contents are no longer kept.
     pub forgotten: Vec<String>,
 }
 
 impl Registry {
-    /// Has the store replace an object, and keep in the same transaction what it was; `next` is none when the object goes. A write never fails for
-    /// the sake of versions: a disk that is nearly full takes no new ones, and deletions are what makes room there; and a server may lack the key that
-    /// they are to be encrypted with.
+    /// Replaces an object and stores its previous state in the same transaction. `next` is `None` for a deletion. A
+    /// write never fails because of its version. It is retried without one if the disk is nearly full, where deletions
+    /// must still free space, or if this server lacks the encryption key.
     pub(super) async fn replace_and_keep(
         &self,
         kind: &Kind,
@@ -138,22 +144,23 @@ impl Registry {
         }
     }
 
-    /// Sees to it that what is kept between two looks is bounded, too.
+    /// Starts a cleanup once enough bytes have been added since the last one.
     fn count_added(&self, bytes: usize) {
         let before = self.versions_added.fetch_add(bytes, Ordering::Relaxed);
-        // Who is the first to reach it looks for all.
+        // Only the write that crosses the threshold starts the cleanup.
         if before < ADDED_BYTES_MAX && before + bytes >= ADDED_BYTES_MAX {
             self.versions_added.store(0, Ordering::Relaxed);
             let registry = self.clone();
             tokio::spawn(async move {
                 if let Err(status) = registry.forget_old_versions(Timestamp::now()).await {
-                    tracing::warn!(%status, "old versions of objects stay a little longer");
+                    tracing::warn!(%status, "failed to remove old object versions");
                 }
             });
         }
     }
 
-    /// What the transaction that replaces an object has to do beside that, so that a version is kept; nothing where none is wanted.
+    /// The extra operations that store a version in the transaction that replaces an object. Empty if no version is
+    /// needed.
     async fn version_ops(
         &self,
         kind: &Kind,
@@ -171,12 +178,12 @@ impl Registry {
         }
         let written = self.version_of(kind, current, &old, manager, txn).await;
         written.unwrap_or_else(|status| {
-            tracing::warn!(kind = kind.kind, name = meta::name(&old), %status, "an earlier version is not kept");
+            tracing::warn!(kind = kind.kind, name = meta::name(&old), %status, "failed to keep the previous version of an object");
             Vec::new()
         })
     }
 
-    /// Writes the version, and removes those for which there is no room beside it.
+    /// The operations that write the version, and remove older ones that exceed the limits.
     async fn version_of(
         &self,
         kind: &Kind,
@@ -187,10 +194,11 @@ impl Registry {
     ) -> Result<Vec<Op>, Status> {
         let prefix = prefix_of(&kind.storage_key(meta::namespace(old), meta::name(old)));
         let key = format!("{prefix}{:020}", current.revision);
-        // This server has applied what it computes from, and so each version before it.
+        // The local replica has the state being replaced, so it also has every earlier version.
         let known = self.store.range(RangeRequest::prefix(&prefix), Consistency::Local).await;
         let mut known = known.map_err(codec::store_status)?.kvs;
-        // Who was faster may have written it already. The store shall say that, and not that the same key is removed and written.
+        // A concurrent write may already have stored this version. The store should then report a conflict, not that
+        // one key is both removed and written.
         known.retain(|kv| *kv.key < *key);
         let created = Point { revision: current.created, time_ms: created_ms(old) };
         let before = known.last().and_then(ended).filter(|end| end.revision > created.revision);
@@ -226,19 +234,20 @@ impl Registry {
         Ok(ops)
     }
 
-    /// All known states of an object, oldest first; the last one is the present, unless the object is gone.
+    /// All known states of an object, oldest first. The last is the current state, unless the object was deleted.
     ///
     /// # Errors
-    /// 404 when nobody knows of one, 405 for kinds of which no versions are kept.
+    /// 404 if no state is known, and 405 for kinds without versions.
     pub async fn versions(&self, kind: &Kind, namespace: Option<&str>, name: &str) -> Result<Vec<Version>, Status> {
         let known = self.timelines(kind, namespace, Some(name)).await?;
         known.into_values().next().ok_or_else(|| Status::not_found(kind, name))
     }
 
-    /// An object as it was, without its status; its `resourceVersion` is the revision that made it so.
+    /// An object at a past moment, without its status. Its `resourceVersion` is the revision that wrote that state.
     ///
     /// # Errors
-    /// 404 when it was not there, 410 when what it was is no longer kept, 400 for the future; and as [`Registry::versions`].
+    /// 404 if it did not exist then, 410 if that version is no longer kept, 400 for a future moment, and as
+    /// [`Registry::versions`].
     pub async fn get_at(
         &self,
         kind: &Kind,
@@ -255,16 +264,16 @@ impl Registry {
                 Err(Status { message: format!("{} at {moment}", absent.message), ..absent })
             }
             Found::Forgotten => Err(Status::expired(format!(
-                "what {} {name:?} was at {moment} is no longer kept; its history says what is",
+                "the version of {} {name:?} at {moment} is no longer kept; its history lists the available versions",
                 kind.group_resource()
             ))),
         }
     }
 
-    /// The objects of a kind as they were, also those that are gone; of `options` the selectors count.
+    /// The objects of a kind at a past moment, including those deleted since. Only the selectors in `options` are used.
     ///
     /// # Errors
-    /// 400 for the future; 405 as [`Registry::versions`].
+    /// 400 for a future moment, and 405 as [`Registry::versions`].
     pub async fn list_at(
         &self,
         kind: &Kind,
@@ -273,7 +282,7 @@ impl Registry {
         moment: Moment,
     ) -> Result<PastList, Status> {
         let known = self.timelines(kind, namespace, None).await?;
-        // Somebody may know of this one alone.
+        // The user may be allowed to read only this one object.
         let only = options.field.required("metadata.name");
         let is_asked_for = |key: &str| only.is_none_or(|only| key.rsplit('/').next() == Some(only));
         self.check_past(moment, known.iter().filter(|(key, _)| is_asked_for(key)).flat_map(|(_, versions)| versions))?;
@@ -295,21 +304,21 @@ impl Registry {
         Ok(list)
     }
 
-    /// When the namespace was made that has this name now.
+    /// When the current namespace with this name was created.
     ///
     /// # Errors
-    /// 404 when there is none.
+    /// 404 if it does not exist.
     pub async fn namespace_made(&self, name: &str) -> Result<Point, Status> {
         let kind = self.kinds.by_kind("", "v1", "Namespace").ok_or_else(Status::unknown_resource)?;
         let found = self.key_value(kind, None, name, Consistency::Linearizable).await?;
         let kv = found.ok_or_else(|| Status::not_found(kind, name))?;
-        // Objects name whole seconds: the end of that one.
+        // Creation timestamps have whole seconds, so use the end of that second.
         let time_ms = created_ms(&codec::decode(kind, &kv)?) + 999;
         Ok(Point { revision: kv.create_revision, time_ms })
     }
 
-    /// Forgets what an object was before, as far as that ended after a revision; answers how many versions that were. They stay in backups that were
-    /// made until now.
+    /// Deletes the versions of an object that ended after the revision `after`, and returns their number. Existing
+    /// backups still contain them.
     pub async fn forget_versions(
         &self,
         kind: &Kind,
@@ -325,7 +334,7 @@ impl Registry {
         self.remove_versions(versions).await
     }
 
-    /// Forgets what ended long ago, and the oldest of what is too much in all. Somebody has to call it now and then.
+    /// Deletes expired versions, and the oldest ones above the total size limit. Must be called periodically.
     pub async fn forget_old_versions(&self, now: Timestamp) -> Result<usize, Status> {
         let known = self.store.range(RangeRequest::prefix(&format!("{PREFIX}/")), Consistency::Local).await;
         self.remove_versions(overdue(known.map_err(codec::store_status)?.kvs, now, ALL_BYTES_MAX)).await
@@ -356,7 +365,7 @@ impl Registry {
         Ok(count)
     }
 
-    /// Whether the object is still there that was changed last when this version ended, at revision `end`.
+    /// Whether the object still exists and its last change is the one that ended this version, at revision `end`.
     async fn is_last_change(&self, version: &KeyValue, end: Revision) -> Result<bool, Status> {
         let Some(key) = object_key(&version.key) else { return Ok(false) };
         let (object, _) = self.store.get(key, Consistency::Local).await.map_err(codec::store_status)?;
@@ -368,7 +377,7 @@ impl Registry {
         Ok(later.kvs.is_empty())
     }
 
-    /// The known states of the objects of a kind, by their keys.
+    /// The known states of a kind's objects, by object key.
     async fn timelines(
         &self,
         kind: &Kind,
@@ -390,7 +399,7 @@ impl Registry {
                 (RangeRequest::prefix(&prefix), format!("{PREFIX}{prefix}"))
             }
         };
-        // The objects first: what ended since then is passed over, so both fit together.
+        // Read the objects first, and ignore versions that ended later, so that the two reads are consistent.
         let now = self.store.range(objects, Consistency::Linearizable).await.map_err(codec::store_status)?;
         let past = self.store.range(RangeRequest::prefix(&versions), Consistency::Local).await;
         let past = past.map_err(codec::store_status)?.kvs;
@@ -408,7 +417,7 @@ impl Registry {
         Ok(known)
     }
 
-    /// What ended by `revision`, by the keys of the objects.
+    /// The versions that ended at or before `revision`, by object key.
     async fn past_versions(
         &self,
         kind: &Kind,
@@ -444,10 +453,10 @@ impl Registry {
         Ok(known)
     }
 
-    /// `versions`: of what is asked for.
+    /// Rejects a moment in the future. `versions` are those of the requested objects.
     ///
     /// # Errors
-    /// 400 for a revision that the store has not reached, and for a time that has not come.
+    /// 400 for a revision that the store has not reached, or for a future time.
     fn check_past<'a>(&self, moment: Moment, versions: impl IntoIterator<Item = &'a Version>) -> Result<(), Status> {
         let now = self.store.revision();
         match moment {
@@ -455,11 +464,12 @@ impl Registry {
                 Err(Status::bad_request(format!("revision {revision} is in the future: the store is at {now}")))
             }
             Moment::Time(time) if time > Timestamp::now() + AHEAD_MAX => {
-                // What is gone may be of an earlier namespace, of which not everybody may know.
+                // Deleted objects may be from an earlier namespace with the same name, which this user may not be
+                // allowed to know about.
                 let present = versions.into_iter().filter(|version| version.until.is_none());
                 let newest = present.map(|version| version.from.time_ms).max();
                 let newest = newest.and_then(|time_ms| Timestamp::from_millisecond(time_ms).ok());
-                let newest = newest.map_or_else(String::new, |time| format!(": the newest version is of {time}"));
+                let newest = newest.map_or_else(String::new, |time| format!(": the newest version is from {time}"));
                 Err(Status::bad_request(format!("{time} is in the future{newest}")))
             }
             _ => Ok(()),
@@ -493,7 +503,7 @@ fn numbered(mut object: Object, revision: Revision) -> Object {
     object
 }
 
-/// What of an object somebody wants: all but its status, and what the system counts and notes.
+/// The desired state of an object: everything except its status and the metadata that the system maintains.
 fn wanted_of(object: &Object) -> Object {
     let mut wanted = object.clone();
     if let Some(fields) = wanted.as_object_mut() {
@@ -506,7 +516,7 @@ fn wanted_of(object: &Object) -> Object {
     wanted
 }
 
-/// Which versions go: those that ended too long ago, and the oldest until no more than `bytes_max` are left.
+/// Selects the versions to remove: the expired ones, then the oldest until at most `bytes_max` remain.
 fn overdue(mut versions: Vec<KeyValue>, now: Timestamp, bytes_max: usize) -> Vec<KeyValue> {
     versions.sort_by_key(|kv| kv.create_revision);
     let size = |kv: &KeyValue| kv.key.len() + kv.value.len();

@@ -1,4 +1,4 @@
-//! The states that an object had, and which of them was there at a moment. Pure.
+//! An object's sequence of states, and finding the state at a given moment. Pure.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use phalanx_api::Object;
 use phalanx_store::Revision;
 
-/// When something was, in either of the two ways in which people say it.
+/// A moment in the past, given as a revision or a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
-    /// The state that this revision left.
+    /// The state just after this revision.
     Revision(Revision),
     Time(Timestamp),
 }
@@ -39,16 +39,16 @@ impl fmt::Display for Moment {
     }
 }
 
-/// A point in history under both of its names.
+/// A point in history, as both a revision and a time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Point {
     pub revision: Revision,
-    /// By the clock of the server that wrote, in milliseconds since 1970.
+    /// Milliseconds since 1970, by the clock of the server that made the write.
     pub time_ms: i64,
 }
 
 impl Point {
-    /// Whether this is not after the moment.
+    /// Whether this point is at or before `moment`.
     pub fn is_by(self, moment: Moment) -> bool {
         match moment {
             Moment::Revision(revision) => self.revision <= revision,
@@ -57,33 +57,33 @@ impl Point {
     }
 }
 
-/// One state that an object had, or has.
+/// One past or current state of an object.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Version {
-    /// When the object was made.
+    /// When the object was created.
     pub created: Point,
     pub from: Point,
-    /// `None`: it is so now.
+    /// When this state was replaced. `None` for the current state.
     pub until: Option<Point>,
-    /// Which user made it so; empty where nobody knows, and where it was the cluster itself.
+    /// The user who wrote this state. Empty if unknown, or if the cluster wrote it.
     pub by: String,
-    /// Who ended it, likewise.
+    /// The user who replaced this state. Empty in the same cases.
     pub ended_by: String,
-    /// Without status; `None` if it was too large to be kept, or is kept no longer.
+    /// The object without its status. `None` if it was too large to keep or is no longer kept.
     pub object: Option<Object>,
 }
 
-/// What is known of a moment.
+/// The result of looking up a moment.
 #[derive(Debug, PartialEq)]
 pub(super) enum Found<'a> {
     Was(&'a Object),
-    /// There was no such object, as far as anybody knows.
+    /// No such object is known to have existed.
     Absent,
-    /// It was there, and what it was is no longer kept.
+    /// The object existed, but that version is no longer kept.
     Forgotten,
 }
 
-/// `versions`: of one name, oldest first.
+/// Finds the state at `moment`. `versions` belong to one name and are sorted oldest first.
 pub(super) fn find(versions: &[Version], moment: Moment) -> Found<'_> {
     let last = versions.iter().rfind(|version| version.from.is_by(moment));
     if let Some(version) = last
@@ -91,14 +91,14 @@ pub(super) fn find(versions: &[Version], moment: Moment) -> Found<'_> {
     {
         return version.object.as_ref().map_or(Found::Forgotten, Found::Was);
     }
-    // Between two that are kept, or before the first: who was made by then was there.
+    // In a gap, or before the first version: the object existed if it had been created by then.
     match versions.iter().find(|version| !version.from.is_by(moment)) {
         Some(next) if next.created.is_by(moment) => Found::Forgotten,
         _ => Found::Absent,
     }
 }
 
-/// Each version was made by who ended the one before.
+/// Sets each version's author to the user who replaced the previous version.
 pub(super) fn name_makers(versions: &mut [Version]) {
     let mut ended: Option<(Point, String)> = None;
     for version in versions {
@@ -138,7 +138,8 @@ mod tests {
 
     #[test]
     fn each_moment_has_the_state_of_then() {
-        // Made at 10, changed at 20 and 30, deleted at 40; another of the name made at 50, and changed at 60 and 70. What was from 50 to 60 is gone.
+        // Created at 10, changed at 20 and 30, and deleted at 40. Recreated at 50, and changed at 60 and 70. The
+        // version from 50 to 60 is no longer kept.
         let versions = [
             version(10, 10, Some(20), "ann"),
             version(10, 20, Some(30), "bob"),

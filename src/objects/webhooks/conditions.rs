@@ -1,4 +1,4 @@
-//! `matchConditions` of a webhook: expressions over the request, all of which must hold for it to be asked.
+//! A webhook's `matchConditions`: expressions on the request that must all be true for the webhook to be called.
 
 use serde_json::Value;
 
@@ -8,11 +8,11 @@ use phalanx_api::policy::Facts;
 use phalanx_api::webhook::{Asked, Hook, review};
 use phalanx_api::{Kind, Object};
 
-/// Whether the webhook is to be asked. `new`, `old`: in the version that it wants to see, `seen`. `namespace`: null for what is in none. `guard`: knows
-/// what others may do.
+/// Whether to call the webhook. `new` and `old` are in the version `seen` that it matches. `namespace` is null for
+/// cluster-scoped objects. `guard` answers authorization checks.
 ///
 /// # Errors
-/// Why an expression has no answer: then `failurePolicy` decides, as for a webhook that cannot be reached.
+/// An expression failed to evaluate. `failurePolicy` then applies, as for an unreachable webhook.
 pub(super) fn hold(
     hook: &Hook,
     asked: &Asked<'_>,

@@ -1,7 +1,7 @@
-//! Objects of custom kinds in the version that is asked for, where a webhook of their definition has to make that of them.
+//! Converts custom resources between versions with their definition's conversion webhook.
 //!
-//! They are stored in the version that the definition names for it. What is stored in another, from before that was changed, is turned into it when it
-//! is written next. Where versions differ in their name alone, and for all other kinds, nothing here costs anything.
+//! Objects are stored in the definition's storage version. An object in an earlier storage version is converted on its
+//! next write. This module costs nothing for built-in kinds, or if the versions differ only in name.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -17,11 +17,11 @@ use phalanx_api::webhook::conversion::Conversion;
 use phalanx_api::{Kind, Object, Status, meta};
 use phalanx_store::{KeyValue, WatchBatch, WatchEventKind};
 
-/// How long a webhook may take for one portion; Kubernetes' own figure.
+/// The timeout for one conversion request, as in Kubernetes.
 const WITHIN: Duration = Duration::from_secs(30);
-/// Objects that a webhook is sent at a time.
+/// The maximum number of objects in one conversion request.
 const PORTION_MAX: usize = 500;
-/// And how much they may take, but for one that is larger alone.
+/// The maximum size of one conversion request, unless a single object is larger.
 const PORTION_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 pub(super) fn conversion_of(kind: &Kind) -> Option<&Conversion> {
@@ -29,10 +29,10 @@ pub(super) fn conversion_of(kind: &Kind) -> Option<&Conversion> {
 }
 
 impl Registry {
-    /// What was read from the store, as if it had been written in the version of `kind`.
+    /// Converts stored values to the version of `kind`.
     ///
     /// # Errors
-    /// 500 in Kubernetes' words when the webhook fails.
+    /// 500 if the webhook fails.
     pub(crate) async fn in_version(&self, kind: &Kind, kvs: Vec<KeyValue>) -> Result<Vec<KeyValue>, Status> {
         match conversion_of(kind) {
             Some(conversion) => self.converted(kind, conversion, kvs).await,
@@ -40,7 +40,7 @@ impl Registry {
         }
     }
 
-    /// Not `async`, so that it is compiled here, and not by whoever awaits an object.
+    /// Not `async`, so that it is compiled once here instead of in each caller.
     fn converted<'a>(
         &'a self,
         kind: &'a Kind,
@@ -58,7 +58,7 @@ impl Registry {
     ) -> Result<Vec<KeyValue>, Status> {
         let version = kind.api_version();
         let foreign = kvs.iter().enumerate().filter_map(|(at, kv)| {
-            // What is damaged is named by who decodes it.
+            // Corrupt values are reported when they are decoded.
             let object: Object = serde_json::from_slice(&kv.value).ok()?;
             (meta::api_version(&object) != version).then_some((at, object))
         });
@@ -70,17 +70,17 @@ impl Registry {
         Ok(kvs)
     }
 
-    /// As [`Registry::in_version`], for one.
+    /// Like [`Registry::in_version`], for one value.
     pub(crate) async fn one_in_version(&self, kind: &Kind, kv: KeyValue) -> Result<KeyValue, Status> {
         if conversion_of(kind).is_none() {
             return Ok(kv);
         }
         let key = kv.key.clone();
         let made = self.in_version(kind, vec![kv]).await?.pop();
-        made.ok_or_else(|| Status::internal(format!("{key} was lost on its way to another version")))
+        made.ok_or_else(|| Status::internal(format!("{key} was lost during version conversion")))
     }
 
-    /// As [`Registry::in_version`], for what a watch tells.
+    /// Like [`Registry::in_version`], for a batch of watch events.
     pub(crate) async fn batch_in_version(&self, kind: &Kind, mut batch: WatchBatch) -> Result<WatchBatch, Status> {
         let mut kvs = Vec::new();
         for event in &batch.events {
@@ -88,7 +88,7 @@ impl Registry {
             kvs.extend((event.kind == WatchEventKind::Put).then(|| event.kv.clone()));
         }
         let mut made = self.in_version(kind, kvs).await?.into_iter();
-        // In the order in which they were taken.
+        // Put the values back in the order in which they were taken.
         for event in &mut batch.events {
             if event.prev.is_some() {
                 event.prev = made.next();
@@ -116,7 +116,7 @@ impl Registry {
         }
     }
 
-    /// Has the objects made that an apply misses, in the versions in which others own a part of them.
+    /// Converts the objects that an apply needs in the versions in which other managers own fields.
     ///
     /// # Errors
     /// As [`Registry::as_version`].
@@ -135,7 +135,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Has the webhook of a definition make objects of another version.
+    /// Calls the definition's webhook to convert objects to another version.
     pub(super) async fn convert(
         &self,
         conversion: &Conversion,
@@ -154,7 +154,7 @@ impl Registry {
                 Status::server_error(format!("conversion webhook for {version}, Kind={kind} {why}"))
             };
             let Some(webhooks) = &self.webhooks else {
-                return Err(failed("failed: this program cannot ask webhooks".to_owned()));
+                return Err(failed("failed: this program cannot call webhooks".to_owned()));
             };
             let uid = uuid::Uuid::new_v4().to_string();
             let converter = &conversion.converter;
@@ -168,7 +168,7 @@ impl Registry {
     }
 }
 
-/// Which objects are sent together, by the bytes of each.
+/// Splits objects with these sizes into conversion requests.
 fn portions(sizes: &[usize]) -> Vec<Range<usize>> {
     let (mut portions, mut start, mut bytes) = (Vec::new(), 0, 0);
     for (at, size) in sizes.iter().enumerate() {

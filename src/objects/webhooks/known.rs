@@ -1,6 +1,6 @@
-//! The webhooks of all configurations of a kind, in memory, in the order in which they are asked.
+//! Caches the webhooks of all configurations of one kind, in the order in which they are called.
 //!
-//! As with the table of kinds there is no task: who asks first takes what has changed in this server's memory.
+//! There is no background task. Each lookup first polls the local replica for changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,20 +14,20 @@ use phalanx_api::Status;
 use phalanx_api::webhook::Hook;
 use phalanx_store::KeyValue;
 
-/// One after another.
+/// Webhooks in call order.
 pub(super) type Hooks = Arc<Vec<Arc<Hook>>>;
 
 pub(super) struct Known {
-    /// Of the configurations.
+    /// The kind of the configurations.
     kind: &'static str,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// None before the first look.
+    /// `None` before the first poll.
     range: Option<Followed>,
-    /// By their keys, which is by their names: so Kubernetes orders them.
+    /// Sorted by store key and so by name, which is Kubernetes' order.
     configurations: BTreeMap<Arc<str>, Vec<Arc<Hook>>>,
     hooks: Hooks,
 }
@@ -38,14 +38,14 @@ impl Known {
     }
 
     /// # Errors
-    /// 503 as long as they cannot be read: nothing is written past a webhook.
+    /// 503 while the webhooks cannot be read, so that no write bypasses them.
     pub fn hooks(&self, registry: &Registry) -> Result<Hooks, Status> {
         let Some(kind) = registry.kinds.by_kind(CONFIGURATIONS, "v1", self.kind) else { return Ok(Hooks::default()) };
         let State { range, configurations, hooks } = &mut *self.state.lock();
         let range = range.get_or_insert_with(|| Followed::new(kind.storage_prefix()));
         let changes = range.changes(&*registry.store);
         if !range.is_current() {
-            return Err(Status::service_unavailable("the webhooks of the cluster are not known yet", 1));
+            return Err(Status::service_unavailable("the admission webhooks are not loaded yet", 1));
         }
         if !changes.is_empty() {
             let of = |kv: &KeyValue| {

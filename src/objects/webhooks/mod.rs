@@ -1,14 +1,15 @@
-//! Asking webhooks about what is written, in Kubernetes' order.
+//! Calls admission webhooks in Kubernetes' order.
 //!
 //! ```text
-//!   mutate     one after another, each sees what those before it have made; once more those that want to see what came after them
-//!   (defaults, rules of the kind)
-//!   validate   all at once, on what is to be stored
+//!   mutate     sequentially, each on the previous one's result; then again for those that need reinvocation
+//!   (defaults and the kind's own rules)
+//!   validate   concurrently, on the object to be stored
 //! ```
-//! Users are asked for, and the cluster's own controllers, as in Kubernetes: a sidecar is added to the pods of a ReplicaSet, too. Nobody is asked
-//! about the configurations themselves, so that a webhook which refuses everything can be taken away; nor about bindings and reports in bulk, nor
-//! about what every cluster has from its first moment, nor when old events go; `own` says when a webhook's pods come without it. How one is reached
-//! is the [`Caller`]'s business; whom rules and selectors name is in [`phalanx_api::webhook`].
+//! As in Kubernetes, webhooks apply to writes by users and by controllers, so a sidecar is also injected into a
+//! ReplicaSet's pods. They do not apply to webhook configurations, so that a webhook that rejects everything can be
+//! removed. Nor do they apply to bulk bindings and status reports, to bootstrap objects, or to the deletion of old
+//! events. `own` decides when a webhook's own pods bypass it. The [`Caller`] makes the requests, and
+//! [`phalanx_api::webhook`] matches rules and selectors.
 
 mod conditions;
 mod convert;
@@ -29,21 +30,21 @@ use known::{Hooks, Known};
 use phalanx_api::webhook::{Asked, Client, Hook, review};
 use phalanx_api::{FieldValidation, Kind, Object, Patch, Status, apply_patch, conform_object, set_defaults};
 
-/// The group of configurations, about which nobody is asked.
+/// The API group of webhook configurations, which is exempt from webhooks.
 const CONFIGURATIONS: &str = "admissionregistration.k8s.io";
-/// After this time no further webhook is asked about a request; as long as requests may take in Kubernetes.
+/// After this time, no more webhooks are called for a request. This is Kubernetes' request timeout.
 const REQUEST_WITHIN: Duration = Duration::from_secs(60);
 
-/// The way to webhooks.
+/// Sends requests to webhooks.
 pub trait Caller: Send + Sync {
-    /// Sends a review, and answers with what comes back. It must end within this time, and bound what it reads.
+    /// Sends a review and returns the response. Must finish within `within`, and must limit the size of the response.
     ///
     /// # Errors
-    /// What failed, in Kubernetes' words.
+    /// A description of the failure, in Kubernetes' wording.
     fn call<'a>(&'a self, client: &'a Client, review: Bytes, within: Duration) -> BoxFuture<'a, Result<Bytes, String>>;
 }
 
-/// All webhooks of a cluster, as one server knows them.
+/// One server's view of the cluster's webhooks.
 pub struct Webhooks {
     caller: Arc<dyn Caller>,
     mutating: Known,
@@ -57,34 +58,35 @@ impl Webhooks {
     }
 }
 
-/// Who has been asked to change one object.
+/// The state of mutating admission for one object, across rounds.
 #[derive(Default)]
 pub(super) struct Rounds {
-    /// None before the first round.
+    /// `None` before the first round.
     hooks: Option<Hooks>,
     began: Option<Instant>,
-    /// Those that want to see later changes, by their places.
+    /// The indexes of the webhooks that request reinvocation.
     minding: Vec<usize>,
-    /// Those of them that there have been later changes for.
+    /// The subset to reinvoke, because the object changed after they ran.
     again: Vec<usize>,
-    /// What the round before has made.
+    /// The result of the previous round.
     left: Object,
 }
 
 impl Registry {
-    /// With webhooks that are asked about what is written.
+    /// Enables admission webhooks.
     #[must_use]
     pub fn with_webhooks(self, webhooks: Arc<Webhooks>) -> Registry {
         Registry { webhooks: Some(webhooks), ..self }
     }
 
-    /// The same objects, written without asking anybody: for what must be there before a webhook can be.
+    /// Returns a handle whose writes bypass policies and webhooks, for objects that must exist before a webhook can
+    /// run.
     #[must_use]
     pub fn unasked(&self) -> Registry {
         Registry { is_unasked: true, ..self.clone() }
     }
 
-    /// Whether anybody might have to be asked about writes of a kind.
+    /// Whether any webhook might apply to writes of a kind.
     pub(super) fn has_webhooks(&self, kind: &Kind) -> Result<bool, Status> {
         let Some(webhooks) = self.webhooks_for(kind) else { return Ok(false) };
         Ok(!webhooks.mutating.hooks(self)?.is_empty() || !webhooks.validating.hooks(self)?.is_empty())
@@ -94,11 +96,11 @@ impl Registry {
         self.webhooks.as_deref().filter(|_| !self.is_unasked && kind.group != CONFIGURATIONS)
     }
 
-    /// Lets webhooks change what is to be written; answers whether they have. Called twice with the same `rounds`: between them whatever else
-    /// completes such objects has its say on what they have made.
+    /// Calls the mutating webhooks and returns whether they changed the object. Called twice with the same `rounds`.
+    /// Between the calls, the other mutating stages run on the webhooks' result.
     ///
     /// # Errors
-    /// What a webhook refuses with, and 500 for one that cannot be asked and must be.
+    /// A webhook's rejection, or 500 if a required webhook cannot be called.
     pub(super) async fn mutate(
         &self,
         asked: &Asked<'_>,
@@ -149,7 +151,7 @@ impl Registry {
         Ok(changed)
     }
 
-    /// Asks whether this may be written. `new`: `None` for a deletion.
+    /// Calls the validating webhooks. `new` is `None` for a deletion.
     ///
     /// # Errors
     /// As [`Registry::mutate`].
@@ -170,10 +172,11 @@ impl Registry {
         join_all(asking).await.into_iter().try_for_each(|answer| answer.map(drop))
     }
 
-    /// Asks policies and webhooks about a request that is no write of an object: a connection, a binding, an eviction. None may change it.
+    /// Runs policies and webhooks on a request that does not write an object: a connect, a binding or an eviction. They
+    /// may not mutate it.
     ///
     /// # Errors
-    /// What a policy or a webhook refuses with, and 500 for a webhook that cannot be asked and must be.
+    /// The rejection from a policy or webhook, or 500 if a required webhook cannot be called.
     pub async fn ask_about(&self, asked: &Asked<'_>, carried: &Object) -> Result<(), Status> {
         let Asked { kind, subresource, operation, namespace, name, dry_run, .. } = *asked;
         let by_user = self.user.is_some();
@@ -182,7 +185,7 @@ impl Registry {
         self.ask_webhooks(asked, Some(carried)).await
     }
 
-    /// The same for webhooks alone; also about a deletion.
+    /// Like `ask_about`, but only for webhooks. Also used for deletions.
     pub(super) async fn ask_webhooks(&self, asked: &Asked<'_>, carried: Option<&Object>) -> Result<(), Status> {
         let Some(webhooks) = self.webhooks_for(asked.kind) else { return Ok(()) };
         let hooks = webhooks.mutating.hooks(self)?;
@@ -204,7 +207,7 @@ impl Registry {
         self.validate(asked, carried).await
     }
 
-    /// Who writes, as webhooks are told: a user, or a part of the cluster, under the name that it has in Kubernetes.
+    /// The `userInfo` for webhooks: the user, or a cluster component under its Kubernetes name.
     fn asker(&self, manager: &str) -> Value {
         match (&self.user, manager) {
             (Some(user), _) => (**user).clone(),
@@ -218,7 +221,7 @@ impl Registry {
         }
     }
 
-    /// The other names under which the same objects are served.
+    /// The other versions under which the same objects are served.
     pub(super) fn served_versions(&self, kind: &Kind) -> Vec<Arc<Kind>> {
         let prefix = kind.storage_prefix();
         let is_other = |other: &&Arc<Kind>| {
@@ -227,7 +230,8 @@ impl Registry {
         self.served().iter().filter(is_other).cloned().collect()
     }
 
-    /// In which version a webhook is to see the request; `None` if it is not asked. `place`: the request's namespace, once it is known.
+    /// The version in which a webhook receives the request, or `None` if it does not match. `place` caches the
+    /// request's Namespace.
     async fn is_for<'k>(
         &self,
         hook: &Hook,
@@ -257,20 +261,20 @@ impl Registry {
         }
     }
 
-    /// The namespace whose labels decide; that of a namespace is itself, as it is to be.
+    /// The Namespace that `namespaceSelector` is matched against. For a Namespace, that is its own new state.
     async fn place_of(&self, asked: &Asked<'_>, new: Option<&Object>) -> Result<Object, Status> {
         if let Some(new) = new.filter(|_| asked.kind.is("", "Namespace") && asked.subresource.is_empty()) {
             return Ok(new.clone());
         }
         let kind = self.kinds.by_kind("", "v1", "Namespace").ok_or_else(Status::unknown_resource)?;
         match self.get_local(kind, None, asked.place()).await {
-            // Refused only by the newest state's word.
+            // Confirm with a linearizable read before rejecting.
             Err(status) if status.http_code() == 404 => self.get(kind, None, asked.place()).await,
             found => found,
         }
     }
 
-    /// Asks one webhook; answers with what it changes. One that fails and may is passed over.
+    /// Calls one webhook and returns its patch. A failure is ignored if its `failurePolicy` allows that.
     async fn ask(
         &self,
         webhooks: &Webhooks,
@@ -303,7 +307,7 @@ impl Registry {
                 tracing::warn!(
                     webhook = hook.name,
                     why,
-                    "a webhook failed and is passed over, as its configuration says"
+                    "a webhook failed and was skipped because its failurePolicy is Ignore"
                 );
                 return Ok(None);
             }
@@ -311,7 +315,11 @@ impl Registry {
                 if !self.revives(hook, asked, new.as_ref()).await {
                     return Err(review::failed(&hook.name, &why));
                 }
-                tracing::warn!(webhook = hook.name, why, "a webhook that has no pods is passed over for its own");
+                tracing::warn!(
+                    webhook = hook.name,
+                    why,
+                    "skipped an unreachable webhook so that its own pods can recover"
+                );
                 return Ok(None);
             }
         };
@@ -320,7 +328,8 @@ impl Registry {
         answer.verdict.map(|()| answer.patch)
     }
 
-    /// An object in the version that a webhook wants to see, or back from there. What a subresource carries has one version only.
+    /// Converts an object to or from the version that a webhook matches. The object of a subresource has only one
+    /// version.
     async fn shown(
         &self,
         asked: &Asked<'_>,
@@ -334,10 +343,10 @@ impl Registry {
         }
     }
 
-    /// An object in another version of its kind.
+    /// Converts an object to another version of its kind.
     ///
     /// # Errors
-    /// What the webhook says that has to convert it.
+    /// The conversion webhook's error.
     pub(super) async fn as_version(&self, from: &Kind, to: &Kind, object: &Object) -> Result<Object, Status> {
         let mut shown = object.clone();
         if from.api_version() == to.api_version() || object.is_null() {
@@ -352,7 +361,7 @@ impl Registry {
         Ok(shown)
     }
 
-    /// What a webhook makes of an object, with the form that its kind has.
+    /// Applies a webhook's patch, and conforms the result to the kind's schema.
     async fn patched(
         &self,
         hook: &Hook,
@@ -363,7 +372,7 @@ impl Registry {
     ) -> Result<Object, Status> {
         let wrong = |status: Status| {
             let why = status.message;
-            Status::internal(format!("the patch of admission webhook {:?} does not fit: {why}", hook.name))
+            Status::internal(format!("the patch of admission webhook {:?} cannot be applied: {why}", hook.name))
         };
         let shown = self.shown(asked, asked.kind, seen, Some(object)).await?.unwrap_or_default();
         let next = apply_patch(seen, &shown, patch).map_err(wrong)?;
@@ -377,7 +386,7 @@ impl Registry {
     }
 }
 
-/// Whether there is time to ask another one.
+/// Checks that there is time left to call another webhook.
 fn in_time(began: Instant) -> Result<(), Status> {
     match began.elapsed() < REQUEST_WITHIN {
         true => Ok(()),
@@ -385,7 +394,7 @@ fn in_time(began: Instant) -> Result<(), Status> {
     }
 }
 
-/// Whether the request carries something else than the object that it names.
+/// Whether the request's body is a different object from the one that its URL names.
 fn is_carried(asked: &Asked<'_>) -> bool {
     asked.kind.subresource(asked.subresource).is_some_and(|sub| sub.kind != asked.kind.kind)
 }

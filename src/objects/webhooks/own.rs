@@ -1,7 +1,7 @@
-//! What a webhook needs to be there at all: the pods of its own Service, and the EndpointSlices that lead to them.
+//! Exempts the objects that a webhook needs in order to run: the pods of its own Service, and their EndpointSlices.
 //!
-//! While nobody answers for it, the cluster's own controllers make these without its consent: a webhook about pods could else never begin again once
-//! all of its own had gone. Users are never let past it.
+//! While the webhook has no ready endpoints, controllers write these objects without it. Otherwise a webhook on pods could
+//! never recover from losing all its own pods. Users never bypass it.
 
 use serde_json::Value;
 
@@ -11,7 +11,7 @@ use phalanx_api::webhook::{Asked, Hook, Operation, Target};
 use phalanx_api::{Kind, LabelSelector, Object, Status, meta};
 
 impl Registry {
-    /// Whether a controller writes or deletes what this webhook, which could not be asked, needs to be reached.
+    /// Whether a controller is writing or deleting an object that this unreachable webhook needs in order to recover.
     pub(super) async fn revives(&self, hook: &Hook, asked: &Asked<'_>, new: Option<&Object>) -> bool {
         let Target::Service { namespace, name, .. } = &hook.client.target else { return false };
         let is_near = self.user.is_none() && asked.namespace == namespace && asked.subresource.is_empty();
@@ -24,15 +24,16 @@ impl Registry {
                 }
                 Err(_) => false,
             },
-            // These say that its pods have gone: as long as they may not, it never counts as deserted.
+            // Always allow these updates. Otherwise the slices could never show that the Service has lost its
+            // endpoints.
             "EndpointSlice" => return meta::label(object, SERVICE_NAME) == Some(name.as_str()),
             _ => false,
         };
-        // One that does not answer may go at any time: nothing takes its place before.
+        // Deletions are always allowed, because an unresponsive pod is not replaced until it is deleted.
         is_part && (asked.operation == Operation::Delete || self.is_deserted(namespace, name).await.unwrap_or(false))
     }
 
-    /// Whether a Service leads to nobody.
+    /// Whether a Service has no ready endpoints.
     async fn is_deserted(&self, namespace: &str, name: &str) -> Result<bool, Status> {
         let label = LabelSelector::parse(&format!("{SERVICE_NAME}={name}"))?;
         let options = ListOptions { label, ..ListOptions::default() };
@@ -46,7 +47,7 @@ impl Registry {
     }
 }
 
-/// Whether a pod is one of a Service.
+/// Whether a Service selects a pod.
 fn selects(service: &Object, pod: &Object) -> bool {
     let selector = service["spec"]["selector"].as_object();
     let has =

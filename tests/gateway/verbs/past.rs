@@ -53,7 +53,7 @@ async fn objects_are_shown_and_brought_back_as_they_were() {
     assert!(lost.code == 1 && lost.err.contains("is no longer kept"), "{}{}", lost.out, lost.err);
     assert!(told("configmap/later") && !told("deployment.apps/web"), "{}", lost.err);
     phalanx.fails("get deploy/web --at 1", "not found at revision 1").await;
-    phalanx.fails("get deploy/web --at 2999-01-01T00:00:00Z", "is in the future: the newest version is of 20").await;
+    phalanx.fails("get deploy/web --at 2999-01-01T00:00:00Z", "is in the future: the newest version is from 20").await;
     phalanx.fails("rollback --all --to 2999-01-01T00:00:00Z", "2999-01-01T00:00:00Z is in the future").await;
     phalanx.fails("rollback --to 1", "what shall go back?").await;
     phalanx.fails("history pods/a", "no earlier versions of pods are kept").await;
