@@ -1,4 +1,4 @@
-//! Packs the table of Kubernetes' types, which would else be 330 kB of the program. `schema` reads it.
+//! Compresses the table of Kubernetes types, which would otherwise add 330 kB to the binary. `schema` reads it.
 #![forbid(unsafe_code)]
 
 use std::env;
@@ -14,8 +14,8 @@ const TABLE: &str = "schema/table.txt";
 fn main() {
     println!("cargo::rerun-if-changed={TABLE}");
     let table = fs::read(TABLE).expect("the table that `tools/schema` writes");
-    let folder = env::var_os("OUT_DIR").expect("Cargo says where");
+    let folder = env::var_os("OUT_DIR").expect("Cargo sets OUT_DIR");
     let packed = File::create(Path::new(&folder).join("table.txt.gz")).expect("a writable folder");
     let mut packed = GzEncoder::new(packed, Compression::best());
-    packed.write_all(&table).and_then(|()| packed.try_finish()).expect("room for the packed table");
+    packed.write_all(&table).and_then(|()| packed.try_finish()).expect("OUT_DIR is writable");
 }

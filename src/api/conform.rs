@@ -1,7 +1,7 @@
-//! Makes a JSON value an object of its type, as a round trip through Kubernetes' Go types would.
+//! Normalizes a JSON value against its type, as a round trip through Kubernetes' Go types would.
 //!
-//! Wrong types are refused with Go's words. Unknown fields are removed and reported. Nulls, and empty values of optional
-//! fields that are not pointers, are removed, so that equal objects have equal JSON. Quantities and times get their
+//! Wrong types are rejected with Go's error messages. Unknown fields are removed and reported. Nulls, and empty values
+//! of optional non-pointer fields, are removed, so that equal objects have equal JSON. Quantities and times are put in
 //! canonical form.
 
 use base64::Engine as _;
@@ -14,23 +14,23 @@ use super::json::At as Path;
 use super::quantity::Quantity;
 use super::schema::{Field, Form, Shape, Type, TypeId};
 
-/// Base64 as Go reads it: padded, or not.
+/// Base64 that accepts input with or without padding.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// Most unknown fields that are reported of one object.
+/// The maximum number of unknown fields reported for one object.
 const UNKNOWN_MAX: usize = 64;
 
-/// What was removed because its type does not have it: paths such as `spec.containers[0].nope`.
+/// The paths of the unknown fields that were removed, such as `spec.containers[0].nope`.
 pub type Unknown = Vec<String>;
 
 /// Conforms a value to a type.
 ///
 /// # Errors
-/// One line with Go's words, such as `json: cannot unmarshal string into Go struct field PodSpec.spec.hostNetwork of
-/// type bool`.
+/// Go's one-line message, such as `json: cannot unmarshal string into Go struct field PodSpec.spec.hostNetwork of type
+/// bool`.
 pub fn conform(ty: TypeId, value: &mut Value) -> Result<Unknown, String> {
     let mut walk = Walk { unknown: Vec::new() };
     let at = At { owner: ty.get(), dotted: &Path::Root, path: &Path::Root, root: true };
@@ -42,7 +42,7 @@ struct Walk {
     unknown: Unknown,
 }
 
-/// Where a value stands: the struct and the dotted path of Go's messages, and the exact path.
+/// A value's location: the struct name and dotted path for Go's messages, and the exact path.
 struct At<'a> {
     owner: &'static Type,
     dotted: &'a Path<'a>,
@@ -104,7 +104,7 @@ impl Walk {
     }
 
     fn fields(&mut self, ty: &'static Type, map: &mut Map<String, Value>, at: &At<'_>) -> Result<(), String> {
-        // A type without fields holds what it is given (an empty struct upstream, or one whose fields are not described).
+        // A type without fields accepts any content. Upstream it is an empty struct, or its fields are not described.
         if ty.fields.is_empty() {
             return Ok(());
         }
@@ -115,7 +115,7 @@ impl Walk {
                 self.unknown.push(Path::Field(at.path, &key).path());
             }
         }
-        // Over what is there, which is much less than what a type may have.
+        // Iterate over the fields that are present, which are far fewer than those that the type allows.
         let mut wrong: Option<String> = None;
         map.retain(|name, value| {
             let Some(field) = ty.field(name).filter(|_| wrong.is_none()) else { return true };
@@ -156,7 +156,7 @@ impl Walk {
                         *value = zero(item);
                     }
                     self.shaped(item, value, &at.item(&Path::Field(at.path, key)))?;
-                    // A `v1.ResourceList` has thousandths, and no smaller parts: less counts as one more.
+                    // A `v1.ResourceList` has a precision of thousandths. Smaller fractions are rounded up.
                     if let (true, Ok(amount)) = (amounts, Quantity::from_value(value)) {
                         *value = Value::String(amount.in_thousandths().to_string());
                     }
@@ -168,7 +168,7 @@ impl Walk {
     }
 }
 
-/// What Go's `omitempty` leaves out. Empty maps with a type stay: they are structs, or pointers to such.
+/// Whether Go's `omitempty` omits this value. Empty typed maps stay, because they are structs or pointers to structs.
 fn is_omitted(field: &Field, value: &Value) -> bool {
     match value {
         Value::Null => true,
@@ -182,7 +182,7 @@ fn is_omitted(field: &Field, value: &Value) -> bool {
     }
 }
 
-/// What a null item of a list or map reads as.
+/// The zero value, which replaces a null item in a list or map.
 pub(crate) fn zero(shape: &Shape) -> Value {
     match shape {
         Shape::String | Shape::Bytes => Value::String(String::new()),
@@ -280,7 +280,7 @@ mod tests {
         assert!(tried > 100, "only {tried} fields");
     }
 
-    /// A driver compares what is stored with what it would write, and writes again where they differ.
+    /// A driver compares the stored object with its desired one, and writes again if they differ.
     #[test]
     fn what_a_driver_denies_of_a_device_is_kept() {
         let device =
@@ -293,7 +293,7 @@ mod tests {
         let asked = json!({"requests": {"cpu": "0.30000000000000004", "memory": "400m"}, "limits": {"cpu": 0.0001, "a/b": "100u"}});
         let stored = json!({"requests": {"cpu": "301m", "memory": "400m"}, "limits": {"cpu": "1m", "a/b": "1m"}});
         assert_eq!(conformed("core.v1.ResourceRequirements", asked), Ok(stored));
-        // A single amount is no list of resources.
+        // A single quantity is not rounded like a resource list.
         let size = json!({"sizeLimit": "100u"});
         assert_eq!(conformed("core.v1.EmptyDirVolumeSource", size.clone()), Ok(size));
     }

@@ -1,4 +1,4 @@
-//! From the bytes of a request to an [`Object`]: JSON, YAML or Kubernetes' protobuf, checked against the schema.
+//! Decodes a request body (JSON, YAML or Kubernetes' protobuf) into an [`Object`], and checks it against the schema.
 //!
 //! Called for every body that creates or replaces an object, and for the bodies of subresources and options. Patches go
 //! through [`super::patch`] and come back to [`conform_object`].
@@ -28,7 +28,7 @@ impl FieldValidation {
     /// Parses the `fieldValidation` parameter; an empty one is the default.
     ///
     /// # Errors
-    /// 422, as Kubernetes words it.
+    /// 422 with Kubernetes' message.
     pub fn parse(text: &str) -> Result<Self, Status> {
         match text {
             "" | "Warn" => Ok(FieldValidation::Warn),
@@ -50,12 +50,12 @@ pub struct Decoded {
     pub warnings: Vec<String>,
 }
 
-/// What a body must be.
+/// The expected type of a body.
 struct Target<'a> {
     api_version: String,
     kind: &'a str,
     schema: TypeId,
-    /// What it is instead of `schema`, if a definition says so.
+    /// For a custom kind, replaces `schema`.
     custom: Option<&'a Custom>,
 }
 
@@ -73,8 +73,8 @@ impl<'a> Target<'a> {
 
 /// Decodes the body of a create or an update. `media_type` is the Content-Type header; a missing one is JSON.
 ///
-/// With `expect`, a body without kind and apiVersion gets those, unless it is of a custom kind, and one of another kind is refused. Without, the kind
-/// is the body's own and must be one of `kinds`.
+/// With `expect`, a missing kind and apiVersion are filled in (except for custom kinds), and a body of another kind is
+/// rejected. Without it, the body's own kind is used and must be one of `kinds`.
 ///
 /// # Errors
 /// 400 with Kubernetes' text for anything malformed, unknown or duplicate (under `Strict`), 415 for a media type or a
@@ -135,15 +135,15 @@ pub fn conform_object(kind: &Kind, object: Object, validation: FieldValidation) 
     finish(Raw { value: object, duplicates: Vec::new() }, &target, validation)
 }
 
-/// As [`conform_object`], for what a merge, a strategic merge or a JSON patch has made of an object.
+/// Like [`conform_object`], for the result of a merge patch, strategic merge patch or JSON patch.
 ///
 /// # Errors
-/// 422 that names the patch, in Kubernetes' words.
+/// 422 that names the patch, with Kubernetes' message.
 pub fn conform_patched(kind: &Kind, object: Object, validation: FieldValidation) -> Result<Decoded, Status> {
     patched(object, &Target::of(kind), validation)
 }
 
-/// The same for the object of a subresource, by the group, version and kind it must have.
+/// Like [`conform_patched`], for the object of a subresource with the given group, version and kind.
 ///
 /// # Errors
 /// As [`conform_patched`]; 404 if the schema does not know such a kind.
@@ -186,7 +186,7 @@ fn decode_target(
     validation: FieldValidation,
 ) -> Result<Decoded, Status> {
     let raw = read(media_type, body, Some(target))?;
-    // As in Kubernetes, what a body leaves out is added only where the server itself defines the kind.
+    // As in Kubernetes, a missing kind or apiVersion is filled in only for built-in kinds.
     if target.custom.is_some() {
         if meta::kind(&raw.value).is_empty() {
             return Err(cannot_be_handled(target, &without_kind(&raw.value)));
@@ -201,12 +201,12 @@ fn decode_target(
     finish(raw, target, validation)
 }
 
-/// The value of the body, whatever its encoding.
+/// Parses the body according to its media type.
 fn read(media_type: Option<&str>, body: &[u8], target: Option<&Target<'_>>) -> Result<Raw, Status> {
     let essence = media_type.unwrap_or_default().split(';').next().unwrap_or_default().trim();
     let wanted = target.map_or("", |t| t.kind);
     match essence.to_ascii_lowercase().as_str() {
-        // Go clients send no Content-Type, or a stream's, for small bodies: both are JSON.
+        // Go clients send small JSON bodies with no Content-Type, or as an octet stream.
         "" | "application/json" | "text/json" | "application/octet-stream" | "application/x-www-form-urlencoded" => {
             let (value, duplicates) =
                 json::parse(body).map_err(|e| unrecognized(wanted, &json_error(&e, body), body))?;
@@ -232,7 +232,7 @@ fn read(media_type: Option<&str>, body: &[u8], target: Option<&Target<'_>>) -> R
             let value = yaml::value(&text).map_err(|e| unreadable(&e))?;
             Ok(Raw { value, duplicates: Vec::new() })
         }
-        // Nobody has given the fields of a custom kind numbers.
+        // Custom kinds have no protobuf field numbers.
         "application/vnd.kubernetes.protobuf" if target.is_some_and(|target| target.custom.is_some()) => {
             Err(Status::unsupported_media_type(&MEDIA_TYPES[..2]))
         }
@@ -254,7 +254,7 @@ fn finish(raw: Raw, target: &Target<'_>, validation: FieldValidation) -> Result<
 }
 
 /// # Errors
-/// Why it has not the type of its kind.
+/// The value does not match its kind's type.
 fn typed(
     mut value: Value,
     duplicates: &[String],
@@ -321,7 +321,7 @@ fn cannot_be_handled(target: &Target<'_>, why: &str) -> Status {
     Status::bad_request(format!("{} in version {version:?} cannot be handled as a {}: {why}", target.kind, target.kind))
 }
 
-/// Go's words, with the beginning of what was sent.
+/// Go's message for a missing kind, which quotes the start of the body.
 fn without_kind(value: &Value) -> String {
     const SHOWN_LEN_MAX: usize = 256;
     let shown: String = value.to_string().chars().take(SHOWN_LEN_MAX).collect();
@@ -337,7 +337,7 @@ fn unknown_kind(value: &Value) -> Status {
     })
 }
 
-/// Go's words where clients know them, serde's elsewhere.
+/// Go's message for the errors that clients recognize, and serde's otherwise.
 fn json_error(error: &serde_json::Error, body: &[u8]) -> String {
     if error.is_eof() {
         return "unexpected end of JSON input".to_owned();
@@ -347,7 +347,8 @@ fn json_error(error: &serde_json::Error, body: &[u8]) -> String {
     text
 }
 
-/// A body whose kind cannot even be read. It is quoted in hexadecimal, as Kubernetes does, but at most so much of it.
+/// The error for a body whose kind cannot be read. Like Kubernetes, it quotes the body in hexadecimal, but truncates
+/// it.
 fn unrecognized(wanted: &str, why: &str, body: &[u8]) -> Status {
     const QUOTED_BYTES_MAX: usize = 32;
     let quoted = if body.is_empty() {

@@ -1,7 +1,7 @@
-//! Times as Kubernetes reads them: RFC 3339 by the rules of Go's `time.Parse`, with its words for what does not fit.
+//! Parses timestamps as Kubernetes does: RFC 3339 with the rules and error messages of Go's `time.Parse`.
 //!
-//! So `T` and `Z` are capitals, an offset has a colon, a fraction may follow the seconds (also behind a comma), and there is
-//! no second 60. Years go from 0000 to 9999, whatever a clock can hold.
+//! `T` and `Z` must be uppercase, an offset needs a colon, a fraction may follow a period or a comma, and there is no
+//! leap second. Years range from 0000 to 9999, regardless of the system clock's range.
 
 use jiff::SignedDuration;
 use jiff::civil::{Date, DateTime, Time};
@@ -11,12 +11,12 @@ const LAYOUT: &str = "2006-01-02T15:04:05Z07:00";
 /// `metav1.Time` as it is stored: UTC, whole seconds.
 ///
 /// # Errors
-/// Go's words, such as `parsing time "noon" as "2006-01-02T15:04:05Z07:00": cannot parse "noon" as "2006"`.
+/// Go's message, such as `parsing time "noon" as "2006-01-02T15:04:05Z07:00": cannot parse "noon" as "2006"`.
 pub fn time(text: &str) -> Result<String, String> {
     parse(text).map(|at| at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
 }
 
-/// `metav1.MicroTime` as it is stored: UTC, six digits below the second.
+/// `metav1.MicroTime` as it is stored: UTC, with six fractional digits.
 ///
 /// # Errors
 /// As [`time`].
@@ -24,7 +24,7 @@ pub fn micro_time(text: &str) -> Result<String, String> {
     parse(text).map(|at| at.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string())
 }
 
-/// What is left of the text that is parsed.
+/// The unparsed remainder of the input.
 struct Rest<'a> {
     whole: &'a str,
     rest: &'a str,
@@ -39,13 +39,13 @@ impl<'a> Rest<'a> {
         Err(format!("parsing time {:?}: {what} out of range", self.whole))
     }
 
-    /// The digits at the beginning, at most so many.
+    /// Up to `max` leading digits.
     fn digits(&self, max: usize) -> &'a str {
         let count = self.rest.bytes().take(max).take_while(u8::is_ascii_digit).count();
         &self.rest[..count]
     }
 
-    /// A number of `min` to `max` digits, at most four; `element` is what the layout has there.
+    /// Parses a number of `min` to `max` digits, at most four. `element` is the layout element for error messages.
     fn number(&mut self, min: usize, max: usize, element: &str) -> Result<i16, String> {
         let digits = self.digits(max);
         match digits.parse() {
@@ -80,7 +80,7 @@ impl<'a> Rest<'a> {
         digits.bytes().chain(std::iter::repeat(b'0')).take(9).fold(0, |sum, digit| sum * 10 + i32::from(digit - b'0'))
     }
 
-    /// How far the text's clock is before UTC.
+    /// Parses the offset from UTC.
     fn offset(&mut self) -> Result<SignedDuration, String> {
         const ELEMENT: &str = "Z07:00";
         if let Some(rest) = self.rest.strip_prefix('Z') {
@@ -91,10 +91,10 @@ impl<'a> Rest<'a> {
         let (Some(sign @ (b'+' | b'-')), Some(hours), Some(":"), Some(minutes)) = parts else {
             return self.unfit(ELEMENT);
         };
-        // No sign: `parse` would take one.
+        // Allow only digits, because `parse` would accept a sign.
         let number = |text: &str| text.parse::<i64>().ok().filter(|_| text.bytes().all(|byte| byte.is_ascii_digit()));
         let (Some(hours), Some(minutes)) = (number(hours), number(minutes)) else { return self.unfit(ELEMENT) };
-        // Some write 24 hours or 60 minutes, and Go lets them.
+        // Go accepts an offset of 24 hours or 60 minutes.
         if hours > 24 {
             return self.out_of_range("time zone offset hour");
         }
@@ -137,7 +137,7 @@ fn parse(text: &str) -> Result<DateTime, String> {
     if !at.rest.is_empty() {
         return Err(format!("parsing time {text:?}: extra text: {:?}", at.rest));
     }
-    // Each is below 60 by now.
+    // Both values are below 60 here, so the casts are safe.
     let Ok(date) = Date::new(year, month as i8, day as i8) else { return at.out_of_range("day") };
     let Ok(time) = Time::new(hour as i8, minute as i8, second as i8, nanosecond) else {
         return at.out_of_range("time");

@@ -1,16 +1,18 @@
-//! Defaulting: what Kubernetes fills in when a field is left out, so that nothing downstream has to guess.
+//! Defaulting: fills in the values that Kubernetes sets for omitted fields.
 //!
-//! Idempotent, and it must equal Kubernetes: every difference is a drift that `kubectl diff` and Helm report forever.
-//! Each kind has its own in `kinds/`; here is what pods, templates and volumes have in common.
-//! Left out on purpose: the 300 s tolerations for unreachable nodes (here that time is the setting `evictAfter`; a pod's
-//! own `tolerations` win). The volume with the token of a pod's account comes from admission.
+//! It is idempotent and must match Kubernetes exactly, because `kubectl diff` and Helm report every difference as
+//! permanent drift. Each kind's own defaults are in `kinds/`. This module has those shared by pods, templates and
+//! volumes.
+//!
+//! The 300 s tolerations for unreachable nodes are omitted on purpose: that time is the setting `evictAfter`, and a
+//! pod's own `tolerations` override it. The token volume is added by admission.
 
 use serde_json::{Map, Value, json};
 
 use super::fields::{absent, each, present};
 use super::{Kind, Object};
 
-/// Fills in what Kubernetes fills in. Run on a conformed object.
+/// Applies Kubernetes' defaults to a conformed object.
 pub fn set_defaults(kind: &Kind, obj: &mut Object) {
     (kind.rules.defaults)(obj);
     if let Some(custom) = &kind.custom {
@@ -18,7 +20,7 @@ pub fn set_defaults(kind: &Kind, obj: &mut Object) {
     }
 }
 
-/// A pod template: as a pod, without what only admission of a pod adds.
+/// The defaults of a pod template: those of a pod, except the ones that only actual pods get.
 pub(crate) fn template(spec: &mut Map<String, Value>) {
     absent(spec, "template", Map::new());
     if let Some(template) = present(spec, "template") {
@@ -130,7 +132,7 @@ fn volume(volume: &mut Map<String, Value>) {
     }
 }
 
-/// What volumes of pods and PersistentVolumes have in common.
+/// The defaults that pod volumes and PersistentVolumes share.
 pub(crate) fn volume_source(volume: &mut Map<String, Value>) {
     if let Some(host) = present(volume, "hostPath") {
         absent(host, "type", "");
@@ -155,7 +157,7 @@ pub(crate) fn volume_source(volume: &mut Map<String, Value>) {
     }
 }
 
-/// When an image is pulled if nobody says so.
+/// The default pull policy for an image.
 fn pull_policy(image: Option<&Value>) -> &'static str {
     if is_latest(image.and_then(Value::as_str).unwrap_or_default()) { "Always" } else { "IfNotPresent" }
 }

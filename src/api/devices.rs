@@ -1,7 +1,7 @@
-//! Which devices an expression selects, in claims (`resource.k8s.io`) and in classes.
+//! CEL device selectors in claims and classes (`resource.k8s.io`).
 //!
-//! Pure. An expression is about `device`, which has `driver`, `attributes` and `capacity` as in Kubernetes: by the domain of their names first, and
-//! that is the driver's where a name has none. Called by the scheduler.
+//! Pure. As in Kubernetes, the variable `device` has `driver`, `attributes` and `capacity`. The last two are grouped by
+//! domain, which defaults to the driver's name. Used by the scheduler.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -23,21 +23,21 @@ static DECLARED: LazyLock<Declared> = LazyLock::new(|| {
     Declared::default().with("device", Type::object("kubernetes.DRADevice", fields))
 });
 
-/// An expression that makes sense.
+/// A compiled selector.
 #[derive(Debug)]
 pub struct Selector {
     program: Program,
-    /// All text that it has in quotes. What of that is a domain in which a device has nothing is an empty map.
+    /// All string literals in the expression. If one names a domain that a device lacks, that domain is an empty map.
     domains: Vec<String>,
 }
 
 impl Selector {
-    /// Reads an expression.
+    /// Compiles an expression.
     ///
     /// # Errors
-    /// What is wrong with it, for people.
+    /// A one-line description of the error.
     pub fn compile(expression: &str) -> Result<Selector, String> {
-        // The first line has the fault, and the others show where it is.
+        // The first line has the error, and the others show its position.
         let first = |why: String| why.lines().next().unwrap_or_default().to_owned();
         let program = Program::compile(expression, &DECLARED).map_err(|why| first(why.to_string()))?;
         if !matches!(program.returns(), Type::Bool | Type::Dyn) {
@@ -47,7 +47,8 @@ impl Selector {
         Ok(Selector { program, domains: quoted.map(str::to_owned).collect() })
     }
 
-    /// Whether it selects a device, as a ResourceSlice of `driver` describes it. One that lacks what the expression asks for is not selected.
+    /// Whether the selector matches a device from a ResourceSlice of `driver`. A device that lacks a referenced
+    /// attribute does not match.
     pub fn selects(&self, driver: &str, device: &Value) -> bool {
         let device = Cel::fields([
             ("driver".to_owned(), Cel::String(driver.to_owned().into())),
@@ -71,7 +72,7 @@ impl Selector {
     }
 }
 
-/// One value under the name of its type.
+/// Converts an attribute, which holds one value under the name of its type.
 fn attribute(of: &Value) -> Option<Cel<'_>> {
     match entries(of).iter().next()? {
         (kind, value) if kind == "version" => Cel::version(value.as_str()?),

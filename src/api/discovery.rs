@@ -1,14 +1,14 @@
-//! Discovery: what is served, in the documents that clients read first.
+//! The API discovery documents.
 //!
-//! The aggregated form (v2, v2beta1) answers a client in two requests; the older form, one document for each group version,
-//! is still what `kubectl auth can-i`, `drain` and the Python dynamic client read.
+//! The aggregated form (v2, v2beta1) needs two requests in all. The older form has one document for each group version,
+//! and is still used by `kubectl auth can-i`, `drain` and the Python dynamic client.
 
 use serde_json::{Value, json};
 
 use super::kinds::{Subresource, group_version};
 use super::{Kind, Kinds, Object};
 
-/// The version of Kubernetes whose API this is.
+/// The Kubernetes version that this API implements.
 pub const MAJOR: &str = "1";
 pub const MINOR: &str = "36";
 
@@ -93,7 +93,7 @@ pub fn api_resource_list(kinds: &Kinds, group: &str, version: &str) -> Option<Ob
     }))
 }
 
-/// Whether a subresource speaks a kind of another group.
+/// Whether a subresource's kind belongs to another group.
 fn is_foreign(kind: &Kind, sub: &Subresource) -> bool {
     sub.group != kind.group || sub.version != kind.version
 }
@@ -114,7 +114,7 @@ pub enum Aggregated {
 }
 
 impl Aggregated {
-    /// The Content-Type of the answer.
+    /// The Content-Type of the response.
     pub fn media_type(self) -> &'static str {
         match self {
             Aggregated::V2 => "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList",
@@ -202,7 +202,7 @@ pub fn version() -> Object {
     Value::Object(fields.into_iter().map(|(name, value)| (name.to_owned(), Value::from(value))).collect())
 }
 
-/// `v1.36.0+phalanx-0.1.0`: the version of the API, and of what serves it.
+/// `v1.36.0+phalanx-0.1.0`: the API version and the Phalanx version.
 pub fn git_version() -> String {
     format!("v{MAJOR}.{MINOR}.0+phalanx-{}", env!("CARGO_PKG_VERSION"))
 }

@@ -1,7 +1,7 @@
-//! How many pods of an application may be down on purpose now, by its PodDisruptionBudget.
+//! Computes how many voluntary disruptions a PodDisruptionBudget currently allows.
 //!
-//! Pure; the rules are those of Kubernetes' disruption controller and of its eviction. Called by the registry for each eviction, and by the
-//! controller that writes what a budget comes to.
+//! Pure. Follows Kubernetes' disruption controller and eviction API. Used by the object registry for each eviction, and
+//! by the controller that writes the budget's status.
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Map, Value, json};
@@ -10,38 +10,38 @@ use super::fields::{entries, items, text};
 use super::kinds::pod_has_ended;
 use super::{LabelSelector, Object, meta};
 
-/// For so long a pod counts as gone that is to be evicted and is still there.
+/// How long a pod that was approved for eviction counts as disrupted while it still exists.
 pub const EVICTION_WAIT: SignedDuration = SignedDuration::from_secs(120);
 
-/// The condition of a pod that somebody ends who is not its owner. Jobs and people go by it.
+/// The condition of a pod that is being terminated by something other than its owner. Job failure policies use it.
 pub const DISRUPTION_TARGET: &str = "DisruptionTarget";
-/// The condition of a budget that says whether anything may go.
+/// The budget condition that reports whether a disruption is allowed.
 const ALLOWED: &str = "DisruptionAllowed";
 
-/// What a budget comes to.
+/// The pod counts of a budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Count {
-    /// Pods that there should be.
+    /// The expected number of pods.
     pub expected: i64,
     pub healthy: i64,
-    /// Pods that have to stay healthy.
+    /// The number of pods that must stay healthy.
     pub desired: i64,
 }
 
 impl Count {
-    /// How many more may go.
+    /// The number of further disruptions allowed.
     pub fn allowed(&self) -> i64 {
         if self.expected <= 0 { 0 } else { (self.healthy - self.desired).max(0) }
     }
 }
 
-/// Whether a budget is for this pod. One without a selector is for none.
+/// Whether a budget selects this pod. A budget without a selector selects none.
 pub fn is_for(budget: &Object, pod: &Object) -> bool {
     let selector = &budget["spec"]["selector"];
     !selector.is_null() && LabelSelector::from_object(selector).is_ok_and(|of| of.matches(meta::labels(pod)))
 }
 
-/// Whether a pod may always go: it does not run, or is going already.
+/// Whether a pod can be evicted regardless of its budget, because it is not running or is already terminating.
 pub fn is_over(pod: &Object) -> bool {
     let phase = text(&pod["status"], "phase");
     phase == "Pending" || pod_has_ended(phase) || meta::is_terminating(pod)
@@ -51,12 +51,12 @@ pub fn is_ready(pod: &Object) -> bool {
     items(&pod["status"]["conditions"]).iter().any(|c| c["type"] == "Ready" && c["status"] == "True")
 }
 
-/// A pod of a budget, as far as it counts.
+/// The fields of a pod that a budget needs.
 #[derive(Clone, Copy, Debug)]
 pub struct Member<'a> {
     pub name: &'a str,
     pub created: Option<Timestamp>,
-    /// Ready, and not about to end.
+    /// Ready and not terminating.
     pub is_healthy: bool,
 }
 
@@ -66,18 +66,19 @@ impl<'a> Member<'a> {
         Member { name: meta::name(pod), created: meta::creation_timestamp(pod), is_healthy }
     }
 
-    /// Whether it counts as gone, since it was to be evicted at `since`. Another pod may have had its name then.
+    /// Whether the pod counts as disrupted by an eviction approved at `since`. That eviction may have been for an
+    /// earlier pod with the same name.
     pub fn is_awaited(&self, since: Timestamp, now: Timestamp) -> bool {
         self.created.is_none_or(|created| created <= since) && is_recent(since, now)
     }
 }
 
-/// Whether a budget depends on how many pods there should be.
+/// Whether a budget depends on the expected number of pods.
 pub fn needs_scale(budget: &Object) -> bool {
     !budget["spec"]["maxUnavailable"].is_null() || budget["spec"]["minAvailable"].is_string()
 }
 
-/// Counts the pods of a budget; `scale` is how many their controllers want, where [`needs_scale`].
+/// Counts the pods of a budget. `scale` is their controllers' total desired replicas, used only if [`needs_scale`].
 pub fn count<'a>(budget: &Object, pods: impl IntoIterator<Item = Member<'a>>, scale: i64, now: Timestamp) -> Count {
     let (spec, evicted) = (&budget["spec"], entries(&budget["status"]["disruptedPods"]));
     let (mut present, mut healthy) = (0, 0);
@@ -114,7 +115,7 @@ fn part(amount: &Value, whole: i64) -> i64 {
     }
 }
 
-/// The status of a budget of which `pod` is about to be evicted.
+/// The budget's status after approving the eviction of `pod`.
 pub fn status(budget: &Object, count: &Count, pod: &str, now: Timestamp) -> Value {
     let mut evicted = entries(&budget["status"]["disruptedPods"]).clone();
     evicted.retain(|_, since| time(since).is_some_and(|since| is_recent(since, now)));
@@ -122,7 +123,8 @@ pub fn status(budget: &Object, count: &Count, pod: &str, now: Timestamp) -> Valu
     counted(budget, count, (count.allowed() - 1).max(0), evicted, now)
 }
 
-/// The status of a budget that allows so many more pods to go, beside those of `evicted`: their names, and since when.
+/// The status of a budget that allows `allowed` more disruptions. `evicted` maps the names of disrupted pods to their
+/// eviction times.
 pub fn counted(budget: &Object, count: &Count, allowed: i64, evicted: Map<String, Value>, now: Timestamp) -> Value {
     let state = if allowed > 0 { ("True", "SufficientPods", "") } else { ("False", "InsufficientPods", "") };
     let mut status = json!({
@@ -139,7 +141,7 @@ pub fn counted(budget: &Object, count: &Count, allowed: i64, evicted: Map<String
     status
 }
 
-/// The status of a budget that cannot be counted: nothing may go.
+/// The status of a budget that cannot be computed. It allows no disruptions.
 pub fn uncounted(budget: &Object, why: &str, now: Timestamp) -> Value {
     let mut status = budget["status"].clone();
     if !status.is_object() {
@@ -151,7 +153,7 @@ pub fn uncounted(budget: &Object, why: &str, now: Timestamp) -> Value {
     status
 }
 
-/// The conditions of a budget, with what this says of [`ALLOWED`]: status, reason and message.
+/// The budget's conditions, with [`ALLOWED`] set to this status, reason and message.
 fn conditions(budget: &Object, (holds, reason, message): (&str, &str, &str), now: Timestamp) -> Vec<Value> {
     let mut all = items(&budget["status"]["conditions"]).to_vec();
     let before = all.iter().position(|condition| condition["type"] == ALLOWED).map(|at| all.remove(at));

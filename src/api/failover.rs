@@ -46,7 +46,7 @@ impl Fencing {
     /// Parses a value of the annotation.
     ///
     /// # Errors
-    /// What a valid value looks like.
+    /// A description of the valid values.
     pub fn parse(text: &str) -> Result<Self, String> {
         match text.trim() {
             "false" => Ok(Self::Off),

@@ -1,43 +1,44 @@
-//! Reading and filling the fields of objects: the words that the rules of kinds are written in.
+//! Helpers for reading and setting object fields, used by the rules of all kinds.
 //!
-//! None of these fails: a field that is missing, or of a wrong type, reads as empty, and is left alone when it cannot be filled.
+//! None of them fails. A missing field, or one of the wrong type, reads as empty, and a field that cannot be set is
+//! left unchanged.
 
 use std::sync::LazyLock;
 
 use serde_json::{Map, Value};
 
-/// The items of a list, none if it is missing.
+/// The items of a list, or an empty slice.
 pub fn items(value: &Value) -> &[Value] {
     value.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
-/// The texts of a list, none if it is missing.
+/// The strings in a list, or none if it is missing.
 pub fn words(value: &Value) -> Vec<String> {
     items(value).iter().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-/// Whether a rule's list has a word, or a star for all of them.
+/// Whether a rule's list contains `word` or the wildcard `*`.
 pub fn has(list: &[String], word: &str) -> bool {
     list.iter().any(|listed| listed == "*" || listed == word)
 }
 
-/// The entries of a map, none if it is missing.
+/// The entries of a map, or an empty map.
 pub fn entries(value: &Value) -> &Map<String, Value> {
     static NONE: LazyLock<Map<String, Value>> = LazyLock::new(Map::new);
     value.as_object().unwrap_or(&NONE)
 }
 
-/// The text at `field`, empty if it is missing.
+/// The string at `field`, or `""`.
 pub fn text<'a>(value: &'a Value, field: &str) -> &'a str {
     value[field].as_str().unwrap_or_default()
 }
 
-/// A text, or `empty` where there is none.
+/// The string value, or `empty` if there is none.
 pub fn text_or<'a>(value: &'a Value, empty: &'a str) -> &'a str {
     value.as_str().filter(|text| !text.is_empty()).unwrap_or(empty)
 }
 
-/// Sets a field that is missing.
+/// Sets a field if it is missing.
 pub fn absent(map: &mut Map<String, Value>, field: &str, value: impl Into<Value>) {
     if map.get(field).is_none_or(Value::is_null) {
         map.insert(field.to_owned(), value.into());

@@ -1,6 +1,7 @@
-//! The FlowSchemas and PriorityLevelConfigurations that every cluster has: Kubernetes' own (`k8s.io/apiserver/pkg/apis/flowcontrol/bootstrap`).
+//! The default FlowSchemas and PriorityLevelConfigurations, the same as Kubernetes'
+//! (`k8s.io/apiserver/pkg/apis/flowcontrol/bootstrap`).
 //!
-//! Pure. The registry makes them, and the gateway goes by them until it has read others.
+//! Pure. The object registry creates them, and the gateway uses them until it has read the stored ones.
 
 use serde_json::{Value, json};
 
@@ -8,7 +9,8 @@ use super::{Object, meta};
 
 const GROUP_VERSION: &str = "flowcontrol.apiserver.k8s.io/v1";
 
-/// Name, shares, percent that others may use, and queues, hand and longest queue; without these too many requests are refused at once.
+/// Name, concurrency shares, lendable percent, and optionally (queues, hand size, queue length limit). Without queues,
+/// excess requests are rejected immediately.
 type Level = (&'static str, u32, u32, Option<(u32, u32, u32)>);
 
 const LEVELS: [Level; 7] = [
@@ -26,7 +28,7 @@ fn labelled(kind: &str, name: &str, spec: &Value) -> Object {
     json!({"apiVersion": GROUP_VERSION, "kind": kind, "metadata": {"name": name, "annotations": annotations}, "spec": spec})
 }
 
-/// Every PriorityLevelConfiguration.
+/// The default PriorityLevelConfigurations.
 pub fn levels() -> Vec<Object> {
     let exempt = json!({"type": "Exempt", "exempt": {"nominalConcurrencyShares": 0, "lendablePercent": 0}});
     let limited = LEVELS.iter().map(|(name, shares, lendable, queuing)| {
@@ -64,7 +66,7 @@ fn resources(verbs: &[&str], group: &str, resources: &[&str], cluster: bool) -> 
     rule
 }
 
-/// Every FlowSchema.
+/// The default FlowSchemas.
 pub fn schemas() -> Vec<Object> {
     let everybody = || groups(&["system:unauthenticated", "system:authenticated"]);
     let all = |subjects: Vec<Value>| {
@@ -114,7 +116,8 @@ pub fn schemas() -> Vec<Object> {
     .collect()
 }
 
-/// A FlowSchema with its condition `Dangling`, in Kubernetes' words: whether its level is missing. `None` when it says so already.
+/// Sets a FlowSchema's `Dangling` condition, which reports whether its priority level is missing. Returns `None` if the
+/// condition is already correct.
 pub fn judged(schema: &Object, levels: &[Object], now: jiff::Timestamp) -> Option<Object> {
     let level = schema["spec"]["priorityLevelConfiguration"]["name"].as_str().unwrap_or_default();
     let (status, reason, found) = match levels.iter().any(|known| meta::name(known) == level) {

@@ -1,7 +1,7 @@
-//! What the fuzz targets of `fuzz/` call, and the tests below: each function takes bytes as what a stranger sends, and holds what must hold whatever they
-//! are. Nothing may panic or hang, and little may not become much.
+//! Entry points for the fuzz targets in `fuzz/` and for the tests below. Each function treats its bytes as untrusted
+//! input and asserts invariants: nothing may panic or hang, and a small input must not produce a large output.
 //!
-//! Bytes at random are hardly ever an object. So they are also read as choices, by which one is put together whose types all fit.
+//! Random bytes are rarely a valid object, so they are also interpreted as choices that build a well-typed one.
 
 use std::sync::{Arc, LazyLock};
 
@@ -18,13 +18,13 @@ use crate::{
     validate_user, warnings,
 };
 
-/// Made once: each of millions of inputs needs them.
+/// Built once, because each of millions of inputs needs them.
 static KINDS: LazyLock<Arc<Kinds>> = LazyLock::new(Kinds::builtin);
 /// A patch may copy 3 MiB of an object.
 const COPIED_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Deepest objects that are put together.
+/// The maximum depth of a generated object.
 const DEPTH_MAX: usize = 8;
-/// What an expression may cost: little, so that many are tried.
+/// A low cost limit for expressions, so that many can be tried.
 const COST_MAX: u64 = 10_000;
 
 const TEXTS: [&str; 32] = [
@@ -62,7 +62,7 @@ const TEXTS: [&str; 32] = [
     "Pod",
 ];
 const NUMBERS: [i64; 10] = [0, 1, 2, -1, 80, 30_000, 65_536, i32::MAX as i64, i64::MAX, i64::MIN];
-/// So many of them fit into 32 bits.
+/// This many of the numbers fit in 32 bits.
 const SMALL: usize = 8;
 const TIMES: [&str; 3] = ["2026-01-01T00:00:00Z", "1970-01-01T00:00:00.000000Z", "9999-12-31T23:59:59Z"];
 const POINTERS: [&str; 10] = [
@@ -114,7 +114,7 @@ const EXPRESSING: [&str; 32] = [
     "has(",
 ];
 
-/// Bytes as choices. When they are used up, each choice is the first one.
+/// Interprets bytes as choices. Once they run out, every choice is the first option.
 struct Choices<'a>(&'a [u8]);
 
 impl Choices<'_> {
@@ -128,7 +128,7 @@ impl Choices<'_> {
         all[usize::from(self.byte()) % all.len()]
     }
 
-    /// One time of four, and never when nothing is left to choose from.
+    /// True one time in four, and never once the bytes have run out.
     fn seldom(&mut self) -> bool {
         self.byte() % 4 == 3
     }
@@ -174,7 +174,7 @@ impl Choices<'_> {
             Form::Object => {
                 let mut object = Map::new();
                 for field in &id.get().fields {
-                    // Much of what is tried happens to the metadata of objects.
+                    // Always generate metadata, because much of the code under test works on it.
                     let is_wanted = field.required || (depth == 0 && field.name == "metadata");
                     if self.seldom() || (is_wanted && !self.0.is_empty()) {
                         object.insert(field.name.to_owned(), self.value(&field.shape, depth + 1));
@@ -185,7 +185,7 @@ impl Choices<'_> {
         }
     }
 
-    /// An object of a kind, under a name.
+    /// Generates an object of a kind with this name.
     fn object(&mut self, kind: &Kind, name: &str) -> Object {
         let mut object = self.typed(kind.schema, 0);
         object["apiVersion"] = kind.api_version().into();
@@ -194,7 +194,7 @@ impl Choices<'_> {
         object
     }
 
-    /// A JSON patch.
+    /// Generates a JSON patch.
     fn operations(&mut self) -> Value {
         let mut operations = Vec::new();
         for _ in 0..self.byte() % 16 {
@@ -210,7 +210,7 @@ fn kind(group: &str, version: &str, name: &str) -> &'static Kind {
     KINDS.by_kind(group, version, name).expect("invariant: every cluster serves it")
 }
 
-/// As the registry makes it of what was sent; and whether it is allowed.
+/// Processes an object as a create does, and returns it with whether it is valid.
 fn made(kind: &Kind, sent: Object) -> Option<(Object, bool)> {
     let mut object = conform_object(kind, sent, FieldValidation::Ignore).ok()?.object;
     prepare_create(kind, &mut object, &NewObject { now: Timestamp::UNIX_EPOCH, uid: "4f2c", namespace: "default" });
@@ -222,7 +222,7 @@ fn made(kind: &Kind, sent: Object) -> Option<(Object, bool)> {
     Some((object, causes.is_empty()))
 }
 
-/// What is patched and selected.
+/// The pod that patches and selectors are applied to.
 static POD: LazyLock<Object> = LazyLock::new(|| {
     let containers =
         json!([{"name": "c", "image": "nginx"}, {"name": "d", "image": "nginx", "ports": [{"containerPort": 80}]}]);
@@ -233,7 +233,7 @@ static POD: LazyLock<Object> = LazyLock::new(|| {
     pod
 });
 
-/// A new object of any kind. Its types fit, and it is told what else is wrong.
+/// Defaults and validates a well-typed new object of any kind.
 pub fn objects(data: &[u8]) {
     let mut choices = Choices(data);
     let all: Vec<&Arc<Kind>> = KINDS.iter().collect();
@@ -242,7 +242,7 @@ pub fn objects(data: &[u8]) {
     made(kind, sent);
 }
 
-/// The body of a request that makes an object: protobuf, JSON and YAML.
+/// Decodes the body of a create request as protobuf, JSON and YAML.
 pub fn bodies(data: &[u8]) {
     let mut choices = Choices(data);
     let all: Vec<&Arc<Kind>> = KINDS.iter().collect();
@@ -275,7 +275,7 @@ pub fn bodies(data: &[u8]) {
     }
 }
 
-/// A patch of a pod, of any type.
+/// Applies a patch of any type to a pod.
 pub fn patches(data: &[u8]) {
     let (kind, current, mut choices) = (kind("", "v1", "Pod"), &*POD, Choices(data));
     let media_type = choices.of(&[JSON_PATCH, MERGE_PATCH, STRATEGIC_MERGE_PATCH, APPLY_PATCH]);
@@ -294,7 +294,7 @@ pub fn patches(data: &[u8]) {
             _ => apply_patch(kind, current, &patch),
         };
         let Ok(next) = next else { continue };
-        // Numbers and signs may be written longer than they were sent.
+        // Numbers and escaped characters may be longer when encoded again.
         let most = COPIED_BYTES_MAX + 64 * (body.len() + current.to_string().len());
         assert!(next.to_string().len() <= most, "{} bytes of {}", next.to_string().len(), body.len());
         let Ok(next) = conform_object(kind, next, FieldValidation::Ignore) else { continue };
@@ -307,7 +307,7 @@ pub fn patches(data: &[u8]) {
     }
 }
 
-/// What selects objects by their labels and fields.
+/// Parses label and field selectors.
 pub fn selectors(data: &[u8]) {
     let (kind, pod) = (kind("", "v1", "Pod"), &*POD);
     for text in [String::from_utf8_lossy(data).into_owned(), words(data, &SELECTING)] {
@@ -321,7 +321,7 @@ pub fn selectors(data: &[u8]) {
     }
 }
 
-/// An expression of CEL, about a pod.
+/// Compiles a CEL expression and evaluates it on a pod.
 pub fn expressions(data: &[u8]) {
     let (pod, declared) = (&*POD, Declared::default().with("self", CelType::Dyn));
     for text in [String::from_utf8_lossy(data).into_owned(), words(data, &EXPRESSING)] {
@@ -336,7 +336,7 @@ pub fn expressions(data: &[u8]) {
     }
 }
 
-/// A word for each byte: such texts are read further than signs at random.
+/// Maps each byte to a token. Such input gets further into a parser than random characters.
 fn words(data: &[u8], all: &[&str]) -> String {
     data.iter().map(|byte| all[usize::from(*byte) % all.len()]).collect()
 }
@@ -346,7 +346,7 @@ mod tests {
     use rand::rngs::StdRng;
     use rand::{Rng, SeedableRng};
 
-    /// The same inputs each time.
+    /// Runs a fuzz target on a fixed set of inputs.
     fn hold(fuzz: fn(&[u8]), count: usize, bytes_max: usize) {
         let mut random = StdRng::seed_from_u64(13);
         fuzz(&[]);

@@ -1,4 +1,4 @@
-//! Parses JSON and remembers duplicate keys, which Kubernetes reports and serde_json would drop silently.
+//! Parses JSON and records duplicate keys, which Kubernetes reports and serde_json would drop silently.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -7,24 +7,24 @@ use serde::de::{DeserializeSeed, MapAccess, SeqAccess, Visitor};
 use serde_json::map::Entry;
 use serde_json::{Map, Number, Value};
 
-/// Most duplicates that are reported of one body.
+/// The maximum number of duplicates reported for one body.
 const DUPLICATES_MAX: usize = 64;
 
-/// Most maps and lists within each other that can be read: serde_json refuses the next.
+/// The maximum nesting depth that serde_json can parse.
 const DEPTH_MAX: usize = 127;
 
-/// Reads what a server has written itself. Each write and each watcher needs it: here it is compiled once, and for speed.
+/// Parses JSON that a server wrote. Every write and watch needs this, so it is compiled once, here.
 ///
 /// # Errors
-/// It is not JSON.
+/// The text is not valid JSON.
 pub fn from_text(text: &[u8]) -> serde_json::Result<Value> {
     serde_json::from_slice(text)
 }
 
-/// Writes it; see [`from_text`].
+/// Encodes a value as JSON; see [`from_text`].
 ///
 /// # Errors
-/// None that a value can cause.
+/// Never fails for a `Value`.
 pub fn to_text(value: &Value) -> serde_json::Result<Vec<u8>> {
     serde_json::to_vec(value)
 }
@@ -47,7 +47,7 @@ pub fn with_duplicates<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Res
     Ok((value, duplicates.into_inner()))
 }
 
-/// Where a value stands. Written out only where there is something to say about it.
+/// A value's location. It is formatted only when there is an error to report.
 pub enum At<'a> {
     Root,
     Field(&'a At<'a>, &'a str),
@@ -55,7 +55,7 @@ pub enum At<'a> {
 }
 
 impl At<'_> {
-    /// Such as `spec.containers[0].image`.
+    /// Formats the path, such as `spec.containers[0].image`.
     pub fn path(&self) -> String {
         match self {
             At::Root => String::new(),
@@ -154,12 +154,12 @@ impl<'de> Visitor<'de> for Seed<'_> {
     }
 }
 
-/// `spec.containers`, or `spec` where there is nothing before it.
+/// Appends a field to a path, which may be empty.
 pub fn join(path: &str, field: &str) -> String {
     if path.is_empty() { field.to_owned() } else { format!("{path}.{field}") }
 }
 
-/// Whether maps and lists are nested so deeply in a value that nobody could read its JSON.
+/// Whether a value is nested too deeply for its JSON to be parsed again.
 pub fn is_too_deep(value: &Value) -> bool {
     exceeds(value, DEPTH_MAX)
 }

@@ -1,8 +1,8 @@
-//! How a container is confined by Landlock: an annotation of its pod, `landlock.phalanx.dev/<container>`, since Kubernetes has no field for it. It
-//! once had such an annotation for AppArmor. What its value says is in [`Landlock`], which the runtime reads, too: the runtime must not be compiled again
-//! whenever a kind changes.
+//! The pod annotation `landlock.phalanx.dev/<container>`, which confines a container with Landlock. Kubernetes has no
+//! field for this, and once used a similar annotation for AppArmor. The value is parsed by [`Landlock`], which is
+//! defined outside this crate so that the runtime can use it without being recompiled whenever a kind changes.
 
 pub use phalanx_sys::landlock::Landlock;
 
-/// What the name of the annotation begins with; the container's follows.
+/// The annotation's prefix. The container name follows it.
 pub const PREFIX: &str = "landlock.phalanx.dev/";

@@ -7,11 +7,12 @@
 //!                        ^  \__ apply_patch        selectors, table, discovery, openapi
 //! ```
 //!
-//! What is allowed and odd is in `warnings`, what objects tell Prometheus in [`figures`]. [`stored`] shows the store's text as it is.
+//! `warnings` covers input that is allowed but suspicious, and [`state_metrics`] turns objects into Prometheus metrics.
+//! [`stored`] serves stored text without decoding it.
 //!
-//! One table of fields, generated from Kubernetes' own definitions, serves strict decoding, protobuf, strategic merge
-//! and OpenAPI. Callers are the registry, the gateway, the controllers and the command line. Nothing here may read a
-//! clock, draw a random number that was not handed in, or know where objects are stored.
+//! One table of fields, generated from Kubernetes' own definitions, drives strict decoding, protobuf, strategic merge
+//! and OpenAPI. The callers are the object registry, the gateway, the controllers and the CLI. This crate must not read
+//! a clock, use randomness that was not passed in, or know where objects are stored.
 #![forbid(unsafe_code)]
 
 mod conform;
@@ -81,27 +82,29 @@ pub use warnings::warnings;
 /// An object of any kind, as its canonical JSON: maps are sorted by key.
 pub type Object = serde_json::Value;
 
-/// Reads what has typed objects in it, in one pass. So typed objects are read everywhere, also those that are there as a [`Value`](serde_json::Value)
-/// ([`typed_of`]): each further way to read a Pod would be half a megabyte of program.
+/// Deserializes JSON into a type in one pass. All typed objects are read this way, even from a
+/// [`Value`](serde_json::Value) ([`typed_of`]), because each additional deserializer for Pod adds half a megabyte to
+/// the binary.
 ///
 /// # Errors
-/// It is not JSON, or does not fit.
+/// The text is not JSON, or does not match the type.
 pub fn typed<T: serde::de::DeserializeOwned>(text: &[u8]) -> serde_json::Result<T> {
     serde_json::from_slice(text)
 }
 
-/// A value as its type; by way of its text, for the reason that [`typed`] says.
+/// Converts a value to a type through its JSON text, for the reason given at [`typed`].
 ///
 /// # Errors
-/// It does not fit.
+/// The value does not match the type.
 pub fn typed_of<T: serde::de::DeserializeOwned>(value: &serde_json::Value) -> serde_json::Result<T> {
     typed(&to_text(value)?)
 }
 
-/// Writes what has typed objects in it, by way of a [`Value`](serde_json::Value), as typed objects are written everywhere: for the same reason.
+/// Serializes a typed value through a [`Value`](serde_json::Value). All typed objects are written this way, for the
+/// reason given at [`typed`].
 ///
 /// # Errors
-/// It has no form in JSON.
+/// The value cannot be represented as JSON.
 pub fn typed_text(value: &impl serde::Serialize) -> serde_json::Result<Vec<u8>> {
     to_text(&serde_json::to_value(value)?)
 }

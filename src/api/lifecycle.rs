@@ -1,4 +1,4 @@
-//! What the system itself writes into an object when it is created or updated, and what a writer may not touch.
+//! Sets system-managed fields on create and update, and protects the fields that a client may not change.
 //!
 //! Pure: names, uids and times are chosen by the caller, before anything is proposed to the store.
 
@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use super::fields::replace;
 use super::{Kind, Object, managed, meta, set_defaults};
 
-/// What the caller chose for a new object.
+/// The values that the caller chose for a new object.
 #[derive(Clone, Debug)]
 pub struct NewObject<'a> {
     pub now: jiff::Timestamp,
@@ -20,22 +20,23 @@ pub struct NewObject<'a> {
 const SYSTEM_METADATA: [&str; 4] =
     ["creationTimestamp", "deletionGracePeriodSeconds", "deletionTimestamp", "generation"];
 
-/// Holds a volume that is bound.
+/// The finalizer that protects a bound volume.
 pub const PV_PROTECTION: &str = "kubernetes.io/pv-protection";
-/// Holds a claim that pods use.
+/// The finalizer that protects a claim that pods use.
 pub const PVC_PROTECTION: &str = "kubernetes.io/pvc-protection";
-/// Holds a VolumeAttributesClass that claims or volumes name.
+/// The finalizer that protects a VolumeAttributesClass that claims or volumes reference.
 pub const VAC_PROTECTION: &str = "kubernetes.io/vac-protection";
-/// Holds a range of addresses of which Services have some.
+/// The finalizer that protects a ServiceCIDR whose addresses are in use.
 pub const SERVICE_CIDR_PROTECTION: &str = "networking.k8s.io/service-cidr-finalizer";
 
-/// Prepares a decoded object for its creation, defaults included: metadata of the system is set, status starts afresh where it
-/// is a subresource. The name must be set already. Validate afterwards.
+/// Prepares a decoded object for creation: applies defaults, sets the system metadata, and clears the status if it is a
+/// subresource. The name must already be set. Validate afterwards.
 pub fn prepare_create(kind: &Kind, obj: &mut Object, new: &NewObject<'_>) {
     prepare_create_by(kind, obj, new, None);
 }
 
-/// As [`prepare_create`], for an author, who owns what he wrote and the defaults; without one the object says itself who owns what.
+/// Like [`prepare_create`], and records `author` as the owner of the written fields and the defaults. Without an
+/// author, the object's own `managedFields` are kept.
 pub fn prepare_create_by(kind: &Kind, obj: &mut Object, new: &NewObject<'_>, author: Option<&managed::Author<'_>>) {
     let metadata = meta::metadata_mut(obj);
     for field in SYSTEM_METADATA.into_iter().chain(["selfLink", "resourceVersion"]) {
@@ -60,7 +61,7 @@ pub fn prepare_create_by(kind: &Kind, obj: &mut Object, new: &NewObject<'_>, aut
     (kind.rules.prepare_create)(obj, new.now);
 }
 
-/// Keeps an object until its controller says that nothing uses it (admission plugin StorageObjectInUseProtection).
+/// Adds a finalizer that keeps the object until it is unused (the StorageObjectInUseProtection admission plugin).
 pub(crate) fn protect(obj: &mut Object, finalizer: &str) {
     if !meta::finalizers(obj).contains(&finalizer) {
         let finalizers = meta::metadata_mut(obj).entry("finalizers").or_insert_with(|| json!([]));
@@ -70,13 +71,13 @@ pub(crate) fn protect(obj: &mut Object, finalizer: &str) {
     }
 }
 
-/// Prepares the new state of an object for an update through `subresource` (empty: the object itself), defaults included.
-/// Whatever this path may not change is taken from `old`. Validate afterwards; compare with `old` to find that nothing
-/// changed.
+/// Prepares an object for an update through `subresource`, which is empty for the object itself, and applies defaults.
+/// Fields that this path may not change are taken from `old`. Validate afterwards, and compare with `old` to detect a
+/// no-op.
 pub fn prepare_update(kind: &Kind, subresource: &str, old: &Object, new: &mut Object, now: jiff::Timestamp) {
     if let Some(part) = kind.rules.part(subresource) {
         let mut wanted = std::mem::replace(new, old.clone());
-        // What the write is about itself, and not about the object.
+        // These fields describe the write, not the object.
         for field in ["resourceVersion", "managedFields"] {
             replace(&mut new["metadata"], field, wanted["metadata"][field].take());
         }
@@ -88,7 +89,7 @@ pub fn prepare_update(kind: &Kind, subresource: &str, old: &Object, new: &mut Ob
     match subresource {
         "" => prepare_main(kind, old, new),
         "status" => {
-            // As Kubernetes' status strategies do it: status and metadata are the writer's, all else stays.
+            // As in Kubernetes' status strategies, only the status and metadata come from the writer.
             keep_content(old, new);
             keep_system_metadata(old, new);
             (kind.rules.prepare_status)(old, new);
@@ -103,7 +104,7 @@ pub fn prepare_update(kind: &Kind, subresource: &str, old: &Object, new: &mut Ob
 
 fn prepare_main(kind: &Kind, old: &Object, new: &mut Object) {
     keep_system_metadata(old, new);
-    // Most writers send it as it was.
+    // Most writers send the status unchanged.
     let status = old.get("status").filter(|status| !status.is_null());
     if kind.has_status && new.get("status") != status {
         replace(new, "status", status.cloned().unwrap_or_default());
@@ -113,7 +114,7 @@ fn prepare_main(kind: &Kind, old: &Object, new: &mut Object) {
     count_generation(kind, old, new);
 }
 
-/// All but status and metadata stays as it was. Most writers send it so, and nothing is copied.
+/// Restores everything except status and metadata. Most writers send it unchanged, and then nothing is copied.
 fn keep_content(old: &Object, new: &mut Object) {
     let is_writers = |name: &str| matches!(name, "metadata" | "status");
     let (Some(old), Some(new)) = (old.as_object(), new.as_object_mut()) else { return };
@@ -125,7 +126,7 @@ fn keep_content(old: &Object, new: &mut Object) {
     }
 }
 
-/// What identifies the object and what the system wrote stays as it was.
+/// Restores the object's identity and system-managed metadata.
 fn keep_system_metadata(old: &Object, new: &mut Object) {
     let empty = Map::new();
     let before = old["metadata"].as_object().unwrap_or(&empty);
@@ -137,7 +138,7 @@ fn keep_system_metadata(old: &Object, new: &mut Object) {
             None => drop(metadata.remove(field)),
         }
     }
-    // An empty name, namespace or uid means the object's own; a different one is refused by validation.
+    // An empty name, namespace or UID defaults to the object's own. Validation rejects a different one.
     for field in ["name", "namespace", "uid"] {
         let missing = metadata.get(field).and_then(Value::as_str).unwrap_or_default().is_empty();
         if let (true, Some(value)) = (missing, before.get(field)) {
@@ -147,7 +148,7 @@ fn keep_system_metadata(old: &Object, new: &mut Object) {
 }
 
 fn count_generation(kind: &Kind, old: &Object, new: &mut Object) {
-    // Without a subresource of its own, the status of a custom object is one field of many.
+    // Without a status subresource, a custom object's status is an ordinary field.
     let status = kind.custom.is_some() && !kind.has_status && old.get("status") != new.get("status");
     if kind.has_generation && (status || !content(old).eq(content(new))) {
         let next = meta::generation(old) + 1;
@@ -155,14 +156,14 @@ fn count_generation(kind: &Kind, old: &Object, new: &mut Object) {
     }
 }
 
-/// What an object is about. Some kinds have it beside the metadata and not in a `spec`.
+/// An object's content fields. Some kinds have them at the top level instead of in a `spec`.
 fn content(object: &Object) -> impl Iterator<Item = (&String, &Value)> {
     let system = |name: &str| matches!(name, "apiVersion" | "kind" | "metadata" | "status");
     object.as_object().into_iter().flatten().filter(move |(name, _)| !system(name))
 }
 
-/// `base` and five characters that make no words: Kubernetes' `generateName`. A base that would make the name longer than
-/// 63 characters is cut.
+/// Kubernetes' `generateName`: appends five random characters that cannot form words. Truncates `base` so that the name
+/// has at most 63 characters.
 pub fn generate_name(base: &str, rng: &mut impl rand::Rng) -> String {
     const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
     const SUFFIX_LEN: usize = 5;
@@ -280,7 +281,7 @@ mod tests {
         new["status"] = json!({"conditions": conditions, "certificate": "YQ=="});
         prepare_update(kinds.of(&old).expect("served"), "approval", &old, &mut new, now());
         assert_eq!(new["metadata"]["annotations"], json!({"a": "b"}));
-        // Who says no times gets them.
+        // Missing timestamps are filled in.
         let since = |updated: &str, changed: &str| {
             let times = json!({"lastUpdateTime": updated, "lastTransitionTime": changed});
             let mut status = json!({"conditions": conditions});

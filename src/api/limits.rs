@@ -1,7 +1,8 @@
-//! What the LimitRanges of a namespace make of its new pods and claims: what a container gets that says nothing, and what is too little or
-//! too much.
+//! Applies a namespace's LimitRanges to new pods and claims: default requests and limits, and minimum and maximum
+//! bounds.
 //!
-//! Pure; the rules and texts are those of Kubernetes' admission plugin LimitRanger. Called by the registry for each new object.
+//! Pure. The rules and messages are those of Kubernetes' LimitRanger admission plugin. The object registry calls it for
+//! each new object.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +12,10 @@ use super::fields::{entries, items, text};
 use super::quantity::Quantity;
 use super::{Object, meta};
 
-/// On a pod: what it got that it did not ask for.
+/// The pod annotation that lists the defaults that were applied.
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
 
-/// Gives the containers of a new pod the requests and limits of who says nothing. Tells whether anything changed.
+/// Applies the default requests and limits to a new pod's containers. Returns whether anything changed.
 pub fn complete(pod: &mut Object, ranges: &[Object]) -> bool {
     let mut changes = Vec::new();
     for range in ranges {
@@ -44,7 +45,7 @@ pub fn complete(pod: &mut Object, ranges: &[Object]) -> bool {
     true
 }
 
-/// Adds the amounts that a container does not name, and says which.
+/// Adds the amounts that a container does not specify, and returns which ones.
 fn add(container: &mut Value, part: &str, amounts: &Map<String, Value>) -> Vec<String> {
     if amounts.is_empty() {
         return Vec::new();
@@ -57,10 +58,10 @@ fn add(container: &mut Value, part: &str, amounts: &Map<String, Value>) -> Vec<S
     missing
 }
 
-/// Whether a new pod or claim keeps within the ranges.
+/// Checks a new pod or claim against the ranges.
 ///
 /// # Errors
-/// Everything that the first range it breaks has against it.
+/// All violations of the first range that is violated.
 pub fn check(object: &Object, ranges: &[Object]) -> Result<(), String> {
     for range in ranges {
         let mut faults = Vec::new();
@@ -102,7 +103,7 @@ fn bounds<'a>(limit: &'a Value, list: &str) -> impl Iterator<Item = (&'a str, Qu
     entries(&limit[list]).iter().filter_map(|(name, value)| Some((name.as_str(), amount(value)?)))
 }
 
-/// Holds requests and limits against the least, the most and the ratio of a range.
+/// Checks requests and limits against a range's minimum, maximum and ratio.
 fn against(limit: &Value, own: &dyn Fn(&str, &str) -> Option<Quantity>, faults: &mut Vec<String>) {
     let of = text(limit, "type");
     for (name, least) in bounds(limit, "min") {
@@ -139,7 +140,7 @@ fn against(limit: &Value, own: &dyn Fn(&str, &str) -> Option<Quantity>, faults: 
     }
 }
 
-/// Claims have requests alone.
+/// Checks a claim, which has only requests.
 fn claim(limit: &Value, claim: &Object, faults: &mut Vec<String>) {
     let request = |name: &str| amount(&claim["spec"]["resources"]["requests"][name]);
     for (list, word) in [("min", "minimum"), ("max", "maximum")] {
@@ -162,8 +163,8 @@ pub(crate) fn names<'a>(spec: &'a Value, part: &str) -> BTreeSet<&'a str> {
     containers.chain([spec]).flat_map(|of| entries(&of["resources"][part]).keys().map(String::as_str)).collect()
 }
 
-/// What a pod asks for at once, or is limited to: all its containers and sidecars, or an init container beside the sidecars before it;
-/// or what it says of itself as a whole.
+/// A pod's effective request or limit: the pod-level value if set. Otherwise, the greater of all containers plus
+/// sidecars, and any init container plus the sidecars before it.
 pub(crate) fn total(spec: &Value, part: &str, name: &str) -> Option<Quantity> {
     if matches!(name, "cpu" | "memory")
         && let Some(whole) = amount(&spec["resources"][part][name])

@@ -1,16 +1,16 @@
-//! Reading the metadata that every object has.
+//! Accessors for the metadata that every object has.
 //!
-//! These never fail: a field that is missing, or of a wrong type, reads as empty. Whoever needs to refuse such an object
-//! validates it first.
+//! They never fail: a missing field, or one of the wrong type, reads as empty. Validate an object first if it must be
+//! rejected in that case.
 
 use serde_json::{Map, Value};
 
 use super::Object;
 use super::fields::items;
 
-/// The annotation that says which pods of a set go first when it shrinks: those with the smaller number.
+/// The annotation that orders a set's pods for scale-down. Pods with a lower cost are deleted first.
 pub const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
-/// The annotation of a pod that shows a static one, which is its node's own business.
+/// The annotation of a mirror pod, which represents a static pod that its node manages.
 pub const MIRROR: &str = "kubernetes.io/config.mirror";
 /// The annotation by which a pod chooses its [`Fencing`](crate::failover::Fencing).
 pub const EXCLUSIVE: &str = "phalanx.dev/exclusive";
@@ -20,9 +20,10 @@ pub const EXCLUSIVE_DEFAULT: &str = "phalanx.dev/exclusive-default";
 pub const DISPLACED: &str = "phalanx.dev/displaced";
 /// The taint by which an administrator states that nothing runs on a node.
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
-/// The value of that taint where Phalanx itself has killed or stopped the node. Such a taint goes when the node is back.
+/// The value of that taint when Phalanx itself killed or stopped the node. The taint is then removed when the node
+/// returns.
 pub const KILLED: &str = "phalanx-killed";
-/// The label of a node whose process `phalanx up` has started, with the value `up`: `phalanx chaos` starts it again.
+/// The label, with the value `up`, of a node that `phalanx up` started. `phalanx chaos` can restart such a node.
 pub const STARTED_BY: &str = "phalanx.dev/started-by";
 
 fn text<'a>(obj: &'a Object, field: &str) -> &'a str {
@@ -100,7 +101,7 @@ pub fn creation_timestamp(obj: &Object) -> Option<jiff::Timestamp> {
     text(obj, "creationTimestamp").parse().ok()
 }
 
-/// Set once the object is being deleted and something (a finalizer, a grace period) still holds it.
+/// Set while the object is being deleted and is waiting for a finalizer or a grace period.
 pub fn deletion_timestamp(obj: &Object) -> Option<jiff::Timestamp> {
     text(obj, "deletionTimestamp").parse().ok()
 }
@@ -109,17 +110,17 @@ pub fn is_terminating(obj: &Object) -> bool {
     !text(obj, "deletionTimestamp").is_empty()
 }
 
-/// `obj.metadata` as a map, made if it is missing or not a map.
+/// `obj.metadata` as a map, created if it is missing or not a map.
 pub fn metadata_mut(obj: &mut Object) -> &mut Map<String, Value> {
     child_mut(obj, "metadata")
 }
 
-/// `obj[field]` as a map, made if it is missing or not a map.
+/// `obj[field]` as a map, created if it is missing or not a map.
 pub fn child_mut<'a>(obj: &'a mut Value, field: &str) -> &'a mut Map<String, Value> {
     if !obj.is_object() {
         *obj = Value::Object(Map::new());
     }
-    // An index that may have to make the field copies its name first.
+    // Check first, because mutable indexing allocates the key.
     if !obj.get(field).is_some_and(Value::is_object) {
         obj[field] = Value::Object(Map::new());
     }
@@ -129,7 +130,7 @@ pub fn child_mut<'a>(obj: &'a mut Value, field: &str) -> &'a mut Map<String, Val
     }
 }
 
-/// Sets `metadata.<field>`; an empty text removes it.
+/// Sets `metadata.<field>`. An empty string removes it.
 pub fn set_text(obj: &mut Object, field: &str, value: &str) {
     let metadata = metadata_mut(obj);
     if value.is_empty() {
@@ -146,7 +147,7 @@ pub fn time(at: jiff::Timestamp) -> String {
     let Ok(year @ 0..=9_999) = u16::try_from(civil.year()) else {
         return at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
     };
-    // Each write has some of these: digit by digit takes a small part of what a format does.
+    // Every write formats some times, and pushing digits is much faster than `format!`.
     let mut text = String::with_capacity(LEN);
     let mut put = |number: u16, behind: &str| {
         text.extend([number / 10 % 10, number % 10].map(|digit| char::from(b'0' + digit as u8)));
@@ -160,7 +161,7 @@ pub fn time(at: jiff::Timestamp) -> String {
     text
 }
 
-/// A time as `metav1.MicroTime` writes it: UTC, six digits below the second.
+/// A time as `metav1.MicroTime` writes it: UTC, with six fractional digits.
 pub fn micro_time(at: jiff::Timestamp) -> String {
     at.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string()
 }

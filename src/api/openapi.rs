@@ -12,7 +12,7 @@ use super::{Kind, Kinds, Object};
 
 pub(super) const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
 
-/// `/openapi/v3`: where each document is. The hash changes with the document, so clients may keep what they have.
+/// `/openapi/v3`: the URL of each document. Each includes a hash of the document, so clients can cache it.
 pub fn index(kinds: &Kinds) -> Object {
     let paths: Map<String, Value> = group_versions(kinds)
         .into_iter()
@@ -66,7 +66,7 @@ pub fn document(kinds: &Kinds, path: &str) -> Option<Object> {
     }))
 }
 
-/// The path of each document, with the kinds that it is about.
+/// The path of each document, with the kinds that it describes.
 pub fn described(kinds: &Kinds) -> Vec<(String, Vec<Arc<Kind>>)> {
     let about = |(group, version): (String, String)| {
         let own = kinds.iter().filter(|kind| kind.group == group && kind.version == version);
@@ -95,7 +95,7 @@ pub fn hash(text: &[u8]) -> String {
     format!("{hash:016X}")
 }
 
-/// A type and all that it needs.
+/// Collects a type and all types that it references.
 fn collect(id: TypeId, needed: &mut BTreeSet<TypeId>) {
     if !needed.insert(id) {
         return;
@@ -194,7 +194,7 @@ fn field_schema(field: &'static Field) -> Value {
     Value::Object(schema)
 }
 
-/// `known`: the texts that it, or each of its entries, is to have; empty for any.
+/// `known` is the enum of allowed strings for the value or its entries. Empty allows any.
 fn shape_schema(shape: &Shape, known: &[String]) -> Value {
     match shape {
         Shape::String if !known.is_empty() => json!({"type": "string", "enum": known}),
@@ -215,7 +215,7 @@ pub(super) fn reference(name: &str) -> Value {
     json!({"$ref": format!("#/components/schemas/{name}")})
 }
 
-/// The definition of its objects, such as `io.k8s.api.core.v1.Pod`, or `org.example.v1.Widget` for a custom kind.
+/// The definition name of a kind, such as `io.k8s.api.core.v1.Pod`, or `org.example.v1.Widget` for a custom kind.
 fn object_name(kind: &Kind) -> String {
     if kind.custom.is_none() {
         return kind.schema.get().name.to_owned();
@@ -367,7 +367,7 @@ fn operation(kind: &Kind, verb: &str, id: &str, answer: &str, extra: &[Value]) -
                 super::patch::MERGE_PATCH,
                 super::patch::STRATEGIC_MERGE_PATCH,
             ];
-            // Nobody has said how to merge the lists of a custom kind.
+            // Custom kinds do not support strategic merge patch.
             let taken =
                 types.into_iter().filter(|ty| kind.custom.is_none() || *ty != super::patch::STRATEGIC_MERGE_PATCH);
             Value::Object(taken.map(|ty| (ty.to_owned(), json!({"schema": patch}))).collect())
@@ -424,7 +424,7 @@ mod tests {
         assert!(document(&kinds, "apis/nope/v1").is_none());
     }
 
-    /// A client that reads them refuses what lacks a required field, and reviews are written without metadata.
+    /// Generated clients reject objects that lack a required field, and reviews are sent without metadata.
     #[test]
     fn no_object_has_to_have_metadata() {
         let kinds = Kinds::builtin();

@@ -1,13 +1,15 @@
-//! OpenAPI v2, made of the documents of v3: older clients and tools that make code read it, and Kubernetes' own tests look there for custom kinds.
+//! OpenAPI v2, derived from the v3 documents. Older clients and code generators read it, and Kubernetes' own tests look
+//! for custom kinds in it.
 //!
-//! The old form has no alternatives and no nulls; what has either is described as any value (`ToStructuralOpenAPIV2` of apiextensions-apiserver).
+//! v2 has no alternatives and no nulls, so a schema that uses either is published as untyped (`ToStructuralOpenAPIV2`
+//! of apiextensions-apiserver).
 
 use serde_json::{Map, Value, json};
 
 use super::discovery::{MAJOR, MINOR};
 use super::{Kinds, Object, openapi};
 
-/// All that is said of a kind whose objects hold what they like.
+/// The only keywords published for a kind that preserves unknown fields.
 const OF_FREE_KINDS: [&str; 3] = ["type", "x-kubernetes-group-version-kind", "x-kubernetes-selectable-fields"];
 
 /// `/openapi/v2`: all kinds in one document.
@@ -37,7 +39,7 @@ pub fn document(kinds: &Kinds) -> Object {
     })
 }
 
-/// A schema without what the old form does not have.
+/// Removes the features that v2 lacks from a schema.
 fn plain(schema: &mut Value, root: bool) {
     let Some(map) = schema.as_object_mut() else { return };
     if let Some(Value::Array(all)) = map.remove("allOf")
@@ -53,7 +55,7 @@ fn plain(schema: &mut Value, root: bool) {
         let reference = format!("#/definitions/{name}");
         map.insert("$ref".to_owned(), reference.into());
     }
-    // Quantities and the like are written as texts.
+    // Quantities and similar types are published as strings.
     if either && root && !map.contains_key("type") && !map.contains_key("properties") {
         map.insert("type".to_owned(), "string".into());
     }
@@ -61,7 +63,8 @@ fn plain(schema: &mut Value, root: bool) {
     let free = map.get("x-kubernetes-preserve-unknown-fields") == Some(&Value::Bool(true));
     if nullable || free {
         map.retain(|name, _| !["items", "properties", "required"].contains(&name.as_str()));
-        // Clients would take an object without fields for one that has none. Of a whole kind that is how they know that anything may stand there.
+        // Clients would treat a nested object without properties as one that allows none. At the root, that form tells
+        // them that any field is allowed.
         if !root {
             map.remove("type");
         } else if free {
@@ -87,7 +90,7 @@ fn plain(schema: &mut Value, root: bool) {
     fields.into_iter().flatten().for_each(|(_, field)| plain(field, false));
 }
 
-/// The operations of a path, with bodies among the parameters.
+/// Converts a path's operations. In v2, the request body is a parameter.
 fn operations(item: Value) -> Value {
     let Value::Object(item) = item else { return item };
     let each = item.into_iter().map(|(method, mut operation)| {
@@ -118,7 +121,7 @@ fn operations(item: Value) -> Value {
     Value::Object(each.collect())
 }
 
-/// The type of a parameter stands beside its name.
+/// In v2, a parameter's type is next to its name instead of in a schema.
 fn parameters(list: Value) -> Value {
     let Value::Array(list) = list else { return json!([]) };
     let each = list.into_iter().map(|mut parameter| {

@@ -1,7 +1,7 @@
-//! Pod Security Standards: what a namespace lets its pods do, as its labels `pod-security.kubernetes.io/*` say.
+//! Pod Security Standards: the restrictions that a namespace's `pod-security.kubernetes.io/*` labels put on its pods.
 //!
-//! Pure. The checks, their order, their versions and their words are Kubernetes' own (`k8s.io/pod-security-admission`, as of 1.36). Annotations about
-//! seccomp, which were read up to 1.18, are not looked at.
+//! Pure. The checks, their order, their versions and their messages are those of `k8s.io/pod-security-admission` 1.36.
+//! The seccomp annotations, which Kubernetes read up to 1.18, are ignored.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,10 +13,10 @@ use crate::validate::Causes;
 use crate::validate::security::APP_ARMOR_OF;
 use crate::{Cause, Object};
 
-/// What the labels of a namespace begin with, and the annotations of the audit log.
+/// The prefix of the namespace labels and the audit annotations.
 pub const PREFIX: &str = "pod-security.kubernetes.io/";
 
-/// From the freest to the strictest.
+/// Ordered from the least to the most restrictive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     Privileged,
@@ -24,7 +24,7 @@ pub enum Level {
     Restricted,
 }
 
-/// A level as it was in a version of Kubernetes.
+/// A level as defined in one Kubernetes version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Standard {
     pub level: Level,
@@ -46,23 +46,24 @@ impl fmt::Display for Standard {
     }
 }
 
-/// What a namespace wants.
+/// A namespace's Pod Security settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// Pods that violate it are refused.
+    /// Pods that violate this standard are rejected.
     pub enforce: Standard,
-    /// Who makes them is told of it.
+    /// Violations of this standard produce a warning for the client.
     pub warn: Standard,
-    /// The audit log is.
+    /// Violations of this standard are recorded in the audit log.
     pub audit: Standard,
 }
 
 impl Policy {
-    /// Of the labels of a namespace, with what is wrong about them. A level that cannot be read is the strictest where it is enforced, and else none.
+    /// Parses a namespace's labels, and returns the policy and any errors. An invalid level counts as `restricted` for
+    /// `enforce`, and as `privileged` otherwise.
     pub fn of(labels: Option<&Map<String, Value>>) -> (Policy, Vec<Cause>) {
         let speaks = |labels: &Map<String, Value>| labels.keys().any(|name| name.starts_with(PREFIX));
         if !labels.is_some_and(speaks) {
-            // As most namespaces are, and each new pod asks its own.
+            // Fast path: most namespaces have no such labels, and every new pod checks.
             let free = Standard { level: Level::Privileged, version: None };
             return (Policy { enforce: free, warn: free, audit: free }, Vec::new());
         }
@@ -85,7 +86,7 @@ impl Policy {
     }
 }
 
-/// What a label says, if it is there, and if it can be read.
+/// Parses a label, if it is present and valid.
 fn label<T>(
     labels: Option<&Map<String, Value>>,
     name: &str,
@@ -110,7 +111,7 @@ fn level(word: &str) -> Option<Level> {
     }
 }
 
-/// The `x` of `v1.x`, or the latest.
+/// Parses `v1.x` into `Some(x)`, and `latest` into `None`.
 fn version(word: &str) -> Option<Option<u32>> {
     if word == "latest" {
         return Some(None);
@@ -120,12 +121,12 @@ fn version(word: &str) -> Option<Option<u32>> {
     digits.parse().ok().filter(|_| is_number).map(Some)
 }
 
-/// What a pod does that its standard forbids: why, and the details.
+/// A pod's violations of a standard, each with a reason and details.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Violations(Vec<(&'static str, String)>);
 
 impl Violations {
-    /// Of a pod, or of a template of pods.
+    /// Checks a pod or a pod template.
     pub fn of(standard: Standard, pod: &Object) -> Violations {
         let version = standard.version.unwrap_or(u32::MAX);
         let pod = Pod { annotations: entries(&pod["metadata"]["annotations"]), spec: &pod["spec"], version };
@@ -141,7 +142,7 @@ impl Violations {
         self.0.is_empty()
     }
 
-    /// `privileged, hostPort`.
+    /// The reasons only, such as `privileged, hostPort`.
     pub fn reasons(&self) -> String {
         self.0.iter().map(|(reason, _)| *reason).collect::<Vec<_>>().join(", ")
     }
@@ -159,9 +160,9 @@ impl fmt::Display for Violations {
 
 struct Check {
     level: Level,
-    /// The first version (1.x) that has it.
+    /// The first version (1.x) with this check.
     since: u32,
-    /// The first one in which `restricted` has another check instead.
+    /// The first version in which `restricted` uses another check instead.
     replaced: Option<u32>,
     run: fn(&Pod<'_>) -> Found,
 }
@@ -176,7 +177,7 @@ const fn restricted(since: u32, run: fn(&Pod<'_>) -> Found) -> Check {
     Check { level: Level::Restricted, since, replaced: None, run }
 }
 
-/// In the order in which violations are told.
+/// The checks, in the order in which violations are reported.
 static CHECKS: [Check; 19] = [
     baseline(0, None, app_armor),
     baseline(0, Some(22), added_capabilities),
@@ -211,7 +212,7 @@ impl<'a> Pod<'a> {
         ["initContainers", "containers", "ephemeralContainers"].into_iter().flat_map(move |list| items(&spec[list]))
     }
 
-    /// The names of containers whose security context is such.
+    /// The names of the containers whose security context matches the predicate.
     fn with(&self, such: impl Fn(&Value) -> bool) -> Vec<&'a str> {
         self.containers().filter(|each| such(&each["securityContext"])).map(|each| text(each, "name")).collect()
     }
@@ -220,12 +221,12 @@ impl<'a> Pod<'a> {
         &self.spec["securityContext"]
     }
 
-    /// Rules that only Linux can keep do not count for it.
+    /// Windows pods are exempt from Linux-only rules.
     fn is_windows(&self) -> bool {
         self.version >= 25 && self.spec["os"]["name"] == "windows"
     }
 
-    /// Whoever is root in it is nobody on its node.
+    /// Whether the pod has its own user namespace, so that its root is unprivileged on the node.
     fn has_own_users(&self) -> bool {
         self.version >= 35 && self.spec["hostUsers"] == false
     }
@@ -244,13 +245,13 @@ fn named(containers: &[&str]) -> String {
     format!("{} {}", plural(containers.len(), "container", "containers"), quoted(containers))
 }
 
-/// Who says something: `pod and container "a"`.
+/// Names where a field is set: `pod and container "a"`.
 fn setters(by_pod: bool, containers: &[&str]) -> Vec<String> {
     let pod = by_pod.then(|| "pod".to_owned());
     pod.into_iter().chain((!containers.is_empty()).then(|| named(containers))).collect()
 }
 
-/// Who has a profile of `field` that is neither the runtime's nor the node's, and which.
+/// Where the profile `field` is neither `RuntimeDefault` nor `Localhost`, and the offending values.
 fn profiles(pod: &Pod<'_>, field: &str) -> (Vec<String>, Vec<String>) {
     let wrong = |context: &Value| {
         let profile = &context[field];
@@ -266,7 +267,7 @@ fn profiles(pod: &Pod<'_>, field: &str) -> (Vec<String>, Vec<String>) {
 fn app_armor(pod: &Pod<'_>) -> Found {
     let (mut by, mut values) = profiles(pod, "appArmorProfile");
     let is_good = |value: &str| value.is_empty() || value == "runtime/default" || value.starts_with("localhost/");
-    // Sorted, as maps are.
+    // The map is sorted, so the output is too.
     let notes = pod.annotations.iter().filter_map(|(key, value)| Some((key, value.as_str()?)));
     let notes = notes.filter(|(key, value)| key.starts_with(APP_ARMOR_OF) && !is_good(value));
     let notes: Vec<String> = notes.map(|(key, value)| format!("{key}={value:?}")).collect();
@@ -279,7 +280,7 @@ fn app_armor(pod: &Pod<'_>) -> Found {
     (!by.is_empty()).then(|| (reason, detail()))
 }
 
-/// What containers add of capabilities beside `allowed`.
+/// Describes the capabilities that containers add beyond `allowed`.
 fn added(pod: &Pod<'_>, allowed: &[&str]) -> Option<String> {
     let more = |context: &Value| -> Vec<String> {
         let added = items(&context["capabilities"]["add"]).iter().filter_map(Value::as_str);
@@ -349,7 +350,7 @@ fn host_ports(pod: &Pod<'_>) -> Found {
     (!by.is_empty()).then(|| ("hostPort", detail()))
 }
 
-/// Probes and hooks that have the node speak to another host.
+/// Finds probes and hooks that make the node connect to another host.
 fn probed_hosts(pod: &Pod<'_>) -> Found {
     let hosts = |container: &Value| -> Vec<String> {
         let lifecycle = &container["lifecycle"];
@@ -398,7 +399,7 @@ fn se_linux(pod: &Pod<'_>) -> Found {
     (!by.is_empty()).then(|| ("seLinuxOptions", detail()))
 }
 
-/// `must`: each container needs one, its own or the pod's.
+/// `must` requires a profile for each container, its own or the pod's.
 fn seccomp(pod: &Pod<'_>, must: bool) -> Found {
     let (by, values) = profiles(pod, "seccompProfile");
     if !by.is_empty() {
@@ -412,7 +413,7 @@ fn seccomp(pod: &Pod<'_>, must: bool) -> Found {
 }
 
 fn sysctls(pod: &Pod<'_>) -> Found {
-    /// Each since a version.
+    /// Each sysctl, with the version that first allowed it.
     const ALLOWED: [(u32, &str); 12] = [
         (0, "kernel.shm_rmid_forced"),
         (0, "net.ipv4.ip_local_port_range"),

@@ -1,20 +1,21 @@
-//! What a PriorityClass makes of the pods that name it: what they are worth, and whether others make way for them.
+//! Applies a PriorityClass to a pod: its priority and its preemption policy.
 //!
-//! Pure; the rules and texts are those of Kubernetes' admission plugin Priority. Called by the registry for each new pod.
+//! Pure. The rules and messages are those of Kubernetes' Priority admission plugin. The object registry calls it for
+//! each new pod.
 
 use serde_json::{Value, json};
 
 use super::{Object, meta};
 
-/// What the names of the system's own classes begin with.
+/// The name prefix reserved for system classes.
 pub const SYSTEM_PREFIX: &str = "system-";
-/// The highest value that users may give.
+/// The highest value of a user-defined class.
 pub const USER_VALUE_MAX: i64 = 1_000_000_000;
-/// A pod that gives way to others makes others give way to it, unless its class says otherwise.
+/// The default preemption policy.
 const PREEMPT: &str = "PreemptLowerPriority";
 
-/// The classes of pods that a cluster or a node cannot do without: name, value, and for what. Pods of any namespace may name them, as in
-/// Kubernetes, where a quota may say otherwise.
+/// The classes for cluster-critical and node-critical pods: name, value and description. As in Kubernetes, pods in any
+/// namespace may use them unless a quota forbids it.
 pub const SYSTEM_CLASSES: [(&str, i64, &str); 2] = [
     (
         "system-cluster-critical",
@@ -38,14 +39,15 @@ pub fn system_classes() -> impl Iterator<Item = Object> {
     })
 }
 
-/// The class of pods that name none: of several that say so the one that is worth least.
+/// The default class for pods that specify none. If there are several, the one with the lowest value.
 pub fn global_default(classes: &[Object]) -> Option<&Object> {
     let defaults = classes.iter().filter(|class| class["globalDefault"] == Value::Bool(true));
     defaults.min_by_key(|class| class["value"].as_i64().unwrap_or(0))
 }
 
-/// Writes into a new pod what its class says; `class` is null for a pod without one. A defaulted pod already says 0 and
-/// `PreemptLowerPriority`, so these are not taken for somebody's word. `strict`: a pod without a class may not say what it is worth.
+/// Writes a class's values into a new pod. `class` is null for a pod without one. Defaulting has already set 0 and
+/// `PreemptLowerPriority`, so those do not count as explicit values. With `strict`, a pod without a class may not set
+/// its own priority.
 ///
 /// # Errors
 /// The pod contradicts its class.

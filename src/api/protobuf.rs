@@ -1,11 +1,12 @@
-//! Decodes Kubernetes' protobuf bodies, driven by the tags of the schema. `encode` writes answers for those who take no JSON.
+//! Decodes Kubernetes' protobuf bodies, using the tags in the schema. `encode` writes responses for clients that do not
+//! accept JSON.
 //!
 //! ```text
 //! "k8s\0"  runtime.Unknown { typeMeta = 1 { apiVersion = 1, kind = 2 }, raw = 2, contentEncoding = 3, contentType = 4 }
 //! ```
 //!
-//! The result is JSON that [`super::conform`] still has to check: Go writes the zeros of scalars that are not pointers, and
-//! that is where they are dropped.
+//! The result is JSON that [`super::conform`] must still check. Go encodes the zero values of non-pointer scalars, and
+//! that step drops them.
 
 mod encode;
 mod openapi;
@@ -23,16 +24,16 @@ pub use openapi::openapi_to_protobuf;
 const MAGIC: &[u8] = b"k8s\0";
 
 const JSON_SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
-/// How the types are called whose values are a schema or something else. JSON has no message for them.
+/// The name prefix of the union types that hold a schema or another value. In JSON they have no wrapper.
 const SCHEMA_OR: &str = "JSONSchemaPropsOr";
 
-/// Deepest nesting of messages; no type of Kubernetes comes near it, except JSON schemas, which are recursive.
+/// The maximum nesting depth of messages. Only JSON schemas, which are recursive, come near it.
 const DEPTH_MAX: usize = 64;
 
-/// Decodes a body. `schema` finds the type of (group, version, kind), or says that it is not known.
+/// Decodes a body. `schema` looks up the type of a group, version and kind.
 ///
 /// # Errors
-/// 415 for a kind that `schema` does not know, 400 for bytes that are no such message.
+/// 415 for a kind that `schema` does not know, and 400 for a malformed message.
 pub fn decode(body: &[u8], schema: impl Fn(&str, &str, &str) -> Option<TypeId>) -> Result<Value, Status> {
     let message = body.strip_prefix(MAGIC).ok_or_else(|| {
         malformed("provided data does not appear to be a protobuf message, expected prefix [107 56 115 0]")
@@ -136,11 +137,11 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The parts of any message that have a length, such as texts and messages, by their tags. For whoever speaks to others in a few words of protobuf;
-/// [`write_part`] is the way back.
+/// The length-delimited fields of any message, such as strings and nested messages, with their tags. For callers that
+/// need only a little protobuf. [`write_part`] is the inverse.
 ///
 /// # Errors
-/// 400 for bytes that are no message.
+/// 400 for a malformed message.
 pub fn read_parts(message: &[u8]) -> Result<Vec<(u32, &[u8])>, Status> {
     let (mut reader, mut parts) = (Reader { bytes: message }, Vec::new());
     while let Some((tag, wire)) = reader.key()? {
@@ -151,10 +152,10 @@ pub fn read_parts(message: &[u8]) -> Result<Vec<(u32, &[u8])>, Status> {
     Ok(parts)
 }
 
-/// The number that any message has at a tag, as [`write_number`] writes it; 0 where there is none, for that is how 0 is sent.
+/// The integer at a tag of any message, as [`write_number`] writes it. A missing field is 0, as protobuf specifies.
 ///
 /// # Errors
-/// 400 for bytes that are no message.
+/// 400 for a malformed message.
 pub fn read_number(message: &[u8], tag: u32) -> Result<u64, Status> {
     let (mut reader, mut number) = (Reader { bytes: message }, 0);
     while let Some((found, wire)) = reader.key()? {
@@ -179,7 +180,8 @@ fn object(ty: &'static Type, bytes: &[u8], depth: usize) -> Result<Value, Status
     Ok(Value::Object(map))
 }
 
-/// Reads the fields of a message into `map`. `path`: the tags of the inlined messages we are in, the outermost first, each 0 for none.
+/// Reads the fields of a message into `map`. `path` holds the tags of the enclosing inlined messages, outermost first,
+/// with 0 for none.
 fn fields(
     ty: &'static Type,
     path: [u32; 2],
@@ -196,14 +198,14 @@ fn fields(
             (None, Wire::Len(inner)) if path[0] == 0 && ty.fields.iter().any(|field| is_below(field, below)) => {
                 fields(ty, below, inner, depth + 1, map)?;
             }
-            // A field that is newer than the table: dropped, as protobuf demands.
+            // Ignore a field that is newer than the table, as protobuf requires.
             (None, _) => {}
         }
     }
     Ok(())
 }
 
-/// Whether a field lies in the inlined message of this path, or in one within that.
+/// Whether a field is in the inlined message at `path`, or in one nested in it.
 fn is_below(field: &Field, path: [u32; 2]) -> bool {
     [field.outermost_tag, field.outer_tag] == path || (path[0] == 0 && field.outermost_tag == path[1])
 }
@@ -281,7 +283,7 @@ fn scalar(shape: &Shape, wire: Wire<'_>, depth: usize) -> Result<Value, Status> 
         (Shape::Bool, Wire::Varint(n)) => Value::Bool(n != 0),
         (Shape::Int32, Wire::Varint(n)) => Value::from(n as i32),
         (Shape::Int64, Wire::Varint(n)) => Value::from(n as i64),
-        // Go writes a whole number as one in JSON.
+        // Go encodes a whole float as an integer in JSON.
         (Shape::Double, Wire::Fixed64(bytes)) => yaml::whole(Value::from(f64::from_le_bytes(bytes))),
         (Shape::Double, Wire::Fixed32(bytes)) => Value::from(f32::from_le_bytes(bytes)),
         (Shape::Any, Wire::Len(bytes)) => raw_json(bytes)?,
@@ -328,7 +330,7 @@ fn typed(ty: &'static Type, bytes: &[u8], depth: usize) -> Result<Value, Status>
                     _ => {}
                 }
             }
-            // Go's zero time is sent as zero seconds, and is no time at all.
+            // Go's zero time is sent as zero seconds and means unset.
             if seconds == 0 && nanos == 0 {
                 return Ok(Value::Null);
             }
@@ -338,13 +340,13 @@ fn typed(ty: &'static Type, bytes: &[u8], depth: usize) -> Result<Value, Status>
     }
 }
 
-/// `JSONSchemaPropsOrArray`, `JSONSchemaPropsOrBool` or `JSONSchemaPropsOrStringArray`: a schema, or what stands in its place.
+/// Decodes `JSONSchemaPropsOrArray`, `JSONSchemaPropsOrBool` or `JSONSchemaPropsOrStringArray`.
 fn schema_or_other(ty: &'static Type, bytes: &[u8], depth: usize) -> Result<Value, Status> {
     let (mut value, mut list) = (Value::Null, Vec::new());
     let mut reader = Reader { bytes };
     while let Some((tag, wire)) = reader.key()? {
         match (ty.short_name(), tag, wire) {
-            // Always there, and before the schema, which counts more.
+            // The boolean is always present, and a schema that follows it takes precedence.
             ("JSONSchemaPropsOrBool", 1, Wire::Varint(allows)) => value = Value::Bool(allows != 0),
             ("JSONSchemaPropsOrBool", 2, Wire::Len(schema)) | (_, 1, Wire::Len(schema)) => {
                 value = json_schema(schema, depth)?;
@@ -357,7 +359,7 @@ fn schema_or_other(ty: &'static Type, bytes: &[u8], depth: usize) -> Result<Valu
     Ok(if list.is_empty() { value } else { Value::Array(list) })
 }
 
-/// A schema where any value may stand, so that nobody else conforms it: Go's zeros are dropped here.
+/// Decodes a schema in an untyped position. `conform` does not reach it, so Go's zero values are dropped here.
 fn json_schema(bytes: &[u8], depth: usize) -> Result<Value, Status> {
     let ty = type_named(JSON_SCHEMA).ok_or_else(Status::unknown_resource)?;
     let mut schema = object(ty.get(), bytes, depth)?;

@@ -1,13 +1,14 @@
-//! The class of a pod by what it asks for: which pods go first when a node runs short.
+//! Computes a pod's QoS class, which decides which pods are evicted first under resource pressure.
 //!
-//! Pure; Kubernetes' `ComputePodQOS`. Called when a pod is made and when its resources change.
+//! Pure. Follows Kubernetes' `ComputePodQOS`. Called when a pod is created and when its resources change.
 
 use serde_json::Value;
 
 use super::fields::{entries, items};
 use super::quantity::Quantity;
 
-/// `Guaranteed`, `Burstable` or `BestEffort`, from CPU and memory. What a pod says of itself as a whole counts before what its containers say.
+/// `Guaranteed`, `Burstable` or `BestEffort`, based on CPU and memory. Pod-level resources take precedence over the
+/// containers'.
 pub fn class(spec: &Value) -> &'static str {
     let whole = &spec["resources"];
     let said = ["requests", "limits"].iter().any(|part| !entries(&whole[*part]).is_empty());

@@ -1,17 +1,18 @@
-//! Kubernetes' quantities (`500m`, `1.5Gi`, `2e3`) and the short texts for ages and durations.
+//! Kubernetes quantities (`500m`, `1.5Gi`, `2e3`), and the short formats for ages and durations.
 //!
-//! A quantity is held exactly, as a decimal integer in nano units; Kubernetes rounds up below that, and so does this.
+//! A quantity is stored exactly, as an integer number of nano units. Smaller fractions are rounded up, as in
+//! Kubernetes.
 
 use std::cmp::Ordering;
 use std::fmt;
 
-/// Units of one in a [`Quantity`].
+/// Nano units in one whole unit.
 const NANO: i128 = 1_000_000_000;
 
-/// Largest value that is held: that of Kubernetes, 2^63-1 whole units. Larger ones are capped.
+/// The maximum value, 2^63-1 whole units, as in Kubernetes. Larger values are capped.
 const WHOLE_MAX: i128 = i64::MAX as i128;
 
-/// How the number was written, and is written again.
+/// The suffix family that a quantity was written in and is formatted in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Suffix {
     /// `Ki`, `Mi`, `Gi`.
@@ -29,7 +30,7 @@ pub struct Quantity {
     suffix: Suffix,
 }
 
-/// Why a text is not a quantity; the texts are Kubernetes'.
+/// A quantity parse error, with Kubernetes' message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QuantityError {
     #[error("quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'")]
@@ -80,7 +81,7 @@ impl Quantity {
         Ok(Quantity { nanos: if negative { -nanos } else { nanos }, suffix })
     }
 
-    /// From a JSON value: a text or a number.
+    /// Parses a JSON string or number.
     ///
     /// # Errors
     /// As [`Quantity::parse`].
@@ -92,17 +93,17 @@ impl Quantity {
         }
     }
 
-    /// Thousandths, rounded up: what CPU is counted in. Capped at the ends of `i64`.
+    /// The value in thousandths, the unit for CPU. Rounded up, and capped to the range of `i64`.
     pub fn milli(&self) -> i64 {
         self.scaled(NANO / 1000)
     }
 
-    /// Whole units, rounded up: bytes, or a count. Capped at the ends of `i64`.
+    /// The value in whole units, such as bytes. Rounded up, and capped to the range of `i64`.
     pub fn value(&self) -> i64 {
         self.scaled(NANO)
     }
 
-    /// The same, without parts smaller than a thousandth: away from zero to the next.
+    /// Rounds away from zero to a multiple of one thousandth.
     #[must_use]
     pub fn in_thousandths(self) -> Self {
         let unit = NANO / 1000;
@@ -135,20 +136,20 @@ impl Quantity {
         Quantity { nanos: i128::from(value) * NANO, suffix: Suffix::Decimal }
     }
 
-    /// The same, written with other suffixes.
+    /// The same value with another suffix family.
     #[must_use]
     pub fn written_as(self, suffix: Suffix) -> Self {
         Quantity { suffix, ..self }
     }
 
-    /// The sum, written like `self` unless that is zero.
+    /// The sum, with the suffix family of `self` unless `self` is zero.
     #[must_use]
     pub fn plus(&self, other: &Self) -> Self {
         let suffix = if self.nanos == 0 { other.suffix } else { self.suffix };
         Quantity { nanos: self.nanos.saturating_add(other.nanos), suffix }
     }
 
-    /// The difference, written like `self`.
+    /// The difference, with the suffix family of `self`.
     #[must_use]
     pub fn minus(&self, other: &Self) -> Self {
         Quantity { nanos: self.nanos.saturating_sub(other.nanos), suffix: self.suffix }
@@ -257,7 +258,8 @@ fn scale_decimal(whole: &str, fraction: &str, exponent: i32) -> i128 {
 }
 
 fn scale_binary(whole: &str, fraction: &str, bits: u32) -> i128 {
-    // At most 27 digits of each part count: beyond, the whole is capped and the fraction far below a nano unit.
+    // Use at most 27 digits of each part. Beyond that, the whole part is capped and the fraction is far below a nano
+    // unit.
     let cap = WHOLE_MAX * NANO;
     let whole = whole.trim_start_matches('0');
     if whole.len() > 19 {

@@ -1,7 +1,7 @@
-//! What objects take from the ResourceQuotas of their namespace, and whether there is room for them.
+//! Computes what objects count against their namespace's ResourceQuotas, and whether they fit.
 //!
-//! Pure; the rules and texts are those of Kubernetes' admission plugin ResourceQuota and its evaluators. Called by the registry for each
-//! write that takes more, in the transaction that writes, and when a quota is counted anew.
+//! Pure. The rules and messages are those of Kubernetes' ResourceQuota admission plugin and its evaluators. The object
+//! registry calls it for each write that increases usage, and for recounts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,10 +12,10 @@ use super::kinds::pod_has_ended;
 use super::quantity::Quantity;
 use super::{Kind, Object, limits, meta, qos};
 
-/// Amounts by the names that quotas have for them.
+/// Amounts by quota resource name.
 pub type Usage = BTreeMap<String, Quantity>;
 
-/// Kinds that have a name of their own in quotas, beside `count/…`.
+/// Kinds that have their own quota resource name besides `count/…`.
 const COUNTED: [(&str, &str); 7] = [
     ("ConfigMap", "configmaps"),
     ("PersistentVolumeClaim", "persistentvolumeclaims"),
@@ -25,23 +25,23 @@ const COUNTED: [(&str, &str); 7] = [
     ("Secret", "secrets"),
     ("Service", "services"),
 ];
-/// What each container has to name where a quota has it.
+/// Resources that every container must specify if a quota tracks them.
 const EXPLICIT: [&str; 6] = ["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
 const OF_CLASS: &str = ".storageclass.storage.k8s.io/";
-/// The scope that tells claims apart.
+/// The scope that selects claims.
 const ATTRIBUTES: &str = "VolumeAttributesClass";
 
-/// Whether quotas have to do with a kind at all. Events and leases come and go by themselves.
+/// Whether quotas can track a kind. Events and leases are transient and are not tracked.
 pub fn counts(kind: &Kind) -> bool {
     kind.namespaced && !kind.is_another_version() && !matches!(kind.kind.as_str(), "Event" | "Lease")
 }
 
-/// Whether an object of this kind may take more than when it was made.
+/// Whether an update can increase the usage of an object of this kind.
 pub fn grows(kind: &Kind) -> bool {
     kind.group.is_empty() && matches!(kind.kind.as_str(), "PersistentVolumeClaim" | "Pod" | "Service")
 }
 
-/// What one object takes.
+/// The usage of one object.
 pub fn usage(kind: &Kind, object: &Object) -> Usage {
     let one = Quantity::from_whole(1);
     let mut usage = Usage::new();
@@ -72,12 +72,12 @@ pub fn usage(kind: &Kind, object: &Object) -> Usage {
     usage
 }
 
-/// A pod that has ended takes nothing but its place among objects.
+/// A terminated pod counts only toward the object count.
 fn is_over(pod: &Object) -> bool {
     pod_has_ended(text(&pod["status"], "phase"))
 }
 
-/// What its runtime takes beside it counts, too; what has no limit gets none by that.
+/// Adds a pod's usage, including its overhead. The overhead does not create a limit for a resource that has none.
 fn pod(spec: &Value, usage: &mut Usage) {
     let overhead = entries(&spec["overhead"]);
     for part in ["requests", "limits"] {
@@ -108,7 +108,7 @@ fn service(spec: &Value, usage: &mut Usage) {
     usage.insert("services.loadbalancers".to_owned(), Quantity::from_whole(i64::from(of == "LoadBalancer")));
 }
 
-/// Whether a quota is for this object, by its scopes.
+/// Whether a quota's scopes match this object.
 pub fn is_for(quota: &Object, kind: &Kind, object: &Object) -> bool {
     let spec = &quota["spec"];
     let mut scopes = items(&spec["scopes"]).iter().filter_map(Value::as_str);
@@ -134,7 +134,7 @@ pub fn is_for(quota: &Object, kind: &Kind, object: &Object) -> bool {
         })
 }
 
-/// The VolumeAttributesClasses that a claim names: the one that it asks for, the one that its volume has, and the one that this is being given.
+/// A claim's VolumeAttributesClasses: the requested one, the current one, and the target of a modification in progress.
 fn classes_of_attributes(claim: &Object) -> Vec<&Value> {
     let (spec, status) = (&claim["spec"], &claim["status"]);
     let target = &status["modifyVolumeStatus"]["targetVolumeAttributesClassName"];
@@ -142,7 +142,7 @@ fn classes_of_attributes(claim: &Object) -> Vec<&Value> {
     named.into_iter().filter(|name| name.as_str().is_some_and(|name| !name.is_empty())).collect()
 }
 
-/// Whether a term of a quota means a claim that names these classes.
+/// Whether a scope term matches a claim with these classes.
 fn selects_claim(term: &Value, classes: &[&Value]) -> bool {
     let values = items(&term["values"]);
     match text(term, "operator") {
@@ -172,18 +172,18 @@ fn has_scope(pod: &Object, scope: &str) -> bool {
     }
 }
 
-/// Whether the status was counted for what the quota allows now.
+/// Whether the status was computed for the quota's current limits.
 pub fn is_counted(quota: &Object) -> bool {
     entries(&quota["spec"]["hard"]) == entries(&quota["status"]["hard"])
 }
 
-/// What the quota counts of this.
+/// The part of `usage` that the quota tracks.
 pub fn counted(quota: &Object, usage: &Usage) -> Usage {
     let hard = entries(&quota["spec"]["hard"]);
     usage.iter().filter(|(name, _)| hard.contains_key(*name)).map(|(name, amount)| (name.clone(), *amount)).collect()
 }
 
-/// The status of a quota of which this much is used.
+/// The status of a quota with this usage.
 pub fn status(quota: &Object, used: &Usage) -> Value {
     let hard = entries(&quota["spec"]["hard"]);
     let amount = |name: &String| used.get(name).copied().unwrap_or(Quantity::ZERO).to_string();
@@ -196,8 +196,8 @@ pub fn status(quota: &Object, used: &Usage) -> Value {
     Value::Object(status)
 }
 
-/// The status of a quota as it is `now`, which was counted as it was when it was `read`: what was charged since then stays. `None` when the quota has
-/// another meaning by now, so that the count says nothing of it.
+/// Corrects the quota's status `now` with a count made when it was `read`, keeping what was charged since. Returns
+/// `None` if the quota has changed so that the count no longer applies.
 pub fn corrected(read: &Object, counted: &Value, now: &Object) -> Option<Value> {
     if meta::resource_version(read) == meta::resource_version(now) {
         return Some(counted.clone());
@@ -214,10 +214,10 @@ pub fn corrected(read: &Object, counted: &Value, now: &Object) -> Option<Value> 
     Some(status(now, &used))
 }
 
-/// What is used, and `more`.
+/// The quota's usage after adding `more`.
 ///
 /// # Errors
-/// There is no room, or a container of a pod does not say what it takes.
+/// The quota would be exceeded, or a container omits a tracked resource.
 pub fn charge(quota: &Object, kind: &Kind, object: &Object, more: &Usage) -> Result<Usage, String> {
     let name = meta::name(quota);
     if kind.is("", "Pod") {
@@ -244,7 +244,7 @@ pub fn charge(quota: &Object, kind: &Kind, object: &Object, more: &Usage) -> Res
     Err(format!("exceeded quota: {name}, requested: {requested}, used: {before}, limited: {most}"))
 }
 
-/// Whether a quota has room now for what [`charge`] has refused in these words.
+/// Whether a quota would now admit the request that [`charge`] rejected with this message.
 pub fn has_room(quota: &Object, refusal: &str) -> bool {
     let read = |of: &Value, name: &str| Quantity::from_value(&of[name]).unwrap_or(Quantity::ZERO);
     let (used, hard) = (&quota["status"]["used"], &quota["spec"]["hard"]);
@@ -257,7 +257,7 @@ pub fn has_room(quota: &Object, refusal: &str) -> bool {
     requested.is_some_and(|(requested, _)| requested.split(',').all(fits))
 }
 
-/// Names what containers leave out although the quota has it. They need not say anything where the pod does as a whole.
+/// Reports tracked resources that containers omit. They may omit those that the pod specifies at pod level.
 fn explicit(quota: &Object, spec: &Value) -> Result<(), String> {
     if ["requests", "limits"].iter().any(|part| !entries(&spec["resources"][*part]).is_empty()) {
         return Ok(());
@@ -267,7 +267,7 @@ fn explicit(quota: &Object, spec: &Value) -> Result<(), String> {
     for resource in EXPLICIT.into_iter().filter(|name| hard.contains_key(*name)) {
         let (part, name) = resource.split_once('.').unwrap_or(("requests", resource));
         for container in ["containers", "initContainers"].into_iter().flat_map(|list| items(&spec[list])) {
-            // Nothing is an amount as well.
+            // An explicit zero counts as specified.
             if !container["resources"][part][name].is_null() {
                 continue;
             }
@@ -360,7 +360,7 @@ mod tests {
             quota
         };
         let counted = json!({"hard": {"pods": "9"}, "used": {"pods": "3"}});
-        // Five were thought to be there, and are three; two have come since.
+        // The status had five, the count found three, and two have been charged since.
         let status = corrected(&at("1", "5"), &counted, &at("2", "7")).expect("the same quota");
         assert_eq!(status, json!({"hard": {"pods": "9"}, "used": {"pods": "5"}}));
         assert_eq!(corrected(&at("1", "5"), &counted, &at("1", "5")), Some(counted.clone()));

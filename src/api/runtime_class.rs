@@ -1,21 +1,23 @@
-//! What a RuntimeClass makes of the pods that name it: the node's runtime, what that takes for itself, and where it is.
+//! Applies a RuntimeClass to a pod: its runtime handler, overhead and scheduling constraints.
 //!
-//! What the class says is written into the pod when that is created. So no agent has to know classes, and a pod keeps the runtime that it began
-//! with.
+//! The class's values are written into the pod when it is created. So agents need not know about classes, and a pod
+//! keeps its original runtime.
 //!
-//! Pure; the rules and texts are those of Kubernetes' admission plugin RuntimeClass. Called by the registry for each new pod.
+//! Pure. The rules and messages are those of Kubernetes' RuntimeClass admission plugin. The object registry calls it
+//! for each new pod.
 
 use serde_json::{Map, Value, json};
 
 use super::quantity::Quantity;
 use super::{Object, meta};
 
-/// On a pod: which of its node's runtimes runs it, where that has another name than the pod's class. The system's word alone.
+/// The pod annotation with the runtime handler, if that differs from the class name. Only the system may set it.
 pub const HANDLER: &str = "phalanx.dev/runtime-handler";
-/// What the labels of a node begin with that say which runtimes it has.
+/// The prefix of the node labels that list a node's runtimes.
 pub const NODE_LABEL_PREFIX: &str = "runtime.phalanx.dev/";
 
-/// The class by which pods ask for one of Phalanx's own runtimes: of the same name. Its pods wait until a node has it.
+/// The class for one of Phalanx's own runtimes, with the same name. Its pods stay pending until a node has that
+/// runtime.
 pub fn named_as_its_handler(runtime: &str) -> Object {
     let label = format!("{NODE_LABEL_PREFIX}{runtime}");
     json!({
@@ -27,7 +29,7 @@ pub fn named_as_its_handler(runtime: &str) -> Object {
     })
 }
 
-/// Writes into a new pod what its class says; `class` is null for a pod without one.
+/// Writes a class's values into a new pod. `class` is null for a pod without one.
 ///
 /// # Errors
 /// The pod contradicts its class.
@@ -40,7 +42,7 @@ pub fn admit(pod: &mut Object, class: &Object) -> Result<(), String> {
     Ok(())
 }
 
-/// A pod keeps the runtime that it began with, whatever a writer says.
+/// Keeps a pod's original handler, regardless of the update.
 pub(super) fn keep_handler(old: &Object, new: &mut Object) {
     set_handler(new, meta::annotation(old, HANDLER));
 }

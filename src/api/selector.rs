@@ -1,4 +1,4 @@
-//! Label selectors and field selectors: what a list or a watch is narrowed by, and what a controller owns.
+//! Label selectors and field selectors, which filter lists and watches and determine what a controller owns.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ impl LabelSelector {
     /// Parses the `labelSelector` parameter. An empty text matches everything.
     ///
     /// # Errors
-    /// 400, with Kubernetes' text for what is missing where.
+    /// 400 with Kubernetes' message.
     pub fn parse(text: &str) -> Result<Self, Status> {
         let mut parser = Parser { tokens: tokens(text), at: 0 };
         let requirements =
@@ -301,7 +301,7 @@ fn check_value(value: &str) -> Result<(), String> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldSelector {
     terms: Vec<Term>,
-    /// Those of the kind, which know the values of some fields.
+    /// The kind's rules, which compute the values of some fields.
     rules: Option<&'static Rules>,
 }
 
@@ -346,7 +346,7 @@ impl FieldSelector {
         Ok(FieldSelector { terms, rules: Some(kind.rules) })
     }
 
-    /// The objects of one name, of any kind.
+    /// A selector for one name, valid for any kind.
     pub fn name(name: &str) -> Self {
         let term = Term { field: "metadata.name".to_owned(), value: name.to_owned(), unset: "", equal: true };
         FieldSelector { terms: vec![term], rules: None }
@@ -360,7 +360,7 @@ impl FieldSelector {
         self.terms.is_empty()
     }
 
-    /// The text of the field that a term names.
+    /// The value of the field that a term names.
     fn value(&self, object: &Object, term: &Term) -> String {
         if let Some(value) = self.rules.and_then(|rules| (rules.field)(object, &term.field)) {
             return value;
@@ -372,13 +372,13 @@ impl FieldSelector {
         }
     }
 
-    /// The value that this field must have, if the selector demands exactly one (such as a watch on one name).
+    /// The value that the selector requires for this field, if it requires exactly one, as in a watch on one name.
     pub fn required(&self, field: &str) -> Option<&str> {
         self.terms.iter().find(|term| term.equal && term.field == field).map(|term| term.value.as_str())
     }
 }
 
-/// What a field of this type means when it is not set, as Go prints it.
+/// The zero value of this field, as Go prints it.
 fn unset(kind: &Kind, field: &str) -> &'static str {
     let mut shape = Shape::Type(kind.schema);
     for part in field.split('.') {

@@ -1,7 +1,8 @@
-//! Services: what Kubernetes fills in, what an update keeps of the old state, and what one Service holds that no other may.
+//! Services: defaults, the fields that an update keeps, and the addresses and ports that a Service holds exclusively.
 //!
-//! Pure. Which addresses and ports are free is the registry's to know: it fills in what [`wants`] names, and records what
-//! [`holdings`] names in the same transaction as the Service. Called by `defaults`, `lifecycle` and the registry.
+//! Pure. Only the object registry knows which addresses and ports are free. It allocates what [`wants`] returns, and
+//! records what [`holdings`] returns in the same transaction as the Service. Used by `defaults`, `lifecycle` and the
+//! object registry.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,19 +14,19 @@ use super::meta::{annotation, child_mut};
 use super::validate::Causes;
 use super::{Cause, Object};
 
-/// The node ports that Services get, as kube-apiserver has them.
+/// The node port range, the same as kube-apiserver's default.
 pub const NODE_PORTS: RangeInclusive<u16> = 30_000..=32_767;
 /// `sessionAffinityConfig.clientIP.timeoutSeconds` when none is given: three hours.
 const AFFINITY_S: i64 = 10_800;
 const HEADLESS: &str = "None";
 /// The label by which an EndpointSlice names its Service.
 pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
-/// Where the address of a load balancer stands that this cluster has given.
+/// The annotation with the load balancer address that this cluster allocated.
 pub const BALANCED: &str = "phalanx.dev/load-balancer-address";
-/// The node that answers for it.
+/// The annotation with the node that serves that address.
 pub const BALANCED_BY: &str = "phalanx.dev/load-balancer-node";
 
-/// A kind of addresses, as `ipFamilies` names it.
+/// An IP family, as in `ipFamilies`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
     IPv4,
@@ -52,21 +53,21 @@ impl Family {
     }
 }
 
-/// Something that one Service of the cluster has alone.
+/// An address or port that one Service holds exclusively.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Holding {
     ClusterIp(IpAddr),
-    /// On the local network.
+    /// A load balancer address on the local network.
     LoadBalancer(IpAddr),
     NodePort(u16),
 }
 
-/// What a Service should get and has not.
+/// The allocations that a Service still needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wants {
-    /// An address of each of these.
+    /// The families that need a cluster IP.
     pub cluster_ips: Vec<Family>,
-    /// Places in `spec.ports`.
+    /// The indexes in `spec.ports` that need a node port.
     pub node_ports: Vec<usize>,
     pub health_check_port: bool,
 }
@@ -83,7 +84,7 @@ fn port_number(value: &Value) -> Option<u16> {
     value.as_u64().and_then(|port| u16::try_from(port).ok()).filter(|port| *port != 0)
 }
 
-/// Whether it has an address of the cluster, or would say `None` for it.
+/// Whether the Service's type has a `clusterIP`, which may be `None`.
 fn has_cluster_ip(spec: &Value) -> bool {
     text(spec, "type") != "ExternalName"
 }
@@ -100,12 +101,12 @@ fn has_node_ports(spec: &Value) -> bool {
     }
 }
 
-/// A headless Service that selects nothing: its endpoints are written by somebody who knows more.
+/// Whether the Service is headless and has no selector, so that its endpoints are managed externally.
 pub fn is_by_hand(spec: &Value) -> bool {
     is_headless(spec) && spec["selector"].as_object().is_none_or(Map::is_empty)
 }
 
-/// The families that it names.
+/// The IP families that the Service specifies.
 pub fn families(spec: &Value) -> Vec<Family> {
     let named = |name: &Value| [Family::IPv4, Family::IPv6].into_iter().find(|family| *name == family.name());
     spec["ipFamilies"].as_array().into_iter().flatten().filter_map(named).collect()
@@ -116,7 +117,7 @@ fn cluster_ips(spec: &Value) -> Vec<IpAddr> {
     listed.filter_map(|address| address.as_str()?.parse().ok()).collect()
 }
 
-/// Whether clients outside the cluster can reach it.
+/// Whether clients outside the cluster can reach the Service.
 pub fn is_external(spec: &Value) -> bool {
     match text(spec, "type") {
         "NodePort" | "LoadBalancer" => true,
@@ -129,7 +130,7 @@ fn has_health_check_port(spec: &Value) -> bool {
     text(spec, "type") == "LoadBalancer" && text(spec, "externalTrafficPolicy") == "Local"
 }
 
-/// What a valid Service holds.
+/// The addresses and ports that a valid Service holds.
 pub fn holdings(service: &Object) -> BTreeSet<Holding> {
     let spec = &service["spec"];
     let mut held = BTreeSet::new();
@@ -146,7 +147,7 @@ pub fn holdings(service: &Object) -> BTreeSet<Holding> {
     held
 }
 
-/// What is still to be chosen for it.
+/// The allocations that a Service still needs.
 pub fn wants(service: &Object) -> Wants {
     let spec = &service["spec"];
     let node_ports = match has_node_ports(spec) {
@@ -164,7 +165,7 @@ pub fn wants(service: &Object) -> Wants {
     }
 }
 
-/// Gives it one address more.
+/// Adds a cluster IP to a Service.
 pub fn add_cluster_ip(service: &mut Object, address: IpAddr) {
     let mut all = cluster_ips(&service["spec"]);
     all.push(address);
@@ -173,10 +174,11 @@ pub fn add_cluster_ip(service: &mut Object, address: IpAddr) {
     spec.insert("clusterIPs".to_owned(), json!(all));
 }
 
-/// Fits a Service to the families that the cluster has, the first of which is its default: who wants two gets the second where there is one.
+/// Adapts a Service to the cluster's IP families, the first of which is the default. A Service that prefers dual-stack
+/// gets the second family if there is one.
 ///
 /// # Errors
-/// It demands what the cluster does not have.
+/// The Service requires a family that the cluster does not have.
 pub fn fit_families(service: &mut Object, cluster: &[Family]) -> Result<(), Vec<Cause>> {
     let spec = &service["spec"];
     if !has_cluster_ip(spec) || is_by_hand(spec) {
@@ -203,7 +205,8 @@ pub fn fit_families(service: &mut Object, cluster: &[Family]) -> Result<(), Vec<
     Ok(())
 }
 
-/// Gives a port its node port, and the same to those of its number with another protocol: DNS listens on one port for both.
+/// Sets a port's node port, and that of ports with the same number and another protocol, so that DNS uses one port for
+/// UDP and TCP.
 pub fn set_node_port(service: &mut Object, at: usize, node_port: u16) {
     let Some(ports) = service["spec"]["ports"].as_array_mut() else { return };
     let Some(chosen) = ports.get(at).cloned() else { return };
@@ -227,7 +230,7 @@ fn absent(map: &mut Map<String, Value>, field: &str, value: impl Into<Value>) {
     }
 }
 
-/// Fills in everything that needs no choice.
+/// Applies all defaults that need no allocation.
 pub(super) fn set_defaults(service: &mut Object) {
     absent(child_mut(service, "status"), "loadBalancer", Map::new());
     let spec = child_mut(service, "spec");
@@ -281,7 +284,8 @@ pub(super) fn set_defaults(service: &mut Object) {
     }
 }
 
-/// One family, IPv4 unless addresses are named, for who says nothing. What is written by hand may have both, whatever the cluster has.
+/// Defaults to one family: that of the specified addresses, or else IPv4. A headless Service without a selector may
+/// have both, regardless of the cluster's families.
 fn default_families(spec: &mut Map<String, Value>, by_hand: bool) {
     absent(spec, "ipFamilyPolicy", if by_hand { "RequireDualStack" } else { "SingleStack" });
     let whole = Value::Object(std::mem::take(spec));
@@ -291,7 +295,7 @@ fn default_families(spec: &mut Map<String, Value>, by_hand: bool) {
     if let Value::Object(taken) = whole {
         *spec = taken;
     }
-    // What is no family is refused later.
+    // Validation rejects invalid families later.
     if !said {
         families.extend(named.into_iter().map(Family::of));
         if families.is_empty() {
@@ -307,8 +311,8 @@ fn default_families(spec: &mut Map<String, Value>, by_hand: bool) {
     spec.insert("ipFamilies".to_owned(), json!(names));
 }
 
-/// Prepares the new state of an update: what was chosen for the old one stays where the writer says nothing, and what a new
-/// type has no use for goes unless the writer changed it.
+/// Prepares an update. Allocated values that the writer omits are kept. Fields that a new type does not use are
+/// cleared, unless the writer changed them.
 pub(super) fn prepare_update(old: &Object, new: &mut Object) {
     let before = &old["spec"];
     let spec = child_mut(new, "spec");
@@ -329,7 +333,7 @@ pub(super) fn prepare_update(old: &Object, new: &mut Object) {
         if !said(&after, "ipFamilyPolicy") && said(before, "ipFamilyPolicy") {
             after["ipFamilyPolicy"] = before["ipFamilyPolicy"].clone();
         }
-        // To want one family is to give up the second, if nothing else is said of it.
+        // Switching to SingleStack releases the second family, unless the writer also changed it.
         if after["ipFamilyPolicy"] == "SingleStack" {
             for field in ["clusterIPs", "ipFamilies"] {
                 if after[field] == before[field]
@@ -376,7 +380,7 @@ pub(super) fn prepare_update(old: &Object, new: &mut Object) {
     }
 }
 
-/// By the names of the ports, which is how a port is known when its number changes.
+/// Keeps allocated node ports, matching ports by name because their numbers may change.
 fn keep_node_ports(before: &Value, after: &mut Value) {
     let mut used: Vec<Value> =
         ports(after).iter().filter(|port| port_number(&port["nodePort"]).is_some()).cloned().collect();
@@ -394,7 +398,8 @@ fn keep_node_ports(before: &Value, after: &mut Value) {
     }
 }
 
-/// Unless the writer names one that the service did not have. Ports may come, go and change together with the type.
+/// Clears the node ports, unless the writer specifies a new one. Ports may be added, removed and changed together with
+/// the type.
 fn drop_node_ports(before: &Value, after: &mut Value) {
     let numbers = |spec: &Value| -> BTreeSet<u16> {
         ports(spec).iter().filter_map(|port| port_number(&port["nodePort"])).collect()
@@ -477,7 +482,7 @@ mod tests {
         let inside = updated(&old, inside);
         assert_eq!(holdings(&inside), BTreeSet::from([Holding::ClusterIp("10.96.0.7".parse().unwrap())]));
         assert!(inside["spec"].get("externalTrafficPolicy").is_none());
-        // Ports that change together with the type are no node ports that somebody asks for.
+        // Ports that change together with the type do not count as a request for node ports.
         let chosen = old["spec"]["ports"][0].clone();
         for (listed, left) in [
             (json!([chosen, {"name": "n", "port": 81}]), 0),
@@ -510,7 +515,7 @@ mod tests {
         let refused = fitted(six, &one).unwrap_err();
         let fields: Vec<&str> = refused.iter().map(|cause| cause.field.as_str()).collect();
         assert_eq!(fields, ["spec.ipFamilyPolicy", "spec.ipFamilies[0]"]);
-        // By its address alone.
+        // The family is inferred from the address.
         assert_eq!(families(&defaulted(json!({"clusterIP": "fd00::7"}))["spec"]), [Family::IPv6]);
     }
 
@@ -524,7 +529,7 @@ mod tests {
         assert_eq!(wants(&two).cluster_ips, [Family::IPv6]);
         add_cluster_ip(&mut two, "fd00::7".parse().unwrap());
         assert_eq!(two["spec"]["clusterIPs"], json!(["10.96.0.7", "fd00::7"]));
-        // Said by somebody who leaves out the rest, and by somebody who has read it.
+        // Both a minimal update and a read-modify-write.
         let mut whole = two["spec"].clone();
         whole["ipFamilyPolicy"] = "SingleStack".into();
         for spec in [json!({"ipFamilyPolicy": "SingleStack", "ports": [{"port": 80}]}), whole] {

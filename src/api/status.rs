@@ -1,7 +1,7 @@
-//! Kubernetes' `metav1.Status`: what every refused request answers, in Kubernetes' own words.
+//! Kubernetes' `metav1.Status`, the response to every failed request.
 //!
-//! Clients match on `reason` and on some texts, so the texts follow `k8s.io/apimachinery/pkg/api/errors`.
-//! This module never logs and never looks at a request. The registry and the gateway build these.
+//! Clients match on `reason` and on some messages, so the messages follow `k8s.io/apimachinery/pkg/api/errors`. This
+//! module never logs and never inspects a request. The object registry and the gateway build these values.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -31,7 +31,7 @@ pub enum Reason {
     UnsupportedMediaType,
     InternalError,
     ServiceUnavailable,
-    /// The end of a command in a container; the code is the cause `ExitCode`.
+    /// A command in a container failed. The cause `ExitCode` has its exit code.
     NonZeroExitCode,
     /// A reason this version does not know (a newer peer sent it).
     #[serde(other)]
@@ -70,7 +70,7 @@ pub struct Details {
     pub causes: Vec<Cause>,
     #[serde(skip_serializing_if = "is_zero")]
     pub retry_after_seconds: u32,
-    /// No header says the same: see [`Status::in_text_alone`].
+    /// Suppresses the `Retry-After` header: see [`Status::in_text_alone`].
     #[serde(skip)]
     pub is_in_text_alone: bool,
 }
@@ -79,7 +79,7 @@ fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// The outcome of a request that does not answer with an object. An `Err(Status)` always carries a failure.
+/// The outcome of a request that does not return an object. An `Err(Status)` is always a failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Wire", into = "Wire")]
 pub struct Status {
@@ -88,7 +88,7 @@ pub struct Status {
     pub message: String,
     pub reason: Option<Reason>,
     pub details: Option<Box<Details>>,
-    /// The HTTP status code; 0 where Kubernetes sends none (a success answers 200).
+    /// The HTTP status code, or 0 if Kubernetes sends none, as for a success.
     pub code: u16,
 }
 
@@ -168,7 +168,7 @@ impl Status {
         self
     }
 
-    /// How a command in a container ended.
+    /// The status for the exit code of a command in a container.
     pub fn of_exit_code(code: i32) -> Self {
         if code == 0 {
             return Status { success: true, message: String::new(), reason: None, details: None, code: 0 };
@@ -205,7 +205,7 @@ impl Status {
         Self::failure(409, Reason::Conflict, message).about(kind, name)
     }
 
-    /// Why a write with an old `resourceVersion` conflicts.
+    /// The conflict message for a write with a stale `resourceVersion`.
     pub const MODIFIED: &'static str =
         "the object has been modified; please apply your changes to the latest version and try again";
 
@@ -219,7 +219,8 @@ impl Status {
         status
     }
 
-    /// 409: server-side apply would take fields that others own. `causes` have the reason `FieldManagerConflict`.
+    /// 409: server-side apply would change fields that other managers own. `causes` have the reason
+    /// `FieldManagerConflict`.
     pub fn apply_conflict(causes: Vec<Cause>) -> Self {
         let message = match causes.as_slice() {
             [one] => format!("Apply failed with 1 conflict: {}: {}", one.message, one.field),
@@ -239,7 +240,7 @@ impl Status {
         status
     }
 
-    /// 422: the object breaks a rule of its kind.
+    /// 422: the object failed validation.
     pub fn invalid(kind: &Kind, name: &str, causes: Vec<Cause>) -> Self {
         Self::invalid_kind(&kind.group, &kind.kind, name, causes)
     }
@@ -265,8 +266,8 @@ impl Status {
         status
     }
 
-    /// 422: what a patch has made is no object of its kind. Kubernetes shows in this place what was patched; as that may be a Secret, and messages get
-    /// into logs, here it is left out.
+    /// 422: the result of a patch is not a valid object. Kubernetes includes the patched object in this message. It is
+    /// omitted here, because it may be a Secret and messages end up in logs.
     pub fn invalid_patch(why: &str) -> Self {
         let cause = Cause {
             reason: "FieldValueInvalid".to_owned(),
@@ -276,7 +277,7 @@ impl Status {
         Self::invalid_kind("", "", "", vec![cause])
     }
 
-    /// 422 without causes: a JSON patch that does not fit the object.
+    /// 422 without causes: a JSON patch cannot be applied to the object.
     pub fn unprocessable() -> Self {
         let mut status =
             Self::failure(422, Reason::Invalid, "the server rejected our request due to an error in our request");
@@ -284,12 +285,12 @@ impl Status {
         status
     }
 
-    /// 400.
+    /// 400: the request is malformed.
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::failure(400, Reason::BadRequest, message)
     }
 
-    /// 401.
+    /// 401: the request is not authenticated.
     pub fn unauthorized() -> Self {
         Self::failure(401, Reason::Unauthorized, "Unauthorized")
     }
@@ -304,7 +305,7 @@ impl Status {
         Self::failure(403, Reason::Forbidden, message).about(kind, name)
     }
 
-    /// 403: nothing is created in a namespace that is being deleted.
+    /// 403: objects cannot be created in a terminating namespace.
     pub fn namespace_terminating(kind: &Kind, name: &str, namespace: &str) -> Self {
         let why = format!("unable to create new content in namespace {namespace} because it is being terminated");
         let mut status = Self::forbidden(kind, name, &why);
@@ -318,7 +319,7 @@ impl Status {
         status
     }
 
-    /// 405.
+    /// 405: the resource does not support this method.
     pub fn method_not_allowed() -> Self {
         let mut status = Self::failure(
             405,
@@ -370,7 +371,7 @@ impl Status {
         Self::failure(429, Reason::TooManyRequests, message).retry_after(retry_after_seconds)
     }
 
-    /// 500.
+    /// 500: an internal error.
     pub fn internal(message: impl fmt::Display) -> Self {
         let message = message.to_string();
         let mut status = Self::failure(500, Reason::InternalError, format!("Internal error occurred: {message}"));
@@ -379,7 +380,7 @@ impl Status {
         status
     }
 
-    /// 500 with Kubernetes' bare text and no reason, as its patch code answers.
+    /// 500 with a bare message and no reason, as Kubernetes' patch code returns.
     pub fn server_error(message: impl Into<String>) -> Self {
         Status { success: false, message: message.into(), reason: None, details: None, code: 500 }
     }
@@ -419,7 +420,7 @@ impl Status {
         status
     }
 
-    /// What was looked for, if it exists: 404 is no error to who asks whether it does.
+    /// Converts a lookup's 404 into `Ok(None)`.
     pub fn found<T>(looked: Result<T, Status>) -> Result<Option<T>, Status> {
         match looked {
             Ok(object) => Ok(Some(object)),
@@ -428,7 +429,7 @@ impl Status {
         }
     }
 
-    /// The HTTP status code to answer with.
+    /// The HTTP status code of the response.
     pub fn http_code(&self) -> u16 {
         match self.code {
             0 if self.success => 200,
@@ -437,21 +438,21 @@ impl Status {
         }
     }
 
-    /// Has only the text say when to try again. Kubernetes' clients repeat what is answered with the header `Retry-After`: a write, too, up to ten
-    /// times, and without a word to their user. Who decides by himself finds it in the text.
+    /// Reports the retry delay only in the body, without a `Retry-After` header. With that header, Kubernetes clients
+    /// silently repeat a request, even a write, up to ten times.
     #[must_use]
     pub fn in_text_alone(mut self) -> Self {
         self.details.get_or_insert_with(Box::default).is_in_text_alone = true;
         self
     }
 
-    /// Seconds for the `Retry-After` header, if any client should try again.
+    /// The seconds for the `Retry-After` header, if clients should retry.
     pub fn retry_after_seconds(&self) -> Option<u32> {
         let details = self.details.as_ref().filter(|details| !details.is_in_text_alone)?;
         (details.retry_after_seconds > 0).then_some(details.retry_after_seconds)
     }
 
-    /// The status as an object of the wire.
+    /// The status as a JSON object.
     pub fn to_value(&self) -> serde_json::Value {
         serde_json::to_value(self).unwrap_or_default()
     }

@@ -1,7 +1,8 @@
-//! Objects as the store has them, told as text: only their `resourceVersion` is put in, and nothing else is read or written anew.
+//! Serves stored objects as text. Only the `resourceVersion` is inserted, and nothing is decoded or encoded again.
 //!
-//! What is stored is canonical JSON (sorted keys, no blanks), in which a look at few keys finds the place. Text of another form is refused: who asks
-//! reads it as an object then. Called by the registry for lists, and by the gateway for single objects.
+//! Stored text is canonical JSON (sorted keys, no whitespace), so scanning a few keys finds the insertion point. Text
+//! in any other form is rejected, and the caller then decodes it. Used by the object registry for lists, and by the
+//! gateway for single objects.
 
 use memchr::{memchr2, memmem};
 use serde::Deserialize;
@@ -21,26 +22,27 @@ struct Metadata {
     labels: Value,
 }
 
-/// The labels of a stored object; null for one without. Nothing else is kept of it, but all is looked at.
+/// The labels of a stored object, or null if it has none. Scans the whole text but keeps nothing else.
 ///
 /// # Errors
-/// It is no JSON, or nothing that an object can be.
+/// The text is not JSON, or not an object.
 pub fn labels(text: &[u8]) -> serde_json::Result<Value> {
-    // What is passed over is not checked for this by serde_json.
+    // serde_json does not check the UTF-8 of values that it skips.
     let text = std::str::from_utf8(text).map_err(<serde_json::Error as serde::de::Error>::custom)?;
     serde_json::from_str(text).map(|Labelled { metadata }| metadata.labels)
 }
 
-/// Whether one of an object's texts may be this name. To look for it takes a small part of the time in which the object is read.
+/// Whether the text may contain `name` as a string. This search is much faster than decoding the object.
 pub fn may_say(text: &[u8], name: &str) -> bool {
-    // All others may be written in several ways.
+    // Any other character could be written as an escape.
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.'));
     name.is_empty() || !is_plain || memmem::find(text, format!("\"{name}\"").as_bytes()).is_some()
 }
 
-/// Adds an object to `out` as it is shown with this revision. `in_list`: without `apiVersion` and `kind`, which the list says once for all.
+/// Appends an object to `out` with this revision as its `resourceVersion`. `in_list` omits `apiVersion` and `kind`,
+/// which the list carries.
 ///
-/// False for text of another form, or one that has a `resourceVersion` already; `out` is as it was then.
+/// Returns false and leaves `out` unchanged if the text is not canonical or already has a `resourceVersion`.
 #[must_use]
 pub fn tell(text: &[u8], revision: u64, in_list: bool, out: &mut Vec<u8>) -> bool {
     let before = out.len();
@@ -83,7 +85,7 @@ fn put(text: &[u8], revision: u64, in_list: bool, out: &mut Vec<u8>) -> Option<(
     }
 }
 
-/// A walk through JSON without blanks, which is taken to be whole.
+/// A scanner for JSON that is assumed to be complete and to have no whitespace.
 struct Scan<'a> {
     text: &'a [u8],
     at: usize,
@@ -100,7 +102,7 @@ impl<'a> Scan<'a> {
         (self.byte()? == wanted).then_some(())
     }
 
-    /// What is left of a string behind its first quote.
+    /// Consumes the rest of a string after its opening quote.
     fn string(&mut self) -> Option<&'a [u8]> {
         let from = self.at;
         loop {
@@ -109,12 +111,12 @@ impl<'a> Scan<'a> {
                 self.at = at + 1;
                 return self.text.get(from..at);
             }
-            // What is escaped comes with it.
+            // Skip the escaped character too.
             self.at = at + 2;
         }
     }
 
-    /// The name of a field, with its colon.
+    /// Consumes a field name and its colon.
     fn name(&mut self) -> Option<&'a [u8]> {
         self.pass(b'"')?;
         let name = self.string()?;
@@ -122,7 +124,7 @@ impl<'a> Scan<'a> {
         Some(name)
     }
 
-    /// A whole value.
+    /// Consumes a whole value.
     fn value(&mut self) -> Option<()> {
         let mut depth = 0_usize;
         loop {
@@ -141,7 +143,8 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Where a field belongs in a map, behind whose brace the walk is, and what parts it from those before and behind it. `None` if it is there.
+    /// Finds where to insert a field in the map that the scanner has just entered, and the separators before and after
+    /// it. Returns `None` if the field already exists.
     fn place_of(&mut self, field: &[u8]) -> Option<(usize, &'static str, &'static str)> {
         if *self.text.get(self.at)? == b'}' {
             return Some((self.at, "", ""));

@@ -1,8 +1,9 @@
-//! YAML, as kubectl and Kubernetes read it: `yes`, `no`, `on`, `off` are booleans, `010` is eight, duplicate keys are refused.
+//! Parses YAML as kubectl and Kubernetes do, which is YAML 1.1: `yes`, `no`, `on` and `off` are booleans, `010` is
+//! eight, and duplicate keys are rejected.
 //!
-//! That is YAML 1.1. A text such as `no` must be quoted where a text is wanted; [`super::conform`] then says which field it
-//! is. A number without a fraction is a whole one, however it is written (`3.0`, `1e2`). Used by the command line for
-//! manifests, and by the server for `application/yaml` bodies.
+//! A string such as `no` must be quoted, or `conform` reports a type error for its field. A number without a
+//! fraction is an integer, however it is written (`3.0`, `1e2`). Used by the CLI for manifests, and by the server for
+//! `application/yaml` bodies.
 
 use std::panic::resume_unwind;
 
@@ -15,34 +16,35 @@ use serde_saphyr::{Error, Options};
 
 use super::{Object, json};
 
-/// Most text that one document may hold, with what its aliases (`*name`) repeat written out.
+/// The maximum size of one document after its aliases (`*name`) are expanded.
 const TEXT_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Deepest nesting of lists and maps; that of JSON ([`json::parse`]).
+/// The maximum nesting depth of lists and maps, the same as for JSON ([`json::parse`]).
 const DEPTH_MAX: usize = 128;
-/// From so many opening brackets, or so far from the edge, a text may be nested so deeply that it needs [a stack of its own](STACK_BYTES).
+/// From this number of opening brackets, or this indentation, a text may be deep enough to need [its own
+/// stack](STACK_BYTES).
 const SHALLOW_MAX: usize = 24;
-/// Enough for [`DEPTH_MAX`] in any build. A thread of a server has less, and one that overflows ends its process.
+/// Enough for [`DEPTH_MAX`] in any build. Server threads have less, and a stack overflow aborts the process.
 const STACK_BYTES: usize = 32 * 1024 * 1024;
-/// Most values that aliases may repeat in one document.
+/// The maximum number of values that aliases may repeat in one document.
 const REPEATED_MAX: usize = 100_000;
-/// Most texts of one document that look like numbers too large for any.
+/// The maximum number of strings in one document that look like numbers too large to represent.
 const TOO_LARGE_NUMBERS_MAX: usize = 100;
 
-/// A document that cannot be read.
+/// A YAML parse error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("document {document}, line {line}, column {column}: {message}")]
 pub struct YamlError {
-    /// In the whole text, from 1; 0 if it is not known.
+    /// The 1-based line in the whole text, or 0 if unknown.
     pub line: usize,
-    /// From 1; 0 if it is not known.
+    /// The 1-based column, or 0 if unknown.
     pub column: usize,
-    /// From 1, counting documents that are not empty.
+    /// The 1-based document number, counting only non-empty documents.
     pub document: usize,
     pub message: String,
 }
 
 impl YamlError {
-    /// The key that a map has twice, if that is what is wrong.
+    /// The duplicate key, if that is the error.
     pub(super) fn repeated_key(&self) -> Option<&str> {
         self.message.strip_prefix(REPEATED[0])?.strip_suffix(REPEATED[1])
     }
@@ -51,7 +53,7 @@ impl YamlError {
 /// One document of a manifest.
 struct Chunk<'a> {
     text: &'a str,
-    /// Lines of the whole text before it.
+    /// The number of lines before it in the whole text.
     lines_before: usize,
 }
 
@@ -59,7 +61,7 @@ struct Chunk<'a> {
 /// empty, or hold only comments, are left out.
 ///
 /// # Errors
-/// The first document that cannot be read. To apply those before it, see [`documents_each`].
+/// The first document that cannot be parsed. Use [`documents_each`] to get the others as well.
 pub fn documents(text: &str) -> Result<Vec<(Object, usize)>, YamlError> {
     documents_each(text).into_iter().collect()
 }
@@ -92,10 +94,10 @@ pub fn documents_each(text: &str) -> Vec<Result<(Object, usize), YamlError>> {
     results
 }
 
-/// The value of a text that holds one document.
+/// Parses a text that holds one document.
 ///
 /// # Errors
-/// Line and column in this text.
+/// The error, with its line and column in this text.
 pub fn value(text: &str) -> Result<Object, YamlError> {
     let mut text = plain(text);
     let mut parsed = parse(&text);
@@ -120,7 +122,7 @@ fn options() -> Options {
         legacy_octal_numbers: true,
         with_snippet: false,
         emit_comments: false,
-        // The text is there already, so what counts is its size, and what aliases make of it.
+        // The text is already in memory, so limit only its size and the expansion of its aliases.
         budget: serde_saphyr::budget! {
             max_nodes: usize::MAX,
             max_events: usize::MAX,
@@ -143,19 +145,20 @@ fn parse(text: &str) -> Result<Value, Error> {
     }
     std::thread::scope(|scope| {
         let reader = std::thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, read);
-        let reader = reader.map_err(|error| Error::custom(format!("there is no thread to read it: {error}")))?;
+        let reader = reader.map_err(|error| Error::custom(format!("cannot start a thread to parse it: {error}")))?;
         reader.join().unwrap_or_else(|panic| resume_unwind(panic))
     })
 }
 
-/// Each level takes a bracket, or a column of the lines below it; aliases put levels into levels.
+/// Whether the text could be deeply nested. Each level needs a bracket or a column of indentation, and aliases can nest
+/// levels within levels.
 fn may_be_deep(text: &str) -> bool {
     (text.contains('&') && text.contains('*'))
         || text.bytes().filter(|byte| matches!(byte, b'[' | b'{')).nth(SHALLOW_MAX).is_some()
         || text.lines().any(|line| line.bytes().take_while(|byte| b" \t-?:".contains(byte)).nth(SHALLOW_MAX).is_some())
 }
 
-/// The text with quotes around a number that is too large to be one, such as the commit `12e4567`: to Go it is a text.
+/// Quotes a number that is too large to represent, such as the commit hash `12e4567`, which Go reads as a string.
 fn with_quotes(text: &str, error: &Error) -> Option<String> {
     let Error::NonFiniteFloat { value, location } = error else { return None };
     let start = usize::try_from(location.span().byte_offset()?).ok()?;
@@ -164,11 +167,11 @@ fn with_quotes(text: &str, error: &Error) -> Option<String> {
     Some(format!("{before}\"{value}\"{after}"))
 }
 
-/// Numbers without a fraction are whole ones, as they are after Go has written them.
+/// Converts numbers without a fraction to integers, as a round trip through Go does.
 pub(super) fn whole(mut value: Value) -> Value {
     match &mut value {
         Value::Number(number) => {
-            // 2^63: from there on it is no whole number that an API knows.
+            // From 2^63 on, the number does not fit any API integer.
             let float = number.as_f64().filter(|float| number.is_f64() && float.fract() == 0.0);
             if let Some(float) = float.filter(|float| float.abs() < 9_223_372_036_854_775_808.0) {
                 *number = Number::from(float as i64);
@@ -181,7 +184,7 @@ pub(super) fn whole(mut value: Value) -> Value {
     value
 }
 
-/// The values of a text that is nothing but JSON objects, or none.
+/// Parses a text that consists only of JSON objects. Returns `None` otherwise.
 fn json_stream(text: &str) -> Option<Vec<Value>> {
     if let Ok((value, duplicates)) = json::parse(text.as_bytes()) {
         return duplicates.is_empty().then(|| vec![value]);
@@ -189,7 +192,8 @@ fn json_stream(text: &str) -> Option<Vec<Value>> {
     serde_json::Deserializer::from_str(text).into_iter::<Value>().collect::<Result<_, _>>().ok()
 }
 
-/// Splits at the lines that begin with `---` (in YAML nothing else can stand there). The marker stays with what follows it.
+/// Splits at lines that start with `---`, which in YAML is always a document marker. The marker stays with the document
+/// that follows it.
 fn chunks(text: &str) -> Vec<Chunk<'_>> {
     let mut chunks = Vec::new();
     let (mut start, mut start_line) = (0, 0);
@@ -220,7 +224,7 @@ fn first_content_line(text: &str) -> Option<usize> {
         .map(|at| at + 1)
 }
 
-/// What is wrong, in words for people and in one line; the position is told apart.
+/// A one-line description of the error, without its position.
 fn said(error: &Error, text: &str) -> String {
     match phalanx_yaml::cause(error) {
         Error::Budget { breach: BudgetBreach::Depth { .. }, .. } => {
@@ -230,7 +234,7 @@ fn said(error: &Error, text: &str) -> String {
             format!("more than {} MiB of text in one document; split it", TEXT_BYTES_MAX >> 20)
         }
         Error::Budget { .. } | Error::AliasReplayLimitExceeded { .. } => {
-            format!("its aliases (*name) repeat more than {REPEATED_MAX} values; write out what differs")
+            format!("its aliases (*name) repeat more than {REPEATED_MAX} values; use fewer aliases")
         }
         error => phalanx_yaml::said(error, text),
     }
@@ -386,7 +390,7 @@ mod tests {
             utf16(&marked, u16::to_le_bytes),
             utf16(&marked, u16::to_be_bytes),
             utf16(&windows, u16::to_le_bytes),
-            // Files that were joined, each with its mark.
+            // Concatenated files, each with its byte order mark.
             marked.replace("---\r\n", "\u{feff}---\r\n").into_bytes(),
             marked.replace("---\r\n", "---\r\n\u{feff}").into_bytes(),
         ] {
@@ -400,7 +404,7 @@ mod tests {
 
     #[test]
     fn large_lists_are_read_and_aliases_that_explode_are_not() {
-        // More values than the parser takes where nobody says otherwise, which are 250,000, in few letters.
+        // A short text with more values than the parser's default limit of 250,000.
         let item = format!("- {{kind: A, data: [{}]}}\n", ["a"; 97].join(","));
         let many = documents(&format!("kind: List\nitems:\n{}", item.repeat(2_500))).expect("much, but good");
         assert_eq!(many[0].0["items"].as_array().map(Vec::len), Some(2_500));

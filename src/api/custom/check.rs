@@ -1,4 +1,4 @@
-//! Whether a value is what its schema demands, in the words of Kubernetes' validator (`pkg/validation` of kube-openapi).
+//! Validates a value against its schema, with the messages of Kubernetes' validator (`pkg/validation` of kube-openapi).
 
 use std::collections::HashMap;
 
@@ -10,18 +10,18 @@ use super::schema::{Additional, Bounds, Checks, ListKind, Schema, Type};
 use crate::fields::items;
 use crate::validate::Causes;
 
-/// A field that the validator cannot name, as Go prints it.
+/// What Go prints for a field that the validator cannot name.
 const NO_FIELD: &str = "<nil>";
 
 impl Schema {
-    /// What is wrong with `value`, which stands at `path` (empty for the whole object) and was `old` before.
+    /// Validates `value` at `path`, which is empty for the whole object. `old` is its previous value.
     pub(crate) fn check(&self, path: &str, value: &Value, old: Option<&Value>, causes: &mut Causes) {
         add(causes, self.outcome(path, value, old).causes);
     }
 
     fn outcome(&self, path: &str, value: &Value, old: Option<&Value>) -> Outcome {
         if old == Some(value) {
-            // The schema may have become stricter since: that holds up only who changes this very part.
+            // Validation ratcheting: a schema that has become stricter blocks only changes to this value.
             return Outcome::default();
         }
         let mut found = Outcome::default();
@@ -59,7 +59,7 @@ fn add(causes: &mut Causes, more: Causes) {
     more.into_list().into_iter().for_each(|cause| causes.push(&cause.reason, cause.field, cause.message));
 }
 
-/// What is wrong, and how much is right: of several schemas that do not fit, the one that fits best is told about.
+/// The errors, and a score of what matched. If no alternative schema matches, the closest one is reported.
 #[derive(Default)]
 struct Outcome {
     causes: Causes,
@@ -191,7 +191,7 @@ impl Outcome {
         self.causes.push("FieldValueNotSupported", named(path), message);
     }
 
-    /// `anyOf`, `oneOf`, `allOf`, `not`. What the value was before counts for all of them together, not within each.
+    /// Checks `anyOf`, `oneOf`, `allOf` and `not`. Ratcheting applies to the combination, not within each alternative.
     fn combined(&mut self, checks: &Checks, path: &str, value: &Value) {
         let say =
             |causes: &mut Causes, why: &str| causes.invalid(NO_FIELD, &"".into(), &format!("{path:?} must {why}"));
@@ -226,7 +226,7 @@ impl Outcome {
         }
     }
 
-    /// Items and fields.
+    /// Validates the items and fields of a value.
     fn inside(&mut self, schema: &Schema, path: &str, value: &Value, old: Option<&Value>) {
         match value {
             Value::Array(list) => {
@@ -264,7 +264,7 @@ impl Outcome {
     }
 }
 
-/// How many of the schemas a value fits, and what to tell: of one that fits, or of the one that comes closest.
+/// The number of schemas that a value matches, and the outcome of a matching one or else of the closest.
 fn choose(schemas: &[Schema], path: &str, value: &Value) -> (usize, Outcome) {
     let mut good = 0;
     let mut best: Option<Outcome> = None;
@@ -282,7 +282,7 @@ fn choose(schemas: &[Schema], path: &str, value: &Value) -> (usize, Outcome) {
     (good, best.unwrap_or_default())
 }
 
-/// The path of a field; Go cannot name the whole object.
+/// The path of a field, or Go's placeholder for the whole object.
 pub(super) fn named(path: &str) -> &str {
     if path.is_empty() { NO_FIELD } else { path }
 }
@@ -291,7 +291,7 @@ fn join(path: &str, name: &str) -> String {
     crate::json::join(path, name)
 }
 
-/// Whole numbers exactly, others as well as can be.
+/// Compares numbers: exactly for integers, otherwise as floats.
 fn compare(a: &Value, b: &Value) -> std::cmp::Ordering {
     match (a.as_i64(), b.as_i64()) {
         (Some(a), Some(b)) => a.cmp(&b),
@@ -307,7 +307,8 @@ fn plain(number: &Value) -> String {
     }
 }
 
-/// Items of sets and maps that are there twice (`pkg/apiserver/schema/listtype`). `path`: empty for the whole object.
+/// Reports duplicate items in set and map lists (`pkg/apiserver/schema/listtype`). `path` is empty for the whole
+/// object.
 pub(super) fn duplicates(schema: &Schema, path: &str, value: &Value, causes: &mut Causes) {
     match value {
         Value::Object(map) => {

@@ -1,4 +1,4 @@
-//! What `kubectl get` prints of custom objects: the columns that their definition names (`pkg/registry/customresource/tableconvertor`).
+//! The `kubectl get` columns of custom resources, from their definition (`pkg/registry/customresource/tableconvertor`).
 
 use serde_json::{Value, json};
 
@@ -9,15 +9,15 @@ use crate::table::Row;
 
 /// A column of a definition.
 pub(super) struct PrinterColumn {
-    /// As Tables describe it.
+    /// The column definition in a Table.
     definition: Value,
     ty: String,
-    /// None prints nothing: this cannot be read.
+    /// `None` if the path is invalid. The cell is then empty.
     path: Option<JsonPath>,
 }
 
 impl PrinterColumn {
-    /// Those of a version; without any, the age.
+    /// The columns of a version. Defaults to the age column.
     pub fn all(columns: &Value) -> Vec<PrinterColumn> {
         if items(columns).is_empty() {
             let words = described("creationTimestamp");
@@ -72,13 +72,13 @@ impl Custom {
         std::iter::once(name).chain(self.columns.iter().map(|column| column.definition.clone())).collect()
     }
 
-    /// One for each column.
+    /// One cell for each column.
     pub(crate) fn cells(&self, row: &Row<'_>) -> Vec<Value> {
         std::iter::once(row.name()).chain(self.columns.iter().map(|column| column.cell(row))).collect()
     }
 }
 
-/// What Kubernetes says about a field of all metadata.
+/// Kubernetes' description of an `ObjectMeta` field.
 fn described(field: &str) -> &'static str {
     super::object_meta().get().field(field).map_or("", |field| field.doc)
 }

@@ -1,5 +1,5 @@
-//! `format`: the forms of texts and numbers that Kubernetes checks (`pkg/apiserver/validation/formats.go`, `strfmt` of kube-openapi). Others are words
-//! for people.
+//! The string and number `format`s that Kubernetes validates (`pkg/apiserver/validation/formats.go`, and `strfmt` of
+//! kube-openapi). Other formats are only documentation.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,10 +8,10 @@ use base64::Engine as _;
 use super::schema::Type;
 use crate::validate::{dns_label, dns_subdomain};
 
-/// A form that is checked.
+/// A format that is validated.
 #[derive(Clone, Copy)]
 pub struct Format {
-    /// As messages name it.
+    /// The name used in error messages.
     pub name: &'static str,
     pub check: Check,
 }
@@ -19,7 +19,7 @@ pub struct Format {
 #[derive(Clone, Copy)]
 pub enum Check {
     Text(Test),
-    /// A whole number of 32 bits.
+    /// A 32-bit integer.
     Int32,
     /// Any number of the type.
     Number,
@@ -33,7 +33,7 @@ impl std::fmt::Debug for Format {
 
 type Test = fn(&str) -> bool;
 
-/// By their names without hyphens.
+/// The string formats, by name without hyphens.
 const TEXTS: [(&str, Test); 25] = [
     ("bsonobjectid", |text| text.len() == 24 && is_hex(text)),
     ("uri", |text| text.starts_with('/') || text.split_once(':').is_some_and(|(scheme, _)| is_scheme(scheme))),
@@ -63,7 +63,7 @@ const TEXTS: [(&str, Test); 25] = [
 ];
 
 impl Format {
-    /// The form that this word means for values of a type; none if it is not checked.
+    /// Looks up a format for a type. Returns `None` if it is not validated.
     pub fn of(ty: Type, word: &str) -> Option<Format> {
         match ty {
             Type::Any | Type::String => {
@@ -82,7 +82,7 @@ impl Format {
     }
 }
 
-/// As they are written.
+/// The names as they are written in schemas.
 const NAMES: [&str; 25] = [
     "bsonobjectid",
     "uri",
@@ -127,7 +127,7 @@ fn is_email(text: &str) -> bool {
     parts.is_some_and(|(name, host)| !name.is_empty() && !host.is_empty() && !address.contains(char::is_whitespace))
 }
 
-/// Labels with letters of any language; the last of several has nothing else.
+/// Labels may have letters of any script. The last of several labels may have only letters.
 fn is_hostname(text: &str) -> bool {
     let part = |c: char| c.is_alphanumeric() || "$+<=>^`|~".contains(c);
     let label = |label: &str| {
@@ -185,7 +185,7 @@ fn digits_of(text: &str) -> String {
 fn is_isbn10(text: &str) -> bool {
     let digits = digits_of(text);
     let value = |c: char| if c == 'X' { Some(10) } else { c.to_digit(10) };
-    // Only of a few digits: the sum of many is no number any more.
+    // Limit the digits, so that the sum cannot overflow.
     let sum = digits.chars().take(10).zip(1..).try_fold(0, |sum, (c, at)| Some(sum + at * value(c)?));
     digits.len() == 10 && sum.is_some_and(|sum| sum % 11 == 0)
 }
@@ -199,7 +199,7 @@ fn is_isbn13(text: &str) -> bool {
     digits.len() == 13 && sum.is_some_and(|sum| sum % 10 == 0)
 }
 
-/// Thirteen to sixteen digits of which the last fits the others (Luhn).
+/// Thirteen to sixteen digits with a valid Luhn check digit.
 fn is_credit_card(text: &str) -> bool {
     let digits: Vec<u32> = text.chars().filter_map(|c| c.to_digit(10)).collect();
     let doubled = |digit: u32| if digit > 4 { digit * 2 - 9 } else { digit * 2 };
@@ -214,7 +214,7 @@ fn is_rgb(text: &str) -> bool {
     })
 }
 
-/// Go's `1h2m3.5s`, or numbers with the words for units: `22 ns`, `3 days`.
+/// A Go duration such as `1h2m3.5s`, or a number with a unit word such as `22 ns` or `3 days`.
 fn is_duration(text: &str) -> bool {
     const UNITS: [&str; 8] = ["ns", "us", "µs", "ms", "s", "m", "h", "d"];
     const WORDS: [&str; 9] = ["nano", "micro", "milli", "sec", "min", "hr", "hour", "day", "week"];

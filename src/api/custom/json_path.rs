@@ -1,26 +1,27 @@
-//! JSONPath as Kubernetes writes it for columns: `.spec.replicas`, `.status.conditions[?(@.type=="Ready")].status`, `.spec.hosts[0]`.
+//! Kubernetes' JSONPath dialect, as used in columns: `.spec.replicas`, `.status.conditions[?(@.type=="Ready")].status`,
+//! `.spec.hosts[0]`.
 
 use std::mem::discriminant;
 
 use serde_json::Value;
 
-/// Where a value stands in an object.
+/// A parsed JSONPath expression.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JsonPath(Vec<Step>);
 
 #[derive(Clone, Debug, PartialEq)]
 enum Step {
     Field(String),
-    /// From the end if negative.
+    /// An index, counted from the end if negative.
     Item(i64),
-    /// Items from the first of these up to before the second.
+    /// A slice, excluding its end.
     Items(Option<i64>, Option<i64>),
     All,
-    /// Everything below, at any depth.
+    /// Recursive descent.
     Below,
-    /// What each of these finds: `['metadata.name', 'status.phase']`.
+    /// A union: `['metadata.name', 'status.phase']`.
     Several(Vec<JsonPath>),
-    /// Items for which this holds.
+    /// The items that match a filter.
     Where {
         path: JsonPath,
         test: Option<(Test, Value)>,
@@ -37,8 +38,8 @@ enum Test {
     GreaterOrEqual,
 }
 
-/// Most filters in one path, and most steps to any depth. Filters may stand within filters, and each is read and followed on the stack; and each step
-/// to any depth finds many times what the one before it found.
+/// The maximum numbers of filters and of recursive descents in one path. Nested filters are parsed and evaluated
+/// recursively, and each descent multiplies the number of results.
 const FILTERS_MAX: usize = 16;
 const BELOW_MAX: usize = 2;
 
@@ -51,15 +52,17 @@ const TESTS: [(&str, Test); 6] = [
     (">", Test::Greater),
 ];
 
-/// What the words of tests are made of.
+/// The characters of comparison operators.
 const TESTING: [char; 4] = ['!', '<', '=', '>'];
 
-/// What ends a name.
+/// The characters that end a field name.
 const ENDS: [char; 12] = [' ', '\t', '\r', '\n', '.', ',', '[', ']', '$', '@', '{', '}'];
 
 impl JsonPath {
+    /// Parses an expression.
+    ///
     /// # Errors
-    /// What cannot be read, for people.
+    /// A description of the syntax error.
     pub fn parse(text: &str) -> Result<JsonPath, String> {
         let text = text.trim();
         if text.matches("?(").count() > FILTERS_MAX {
@@ -79,7 +82,7 @@ impl JsonPath {
                     steps.push(brackets(rest[1..end].trim())?);
                     &rest[end + 1..]
                 }
-                // What was found so far.
+                // These denote the current values and add no step.
                 ' ' | '$' | '@' => &rest[1..],
                 // The first dot may be left out.
                 letter if steps.is_empty() && !ENDS.contains(&letter) => field(rest, &mut steps),
@@ -92,15 +95,15 @@ impl JsonPath {
         Ok(JsonPath(steps))
     }
 
-    /// The values at this path, in their order; none where something on the way is missing.
+    /// The values at this path, in order. Missing fields and items produce no values.
     pub fn find<'a>(&self, object: &'a Value) -> Vec<&'a Value> {
         self.follow(&[object], &mut None)
     }
 
-    /// The same for people, who are to hear of an item behind the end of its list, and of what else cannot be. A field may be missing here, too.
+    /// Like [`JsonPath::find`], but reports errors such as an index out of bounds. Missing fields are still allowed.
     ///
     /// # Errors
-    /// The first of that, in kubectl's words.
+    /// The first error, with kubectl's message.
     pub fn find_strictly<'a>(&self, object: &'a Value) -> Result<Vec<&'a Value>, String> {
         let mut fault = None;
         let found = self.follow(&[object], &mut fault);
@@ -111,7 +114,7 @@ impl JsonPath {
         let mut found = from.to_vec();
         for step in &self.0 {
             found = match step {
-                // First all of the one, then all of the other.
+                // All results of the first path come before those of the next.
                 Step::Several(paths) => paths.iter().flat_map(|path| path.follow(&found, fault)).collect(),
                 step => found.into_iter().flat_map(|value| step.values_of(value, fault)).collect(),
             };
@@ -124,7 +127,7 @@ fn unrecognized(letter: char) -> String {
     format!("unrecognized character in action: U+{:04X} {letter:?}", u32::from(letter))
 }
 
-/// A name up to what ends it; a backslash makes that a part of it.
+/// Parses a field name up to its delimiter. A backslash escapes a delimiter.
 fn field<'a>(text: &'a str, steps: &mut Vec<Step>) -> &'a str {
     let mut name = String::new();
     let mut letters = text.char_indices();
@@ -143,7 +146,7 @@ fn field<'a>(text: &'a str, steps: &mut Vec<Step>) -> &'a str {
     &text[end..]
 }
 
-/// The bracket that ends the one at the beginning; quotes and brackets within do not.
+/// Finds the bracket that closes the first one, skipping quotes and nested brackets.
 fn closing(text: &str) -> Option<usize> {
     let (mut depth, mut quote) = (0, None);
     for (at, letter) in text.char_indices() {
@@ -179,7 +182,7 @@ fn items(text: &str) -> Option<Step> {
         return Some(Step::Field(name));
     }
     if text.starts_with(['"', '\'']) {
-        // Steps to any depth would multiply with those outside.
+        // Recursive descents are not allowed here, because they would multiply with those outside.
         let names = text.split(',').map(|name| quoted(name.trim()).filter(|name| !name.contains("..")));
         let paths: Option<Vec<JsonPath>> = names.map(|name| JsonPath::parse(&name?).ok()).collect();
         return paths.map(Step::Several);
@@ -209,7 +212,7 @@ fn condition(filter: &str) -> Result<Step, String> {
     Ok(Step::Where { path: JsonPath::parse(path)?, test: Some((test, value)) })
 }
 
-/// Where the word of a test begins; in quotes there is none.
+/// The position of the comparison operator, ignoring quoted text.
 fn comparison(filter: &str) -> Option<usize> {
     let mut quote = None;
     for (at, letter) in filter.char_indices() {
@@ -227,7 +230,7 @@ fn comparison(filter: &str) -> Option<usize> {
 fn quoted(text: &str) -> Option<String> {
     let quote = text.chars().next().filter(|c| matches!(c, '"' | '\''))?;
     let inner = text.strip_prefix(quote)?.strip_suffix(quote)?;
-    // Else these are several texts.
+    // With an inner quote, this is more than one string.
     (!inner.contains(quote)).then(|| inner.replace('\\', ""))
 }
 
@@ -261,7 +264,7 @@ impl Step {
             }
             (Step::Items(from, to), Value::Array(list)) => {
                 let (from, to) = (place(from.unwrap_or(0)), place(to.unwrap_or(length)));
-                // From an item up to before itself there is nothing, wherever that is.
+                // An empty slice is valid at any index.
                 if from != to && !(0..length).contains(&from) {
                     fault.get_or_insert_with(|| beyond(from));
                 } else if from != to && !(0..=length).contains(&to) {

@@ -1,4 +1,4 @@
-//! From a definition to the kinds that it adds: one for each version that is served.
+//! Builds the kinds that a CustomResourceDefinition adds, one for each served version.
 
 use std::cmp::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -13,7 +13,7 @@ use crate::kinds::{CUSTOM_RULES, STATUS_VERBS, words};
 use crate::webhook::conversion::Conversion;
 use crate::{Kind, Object, Subresource, meta};
 
-/// What of a definition decides about its kinds. While it stays the same, so do they.
+/// The parts of a definition that determine its kinds. The kinds change only if this does.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Served(Value);
 
@@ -23,13 +23,13 @@ pub fn served_of(definition: &Object) -> Served {
     Served(json!([names, is_established(definition), meta::is_terminating(definition)]))
 }
 
-/// Whether a condition of a definition is `True`.
+/// Whether the definition is established.
 fn is_established(definition: &Object) -> bool {
     let conditions = items(&definition["status"]["conditions"]);
     conditions.iter().any(|condition| condition["type"] == "Established" && condition["status"] == "True")
 }
 
-/// The kinds that a definition adds; none before its names are accepted. `source`: the definition as JSON.
+/// The kinds that a definition adds. Empty until its names are accepted. `source` is the definition's JSON.
 pub fn kinds_of(definition: &Object, source: &Source) -> Vec<Arc<Kind>> {
     if !is_established(definition) {
         return Vec::new();
@@ -39,7 +39,7 @@ pub fn kinds_of(definition: &Object, source: &Source) -> Vec<Arc<Kind>> {
     versions.map(|version| Arc::new(kind_of(definition, version, source))).collect()
 }
 
-/// The kind in the version in which its objects are stored, served or not; none if it never had any.
+/// The kind in its storage version, whether served or not. `None` if the definition is not established.
 pub fn stored_kind_of(definition: &Object) -> Option<Kind> {
     let version =
         items(&definition["spec"]["versions"]).iter().find(|version| version["storage"] == Value::Bool(true))?;
@@ -88,13 +88,13 @@ fn kind_of(definition: &Object, version: &Value, source: &Source) -> Kind {
         ..Kind::new(group, name, kind, text(names, "plural"), object_meta())
     };
     if meta::is_terminating(definition) {
-        // Its objects are being removed, and no new ones are taken.
+        // The definition is terminating, so no new objects are accepted.
         served.verbs.retain(|verb| verb != "create");
     }
     served
 }
 
-/// What its author has to say of a version that is to go, or which one to use instead.
+/// The warning for a deprecated version: the author's own, or one that names the version to use instead.
 fn deprecation(spec: &Value, version: &Value, kind: &str) -> Option<String> {
     if version["deprecated"] != Value::Bool(true) {
         return None;
@@ -119,7 +119,7 @@ fn scale_of(scale: &Value) -> Option<Scale> {
     })
 }
 
-/// The order in which versions of a group are preferred: stable ones before beta and alpha, newer before older, then all others by name.
+/// Orders API versions by preference: stable before beta before alpha, newer before older, then all others by name.
 pub fn api_order(a: &str, b: &str) -> Ordering {
     /// Stability (higher is better), major, minor.
     fn rank(version: &str) -> Option<(u8, u32, u32)> {

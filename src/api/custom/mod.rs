@@ -1,4 +1,4 @@
-//! Custom resources: kinds that CustomResourceDefinitions describe while a cluster runs.
+//! Custom resources: kinds that CustomResourceDefinitions add at run time.
 //!
 //! ```text
 //!   definition (an object) ──check (structural)──▶ stored ──kinds_of──▶ Kind { custom: Some(Custom) } ──▶ the table of kinds
@@ -6,11 +6,11 @@
 //!   bytes of a custom object ──conform (types of metadata, unknown fields)──fill (defaults)──check (schema)──▶ stored
 //! ```
 //!
-//! From there on a custom kind is one like all others. What differs is asked of [`Kind::custom`](crate::Kind::custom) where the table of types is asked
-//! for others. A schema is made ready when the first object needs it, and then serves all.
+//! From then on, a custom kind is handled like any other. Where built-in kinds use the type table, custom kinds use
+//! [`Kind::custom`](crate::Kind::custom). A schema is compiled when the first object needs it, and then reused.
 //!
-//! Rules in CEL (`x-kubernetes-validations`) are compiled with their schema (`rules`). Conversion by webhook is described here
-//! ([`crate::webhook::conversion`]) and done by the registry.
+//! CEL rules (`x-kubernetes-validations`) are compiled with their schema (`rules`). Webhook conversion is described in
+//! [`crate::webhook::conversion`] and performed by the object registry.
 
 mod check;
 mod columns;
@@ -45,38 +45,38 @@ use crate::{Cause, Object};
 
 use columns::PrinterColumn;
 
-/// The bytes of a definition, shared with whoever holds them.
+/// The shared JSON bytes of a definition.
 pub type Source = Arc<dyn AsRef<[u8]> + Send + Sync>;
 
-/// What must be put right before rules can say anything.
+/// Errors of these types must be fixed before CEL rules are evaluated.
 const BEFORE_RULES: [&str; 5] =
     ["FieldValueNotSupported", "FieldValueRequired", "FieldValueTooLong", "FieldValueTooMany", "FieldValueTypeInvalid"];
 
-/// What a custom kind has beside its names.
+/// The parts of a custom kind other than its names.
 pub struct Custom {
     source: Source,
     version: String,
     pub list_kind: String,
     columns: Vec<PrinterColumn>,
     pub scale: Option<Scale>,
-    /// What to tell who uses it in this version, if it is to go.
+    /// The warning for clients, if this version is deprecated.
     pub deprecation: Option<String>,
-    /// If a webhook turns its objects from one version into another.
+    /// Set if a webhook converts between the versions.
     pub conversion: Option<Conversion>,
     schema: OnceLock<Schema>,
 }
 
-/// Where a custom kind has what its `scale` shows: fields from the object down.
+/// The field paths that a custom kind's `scale` subresource maps to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scale {
     pub spec_replicas: Vec<String>,
     pub status_replicas: Vec<String>,
-    /// A selector, as text.
+    /// The path of a label selector in string form.
     pub selector: Option<Vec<String>>,
 }
 
 impl Custom {
-    /// What its objects look like.
+    /// The compiled schema.
     pub fn schema(&self) -> &Schema {
         self.schema.get_or_init(|| Schema::new(&self.open_api()))
     }
@@ -89,10 +89,10 @@ impl Custom {
         own.map_or(Value::Null, |version| version["schema"]["openAPIV3Schema"].take())
     }
 
-    /// Gives an object that came from outside its form, as the table of types does for other kinds.
+    /// Normalizes an incoming object, as the type table does for built-in kinds.
     ///
     /// # Errors
-    /// What of its metadata has a wrong type.
+    /// A metadata field has the wrong type.
     pub(crate) fn conform(&self, object: &mut Object) -> Result<Unknown, String> {
         let mut unknown = Unknown::new();
         if let Some(metadata) = object.get_mut("metadata").filter(|metadata| !metadata.is_null()) {
@@ -109,14 +109,14 @@ impl Custom {
         Ok(unknown)
     }
 
-    /// What an object that was stored under an earlier schema, or in another version, is today.
+    /// Brings an object that was stored under an earlier schema, or in another version, up to the current one.
     pub(crate) fn read(&self, object: &mut Object) {
         self.schema().prune(object, None);
         conform_embedded(self.schema(), &At::Root, object, &mut Vec::new());
         self.schema().fill(object);
     }
 
-    /// Whether an object, which was `old` before, is what its schema demands.
+    /// Validates an object against the schema. `old` is its previous state.
     pub(crate) fn check(&self, old: Option<&Object>, object: &Object, causes: &mut Causes) {
         let schema = self.schema();
         schema.check("", object, old, causes);
@@ -131,8 +131,8 @@ impl Custom {
         }
     }
 
-    /// Whether its rules hold of an object, which was `old` before. Run after [`Custom::check`]: rules rely on the types. Gives what is forgiven, since
-    /// nothing has changed there.
+    /// Evaluates the CEL rules. Run after [`Custom::check`], because rules rely on the types. Returns the violations
+    /// that are ratcheted because their values did not change.
     pub(crate) fn check_rules(&self, old: Option<&Object>, object: &Object, causes: &mut Causes) -> Vec<Cause> {
         let schema = self.schema();
         if !schema.has_rules {
@@ -162,12 +162,12 @@ impl Custom {
     }
 }
 
-/// The value at a path of fields; null where there is none.
+/// The value at a field path, or null.
 pub fn at<'a>(object: &'a Value, path: &[String]) -> &'a Value {
     path.iter().fold(object, |value, name| &value[name.as_str()])
 }
 
-/// Puts a value at a path of fields, and makes what is missing on the way.
+/// Sets the value at a field path, creating missing parents.
 pub fn set(object: &mut Value, path: &[String], value: Value) {
     match path {
         [] => *object = value,
@@ -180,13 +180,13 @@ pub fn set(object: &mut Value, path: &[String], value: Value) {
     }
 }
 
-/// What all objects have as their metadata.
+/// The type `ObjectMeta`.
 pub(crate) fn object_meta() -> TypeId {
     type_named("io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta").expect("invariant: the schema has it")
 }
 
-/// Gives the metadata of objects within an object its form, as that of the object itself has. `unknown` gets the paths of what is removed. What has a
-/// wrong type is told by [`embedded`].
+/// Normalizes the metadata of embedded resources like that of the object itself. `unknown` receives the paths of
+/// removed fields. Wrong types are reported by [`embedded`].
 fn conform_embedded(schema: &Schema, at: &At<'_>, value: &mut Value, unknown: &mut Unknown) {
     if !schema.has_embedded {
         return;
@@ -217,7 +217,7 @@ fn conform_embedded(schema: &Schema, at: &At<'_>, value: &mut Value, unknown: &m
     }
 }
 
-/// Objects within an object say what they are, and have metadata that could be real.
+/// Checks that embedded resources have an `apiVersion`, a `kind` and valid metadata.
 fn embedded(schema: &Schema, path: &str, value: &Value, root: bool, causes: &mut Causes) {
     match value {
         Value::Object(map) => {
@@ -260,7 +260,7 @@ fn embedded(schema: &Schema, path: &str, value: &Value, root: bool, causes: &mut
     }
 }
 
-/// One is the same as itself alone.
+/// Compares by identity.
 impl PartialEq for Custom {
     fn eq(&self, other: &Custom) -> bool {
         std::ptr::eq(self, other)

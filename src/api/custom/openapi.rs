@@ -1,4 +1,4 @@
-//! How a custom kind is published: its schema as it was written, with what every object has.
+//! The published OpenAPI schema of a custom kind: its own schema, plus the standard object fields.
 
 use serde_json::{Map, Value, json};
 
@@ -7,7 +7,7 @@ use crate::Kind;
 use crate::openapi::{GVK, META, reference};
 use crate::schema::type_named;
 
-/// The definition of its objects.
+/// The OpenAPI definition of the kind's objects.
 pub(crate) fn schema(kind: &Kind, custom: &Custom) -> Value {
     let mut schema = custom.open_api();
     if !schema.is_object() {
@@ -22,7 +22,7 @@ pub(crate) fn schema(kind: &Kind, custom: &Custom) -> Value {
     schema
 }
 
-/// Describes the kind and the metadata of this object, and of those within it.
+/// Adds the `apiVersion`, `kind` and `metadata` descriptions to this object and to embedded resources.
 fn whole(schema: &mut Value) {
     let Some(map) = schema.as_object_mut() else { return };
     let properties = map.entry("properties").or_insert_with(|| Value::Object(Map::new()));
@@ -47,7 +47,7 @@ fn embedded(schema: &mut Value, root: bool) {
 }
 
 fn described(name: &str) -> Value {
-    // As Kubernetes describes them of all its own kinds.
+    // Use the same descriptions as Kubernetes' built-in kinds.
     let words =
         type_named("io.k8s.api.core.v1.ConfigMap").and_then(|ty| ty.get().field(name)).map_or("", |field| field.doc);
     match name {

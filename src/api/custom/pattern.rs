@@ -1,13 +1,13 @@
-//! `pattern`: regular expressions as Go reads them.
+//! `pattern`: regular expressions in Go's syntax.
 
 use std::sync::OnceLock;
 
 use regex::Regex;
 
-/// Most memory that one expression may take when it is compiled, in bytes.
+/// The maximum size of one compiled expression, in bytes.
 const SIZE_MAX_BYTES: usize = 4 << 20;
 
-/// An expression that is compiled when it is first needed: most of a cluster's never are.
+/// An expression that is compiled on first use. Most patterns in a cluster are never used.
 #[derive(Debug)]
 pub struct Pattern {
     pub text: String,
@@ -19,15 +19,18 @@ impl Pattern {
         Pattern { text: text.to_owned(), compiled: OnceLock::new() }
     }
 
-    /// Whether it is found in `value`. An expression that cannot be read is found everywhere: its definition was taken by somebody who could.
+    /// Whether the pattern occurs in `value`. A pattern that does not compile here matches everything, because the
+    /// server that accepted its definition could compile it.
     pub fn matches(&self, value: &str) -> bool {
         let compiled = self.compiled.get_or_init(|| compile(&self.text).ok());
         compiled.as_ref().is_none_or(|regex| regex.is_match(value))
     }
 }
 
+/// Compiles a pattern.
+///
 /// # Errors
-/// Why it is no regular expression, in one line.
+/// A one-line description of why it is invalid.
 pub fn compile(text: &str) -> Result<Regex, String> {
     phalanx_cel::pattern(text, SIZE_MAX_BYTES)
 }

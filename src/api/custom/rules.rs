@@ -1,8 +1,8 @@
-//! Rules of custom kinds (`x-kubernetes-validations`): expressions that must hold of a value, or of its change from the one before
-//! (`pkg/apiserver/schema/cel` of apiextensions-apiserver).
+//! Validation rules of custom kinds (`x-kubernetes-validations`): CEL expressions on a value, or on its transition from
+//! the old value (`pkg/apiserver/schema/cel` of apiextensions-apiserver).
 //!
-//! They are compiled with their schema. A definition whose rules make no sense is refused; all rules of one object share one budget. What was wrong
-//! before and did not change since does not hold an object up: it is worth a warning.
+//! Rules are compiled with their schema, and a definition with invalid rules is rejected. All rules for one object
+//! share a cost budget. A violation in an unchanged value is ratcheted: it produces a warning instead of an error.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -19,50 +19,50 @@ use crate::fields::{entries, items, text};
 use crate::json::join;
 use crate::validate::Causes;
 
-/// The field of a schema that has them.
+/// The schema field that holds the rules.
 pub(super) const LIST: &str = "x-kubernetes-validations";
 const REASONS: [&str; 4] = ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
-/// Most that a rule may cost by estimate, with all values that it is for (`StaticEstimatedCostLimit`).
+/// The maximum estimated cost of a rule over all values that it applies to (`StaticEstimatedCostLimit`).
 const ESTIMATE_MAX: u64 = 10_000_000;
-/// The same for all rules of a schema together (`StaticEstimatedCRDCostLimit`), and how many of them are named then.
+/// The same limit for all rules of a schema (`StaticEstimatedCRDCostLimit`), and how many rules the error names.
 const TOTAL_MAX: u64 = 100_000_000;
 const NAMED_MAX: usize = 4;
-/// What a request can hold; half of Kubernetes' figure, so that nothing is refused which that takes.
+/// The assumed request size. It is half of Kubernetes' value, so that nothing is rejected that Kubernetes accepts.
 const REQUEST_BYTES: u64 = 3 << 19;
-/// Longest message that an expression may make.
+/// The maximum length of a `messageExpression` result.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
-/// Broken rules of one object that are told although they are forgiven; what comes then is not said.
+/// The maximum number of ratcheted violations reported for one object.
 const FORGIVEN_MAX: usize = 64;
 
 /// The rules of one node of a schema.
 #[derive(Debug)]
 pub(super) struct Rules {
     of: Type,
-    /// What messages show instead of the value.
+    /// The schema type, which messages show instead of the value.
     ty: String,
     rules: Vec<Rule>,
 }
 
 #[derive(Debug)]
 struct Rule {
-    /// Or what is wrong with it: it may come from a time when nobody checked that.
+    /// The compiled rule or its compile error. The rule may have been stored before rules were checked.
     program: Result<Program, String>,
-    /// Makes the message.
-    teller: Option<Program>,
-    /// By what it is called where it cannot be run.
+    /// The compiled `messageExpression`.
+    message_expression: Option<Program>,
+    /// The rule's name in evaluation errors.
     title: String,
     message: String,
     reason: String,
-    /// What it is about, below the value.
+    /// The rule's `fieldPath`, relative to the value.
     field: String,
-    /// It names the old value.
+    /// This is a transition rule: it uses `oldSelf`.
     is_about_change: bool,
-    /// The old value may be missing.
+    /// `optionalOldSelf` is set.
     is_old_optional: bool,
 }
 
 impl Rules {
-    /// Those of a schema, if it has any. `is_resource`: it is of whole objects.
+    /// Compiles the rules of a schema, if it has any. `is_resource` means that the schema describes whole objects.
     pub(super) fn new(source: &Value, is_resource: bool) -> Option<Rules> {
         let list = items(&source[LIST]);
         if list.is_empty() {
@@ -78,12 +78,12 @@ impl Rule {
     fn new(rule: &Value, schema: &Value, of: &Result<Type, String>) -> Rule {
         let (own, message) = (text(rule, "rule").trim(), text(rule, "message").trim());
         let program = of.as_ref().map_err(String::clone).and_then(|of| condition(rule, of));
-        let teller = of.as_ref().ok().and_then(|of| teller(rule, of)?.ok());
+        let message_expression = of.as_ref().ok().and_then(|of| message_expression(rule, of)?.ok());
         let title = if message.is_empty() { own } else { message };
         Rule {
             is_about_change: program.as_ref().is_ok_and(|program| program.names("oldSelf")),
             program,
-            teller,
+            message_expression,
             title: title.to_owned(),
             message: if message.is_empty() { format!("failed rule: {own}") } else { message.to_owned() },
             reason: text(rule, "reason").to_owned(),
@@ -92,8 +92,8 @@ impl Rule {
         }
     }
 
-    /// Says that it does not hold.
-    fn tell(
+    /// Reports a violation of the rule.
+    fn report(
         &self,
         path: &str,
         shown: &Value,
@@ -101,7 +101,7 @@ impl Rule {
         budget: &mut Budget,
         causes: &mut Causes,
     ) {
-        let made = self.teller.as_ref().and_then(|teller| message(teller, variables, budget));
+        let made = self.message_expression.as_ref().and_then(|program| message(program, variables, budget));
         let why = made.as_deref().unwrap_or(&self.message);
         let field = match self.field.as_str() {
             "" => named(path).to_owned(),
@@ -116,9 +116,9 @@ impl Rule {
     }
 }
 
-/// What an expression says of a rule that does not hold; nothing if that is no message.
-fn message(teller: &Program, variables: &[(&str, Input<'_>)], budget: &mut Budget) -> Option<String> {
-    let said = teller.run(variables, budget).ok()?;
+/// Evaluates a `messageExpression`. Returns `None` if the result is not a valid message.
+fn message(program: &Program, variables: &[(&str, Input<'_>)], budget: &mut Budget) -> Option<String> {
+    let said = program.run(variables, budget).ok()?;
     let said = said.as_str()?.trim();
     (!said.is_empty() && said.len() <= MESSAGE_BYTES_MAX && !said.contains('\n')).then(|| said.to_owned())
 }
@@ -133,7 +133,7 @@ fn type_of(schema: &Value, is_resource: bool) -> Result<Type, String> {
     })
 }
 
-/// What a rule may name.
+/// The variables available to a rule.
 fn declared(rule: &Value, of: &Type) -> Declared {
     let old = match rule["optionalOldSelf"] == Value::Bool(true) {
         true => Type::Optional(Arc::new(of.clone())),
@@ -151,8 +151,8 @@ fn condition(rule: &Value, of: &Type) -> Result<Program, String> {
     Ok(program)
 }
 
-/// The expression that makes the message, if there is one.
-fn teller(rule: &Value, of: &Type) -> Option<Result<Program, String>> {
+/// Compiles the `messageExpression`, if there is one.
+fn message_expression(rule: &Value, of: &Type) -> Option<Result<Program, String>> {
     let expression = text(rule, "messageExpression");
     if expression.is_empty() {
         return None;
@@ -165,7 +165,8 @@ fn teller(rule: &Value, of: &Type) -> Option<Result<Program, String>> {
     })
 }
 
-/// A path such as `.hosts['a.b']`, as messages have it. `None`: it leads to no field of the schema.
+/// Converts a path such as `.hosts['a.b']` to the form used in messages. Returns `None` if the schema has no such
+/// field.
 fn field_path(given: &str, mut schema: &Value) -> Option<String> {
     let (mut path, mut rest) = (String::new(), given);
     while !rest.is_empty() {
@@ -190,7 +191,7 @@ fn field_path(given: &str, mut schema: &Value) -> Option<String> {
     Some(path)
 }
 
-/// A text up to its closing quote, and what follows that.
+/// Splits text at its closing quote.
 fn quoted(text: &str) -> Option<(String, &str)> {
     let (mut out, mut letters) = (String::new(), text.char_indices());
     while let Some((at, letter)) = letters.next() {
@@ -213,18 +214,18 @@ fn quoted(text: &str) -> Option<(String, &str)> {
     None
 }
 
-/// Where a schema stands.
+/// A schema's position within its definition.
 #[derive(Clone, Copy)]
 struct Place<'a> {
-    /// It is of whole objects.
+    /// The schema describes whole objects.
     is_resource: bool,
-    /// The list around it whose items cannot be told apart, so that nobody knows which the old one was.
+    /// The enclosing list whose items have no identity, so that old values cannot be correlated.
     apart: Option<&'a str>,
-    /// How many such values an object can have; `None`: as many as fit into a request.
+    /// The maximum number of such values in one object. `None` means as many as fit in a request.
     most: Option<u64>,
 }
 
-/// What is wrong with the rules of an `openAPIV3Schema` that is structural otherwise.
+/// Validates the rules of an `openAPIV3Schema` that is otherwise structural.
 pub(super) fn definition(schema: &Value, path: &str, causes: &mut Causes) {
     let mut costs = Vec::new();
     look(schema, path, Place { is_resource: true, apart: None, most: Some(1) }, &mut costs, causes);
@@ -232,7 +233,7 @@ pub(super) fn definition(schema: &Value, path: &str, causes: &mut Causes) {
     if total <= TOTAL_MAX {
         return;
     }
-    // Those that are hardly to blame are not named.
+    // Do not name rules that contribute little to the total.
     costs.retain(|(_, cost)| *cost >= TOTAL_MAX / 100);
     costs.sort_by_key(|(_, cost)| Reverse(*cost));
     for (path, _) in costs.into_iter().take(NAMED_MAX) {
@@ -243,7 +244,7 @@ pub(super) fn definition(schema: &Value, path: &str, causes: &mut Causes) {
     causes.forbidden(path, &exceeds(what, total, TOTAL_MAX));
 }
 
-/// Gathers what each expression can cost.
+/// Walks the schema and collects the estimated cost of each expression.
 fn look(schema: &Value, path: &str, place: Place<'_>, costs: &mut Vec<(String, u64)>, causes: &mut Causes) {
     let rules = items(&schema[LIST]);
     if !rules.is_empty() {
@@ -284,14 +285,20 @@ fn look(schema: &Value, path: &str, place: Place<'_>, costs: &mut Vec<(String, u
     }
 }
 
-/// The expressions of a rule, how messages call what they cost, and what that can be for one value: lists without limits are what makes it much.
+/// For each expression of a rule: its field, its label in messages, and its estimated cost for one value. Unbounded
+/// lists dominate that cost.
 fn expenses(rule: &Value, schema: &Value, of: &Result<Type, String>) -> Vec<(&'static str, &'static str, u64)> {
     let Ok(of) = of else { return Vec::new() };
     let most = |path: &[String]| count(path.iter().skip(1).fold(schema, |schema, step| part(schema, step)));
     let condition = condition(rule, of).ok().map(|program| ("rule", "estimated rule cost", program));
-    let teller = teller(rule, of).and_then(Result::ok);
-    let teller = teller.map(|program| ("messageExpression", "estimated messageExpression cost", program));
-    condition.into_iter().chain(teller).map(|(field, what, program)| (field, what, program.cost(&most))).collect()
+    let message_expression = message_expression(rule, of).and_then(Result::ok);
+    let message_expression =
+        message_expression.map(|program| ("messageExpression", "estimated messageExpression cost", program));
+    condition
+        .into_iter()
+        .chain(message_expression)
+        .map(|(field, what, program)| (field, what, program.cost(&most)))
+        .collect()
 }
 
 fn exceeds(what: &str, cost: u64, limit: u64) -> String {
@@ -305,13 +312,13 @@ fn exceeds(what: &str, cost: u64, limit: u64) -> String {
     )
 }
 
-/// The schema of a part of a value, by a step of `phalanx_cel`'s paths.
+/// The schema of a child value, selected by one step of a `phalanx_cel` path.
 fn part<'a>(schema: &'a Value, step: &str) -> &'a Value {
     let known = if step == ANY { &schema["items"] } else { &schema["properties"][step] };
     if known.is_null() { &schema["additionalProperties"] } else { known }
 }
 
-/// How many items or entries a value of a schema can have.
+/// The maximum number of items or entries in a value of this schema.
 fn count(schema: &Value) -> u64 {
     let (each, limit) = match &schema["items"] {
         Value::Null => (&schema["additionalProperties"], &schema["maxProperties"]),
@@ -325,13 +332,13 @@ fn fitting(schema: &Value) -> u64 {
     REQUEST_BYTES / (least_bytes(schema) + 1)
 }
 
-/// What the smallest value of a schema takes as JSON.
+/// The minimum JSON size of a value of this schema.
 fn least_bytes(schema: &Value) -> u64 {
     match text(schema, "type") {
         "string" => 2 + schema["minLength"].as_u64().unwrap_or_default().min(REQUEST_BYTES),
         "boolean" => 5,
         "object" => {
-            // Each field once, however often it is named.
+            // Count each field once, even if it is listed repeatedly.
             let required: HashSet<String> = strings(&schema["required"]).into_iter().collect();
             let fields = entries(&schema["properties"]).iter().filter(|(name, _)| required.contains(*name));
             fields.fold(2, |sum: u64, (name, field)| sum.saturating_add(name.len() as u64 + 4 + least_bytes(field)))
@@ -340,7 +347,7 @@ fn least_bytes(schema: &Value) -> u64 {
     }
 }
 
-/// What a rule says beside its expressions.
+/// Validates the fields of a rule, without compiling its expressions.
 fn words(rule: &Value, schema: &Value, path: &str, causes: &mut Causes) {
     let has_lines = |text: &str| text.contains(['\n', '\r']);
     let (own, message) = (text(rule, "rule").trim(), text(rule, "message"));
@@ -369,7 +376,7 @@ fn words(rule: &Value, schema: &Value, path: &str, causes: &mut Causes) {
     causes.invalid(format!("{path}.fieldPath"), &field.into(), wrong);
 }
 
-/// Whether its expressions make sense.
+/// Checks that a rule's expressions compile and are allowed at this position.
 fn sense(rule: &Value, of: &Result<Type, String>, path: &str, apart: Option<&str>, causes: &mut Causes) {
     let of = match of {
         Ok(of) => of,
@@ -393,7 +400,7 @@ fn sense(rule: &Value, of: &Result<Type, String>, path: &str, apart: Option<&str
         }
         Ok(_) => {}
     }
-    if let Some(Err(why)) = teller(rule, of) {
+    if let Some(Err(why)) = message_expression(rule, of) {
         wrong(causes, "messageExpression", &why);
     }
 }
@@ -416,8 +423,8 @@ fn printed(rule: &Value) -> String {
     )
 }
 
-/// Whether all rules hold of `value`, which stands at `path` (empty for a whole object) and was `old` before. Gives what is forgiven, since nothing
-/// has changed there.
+/// Evaluates all rules on `value` at `path`, which is empty for a whole object. `old` is its previous value. Returns
+/// the violations that are ratcheted because their values did not change.
 pub(super) fn check(
     schema: &Schema,
     path: &str,
@@ -428,16 +435,16 @@ pub(super) fn check(
     let past = Past { old: None, near: None }.below(value, old);
     let (budget, spare) = (Budget::new(BUDGET), Budget::new(RUN_COST_MAX));
     let mut run = Run { budget, spare, causes, forgiven: Causes::default() };
-    // All that stops it has been told.
+    // The reason for an early stop has already been reported.
     let _ = run.value(schema, path, value, past);
     run.forgiven.into_list()
 }
 
-/// What a value was before.
+/// The previous state of a value.
 #[derive(Clone, Copy)]
 struct Past<'a> {
     old: Option<&'a Value>,
-    /// The nearest value around it, or itself, of which the old one is known; and that one.
+    /// The nearest enclosing value (or this one) whose old value is known, paired with that old value.
     near: Option<(&'a Value, &'a Value)>,
 }
 
@@ -452,10 +459,10 @@ impl<'a> Past<'a> {
     }
 }
 
-/// One check of a whole object.
+/// The evaluation of all rules for one object.
 struct Run<'c> {
     budget: Budget,
-    /// For messages about what is forgiven: they must not use up what rules need that come later.
+    /// A separate budget for the messages of ratcheted violations, so that they cannot starve later rules.
     spare: Budget,
     causes: &'c mut Causes,
     forgiven: Causes,
@@ -485,7 +492,7 @@ impl Run<'_> {
             Value::Array(list) => {
                 let Some(each) = &schema.items else { return ControlFlow::Continue(()) };
                 let keys: &[String] = if let ListKind::Map(keys) = &schema.list { keys } else { &[] };
-                // Items of other lists have no past of their own.
+                // Only the items of map lists can be correlated with old items.
                 let known = past.old.filter(|_| !keys.is_empty()).map_or(&[][..], items);
                 let known: HashMap<String, &'a Value> = known.iter().map(|item| (key(keys, item), item)).collect();
                 for (at, value) in list.iter().enumerate() {
@@ -513,7 +520,7 @@ impl Run<'_> {
             }
             let mut variables = vec![("self", Input::Json(value))];
             match past.old {
-                // One of another type than today's is none.
+                // An old value that does not match the current type counts as absent.
                 old if rule.is_old_optional => {
                     let old = old.and_then(|old| Cel::given(old, &rules.of).ok());
                     variables.push(("oldSelf", Input::Value(Cel::Optional(old.map(Arc::new)))));
@@ -527,12 +534,12 @@ impl Run<'_> {
                 Ok(true) => continue,
                 Ok(false) if !rule.is_about_change && past.is_same() => {
                     if self.forgiven.len() < FORGIVEN_MAX {
-                        rule.tell(path, &shown, &variables, &mut self.spare, &mut self.forgiven);
+                        rule.report(path, &shown, &variables, &mut self.spare, &mut self.forgiven);
                     }
                     continue;
                 }
                 Ok(false) => {
-                    rule.tell(path, &shown, &variables, &mut self.budget, self.causes);
+                    rule.report(path, &shown, &variables, &mut self.budget, self.causes);
                     continue;
                 }
                 Err(RunError::TooCostly) if before <= RUN_COST_MAX => {
@@ -562,7 +569,7 @@ impl Run<'_> {
     }
 }
 
-/// What identifies an item.
+/// The identity of a map list item.
 pub(super) fn key(keys: &[String], item: &Value) -> String {
     keys.iter().map(|key| item[key.as_str()].to_string()).collect::<Vec<_>>().join(",")
 }

@@ -1,7 +1,7 @@
-//! The structural schema of a custom kind, made ready for use: every object that is read or written goes through it.
+//! The compiled structural schema of a custom kind. Every object that is read or written passes through it.
 //!
-//! What it does to objects is Kubernetes' (`pkg/apiserver/schema` of apiextensions-apiserver): fields that it does not name are removed
-//! ([`Schema::prune`]), nulls that it does not allow go, and defaults are filled in ([`Schema::fill`]).
+//! It behaves like Kubernetes' (`pkg/apiserver/schema` of apiextensions-apiserver): unknown fields are removed
+//! ([`Schema::prune`]), and disallowed nulls are removed and defaults applied ([`Schema::fill`]).
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use super::pattern::Pattern;
 use super::rules::{self, Rules};
 use crate::fields::{entries, items, text};
 
-/// What every object has, whatever its schema says.
+/// The fields that every object has, regardless of its schema.
 pub const META_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
-/// What a value must be.
+/// The type of a value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Type {
     #[default]
@@ -36,14 +36,14 @@ pub enum ListKind {
     #[default]
     Atomic,
     Set,
-    /// Items are told apart by these keys.
+    /// Items are identified by these keys.
     Map(Vec<String>),
 }
 
-/// `additionalProperties`: what the fields of a map must be that are not named.
+/// `additionalProperties`: the schema for fields that are not listed.
 #[derive(Debug, Default)]
 pub enum Additional {
-    /// Not said: such fields are unknown.
+    /// Not specified, so such fields are unknown.
     #[default]
     Unsaid,
     Anything,
@@ -60,25 +60,25 @@ pub struct Schema {
     pub properties: BTreeMap<String, Schema>,
     pub additional: Additional,
     pub items: Option<Box<Schema>>,
-    /// Fields that are not named stay: `x-kubernetes-preserve-unknown-fields`.
+    /// Unknown fields are kept: `x-kubernetes-preserve-unknown-fields`.
     pub preserve: bool,
     /// A whole object, with a kind and metadata: `x-kubernetes-embedded-resource`.
     pub embedded: bool,
     pub list: ListKind,
     /// Server-side apply owns such a map as a whole.
     pub atomic_map: bool,
-    /// It is of whole objects within an object, or something below it is.
+    /// This node or a descendant is an embedded resource.
     pub(super) has_embedded: bool,
     pub(super) checks: Option<Box<Checks>>,
-    /// It has rules, or something below it has.
+    /// This node or a descendant has rules.
     pub(super) has_rules: bool,
 }
 
-/// What a value must fulfil beside its type.
+/// The constraints on a value other than its type.
 #[derive(Debug, Default)]
 pub(super) struct Checks {
     pub format: Option<Format>,
-    /// A bound, and whether it is excluded itself.
+    /// The bound, and whether it is exclusive.
     pub minimum: Option<(Value, bool)>,
     pub maximum: Option<(Value, bool)>,
     pub multiple_of: Option<f64>,
@@ -95,7 +95,7 @@ pub(super) struct Checks {
     pub rules: Option<Rules>,
 }
 
-/// How many there may be.
+/// A minimum and maximum count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Bounds {
     pub min: Option<u64>,
@@ -103,13 +103,13 @@ pub(super) struct Bounds {
 }
 
 impl Schema {
-    /// Of an `openAPIV3Schema` that has been validated, for whole objects. What it cannot read demands nothing.
+    /// Compiles a validated `openAPIV3Schema` for whole objects. Anything that it cannot parse imposes no constraint.
     pub fn new(source: &Value) -> Schema {
         let mut builder = Builder { is_whole: true, ..Builder::default() };
         Schema { embedded: true, ..builder.schema(source) }
     }
 
-    /// Of a schema within another.
+    /// Compiles a nested schema.
     pub fn part(source: &Value) -> Schema {
         Builder::default().schema(source)
     }
@@ -122,7 +122,7 @@ impl Schema {
         })
     }
 
-    /// Removes what the schema does not name from a whole object. `unknown` gets the paths, such as `spec.containers[0].nope`.
+    /// Removes unknown fields from a whole object. `unknown` receives their paths, such as `spec.containers[0].nope`.
     pub fn prune(&self, object: &mut Value, unknown: Option<&mut Vec<String>>) {
         Pruner { path: String::new(), unknown }.prune(Some(self), object, false);
     }
@@ -167,13 +167,13 @@ impl Schema {
 }
 
 struct Pruner<'a> {
-    /// Where the walk is; kept only while somebody wants to know.
+    /// The current path. Tracked only if the caller wants the unknown fields.
     path: String,
     unknown: Option<&'a mut Vec<String>>,
 }
 
 impl Pruner<'_> {
-    /// `keep`: unknown fields stay at this level.
+    /// `keep` preserves unknown fields at this level.
     fn prune(&mut self, schema: Option<&Schema>, value: &mut Value, keep: bool) {
         let keep = keep || schema.is_some_and(|schema| schema.preserve);
         match value {
@@ -233,15 +233,15 @@ impl Pruner<'_> {
     }
 }
 
-/// Reads schemas, and keeps one of equal patterns.
+/// Compiles schemas, sharing equal patterns.
 #[derive(Default)]
 struct Builder {
     patterns: HashMap<String, Arc<Pattern>>,
-    /// The next schema is of whole objects.
+    /// The next schema describes whole objects.
     is_whole: bool,
-    /// How many schemas with rules there were.
+    /// The number of schemas with rules so far.
     with_rules: usize,
-    /// How many of objects within an object.
+    /// The number of embedded resources so far.
     with_embedded: usize,
 }
 
@@ -283,13 +283,13 @@ impl Builder {
             },
             atomic_map: text(source, "x-kubernetes-map-type") == "atomic",
             checks: self.checks(source, ty, is_whole),
-            // (The fields above are read first.)
+            // The fields above are evaluated first, so the count includes the children.
             has_rules: self.with_rules > with_rules,
             has_embedded: self.with_embedded > with_embedded,
         }
     }
 
-    /// None for the many nodes that demand nothing.
+    /// `None` for the many nodes without constraints.
     fn checks(&mut self, source: &Value, ty: Type, is_whole: bool) -> Option<Box<Checks>> {
         const ANY: [&str; 21] = [
             "format",

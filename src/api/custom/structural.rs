@@ -1,5 +1,5 @@
-//! Whether the schema of a definition is structural: every field has a type, and what is combined (`allOf`, `anyOf`, `oneOf`, `not`) only narrows it. Only
-//! then is it known what of an object may stay (`pkg/apiserver/schema` of apiextensions-apiserver).
+//! Checks that a definition's schema is structural: every field has a type, and `allOf`, `anyOf`, `oneOf` and `not`
+//! only add constraints. Pruning requires this (`pkg/apiserver/schema` of apiextensions-apiserver).
 
 use std::collections::HashSet;
 
@@ -11,7 +11,7 @@ use crate::fields::{entries, items, text};
 use crate::validate::Causes;
 
 const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
-/// What no schema of a definition may have, and why.
+/// Keywords that are not supported, with their error messages.
 const NOT_SUPPORTED: [(&str, &str); 6] = [
     ("id", "id is not supported"),
     ("additionalItems", "additionalItems is not supported"),
@@ -20,7 +20,7 @@ const NOT_SUPPORTED: [(&str, &str); 6] = [
     ("dependencies", "dependencies is not supported"),
     ("$ref", "$ref is not supported"),
 ];
-/// What the root may say where the status is a subresource, and how Go prints that.
+/// The keywords allowed at the root if status is a subresource, as Go prints them.
 const ROOT_WORDS: &str = "[Description Type Format Title Maximum ExclusiveMaximum Minimum ExclusiveMinimum MaxLength MinLength Pattern MaxItems MinItems UniqueItems MultipleOf Required Items Properties ExternalDocs Example XPreserveUnknownFields XValidations]";
 const ROOT_FIELDS: [&str; 22] = [
     "description",
@@ -46,7 +46,7 @@ const ROOT_FIELDS: [&str; 22] = [
     "x-kubernetes-preserve-unknown-fields",
     "x-kubernetes-validations",
 ];
-/// What only the schema itself may say, and not what narrows it; and how it is refused there.
+/// Keywords that are not allowed inside `allOf`, `anyOf`, `oneOf` and `not`, with their error messages.
 const ONLY_OUTSIDE: [(&str, &str); 12] = [
     ("additionalProperties", "must be undefined to be structural"),
     ("default", "must be undefined to be structural"),
@@ -62,7 +62,7 @@ const ONLY_OUTSIDE: [(&str, &str); 12] = [
     ("x-kubernetes-validations", "must be empty to be structural"),
 ];
 
-/// Where a schema stands.
+/// A schema's position within its parent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Level {
     Root,
@@ -70,14 +70,14 @@ enum Level {
     Field,
 }
 
-/// Whether something is said at all, as Go sees it.
+/// Whether a keyword is set, by Go's zero-value rules.
 fn is_said(value: &Value) -> bool {
     !matches!(value, Value::Null | Value::Bool(false))
         && value != ""
         && value.as_array().is_none_or(|list| !list.is_empty())
 }
 
-/// What is wrong with an `openAPIV3Schema`. Of many things the first hundred suffice.
+/// Validates an `openAPIV3Schema`. Reports at most the first hundred errors.
 pub(crate) fn check(schema: &Value, path: &str, causes: &mut Causes) {
     if schema["nullable"] == Value::Bool(true) {
         causes.forbidden(format!("{path}.nullable"), "nullable cannot be true at the root");
@@ -90,7 +90,7 @@ pub(crate) fn check(schema: &Value, path: &str, causes: &mut Causes) {
     }
 }
 
-/// What the root may say where the status is a subresource.
+/// Checks the keywords at the root of a schema whose status is a subresource.
 pub(crate) fn check_root(schema: &Value, path: &str, causes: &mut Causes) {
     if let Some((name, _)) =
         entries(schema).iter().find(|(name, value)| is_said(value) && !ROOT_FIELDS.contains(&name.as_str()))
@@ -207,7 +207,7 @@ fn children(schema: &Value, path: &str, level: Level, whole: bool, causes: &mut 
     }
 }
 
-/// Metadata is what it is; only names may be narrowed.
+/// A schema may restrict only `name` and `generateName` in the metadata.
 fn metadata(schema: &Value, path: &str, causes: &mut Causes) {
     let names_only = entries(&schema["properties"]).keys().all(|name| name == "name" || name == "generateName");
     let others = entries(schema)
@@ -305,7 +305,7 @@ fn lists(schema: &Value, path: &str, ty: &str, causes: &mut Causes) {
     }
 }
 
-/// What the value must fulfil beside its type. `outer`: the schema that is narrowed, at `outer_path`; `schema`: what narrows it.
+/// Validates the value constraints in `schema`, which restricts the structural schema `outer` at `outer_path`.
 fn narrowing(schema: &Value, outer: &Value, path: &str, outer_path: &str, causes: &mut Causes) {
     if let Some(given) = schema["pattern"].as_str().filter(|given| !given.is_empty())
         && let Err(why) = pattern::compile(given)
@@ -354,7 +354,7 @@ fn narrower(schema: &Value, outer: &Value, path: &str, outer_path: &str, causes:
     narrowing(schema, outer, path, outer_path, causes);
 }
 
-/// Defaults are what their own schema demands.
+/// Validates each default against its own schema.
 fn defaults(schema: &Value, path: &str, root: bool, causes: &mut Causes) {
     if let Some(default) = schema.get("default").filter(|default| !default.is_null() && !root) {
         let (compiled, field) = (Schema::part(schema), format!("{path}.default"));

@@ -55,7 +55,7 @@ fn spec() -> Value {
     })
 }
 
-/// The definition as it is stored, and the causes against it.
+/// The definition as it would be stored, and its validation errors.
 fn created(definition: Object) -> (Object, Vec<(String, String)>) {
     let kinds = Kinds::builtin();
     let kind = kinds.by_any_name("crd").expect("served");
@@ -79,7 +79,7 @@ fn widget(spec: Value) -> Object {
     json!({"apiVersion": "example.org/v1", "kind": "Widget", "metadata": {"name": "w"}, "spec": spec})
 }
 
-/// A new object as it is stored, and the causes against it.
+/// A new object as it would be stored, and its validation errors.
 fn made(kind: &Kind, object: Object) -> (Object, Vec<String>) {
     let mut object = conform_object(kind, object, FieldValidation::Ignore).expect("typed").object;
     prepare_create(kind, &mut object, &NewObject { now: now(), uid: "u", namespace: "default" });
@@ -221,7 +221,7 @@ fn what_was_wrong_before_does_not_hold_an_object_up() {
 }
 
 #[test]
-fn what_was_wrong_before_may_stay_but_not_be_wrong_anew() {
+fn existing_violations_may_stay_but_new_ones_are_rejected() {
     let word = json!({"type": "string", "maxLength": 5});
     let kind = &served(definition(json!({
         "type": "object", "required": ["must"],
@@ -259,7 +259,7 @@ fn what_was_wrong_before_may_stay_but_not_be_wrong_anew() {
         assert_eq!(wrong(&old, &new), [at]);
     }
 
-    // A missing field is the fault of the object around it.
+    // A missing field is an error of the enclosing object.
     let old = made(kind, widget(json!({"color": "red"}))).0;
     let mut new = old.clone();
     new["metadata"]["labels"] = json!({"a": "b"});

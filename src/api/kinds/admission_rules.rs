@@ -1,4 +1,4 @@
-//! What webhooks and policies of admission have in common: for which requests they are.
+//! Defaults and validation for the request matching that admission webhooks and policies share.
 
 use std::collections::HashSet;
 
@@ -14,7 +14,7 @@ pub(super) const REINVOCATION_POLICIES: [&str; 2] = ["IfNeeded", "Never"];
 const OPERATIONS: [&str; 5] = ["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
 const SCOPES: [&str; 3] = ["*", "Cluster", "Namespaced"];
 const CONDITIONS_MAX: usize = 64;
-/// Words that cannot be the name of a variable.
+/// Reserved words, which cannot be variable names.
 const RESERVED: [&str; 21] = [
     "true",
     "false",
@@ -39,12 +39,12 @@ const RESERVED: [&str; 21] = [
     "while",
 ];
 
-/// Rules are for all scopes that are not told apart.
+/// A rule's scope defaults to `*`.
 pub(super) fn default_rules(of: &mut Map<String, Value>, list: &str) {
     each(of, list).for_each(|rule| absent(rule, "scope", "*"));
 }
 
-/// Requests match also in other versions, in all namespaces, whatever the object.
+/// By default, requests match in equivalent versions, in all namespaces, and for all objects.
 pub(super) fn default_match(of: &mut Map<String, Value>, field: &str) {
     let Some(resources) = present(of, field) else { return };
     absent(resources, "matchPolicy", "Equivalent");
@@ -58,7 +58,7 @@ fn words(value: &Value) -> Vec<&str> {
     items(value).iter().filter_map(Value::as_str).collect()
 }
 
-/// Operations, groups, versions and resources.
+/// Validates a rule's operations, groups, versions and resources.
 pub(super) fn rule(rule: &Value, path: &str, causes: &mut Causes) {
     let operations = words(&rule["operations"]);
     if operations.is_empty() {
@@ -146,7 +146,8 @@ pub(super) fn matching(of: &Value, path: &str, causes: &mut Causes) {
     }
 }
 
-/// The spec that both kinds of policy have: failure, parameters, constraints, conditions, variables.
+/// Validates the fields that both policy kinds share: failure policy, parameters, constraints, conditions and
+/// variables.
 pub(super) fn policy(spec: &Value, causes: &mut Causes) {
     causes.one_of("spec.failurePolicy", &spec["failurePolicy"], &FAILURE_POLICIES);
     if !spec["paramKind"].is_null() {
@@ -211,7 +212,7 @@ pub(super) fn conditions(of: &Value, path: &str, causes: &mut Causes) {
     }
 }
 
-/// What a binding says beside its actions.
+/// Validates a binding, except for its actions.
 pub(super) fn binding(spec: &Value, causes: &mut Causes) {
     causes.required_form("spec.policyName", text(spec, "policyName"), dns_subdomain);
     let (reference, path) = (&spec["paramRef"], "spec.paramRef");

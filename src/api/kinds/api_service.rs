@@ -1,4 +1,4 @@
-//! APIService: who serves a version of a group, this cluster's own servers or others behind a Service.
+//! APIService: registers a group version, served either by this cluster's own servers or through a Service.
 
 use serde_json::{Value, json};
 
@@ -60,7 +60,7 @@ const VERSION_PRIORITY_MAX: i64 = 1_000;
 fn validate(object: &Object, causes: &mut Causes) {
     let spec = &object["spec"];
     let (group, version) = (text(spec, "group"), text(spec, "version"));
-    // Also with the dot behind the version of the core group.
+    // For the core group, the name still ends with a dot.
     let name = if group.is_empty() { format!("{version}.") } else { in_group(version, group) };
     if meta::name(object) != name {
         let why = format!("must be `spec.version+\".\"+spec.group`: {name:?}");

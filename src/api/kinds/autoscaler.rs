@@ -1,5 +1,5 @@
-//! HorizontalPodAutoscaler: how many pods a workload has, by what they use. This is the version that is stored; `autoscaler_v1` is the one
-//! of before.
+//! HorizontalPodAutoscaler: scales a workload by its metrics. This is the storage version, and `autoscaler_v1` is the
+//! older one.
 
 use serde_json::{Map, Value, json};
 
@@ -32,22 +32,22 @@ pub static KIND: KindDef = KindDef {
     ..KindDef::new("autoscaling", "v2", "HorizontalPodAutoscaler", "horizontalpodautoscalers")
 };
 
-/// Kubernetes describes them with the words of this version in both.
+/// Kubernetes uses this version's column descriptions for both versions.
 pub(super) const COLUMNS: [Column; 7] = [
     NAME,
     Column::text("Reference", "HorizontalPodAutoscalerSpec.scaleTargetRef"),
-    Column::text("Targets", "metrics that are followed: what there is of each, and what there should be"),
+    Column::text("Targets", "The current and target value of each metric."),
     Column::text("MinPods", "HorizontalPodAutoscalerSpec.minReplicas"),
     Column::text("MaxPods", "HorizontalPodAutoscalerSpec.maxReplicas"),
     Column::text("Replicas", "HorizontalPodAutoscalerStatus.currentReplicas").of_status(),
     AGE,
 ];
-/// Longest stretch in which a policy counts, and in which the past is remembered.
+/// The maximum scaling policy period and stabilization window.
 const PERIOD_SECONDS_MAX: i64 = 1_800;
 const WINDOW_SECONDS_MAX: i64 = 3_600;
-/// Metrics that are shown; the rest is counted.
+/// The number of metrics shown. The rest are counted.
 const SHOWN_MAX: usize = 2;
-/// The kinds of metrics, and the field that each has its source in.
+/// Each metric type, and the field that holds its source.
 const SOURCES: [(&str, &str); 5] = [
     ("ContainerResource", "containerResource"),
     ("External", "external"),
@@ -72,7 +72,7 @@ pub(super) fn defaults(autoscaler: &mut Object) {
         }
     }
     let status = child_mut(autoscaler, "status");
-    // As Go writes a list that is not there.
+    // Go encodes a nil list as null.
     absent(status, "currentMetrics", Value::Null);
     absent(status, "desiredReplicas", 0);
 }

@@ -1,5 +1,5 @@
-//! HorizontalPodAutoscaler as it was first: it follows the CPU. The objects are those of `autoscaler`; what only that version has goes with
-//! them as annotations, as in Kubernetes.
+//! HorizontalPodAutoscaler v1, which scales only by CPU. It is a view of the objects in `autoscaler`. As in Kubernetes,
+//! fields that exist only in v2 are carried in annotations.
 
 use serde_json::{Map, Value, json};
 
@@ -32,7 +32,7 @@ pub static KIND: KindDef = KindDef {
 
 const CPU: &str = "targetCPUUtilizationPercentage";
 const CURRENT_CPU: &str = "currentCPUUtilizationPercentage";
-/// The annotations: what they have, and where that is in the newer version.
+/// The annotations, and where their content is in v2.
 const CARRIED: [(&str, &str, &str); 4] = [
     ("autoscaling.alpha.kubernetes.io/metrics", "spec", "metrics"),
     ("autoscaling.alpha.kubernetes.io/behavior", "spec", "behavior"),

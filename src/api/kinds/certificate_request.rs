@@ -1,4 +1,4 @@
-//! CertificateSigningRequest: somebody wants a certificate; somebody else allows it, and a signer makes it.
+//! CertificateSigningRequest: a requester asks for a certificate, an approver approves it, and a signer issues it.
 
 use std::collections::HashSet;
 
@@ -27,7 +27,7 @@ pub static KIND: KindDef = KindDef {
         defaults: |request| {
             child_mut(request, "status");
         },
-        // Who asks is for the server to say.
+        // The server sets the requester's identity.
         prepare_create: |request, _| {
             REQUESTER.iter().for_each(|field| replace(&mut request["spec"], field, Value::Null))
         },
@@ -72,10 +72,10 @@ pub static KIND: KindDef = KindDef {
 };
 
 const REQUESTER: [&str; 4] = ["username", "uid", "groups", "extra"];
-/// What of the metadata comes along with an approval, as with a status.
+/// The metadata fields that an approval may update, as a status write may.
 const WRITERS_METADATA: [&str; 4] = ["annotations", "finalizers", "labels", "ownerReferences"];
 const APPROVAL: [&str; 2] = ["Approved", "Denied"];
-/// Conditions that stay once they are there.
+/// Conditions that cannot be removed.
 const FINAL: [&str; 3] = ["Approved", "Denied", "Failed"];
 const EXPIRATION_SECONDS_MIN: i64 = 600;
 const USAGES: [&str; 23] = [
@@ -172,7 +172,8 @@ fn conditions(status: &Value, causes: &mut Causes) {
     }
 }
 
-/// What was decided stays; and conditions of `closed` types are for the approval alone.
+/// Checks that final conditions are kept. Conditions of the `closed` types can be changed only through the approval
+/// subresource.
 fn kept(old: &Object, new: &Object, closed: &[&str], causes: &mut Causes) {
     let path = "status.conditions";
     let of = |request: &Object, kind: &str| -> Vec<Value> {
@@ -190,7 +191,7 @@ fn kept(old: &Object, new: &Object, closed: &[&str], causes: &mut Causes) {
     }
 }
 
-/// Conditions that are new, or other ones, and do not say since when: a request is kept for an hour after them.
+/// Sets missing timestamps on new and changed conditions. A request is deleted an hour after them.
 fn stamp(old: &Object, new: &mut Object, now: jiff::Timestamp) {
     let before = items(&old["status"]["conditions"]);
     let conditions = new.get_mut("status").and_then(|status| status.get_mut("conditions"));

@@ -1,4 +1,4 @@
-//! ClusterRole: what may be done in all namespaces, or in those where it is bound, and with what is in none.
+//! ClusterRole: permissions for cluster-scoped resources, and for all namespaces or those where it is bound.
 
 use super::{KindDef, Rules};
 use crate::Object;

@@ -1,4 +1,4 @@
-//! ClusterRoleBinding: who has the rights of a ClusterRole everywhere.
+//! ClusterRoleBinding: grants a ClusterRole across the whole cluster.
 
 use super::{KindDef, Rules};
 use crate::rbac::{self, form};

@@ -1,4 +1,4 @@
-//! ComponentStatus: whether the parts of the control plane live, as clients asked before each said so itself. A view: nothing is stored.
+//! ComponentStatus: the deprecated API for control plane health. It is computed, not stored.
 
 use serde_json::Value;
 

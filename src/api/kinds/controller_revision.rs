@@ -1,4 +1,4 @@
-//! ControllerRevision: a state of a StatefulSet or a DaemonSet that it can go back to.
+//! ControllerRevision: a revision of a StatefulSet or DaemonSet that it can roll back to.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! CronJob: a Job made anew at each time of a schedule.
+//! CronJob: creates Jobs on a schedule.
 
 use serde_json::{Map, Value};
 
@@ -23,7 +23,7 @@ pub static KIND: KindDef = KindDef {
         defaults,
         validate,
         validate_create: |object, causes| {
-            // The controller adds eleven characters, and its jobs have names of at most 63.
+            // The controller appends eleven characters, and Job names are limited to 63.
             if meta::name(object).len() > NAME_LEN_MAX {
                 let why = format!("must be no more than {NAME_LEN_MAX} characters");
                 causes.invalid("metadata.name", &meta::name(object).into(), &why);
@@ -102,7 +102,7 @@ fn validate(object: &Object, causes: &mut Causes) {
     }
 }
 
-/// The form of a name of the time zone database. Whether there is such a zone is for the machine to say that keeps the time.
+/// Checks only the syntax of a time zone name. Admission checks that the zone exists on the machine.
 fn time_zone(name: &str) -> Result<(), String> {
     if name.is_empty() {
         return Err("timeZone must be nil or non-empty string".to_owned());

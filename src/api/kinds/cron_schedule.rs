@@ -1,14 +1,15 @@
-//! A CronJob's schedule: its form, with the sentences of the parser that Kubernetes uses (`robfig/cron`, `ParseStandard`), and its times.
+//! Parses a CronJob's schedule, with the error messages of Kubernetes' parser (`ParseStandard` of `robfig/cron`), and
+//! computes its times.
 //!
-//! Pure: whoever asks for times brings the time zone. An hour that a zone leaves out in spring has no times, and one that it repeats in autumn has
-//! them twice, as with that parser.
+//! Pure: the caller supplies the time zone. As with that parser, times in an hour that daylight saving time skips do
+//! not occur, and times in a repeated hour occur twice.
 
 use std::time::Duration;
 
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{SignedDuration, Timestamp, ToSpan, Zoned};
 
-/// One of the five fields: its least and its greatest number, and names that stand for numbers from `first_name` on.
+/// One of the five fields: its range, and names for the numbers starting at `first_name`.
 struct Field {
     least: u64,
     most: u64,
@@ -27,7 +28,7 @@ const FIELDS: [Field; 5] = [
     Field { least: 1, most: 12, names: &MONTHS, first_name: 1 },
     Field { least: 0, most: 6, names: &DAYS, first_name: 0 },
 ];
-/// What stands for five fields.
+/// Shorthands for all five fields.
 const DESCRIPTORS: [(&str, &str); 7] = [
     ("@yearly", "0 0 1 1 *"),
     ("@annually", "0 0 1 1 *"),
@@ -37,28 +38,28 @@ const DESCRIPTORS: [(&str, &str); 7] = [
     ("@midnight", "0 0 * * *"),
     ("@hourly", "0 * * * *"),
 ];
-/// A schedule that has no time for so long has none at all, such as the 30th of February.
+/// A schedule with no match in this many years never matches, such as February 30.
 const YEARS_MAX: i16 = 5;
-/// Where the last time before a moment is looked for: at first in the hour before it, and then further back.
+/// The growing windows, in hours, that are searched for the most recent scheduled time.
 const BACK_HOURS: [i64; 5] = [1, 24, 32 * 24, 367 * 24, 5 * 366 * 24];
 
-/// Names of UTC, each also behind `Etc/`. They need no data.
+/// Names of UTC, also accepted with the prefix `Etc/`. They need no time zone data.
 const UTC: [&str; 6] = ["UTC", "GMT", "UCT", "Greenwich", "Universal", "Zulu"];
 
-/// Why a machine does not know a time zone.
+/// The reason why a time zone is not available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ZoneError {
     #[error("there is no such time zone")]
     Unknown,
-    /// A small machine may have none.
-    #[error("the machine lacks the time zone data; install the package tzdata there, and start its server again")]
+    /// The machine has no time zone database, as on minimal installations.
+    #[error("the machine has no time zone data; install the package tzdata there, and restart its server")]
     NoData,
 }
 
-/// The time zone of this name, by what a machine knows of them.
+/// Looks up a time zone by name.
 ///
 /// # Errors
-/// It does not know it.
+/// The zone is unknown, or there is no time zone data.
 pub fn time_zone(zones: &TimeZoneDatabase, name: &str) -> Result<TimeZone, ZoneError> {
     match zones.get(name) {
         Ok(zone) => Ok(zone),
@@ -79,7 +80,7 @@ enum Times {
     At([Numbers; 5]),
 }
 
-/// Some of the numbers from 0 to 63.
+/// A set of numbers from 0 to 63.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Numbers {
     bits: u64,
@@ -98,15 +99,15 @@ impl Numbers {
 }
 
 impl Schedule {
-    /// Reads what `spec.schedule` says.
+    /// Parses `spec.schedule`.
     ///
     /// # Errors
-    /// What is wrong, in that parser's words.
+    /// The message that Kubernetes' parser would return.
     pub fn parse(schedule: &str) -> Result<Schedule, String> {
         parse(schedule).map(Schedule)
     }
 
-    /// The first time after `moment`; none if there never is one.
+    /// The first scheduled time after `moment`, or `None` if there is none.
     pub fn next(&self, moment: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
         match &self.0 {
             Times::Every(pause) => moment.checked_add(*pause).ok(),
@@ -114,7 +115,7 @@ impl Schedule {
         }
     }
 
-    /// The last time after `start` that is not after `now`.
+    /// The last scheduled time that is after `start` and not after `now`.
     pub fn last(&self, start: Timestamp, now: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
         if let Times::Every(pause) = &self.0 {
             let times = now.duration_since(start).as_secs() / pause.as_secs();
@@ -135,7 +136,7 @@ impl Schedule {
     }
 }
 
-/// Goes from one moment to the next that could be meant, by the largest part that does not fit.
+/// Searches forward, each time advancing the largest field that does not match.
 fn next(
     [minutes, hours, days, months, weekdays]: &[Numbers; 5],
     moment: Timestamp,
@@ -147,7 +148,7 @@ fn next(
     let last_year = at.year().saturating_add(YEARS_MAX);
     while at.year() <= last_year {
         let (by_day, by_weekday) = (days.has(at.day()), weekdays.has(at.weekday().to_sunday_zero_offset()));
-        // Where both are given, either is enough.
+        // If both the day of the month and the weekday are restricted, either may match.
         let is_day = if days.is_any || weekdays.is_any { by_day && by_weekday } else { by_day || by_weekday };
         at = if !months.has(at.month()) {
             at.first_of_month().ok()?.checked_add(1.month()).ok()?.start_of_day().ok()?
@@ -202,7 +203,7 @@ fn descriptor(text: &str) -> Result<Times, String> {
     }
 }
 
-/// Go's durations: `1h30m`, `1.5s`. One below zero is none.
+/// Parses a Go duration such as `1h30m` or `1.5s`. A negative duration counts as zero.
 fn duration(text: &str) -> Result<Duration, String> {
     let invalid = || format!("invalid duration {text:?}");
     let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);

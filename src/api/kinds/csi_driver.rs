@@ -1,4 +1,4 @@
-//! CSIDriver: what a driver of volumes wants to know and be asked.
+//! CSIDriver: a CSI driver's capabilities and requirements.
 
 use std::collections::HashSet;
 

@@ -1,4 +1,4 @@
-//! CSINode: the drivers of volumes that run on a node.
+//! CSINode: the CSI drivers that run on a node.
 
 use std::collections::HashSet;
 
@@ -65,7 +65,7 @@ fn validate(node: &Object, causes: &mut Causes) {
     }
 }
 
-/// A driver says again what it said, or goes.
+/// A driver's entry may be removed, but not changed.
 fn validate_update(old: &Object, new: &Object, causes: &mut Causes) {
     for driver in items(&old["spec"]["drivers"]) {
         let same = items(&new["spec"]["drivers"]).iter().find(|other| other["name"] == driver["name"]);

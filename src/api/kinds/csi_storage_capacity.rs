@@ -1,4 +1,4 @@
-//! CSIStorageCapacity: how much room a driver has for a class of volumes, and where.
+//! CSIStorageCapacity: a driver's available capacity for a StorageClass in one topology segment.
 
 use super::{KindDef, Rules};
 use crate::Object;

@@ -1,5 +1,6 @@
-//! CustomResourceDefinition: a kind that users add (`pkg/apis/apiextensions/validation` and `pkg/registry/customresourcedefinition` of
-//! apiextensions-apiserver). What it then serves is in [`custom`](crate::custom).
+//! CustomResourceDefinition: adds a user-defined kind (`pkg/apis/apiextensions/validation` and
+//! `pkg/registry/customresourcedefinition` of apiextensions-apiserver). The resulting kinds are in
+//! [`custom`](crate::custom).
 
 use std::collections::HashSet;
 
@@ -36,11 +37,11 @@ pub static KIND: KindDef = KindDef {
     ..KindDef::new("apiextensions.k8s.io", "v1", "CustomResourceDefinition", "customresourcedefinitions")
 };
 
-/// Holds a definition until the objects of its kind are gone.
+/// The finalizer that keeps a definition until its objects are deleted.
 pub const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
-/// Says who agreed to a kind in a group of Kubernetes itself.
+/// The annotation that links to the approval of a kind in a Kubernetes-owned group.
 const APPROVED: &str = "api-approved.kubernetes.io";
-/// Most fields that objects of one version can be selected by.
+/// The maximum number of selectable fields in one version.
 const SELECTABLE_MAX: usize = 8;
 const COLUMN_TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "string"];
 const COLUMN_FORMATS: [&str; 8] = ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
@@ -63,7 +64,7 @@ fn defaults(definition: &mut Object) {
     store_version(definition);
 }
 
-/// Remembers every version that objects were ever stored in.
+/// Records every version that has ever been the storage version.
 fn store_version(definition: &mut Object) {
     let Some(version) = stored_version(definition).map(str::to_owned) else { return };
     let known = child_mut(definition, "status").entry("storedVersions").or_insert_with(|| json!([]));
@@ -77,7 +78,7 @@ fn stored_version(definition: &Object) -> Option<&str> {
     versions.find(|version| version["storage"] == Value::Bool(true))?["name"].as_str()
 }
 
-/// As Go prints what has no names and no conditions yet.
+/// Sets the status that Go encodes for a definition without accepted names or conditions.
 fn prepare_create(definition: &mut Object, _: jiff::Timestamp) {
     let status = child_mut(definition, "status");
     absent(status, "acceptedNames", json!({"kind": "", "plural": ""}));
@@ -271,7 +272,7 @@ fn check_column(column: &Value, path: &str, causes: &mut Causes) {
     if given.is_empty() {
         causes.required(field, "");
     } else {
-        // Kubernetes takes also one that nobody can follow: nothing is printed of it, and the kind is served.
+        // Kubernetes also accepts a path that cannot be parsed. The column is then empty, and the kind is still served.
         simple_path(given, field, causes);
     }
 }
@@ -330,7 +331,7 @@ fn conversion(conversion: &Value, causes: &mut Causes) {
     }
 }
 
-/// Groups of Kubernetes itself take only what its community has agreed to.
+/// Kinds in Kubernetes-owned groups need the community's approval.
 fn approval(definition: &Object, group: &str, causes: &mut Causes) {
     let protected =
         ["k8s.io", "kubernetes.io"].iter().any(|root| group == *root || group.ends_with(&format!(".{root}")));

@@ -1,4 +1,4 @@
-//! DaemonSet: a pod on each node, or on each that it selects.
+//! DaemonSet: one pod on every node, or on every selected node.
 
 use serde_json::{Map, Value, json};
 
@@ -10,7 +10,7 @@ use crate::meta::{self, child_mut};
 use crate::table::{AGE, CONTAINERS, Column, IMAGES, NAME, Row, labels, number};
 use crate::validate::{Causes, pod, workload};
 
-/// Counts the changes of the template: what was a field once, and is still asked for.
+/// The annotation that counts template changes. It was once a field, and clients still read it.
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
 pub static KIND: KindDef = KindDef {

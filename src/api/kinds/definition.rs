@@ -1,7 +1,7 @@
-//! What a kind's file says: what is served, as data, and the rules of the kind, as functions.
+//! The definition of a built-in kind: its API properties as data, and its rules as functions.
 //!
-//! [`KindDef::new`] and [`Rules::NONE`] are a kind about which there is nothing to say; a file names what differs. Rules are pure, and see
-//! conformed objects: every field has its type, though any may be missing.
+//! [`KindDef::new`] and [`Rules::NONE`] are the defaults, and each kind's file overrides what differs. Rules are pure
+//! and receive conformed objects: every field has the right type, although any may be missing.
 
 use serde_json::Value;
 
@@ -11,7 +11,7 @@ use crate::schema::{TypeDef, type_of_kind};
 use crate::table::{AGE, Column, NAME, Row};
 use crate::validate::{Causes, dns_subdomain};
 
-/// A kind that is compiled in.
+/// A built-in kind.
 pub struct KindDef {
     /// Empty for the core group.
     pub group: &'static str,
@@ -19,119 +19,122 @@ pub struct KindDef {
     pub kind: &'static str,
     pub plural: &'static str,
     pub short_names: &'static [&'static str],
-    /// `all`: `kubectl get all` shows it.
+    /// Discovery categories. `all` includes the kind in `kubectl get all`.
     pub categories: &'static [&'static str],
     pub namespaced: bool,
     pub verbs: &'static [&'static str],
-    /// Those that [`KindDef::has_status`] and [`KindDef::has_scale`] do not name.
+    /// Subresources other than those from [`KindDef::has_status`] and [`KindDef::has_scale`].
     pub subresources: &'static [SubDef],
-    /// What a field selector may name, besides name and namespace. Of what is no plain path, [`Rules::field`] knows the value.
+    /// The fields that a field selector may use besides name and namespace. `Rules::field` computes those that are
+    /// not plain paths.
     pub selectable_fields: &'static [&'static str],
-    /// Status is written through a subresource only. The type of the object has a field `status` then.
+    /// Status is written only through its subresource. The object's type must then have a `status` field.
     pub has_status: bool,
     pub has_scale: bool,
-    /// A delete waits for the node before the object goes.
+    /// A deletion waits for the node before the object is removed.
     pub graceful_delete: bool,
-    /// `metadata.generation` counts changes of all but metadata and status.
+    /// `metadata.generation` counts changes to everything except metadata and status.
     pub has_generation: bool,
-    /// What the default roles `view` and `edit` let people do.
+    /// The access that the default roles `view` and `edit` grant.
     pub access: Access,
-    /// The least that an object needs besides its name, as YAML in braces: every request is tried with it.
+    /// A minimal valid object without its name, as flow-style YAML. Tests use it for every request.
     pub example: &'static str,
-    /// Its types, if Kubernetes does not have the kind: that of the object, which is called like the kind, and those of its fields.
+    /// For a kind that Kubernetes does not have: the object's type, which has the kind's name, and the types of its
+    /// fields.
     pub types: &'static [TypeDef],
     pub rules: Rules,
 }
 
-/// What the default roles let people do with the objects of a kind, in the namespaces where they have the role. `admin` includes `edit`, and that `view`.
+/// The access to a kind that the default roles grant in the namespaces where they are bound. `admin` includes `edit`,
+/// which includes `view`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Nothing by themselves. For the core group, events, leases and roles the table in [`crate::rbac::defaults`] says what they may.
+    /// No automatic access. [`crate::rbac::defaults`] lists the access for the core group, events, leases and roles.
     None,
-    /// `view` reads them, and `edit` writes none: controllers do.
+    /// `view` can read the objects, and `edit` cannot write them, because controllers do.
     Read,
-    /// `view` reads them, and `edit` writes them.
+    /// `view` can read the objects, and `edit` can write them.
     Write,
 }
 
-/// A subresource that is compiled in.
+/// A subresource of a built-in kind.
 pub struct SubDef {
     name: &'static str,
-    /// Group and version of what it speaks; none for those of the kind itself.
+    /// The group and version of the subresource's object. `None` for those of the kind itself.
     of: Option<(&'static str, &'static str)>,
     kind: &'static str,
     verbs: &'static [&'static str],
 }
 
-/// What is particular about the objects of one kind. Custom resources have no such rules.
+/// The behavior specific to one built-in kind. Custom resources have no such rules.
 #[derive(Clone, Copy)]
 pub struct Rules {
-    /// What its names must be, and why one is not.
+    /// Validates an object name.
     pub(crate) name: fn(&str) -> Result<(), String>,
-    /// Fills in what Kubernetes fills in, at every write. Idempotent.
+    /// Applies Kubernetes' defaults on every write. Idempotent.
     pub(crate) defaults: fn(&mut Object),
-    /// A new object keeps the status that its writer gave it.
+    /// A create keeps the status that the client sent.
     pub(crate) status_on_create: bool,
-    /// What the system adds to a new object, after its defaults.
+    /// Adds system-managed fields to a new object, after defaulting.
     pub(crate) prepare_create: fn(&mut Object, jiff::Timestamp),
-    /// What an update of the object itself takes from the old state, before its defaults.
+    /// Copies fields from the old state during an update of the object itself, before defaulting.
     pub(crate) prepare_update: fn(&Object, &mut Object),
-    /// What must hold in every state. [`Causes`] has the usual refusals.
+    /// Validates every state. [`Causes`] has helpers for the usual errors.
     pub(crate) validate: fn(&Object, &mut Causes),
-    /// What must hold in a new object, too.
+    /// Additional validation for a create.
     pub(crate) validate_create: fn(&Object, &mut Causes),
-    /// What may change, and what must hold after an update, too: the old state and the new one.
+    /// Additional validation for an update, given the old and the new state.
     pub(crate) validate_update: fn(&Object, &Object, &mut Causes),
-    /// What must hold in a new status: the old object and the new one.
+    /// Validates a status update, given the old and the new object.
     pub(crate) validate_status: fn(&Object, &Object, &mut Causes),
-    /// What of the metadata a write of the status takes from the old state.
+    /// Restores metadata from the old state during a status write.
     pub(crate) prepare_status: fn(&Object, &mut Object),
-    /// Writes down when a status, or another part, became what it is: the old state and the new one.
+    /// Sets the timestamps in a status or another part, given the old and the new state.
     pub(crate) stamp: fn(&Object, &mut Object, jiff::Timestamp),
-    /// What the system adds to an object when it is deleted.
+    /// Adds system-managed fields to an object when it is deleted.
     pub(crate) prepare_delete: fn(&mut Object, jiff::Timestamp),
-    /// What only the system may write: the old state, if there is one, and the new one.
+    /// Rejects a user's changes to fields that only the system may write, given the old state (if any) and the new one.
     pub(crate) validate_user: fn(Option<&Object>, &Object, &mut Causes),
     pub(crate) parts: &'static [Part],
-    /// Its objects are stored as those of another version.
+    /// Set if the objects are stored in another version.
     pub(crate) stored: Option<Stored>,
-    /// Its objects say what is so, or come and go by themselves: nobody wants an earlier one back.
+    /// The objects report state or are transient, so no earlier versions are kept.
     pub(crate) is_report: bool,
     /// See [`Kind::needs_version`].
     pub(crate) needs_version: bool,
-    /// What is said to everybody who uses the kind, if it is to go: Kubernetes' own words.
+    /// Kubernetes' deprecation warning for the kind, if it is deprecated.
     pub(crate) deprecation: Option<&'static str>,
-    /// What `kubectl get` prints.
+    /// The columns that `kubectl get` prints.
     pub(crate) columns: &'static [Column],
-    /// One for each column.
+    /// Computes one cell for each column.
     pub(crate) cells: fn(&Row<'_>) -> Vec<Value>,
-    /// The value of a selectable field that is no plain path.
+    /// Computes a selectable field that is not a plain path.
     pub(crate) field: fn(&Object, &str) -> Option<String>,
 }
 
-/// A subresource through which a part of the object is written, and nothing else.
+/// A subresource that writes only one part of the object.
 #[derive(Clone, Copy)]
 pub(crate) struct Part {
     pub subresource: &'static str,
-    /// Takes this part from what the writer sent (the second) into the old state.
+    /// Copies this part from the client's object (the second argument) into the old state.
     pub write: fn(&mut Object, Object),
-    /// As [`Rules::validate_update`], in its place.
+    /// Used instead of [`Rules::validate_update`].
     pub validate: fn(&Object, &Object, &mut Causes),
 }
 
-/// The version in which the objects of a kind are stored, where that is not its own. Reading and writing lose nothing.
+/// The storage version of a kind that is stored in another version. Conversion is lossless in both directions.
 #[derive(Clone, Copy)]
 pub(crate) struct Stored {
-    /// Its group. The plural is the same.
+    /// The storage group. The plural is the same.
     pub group: &'static str,
-    /// From the stored version to this one.
+    /// Converts from the storage version to this one.
     pub read: fn(&mut Object),
-    /// From this one to the stored version.
+    /// Converts from this version to the storage version.
     pub write: fn(&mut Object),
 }
 
 impl KindDef {
-    /// A namespaced kind with all verbs and nothing else.
+    /// A namespaced kind with all verbs and no special behavior.
     pub const fn new(group: &'static str, version: &'static str, kind: &'static str, plural: &'static str) -> Self {
         KindDef {
             group,
@@ -182,12 +185,12 @@ impl KindDef {
 }
 
 impl SubDef {
-    /// One that speaks a kind of the same group and version as the object.
+    /// A subresource whose kind is in the same group and version as the object.
     pub const fn new(name: &'static str, kind: &'static str, verbs: &'static [&'static str]) -> Self {
         SubDef { name, of: None, kind, verbs }
     }
 
-    /// Of another group and version.
+    /// Sets another group and version for the subresource's kind.
     pub const fn of(mut self, group: &'static str, version: &'static str) -> Self {
         self.of = Some((group, version));
         self
@@ -206,7 +209,7 @@ impl SubDef {
 }
 
 impl Rules {
-    /// Nothing is particular: any state will do, and name and age are printed.
+    /// The default rules: every state is valid, and the columns are name and age.
     pub const NONE: Rules = Rules {
         name: dns_subdomain,
         defaults: |_| {},
@@ -231,13 +234,13 @@ impl Rules {
         field: |_, _| None,
     };
 
-    /// What is written through this subresource, if it is a part of the object.
+    /// The part that a subresource writes, if it is one.
     pub(crate) fn part(&self, subresource: &str) -> Option<&Part> {
         self.parts.iter().find(|part| part.subresource == subresource)
     }
 }
 
-/// Rules are those of one kind or another's, whatever their functions do.
+/// Compares by identity.
 impl PartialEq for Rules {
     fn eq(&self, other: &Rules) -> bool {
         std::ptr::eq(self, other)

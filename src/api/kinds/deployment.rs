@@ -1,4 +1,4 @@
-//! Deployment: pods that are replaced step by step when their template changes.
+//! Deployment: pods that are replaced gradually when their template changes.
 
 use serde_json::{Map, Value};
 

@@ -1,4 +1,4 @@
-//! What claims of devices ask for, in claims, their templates and classes.
+//! Defaults and validation for device requests, shared by claims, claim templates and device classes.
 
 use std::collections::{HashMap, HashSet};
 
@@ -16,7 +16,7 @@ const CONFIGS_MAX: usize = 32;
 const EXPRESSION_LEN_MAX: usize = 10 << 10;
 const PARAMETERS_LEN_MAX: usize = 10 << 10;
 
-/// One device of each request, unless it says otherwise.
+/// Each request defaults to one device.
 pub(super) fn defaults(spec: &mut Map<String, Value>) {
     let Some(devices) = present(spec, "devices") else { return };
     let one = |request: &mut Map<String, Value>| {
@@ -122,7 +122,7 @@ pub(super) fn selectors(of: &Value, path: &str, causes: &mut Causes) {
     }
 }
 
-/// What drivers are told, and nobody else understands.
+/// Validates opaque configuration, which only the driver interprets.
 pub(super) fn configurations(of: &Value, path: &str, causes: &mut Causes) {
     let configurations = items(of);
     causes.too_many(path, configurations.len(), CONFIGS_MAX);

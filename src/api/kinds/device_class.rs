@@ -1,4 +1,4 @@
-//! DeviceClass: devices that claims can ask for by one name.
+//! DeviceClass: a named set of devices that claims can request.
 
 use super::{KindDef, Rules, device_claims};
 use crate::meta::child_mut;

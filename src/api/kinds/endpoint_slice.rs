@@ -1,4 +1,4 @@
-//! EndpointSlice: a part of where a Service leads.
+//! EndpointSlice: a subset of a Service's endpoints.
 
 use std::collections::HashSet;
 
@@ -34,7 +34,7 @@ pub static KIND: KindDef = KindDef {
     ..KindDef::new("discovery.k8s.io", "v1", "EndpointSlice", "endpointslices")
 };
 
-/// Most endpoints of one slice, ports of one slice, addresses of one endpoint, and places for which one endpoint is meant.
+/// The maximum numbers of endpoints and ports in a slice, and of addresses and topology hints in an endpoint.
 const ENDPOINTS_MAX: usize = 1_000;
 const PORTS_MAX: usize = 20_000;
 const ADDRESSES_MAX: usize = 100;
@@ -49,7 +49,7 @@ fn defaults(slice: &mut Object) {
     each(slice, "endpoints").for_each(|endpoint| absent(endpoint, "conditions", Map::new()));
 }
 
-/// Each address, and where it stands.
+/// Each address with its field path.
 fn addresses(slice: &Object) -> Vec<(String, String)> {
     let mut found = Vec::new();
     for (at, endpoint) in items(&slice["endpoints"]).iter().enumerate() {

@@ -1,4 +1,4 @@
-//! Endpoints: where a Service leads, in the form that came before EndpointSlices.
+//! Endpoints: a Service's endpoints, in the form that predates EndpointSlices.
 
 use std::net::IpAddr;
 
@@ -33,7 +33,7 @@ fn defaults(endpoints: &mut Object) {
     }
 }
 
-/// Each address, and where it stands.
+/// Each address with its field path.
 fn addresses(endpoints: &Object) -> Vec<(String, String)> {
     let mut found = Vec::new();
     for (at, subset) in items(&endpoints["subsets"]).iter().enumerate() {

@@ -1,4 +1,4 @@
-//! Event: what happened to an object, as its controllers tell it.
+//! Event: a report of something that happened to an object.
 
 use serde_json::{Map, Value, json};
 

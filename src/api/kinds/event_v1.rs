@@ -1,4 +1,4 @@
-//! Event of `events.k8s.io`: the same objects as those of `event`, with other names for their fields.
+//! Event in `events.k8s.io`: the same objects as in `event`, with different field names.
 
 use serde_json::{Map, Value};
 
@@ -55,7 +55,7 @@ pub static KIND: KindDef = KindDef {
     ..KindDef::new("events.k8s.io", "v1", "Event", "events")
 };
 
-/// The names of fields: here, and as they are stored.
+/// Each field's name in this version and in the storage version.
 const NAMES: [(&str, &str); 7] = [
     ("deprecatedCount", "count"),
     ("deprecatedFirstTimestamp", "firstTimestamp"),
@@ -97,7 +97,7 @@ fn rename(object: &mut Object, version: &str, names: [(&str, &str); 7]) {
     }
 }
 
-/// Who writes events anew says when they were, and leaves out what was before.
+/// A new event must set `eventTime` and must not use the deprecated fields.
 fn validate_create(object: &Object, causes: &mut Causes) {
     if object["eventTime"].is_null() {
         causes.required("eventTime", "");

@@ -1,4 +1,4 @@
-//! FlowSchema: which requests share a priority.
+//! FlowSchema: assigns requests to a priority level.
 
 use std::collections::HashSet;
 
@@ -39,7 +39,7 @@ pub static KIND: KindDef = KindDef {
 
 const PRECEDENCE_MAX: i64 = 10_000;
 const VERBS: [&str; 9] = ["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
-/// The kinds of subjects, and the field that each is in.
+/// Each subject kind, and the field that holds it.
 const SUBJECTS: [(&str, &str); 3] = [("Group", "group"), ("ServiceAccount", "serviceAccount"), ("User", "user")];
 
 fn validate(schema: &Object, causes: &mut Causes) {
@@ -186,7 +186,7 @@ fn subject(subject: &Value, path: &str, causes: &mut Causes) {
     }
 }
 
-/// Of a FlowSchema or of a PriorityLevelConfiguration.
+/// Validates the conditions of a FlowSchema or a PriorityLevelConfiguration.
 pub(super) fn conditions(status: &Value, causes: &mut Causes) {
     let mut seen = HashSet::new();
     for (at, condition) in items(&status["conditions"]).iter().enumerate() {

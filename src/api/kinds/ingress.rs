@@ -1,4 +1,4 @@
-//! Ingress: which requests from outside the cluster go to which Service.
+//! Ingress: routes external requests to Services.
 
 use std::net::IpAddr;
 
@@ -39,9 +39,9 @@ pub static KIND: KindDef = KindDef {
     ..KindDef::new("networking.k8s.io", "v1", "Ingress", "ingresses")
 };
 
-/// How an Ingress named its class before there was a field for it.
+/// The annotation that named the class before the field existed.
 const CLASS: &str = "kubernetes.io/ingress.class";
-/// Sequences that no path of an Ingress has.
+/// Sequences that are not allowed in an Ingress path.
 const PATH_SEQUENCES: [&str; 5] = ["//", "/./", "/../", "%2f", "%2F"];
 
 fn defaults(ingress: &mut Object) {

@@ -1,4 +1,4 @@
-//! IngressClass: who serves an Ingress.
+//! IngressClass: selects the controller that serves an Ingress.
 
 use serde_json::Value;
 
@@ -29,7 +29,7 @@ pub static KIND: KindDef = KindDef {
     ..KindDef::new("networking.k8s.io", "v1", "IngressClass", "ingressclasses")
 };
 
-/// Longest name of a controller, in bytes.
+/// The maximum length of a controller name, in bytes.
 const CONTROLLER_LEN_MAX: usize = 250;
 
 fn defaults(class: &mut Object) {

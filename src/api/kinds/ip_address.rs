@@ -1,4 +1,4 @@
-//! IPAddress: an address that somebody has, so that nobody else gets it.
+//! IPAddress: records that an address is allocated.
 
 use std::net::IpAddr;
 

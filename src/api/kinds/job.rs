@@ -22,7 +22,7 @@ pub static KIND: KindDef = KindDef {
     example: "{spec: {template: {spec: {restartPolicy: Never, containers: [{name: c, image: nginx}]}}}}",
     rules: Rules {
         defaults,
-        // It is called otherwise in the object.
+        // The field has a different name in the object.
         field: |job, field| {
             let succeeded = || job["status"]["succeeded"].as_i64().unwrap_or_default().to_string();
             (field == "status.successful").then(succeeded)
@@ -47,12 +47,13 @@ pub static KIND: KindDef = KindDef {
     ..KindDef::new("batch", "v1", "Job", "jobs")
 };
 
-/// The labels by which a job knows its pods: its uid and its name, each also as it was called before labels had prefixes.
+/// The labels that identify a Job's pods: its UID and its name, each also under the legacy unprefixed key.
 const UID_LABELS: [&str; 2] = ["batch.kubernetes.io/controller-uid", "controller-uid"];
 const NAME_LABELS: [&str; 2] = ["batch.kubernetes.io/job-name", "job-name"];
-/// Most pods at once of an indexed job.
+/// The maximum parallelism of an indexed Job.
 const PARALLELISM_MAX: i64 = 100_000;
-/// Most indexes that may fail; and, of a job with more completions than `COMPLETIONS_MANY`, most pods at once and most failed indexes.
+/// The limit for `maxFailedIndexes`, and the lower limit for it and for parallelism above `COMPLETIONS_MANY`
+/// completions.
 const FAILED_INDEXES_MAX: i64 = 100_000;
 const COMPLETIONS_MANY: i64 = 100_000;
 const OF_MANY_MAX: i64 = 10_000;
@@ -82,7 +83,7 @@ fn defaults(job: &mut Object) {
     child_mut(job, "status");
 }
 
-/// A condition that a rule names is meant to hold unless the rule says otherwise.
+/// The status of a condition pattern defaults to `True`.
 pub(super) fn failure_conditions(spec: &mut Map<String, Value>) {
     let Some(policy) = present(spec, "podFailurePolicy") else { return };
     for rule in each(policy, "rules") {
@@ -90,7 +91,7 @@ pub(super) fn failure_conditions(spec: &mut Map<String, Value>) {
     }
 }
 
-/// A new job's pods are those that have its uid. Who chooses the selector himself says `manualSelector`.
+/// Generates a new Job's selector and pod labels from its UID, unless `manualSelector` is set.
 fn own_pods(job: &mut Object) {
     let named = meta::labels(job).is_some_and(|labels| !labels.is_empty());
     if job["spec"]["manualSelector"] != true {
@@ -99,7 +100,7 @@ fn own_pods(job: &mut Object) {
         template(spec);
         let labels = child_mut(child_of(spec, "template"), "metadata").entry("labels").or_insert_with(|| json!({}));
         if let Some(labels) = labels.as_object_mut() {
-            // What the writer said stays: validation says what is wrong with it.
+            // Keep the client's values, so that validation can report them if they are wrong.
             NAME_LABELS.iter().for_each(|key| absent(labels, key, name.as_str()));
             UID_LABELS.iter().for_each(|key| absent(labels, key, uid.as_str()));
         }
@@ -161,7 +162,7 @@ fn generated(job: &Object, causes: &mut Causes) {
     }
 }
 
-/// What a job is to do; also what a CronJob's jobs are.
+/// Validates a Job spec, which is also used in a CronJob's template.
 pub(super) fn spec(spec: &Value, path: &str, causes: &mut Causes) {
     for field in [
         "parallelism",
@@ -199,7 +200,7 @@ pub(super) fn spec(spec: &Value, path: &str, causes: &mut Causes) {
     pod::template(&spec["template"], &format!("{path}.template"), causes);
     let restart = format!("{path}.template.spec.restartPolicy");
     match text(&spec["template"]["spec"], "restartPolicy") {
-        // What nobody chose.
+        // These are the defaults, so the user has not chosen a policy.
         "" | "Always" => causes.required(restart, "valid values: \"OnFailure\", \"Never\""),
         "OnFailure" if !spec["podFailurePolicy"].is_null() => {
             causes.invalid(
@@ -376,7 +377,7 @@ fn success_policy(spec: &Value, path: &str, causes: &mut Causes) {
     }
 }
 
-/// How many indexes `1,3-5` names. They rise, and each is below `completions`.
+/// Counts the indexes in a list such as `1,3-5`. They must be increasing and below `completions`.
 fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
     let (mut total, mut last) = (0, -1);
     for part in text.split(',').filter(|_| !text.is_empty()) {
@@ -411,7 +412,7 @@ fn validate_update(old: &Object, new: &Object, causes: &mut Causes) {
     causes.immutable("spec.selector", &before["selector"], &after["selector"]);
     let (mut old_template, mut template) = (before["template"].clone(), after["template"].clone());
     if rests(old) {
-        // A queue may still decide where its pods run, and with how much.
+        // A queueing controller may still change the pods' placement and resources.
         for side in [&mut old_template, &mut template] {
             movable(side);
         }
@@ -424,14 +425,14 @@ fn validate_update(old: &Object, new: &Object, causes: &mut Causes) {
     }
 }
 
-/// Whether the job is suspended, and no pod of it runs any more.
+/// Whether the Job is suspended and has no active pods.
 fn rests(job: &Object) -> bool {
     let status = &job["status"];
     let has_stopped = items(&status["conditions"]).iter().any(|c| c["type"] == "Suspended" && c["status"] == "True");
     job["spec"]["suspend"] == true && number(&status["active"]) == 0 && (status["startTime"].is_null() || has_stopped)
 }
 
-/// Takes out of a template what says where its pods run, and what its containers ask for.
+/// Removes the placement fields and container resources from a template.
 fn movable(template: &mut Value) {
     for list in ["containers", "initContainers"] {
         let containers = template["spec"].as_object_mut().into_iter().flat_map(|spec| each(spec, list));
@@ -492,7 +493,7 @@ fn cells(row: &Row<'_>) -> Vec<Value> {
     ]
 }
 
-/// How it goes. A job that no controller has begun does not run.
+/// The Job's status column. A Job that no controller has started is not shown as running.
 fn word(job: &Object) -> &'static str {
     let conditions = items(&job["status"]["conditions"]);
     let has = |kind: &str| conditions.iter().any(|c| c["type"] == kind && c["status"] == "True");

@@ -1,4 +1,4 @@
-//! Lease: who holds something, and until when.
+//! Lease: records the holder of a lock and when it expires.
 
 use super::{KindDef, Rules};
 use crate::Object;

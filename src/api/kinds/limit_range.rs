@@ -1,4 +1,5 @@
-//! LimitRange: how much each pod, container or claim of a namespace may ask for. What it does to new ones is in [`crate::limits`].
+//! LimitRange: resource bounds and defaults for each pod, container or claim in a namespace. [`crate::limits`] applies
+//! them.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -25,7 +26,7 @@ pub static KIND: KindDef = KindDef {
     ..KindDef::new("", "v1", "LimitRange", "limitranges")
 };
 
-/// What a container gets that says nothing: the most as its limit, and its limit, or else the least, as its request.
+/// The default limit defaults to the maximum. The default request defaults to the default limit, or else the minimum.
 fn of_containers(limit: &mut Map<String, Value>) {
     if limit.get("type").is_none_or(|of| of != "Container") {
         return;
@@ -81,7 +82,7 @@ fn validate(range: &Object, causes: &mut Causes) {
     }
 }
 
-/// The least, the requests and limits of who says nothing, and the most fit together.
+/// Checks that the minimum, default request, default limit and maximum are in order.
 fn order(limit: &Value, name: &str, path: &str, causes: &mut Causes) {
     let amount = |list: &str| Quantity::from_value(&limit[list][name]).ok();
     let words = |list: &str| match list {

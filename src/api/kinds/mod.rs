@@ -1,22 +1,22 @@
-//! The table of kinds: every resource that is served. A kind is one file here: its names, its defaults, what is valid, what may change, and
-//! what `kubectl get` prints.
+//! The table of all served kinds. Each kind has one file here with its names, defaults, validation, update rules and
+//! `kubectl get` columns.
 //!
-//! # To add a kind
-//! 1. Copy the file that is most like it (`runtime_class.rs` is a short one), and say what differs from `KindDef::new` and [`Rules::NONE`].
-//!    `definition.rs` explains each field.
-//! 2. Name the file below: its `mod`, and its place in `BUILTIN`. The compiler complains about one without the other.
+//! # Adding a kind
+//! 1. Copy the most similar file (`runtime_class.rs` is a short one), and override what differs from `KindDef::new` and
+//!    [`Rules::NONE`]. `definition.rs` explains each field.
+//! 2. Add the file's `mod` below and its entry to `BUILTIN`. The compiler reports either one without the other.
 //!
-//! That is all: the store, the gateway, discovery, OpenAPI, patches, watches, garbage collection and the command line serve every kind of the
-//! table, the default roles have it as its file says, and tests hold it against its schema, against what a real Kubernetes has answered
-//! (`oracle_test`), and try every request with its example. Only the type that `k8s-openapi` has of a kind is asked for by name, in the registry's
-//! `typed_test`.
+//! The store, gateway, discovery, OpenAPI, patches, watches, garbage collection and CLI then support the kind, and the
+//! default roles cover it as its file specifies. Tests check it against its schema and against recorded responses from
+//! real Kubernetes (`tests/oracle.rs`), and try every request with its example. Only the kind's `k8s-openapi` type must
+//! be listed by hand, in `tests/typed.rs` of `phalanx-objects`.
 //!
-//! `schema/table.txt` has the fields of all stable groups of Kubernetes; a scalar that Kubernetes holds as a pointer may want a line in
-//! `tools/schema/overlay.txt`. A kind that Kubernetes does not have brings its types itself (`KindDef::types`). Rules that several kinds have are in
-//! `validate/`, `defaults` and `table/`; a rule moves there with its second kind. What other objects decide about a new one is the registry's
-//! (`admission`).
+//! `schema/table.txt` has the fields of all stable Kubernetes groups. A scalar that is a pointer in Kubernetes may need
+//! a line in `tools/schema/overlay.txt`. A kind that Kubernetes does not have supplies its own types
+//! (`KindDef::types`). Shared rules are in `validate/`, `defaults` and `table/`; move a rule there when a second kind
+//! needs it. Checks that depend on other objects belong in the object registry's `admission` module.
 //!
-//! Custom resources add entries while a cluster runs: [`custom`](super::custom), [`Kind::new`] and [`Kinds::with`].
+//! Custom resources add entries at run time: see [`custom`](super::custom), [`Kind::new`] and [`Kinds::with`].
 
 mod admission_rules;
 mod api_service;
@@ -100,7 +100,7 @@ use super::Object;
 use super::custom::Custom;
 use super::schema::TypeId;
 
-/// All kinds that are compiled in. Of two that people call the same, the first is meant; the first version of a group is preferred.
+/// All built-in kinds. If two have the same name, the first wins. The first version of a group is the preferred one.
 pub(crate) static BUILTIN: &[&KindDef] = &[
     &config_map::KIND,
     &component_status::KIND,
@@ -177,14 +177,14 @@ pub const ALL_VERBS: &[&str] = &["create", "delete", "deletecollection", "get", 
 /// The verbs of a subresource that is a part of its object.
 pub(crate) const STATUS_VERBS: &[&str] = &["get", "patch", "update"];
 
-/// The verbs of a subresource behind which others answer.
+/// The verbs of a proxy subresource.
 pub(crate) const PROXY_VERBS: &[&str] = &["create", "delete", "get", "patch", "update"];
 
-/// A path below an object, such as `deployments/web/scale`.
+/// A subresource, such as `deployments/web/scale`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subresource {
     pub name: String,
-    /// Group, version and kind of what it answers and accepts.
+    /// The group, version and kind of its requests and responses.
     pub group: String,
     pub version: String,
     pub kind: String,
@@ -207,23 +207,23 @@ pub struct Kind {
     pub subresources: Vec<Subresource>,
     /// Its fields in [`schema`].
     pub schema: TypeId,
-    /// What a field selector may name, besides `metadata.name` and `metadata.namespace`.
+    /// The fields that a field selector may use besides `metadata.name` and `metadata.namespace`.
     pub selectable_fields: Vec<String>,
     /// Whether status is written through a subresource only.
     pub has_status: bool,
-    /// Whether a delete waits for the node (pods) before the object goes.
+    /// Whether a deletion waits for the node before the object is removed, as for pods.
     pub graceful_delete: bool,
     /// Whether `metadata.generation` counts changes of the spec.
     pub has_generation: bool,
-    /// The least that one of its objects needs besides a name, as YAML, for who tries each kind. Only those that are compiled in say it.
+    /// A minimal valid object without its name, as YAML, for tests of every kind. Only built-in kinds have one.
     pub example: &'static str,
-    /// What is particular about its objects.
+    /// The behavior specific to this kind.
     pub rules: &'static Rules,
-    /// What a definition says about it, instead of `schema`; none for kinds that are compiled in.
+    /// For a custom kind, the definition's data, which replaces `schema`. `None` for built-in kinds.
     pub custom: Option<Arc<Custom>>,
 }
 
-/// The rules of kinds that are made at run time.
+/// The rules of kinds that are created at run time.
 static NO_RULES: Rules = Rules::NONE;
 
 /// The rules of custom kinds. A write of their status changes nothing else.
@@ -240,7 +240,7 @@ pub(crate) static CUSTOM_RULES: Rules = Rules {
 };
 
 impl Kind {
-    /// A namespaced kind with all verbs and nothing else, whose objects have the fields of `schema`.
+    /// A namespaced kind with all verbs and no special behavior, whose objects have the type `schema`.
     pub fn new(group: &str, version: &str, kind: &str, plural: &str, schema: TypeId) -> Self {
         Kind {
             group: group.to_owned(),
@@ -264,7 +264,7 @@ impl Kind {
         }
     }
 
-    /// `deployments.apps`, or `pods` for the core group: as messages and RBAC name it.
+    /// `deployments.apps`, or `pods` for the core group, as used in messages and RBAC.
     pub fn group_resource(&self) -> String {
         in_group(&self.plural, &self.group)
     }
@@ -274,7 +274,7 @@ impl Kind {
         group_version(&self.group, &self.version)
     }
 
-    /// Where the objects of this kind live in the store, with a slash at the end. Versions of one kind share it.
+    /// The store key prefix of this kind, with a trailing slash. All versions of a kind share it.
     pub fn storage_prefix(&self) -> String {
         let group = self.rules.stored.as_ref().map_or(self.group.as_str(), |stored| stored.group);
         if group.is_empty() {
@@ -284,27 +284,27 @@ impl Kind {
         }
     }
 
-    /// Whether its objects are those of another kind in another version: what looks at all objects leaves it out.
+    /// Whether this is an alternative version of another kind's objects. Code that visits all objects skips it.
     pub fn is_another_version(&self) -> bool {
         self.rules.stored.is_some()
     }
 
-    /// Whether earlier versions of its objects are worth keeping: they say what somebody wants.
+    /// Whether earlier versions of its objects are kept. They are for kinds that express desired state.
     pub fn keeps_versions(&self) -> bool {
         !self.rules.is_report
     }
 
-    /// Whether a user replaces an object only by naming the `resourceVersion` that he has seen, as Kubernetes wants it for this kind.
+    /// Whether a user's update must include a `resourceVersion`, as Kubernetes requires for this kind.
     pub fn needs_version(&self) -> bool {
         self.rules.needs_version
     }
 
-    /// What is said to everybody who uses this kind, or this version of it, if it is to go.
+    /// The warning for clients, if this kind or version is deprecated.
     pub fn deprecation(&self) -> Option<&str> {
         self.custom.as_ref().map_or(self.rules.deprecation, |custom| custom.deprecation.as_deref())
     }
 
-    /// Makes an object of this version what the store has.
+    /// Converts an object from this version to the storage version.
     pub fn write(&self, object: &mut Object) {
         if let Some(stored) = &self.rules.stored {
             (stored.write)(object);
@@ -325,8 +325,8 @@ impl Kind {
         }
     }
 
-    /// Gives an object out of the store the form in which this kind is served: it may have been written in another version, or under an
-    /// earlier schema.
+    /// Converts a stored object to the form that this kind serves. It may have been written in another version or under
+    /// an earlier schema.
     pub fn read(&self, object: &mut Object) {
         if let Some(stored) = &self.rules.stored {
             (stored.read)(object);
@@ -342,7 +342,7 @@ impl Kind {
         self.rules.stored.is_none() && self.custom.is_none()
     }
 
-    /// What the system writes into an object when somebody deletes it, for the first time.
+    /// Adds the system-managed fields that an object gets on its first deletion request.
     pub fn prepare_delete(&self, object: &mut Object, now: jiff::Timestamp) {
         (self.rules.prepare_delete)(object, now);
     }
@@ -376,28 +376,29 @@ pub fn parse_group_version(api_version: &str) -> (&str, &str) {
     api_version.split_once('/').unwrap_or(("", api_version))
 }
 
-/// All kinds that one server serves. Immutable: a change makes a new table.
+/// All kinds that one server serves. Immutable: a change creates a new table.
 #[derive(Clone, Debug, Default)]
 pub struct Kinds {
     kinds: Vec<Arc<Kind>>,
-    /// Where those of a plural are, of any group and version: each request looks for several, and none is to be copied for that.
+    /// The indexes of the kinds with each plural, in any group and version. Each request does several lookups, and this
+    /// key needs no allocation.
     by_resource: HashMap<String, Vec<usize>>,
     by_kind: HashMap<String, Vec<usize>>,
 }
 
 impl Kinds {
-    /// The kinds that are compiled in.
+    /// The built-in kinds.
     pub fn builtin() -> Arc<Kinds> {
         Arc::new(BUILTIN.iter().map(|definition| definition.served()).fold(Kinds::default(), Kinds::with))
     }
 
-    /// This table and one more kind; one of the same group, version and kind is replaced.
+    /// Adds a kind, replacing one with the same group, version and kind.
     #[must_use]
     pub fn with(self, kind: Kind) -> Self {
         self.with_shared(Arc::new(kind))
     }
 
-    /// As [`Kinds::with`], of a kind that other tables have, too.
+    /// Like [`Kinds::with`], for a kind that is shared with other tables.
     #[must_use]
     pub fn with_shared(mut self, kind: Arc<Kind>) -> Self {
         let (plural, name) = (kind.plural.clone(), kind.kind.clone());
@@ -418,29 +419,29 @@ impl Kinds {
         self
     }
 
-    /// Which of these places has the kind of this group and version; of several the last.
+    /// The last of these indexes whose kind has this group and version.
     fn place(&self, places: Option<&Vec<usize>>, group: &str, version: &str) -> Option<usize> {
         let is_it = |at: &usize| self.kinds[*at].group == group && self.kinds[*at].version == version;
         places?.iter().rev().copied().find(is_it)
     }
 
-    /// By the words of a URL: `apps`, `v1`, `deployments`.
+    /// Looks up a kind by the segments of a URL: `apps`, `v1`, `deployments`.
     pub fn by_resource(&self, group: &str, version: &str, plural: &str) -> Option<&Arc<Kind>> {
         self.place(self.by_resource.get(plural), group, version).map(|at| &self.kinds[at])
     }
 
-    /// By the words of a manifest: `apps`, `v1`, `Deployment`.
+    /// Looks up a kind as a manifest names it: `apps`, `v1`, `Deployment`.
     pub fn by_kind(&self, group: &str, version: &str, kind: &str) -> Option<&Arc<Kind>> {
         self.place(self.by_kind.get(kind), group, version).map(|at| &self.kinds[at])
     }
 
-    /// By `apiVersion` and `kind` of an object.
+    /// Looks up the kind for an object's `apiVersion` and `kind`.
     pub fn of(&self, object: &Object) -> Option<&Arc<Kind>> {
         let (group, version) = parse_group_version(super::meta::api_version(object));
         self.by_kind(group, version, super::meta::kind(object))
     }
 
-    /// By what a person types: plural, singular, short name or kind, with or without `.group`, in any case.
+    /// Looks up a kind by user input: plural, singular, short name or kind, with or without `.group`, ignoring case.
     pub fn by_any_name(&self, word: &str) -> Option<&Arc<Kind>> {
         let word = word.to_ascii_lowercase();
         let (name, group) = match word.split_once('.') {

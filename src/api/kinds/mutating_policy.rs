@@ -1,4 +1,4 @@
-//! MutatingAdmissionPolicy: expressions that change what is written.
+//! MutatingAdmissionPolicy: CEL expressions that mutate objects on admission.
 
 use super::{KindDef, Rules, admission_rules, validating_policy};
 use crate::Object;
@@ -38,9 +38,9 @@ pub static KIND: KindDef = KindDef {
     ..KindDef::new("admissionregistration.k8s.io", "v1", "MutatingAdmissionPolicy", "mutatingadmissionpolicies")
 };
 
-/// What is deleted cannot be changed.
+/// DELETE is excluded, because there is no object to mutate.
 const OPERATIONS: [&str; 4] = ["*", "CONNECT", "CREATE", "UPDATE"];
-/// The types of a patch, and the field that each has its expression in.
+/// Each patch type, and the field that holds its expression.
 const PATCHES: [(&str, &str); 2] = [("ApplyConfiguration", "applyConfiguration"), ("JSONPatch", "jsonPatch")];
 
 fn validate(policy: &Object, causes: &mut Causes) {

@@ -1,4 +1,4 @@
-//! MutatingAdmissionPolicyBinding: where a policy counts, and with which parameters.
+//! MutatingAdmissionPolicyBinding: sets a policy's scope and parameters.
 
 use super::{KindDef, Rules, admission_rules, validating_policy_binding};
 use crate::meta::child_mut;

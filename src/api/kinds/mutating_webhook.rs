@@ -1,4 +1,4 @@
-//! MutatingWebhookConfiguration: who may change what is written.
+//! MutatingWebhookConfiguration: webhooks that mutate objects on admission.
 
 use super::{KindDef, Rules, webhooks};
 use crate::fields::absent;

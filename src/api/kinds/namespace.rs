@@ -1,4 +1,4 @@
-//! Namespace: what most other objects are in.
+//! Namespace: the scope of most other objects.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! NetworkPolicy: who may speak to pods, and to whom they may.
+//! NetworkPolicy: the allowed ingress and egress traffic of pods.
 
 use ipnet::IpNet;
 use serde_json::{Map, Value, json};

@@ -60,7 +60,8 @@ fn validate(node: &Object, causes: &mut Causes) {
     }
 }
 
-/// What an administrator adds to the capacity or takes from it is added for pods, too, as a kubelet does when it looks next.
+/// Applies an administrator's changes of extended resources in `capacity` to `allocatable` too, as a kubelet would on
+/// its next sync.
 fn offer_extended(old: &Object, new: &mut Object) {
     let (was, is) = (&old["status"], &new["status"]);
     let is_new = |name: &&String| {
@@ -80,7 +81,7 @@ fn offer_extended(old: &Object, new: &mut Object) {
     }
 }
 
-/// What it has, and what of it is for pods.
+/// Validates `capacity` and `allocatable`.
 fn amounts(node: &Object, causes: &mut Causes) {
     for list in ["capacity", "allocatable"] {
         for (name, value) in entries(&node["status"][list]) {
@@ -89,7 +90,7 @@ fn amounts(node: &Object, causes: &mut Causes) {
     }
 }
 
-/// What names a node outside is given once.
+/// A node's external identifiers can be set only once.
 fn validate_update(old: &Object, new: &Object, causes: &mut Causes) {
     let (before, after) = (&old["spec"], &new["spec"]);
     let why = |field: &str| format!("node updates may not change {field} except from \"\" to valid");
@@ -174,7 +175,7 @@ mod tests {
         let mut new = json!({"status": {"capacity": capacity, "allocatable": {"cpu": "3", "example.com/old": "1"}}});
         offer_extended(&old, &mut new);
         assert_eq!(new["status"]["allocatable"], json!({"cpu": "3", "example.com/new": "2"}));
-        // Who says both means both.
+        // If the writer sets both, both are kept.
         let mut less = new.clone();
         less["status"]["capacity"]["example.com/new"] = "4".into();
         less["status"]["allocatable"]["example.com/new"] = "3".into();

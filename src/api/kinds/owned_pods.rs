@@ -1,5 +1,5 @@
-//! What the controllers that keep pods running (StatefulSet, DaemonSet, ReplicationController) demand of their templates, beside what
-//! every template must be.
+//! Additional template validation for the controllers that keep pods running: StatefulSet, DaemonSet and
+//! ReplicationController.
 
 use serde_json::{Value, json};
 
@@ -7,7 +7,7 @@ use crate::LabelSelector;
 use crate::fields::text;
 use crate::validate::{Causes, meta};
 
-/// A `metav1.LabelSelector` that selects something, and the pods of its template.
+/// Checks that a `metav1.LabelSelector` is not empty and matches the template's labels.
 pub(super) fn selector(spec: &Value, of: &str, causes: &mut Causes) {
     let selector = &spec["selector"];
     if !selector.is_null() {
@@ -30,7 +30,7 @@ pub(super) fn mismatch(template: &Value, causes: &mut Causes) {
     causes.invalid("spec.template.metadata.labels", &shown, "`selector` does not match template `labels`");
 }
 
-/// Pods that are kept running have no end of their own.
+/// Pods that are kept running must always restart and may not have a deadline.
 pub(super) fn run_always(template: &Value, of: &str, causes: &mut Causes) {
     let spec = &template["spec"];
     let policy = text(spec, "restartPolicy");
@@ -43,7 +43,7 @@ pub(super) fn run_always(template: &Value, of: &str, causes: &mut Causes) {
     }
 }
 
-/// A count that the controller never takes back.
+/// Checks that `collisionCount` never decreases.
 pub(super) fn collisions(old: &Value, new: &Value, causes: &mut Causes) {
     let count = |object: &Value| object["status"]["collisionCount"].as_i64();
     if count(new) < count(old) {

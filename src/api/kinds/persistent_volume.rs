@@ -44,7 +44,7 @@ pub static KIND: KindDef = KindDef {
     ..KindDef::new("", "v1", "PersistentVolume", "persistentvolumes")
 };
 
-/// Fields of a PersistentVolume's spec that say what it is and not where it lies.
+/// The fields of a PersistentVolume's spec that are not volume sources.
 const VOLUME_FIELDS: [&str; 9] = [
     "accessModes",
     "capacity",
@@ -117,7 +117,7 @@ fn validate(obj: &Object, causes: &mut Causes) {
     }
 }
 
-/// Who answers for a volume of a driver, and with whose secrets.
+/// Validates a CSI source: its driver, handle and secret references.
 fn csi(csi: &Value, causes: &mut Causes) {
     if text(csi, "volumeHandle").is_empty() {
         causes.required("spec.csi.volumeHandle", "");
@@ -130,7 +130,7 @@ fn csi(csi: &Value, causes: &mut Causes) {
 }
 
 fn validate_update(old: &Object, new: &Object, causes: &mut Causes) {
-    // The secret by which a volume grows may still come.
+    // The secret for volume expansion may be added later.
     let may_come = old["spec"]["csi"]["controllerExpandSecretRef"].is_null();
     let source = |object: &Object| -> Vec<(String, Value)> {
         let mut spec = object["spec"].clone();

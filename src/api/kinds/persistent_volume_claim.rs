@@ -1,4 +1,4 @@
-//! PersistentVolumeClaim: the storage that a pod asks for.
+//! PersistentVolumeClaim: a request for storage.
 
 use serde_json::Value;
 
@@ -41,9 +41,9 @@ pub static KIND: KindDef = KindDef {
     ..KindDef::new("", "v1", "PersistentVolumeClaim", "persistentvolumeclaims")
 };
 
-/// How a claim named its class before there was a field for it.
+/// The annotation that named the class before the field existed.
 const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
-/// How far the volume of a claim has come in growing.
+/// The states of a volume expansion.
 const GROWTH: [&str; 5] = [
     "ControllerResizeInProgress",
     "ControllerResizeInfeasible",
@@ -69,7 +69,7 @@ fn sizes(status: &Value, causes: &mut Causes) {
     }
 }
 
-/// A claim gets its volume and its class once; later only its requests may grow, when it is bound.
+/// A claim's volume and class can be set only once. After that, only the requests of a bound claim may grow.
 fn validate_update(old: &Object, new: &Object, causes: &mut Causes) {
     let (mut before, mut after) = (old["spec"].clone(), new["spec"].clone());
     for field in ["volumeName", "storageClassName"] {
@@ -101,12 +101,12 @@ fn validate_update(old: &Object, new: &Object, causes: &mut Causes) {
     }
     let amount = |value: &Value| Quantity::from_value(value).unwrap_or(Quantity::ZERO);
     let request = |object: &Object| amount(&object["spec"]["resources"]["requests"]["storage"]);
-    // Who asked for more than there is may ask for less again, but for more than there was.
+    // A request may be lowered after a failed expansion, but must stay above the current capacity.
     if request(new) < request(old) && request(new) <= amount(&old["status"]["capacity"]["storage"]) {
         causes.forbidden("spec.resources.requests.storage", "field can not be less than status.capacity");
     }
     causes.immutable("volumeMode", &old["spec"]["volumeMode"], &new["spec"]["volumeMode"]);
-    // What its volume has become stays; a change that has come to nothing may be taken back.
+    // An applied attributes class cannot be unset, but a change that never took effect can be reverted.
     let [was, class] = [old, new].map(|claim| &claim["spec"]["volumeAttributesClassName"]);
     if was == class || old["status"]["currentVolumeAttributesClassName"].is_null() {
         return;

@@ -11,16 +11,17 @@ use crate::table::{AGE, Column, NAME, NONE, Row};
 use crate::validate::{Causes, landlock, pod, pod_status, pod_update, resources, security};
 use crate::{Object, qos, runtime_class};
 
-/// The reason of a container's end whose node was stopped with all that it ran: whatever its exit code is, it has not failed.
+/// The termination reason of a container that was stopped with its node. It has not failed, whatever its exit code.
 pub const NODE_STOPPED: &str = "NodeStopped";
-/// The message of such an end where the node itself went on: what may never run twice was stopped, for others may have been told to run it.
+/// The termination message if the node kept running but fenced the container, because a replacement may have started
+/// elsewhere.
 pub const CUT_OFF: &str = "the node could not reach a leader";
-/// The messages of the ends of containers that were killed with who would have told of it: with all of their node, as by a power cut, or while its
-/// agent ran on.
+/// The termination messages of containers that were killed together with the process that would have reported their
+/// exit: with the whole node, as in a power failure, or while the agent kept running.
 pub const KILLED_WITH: [&str; 2] =
     ["killed together with its node", "killed together with the process that watched over it"];
 
-/// Whether a pod in this phase has ended for good, and nothing of it runs any more.
+/// Whether this pod phase is terminal.
 pub fn has_ended(phase: &str) -> bool {
     matches!(phase, "Succeeded" | "Failed")
 }
@@ -120,7 +121,7 @@ fn defaults(obj: &mut Object) {
         }
     }
     requests_of_the_whole(spec);
-    // A grace that cannot be is the shortest that is one. A template keeps what it says.
+    // A negative grace period becomes the shortest valid one. Templates keep their value.
     if spec.get("terminationGracePeriodSeconds").and_then(Value::as_i64).is_some_and(|seconds| seconds < 0) {
         spec.insert("terminationGracePeriodSeconds".to_owned(), 1.into());
     }
@@ -137,7 +138,7 @@ fn defaults(obj: &mut Object) {
     absent(status, "qosClass", qos);
 }
 
-/// What a pod with limits of its own as a whole asks for: as much as its containers do, or up to the limit if they say nothing.
+/// Defaults the pod-level requests of a pod with pod-level limits: to the containers' total, or else to the limit.
 fn requests_of_the_whole(spec: &mut Map<String, Value>) {
     let limits = spec.get("resources").map(|resources| entries(&resources["limits"]).clone()).unwrap_or_default();
     if limits.is_empty() {
@@ -166,7 +167,8 @@ fn requests_of_the_whole(spec: &mut Map<String, Value>) {
     }
 }
 
-/// A pod with scheduling gates says from its first moment why it gets no node. The scheduler leaves it alone until they are open.
+/// Gives a new pod with scheduling gates a condition that explains why it is not scheduled. The scheduler ignores it
+/// until the gates are removed.
 fn say_that_gates_are_closed(pod: &mut Object) {
     if items(&pod["spec"]["schedulingGates"]).is_empty() {
         return;
@@ -180,7 +182,7 @@ fn say_that_gates_are_closed(pod: &mut Object) {
     child_mut(pod, "status").insert("conditions".to_owned(), json!([condition]));
 }
 
-/// A pod keeps its runtime, and the priority that was found for it where the writer names none.
+/// Keeps a pod's runtime handler, and its resolved priority if the update omits it.
 fn prepare_update(old: &Object, new: &mut Object) {
     runtime_class::keep_handler(old, new);
     crate::failover::keep_default(old, new);
@@ -209,7 +211,7 @@ fn resize(pod: &mut Object, mut wanted: Object) {
     for list in ["containers", "initContainers"] {
         let names = |spec: &Value| -> Vec<Value> { items(&spec[list]).iter().map(|c| c["name"].clone()).collect() };
         if names(&pod["spec"]) != names(&wanted) {
-            // Validation says what is wrong with that.
+            // Validation reports the error.
             replace(&mut pod["spec"], list, wanted[list].clone());
             continue;
         }
@@ -288,7 +290,7 @@ impl Restarts {
     }
 }
 
-/// What `kubectl get pods` says about a pod.
+/// The status summary that `kubectl get pods` prints.
 struct Summary {
     /// Such as `Running`, `Init:0/1`, `CrashLoopBackOff`, `Terminating`.
     pub word: String,
@@ -372,7 +374,7 @@ impl Summary {
     }
 }
 
-/// How a container ended: its reason, else its signal, else its exit code.
+/// Describes a termination: its reason, else its signal, else its exit code.
 fn ending(terminated: &Value) -> String {
     match (text_or(&terminated["reason"], ""), terminated["signal"].as_i64().unwrap_or(0)) {
         ("", 0) => format!("ExitCode:{}", terminated["exitCode"].as_i64().unwrap_or(0)),

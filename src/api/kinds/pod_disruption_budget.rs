@@ -1,4 +1,4 @@
-//! PodDisruptionBudget: how many pods of an application may be down at once on purpose.
+//! PodDisruptionBudget: limits the voluntary disruptions of an application's pods.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! PodTemplate: a template of pods by itself, for whoever wants to use it.
+//! PodTemplate: a standalone pod template.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! PriorityClass: what pods are worth. What a class does to its pods is in [`crate::priority`].
+//! PriorityClass: a named pod priority. [`crate::priority`] applies it to pods.
 
 use super::{KindDef, Rules};
 use crate::Object;

@@ -1,4 +1,4 @@
-//! PriorityLevelConfiguration: how many requests of a priority are answered at once, and how many wait.
+//! PriorityLevelConfiguration: the concurrency and queuing limits for requests of one priority.
 
 use serde_json::{Map, Value};
 
@@ -34,7 +34,7 @@ pub static KIND: KindDef = KindDef {
 };
 
 const QUEUES_MAX: i64 = 10_000_000;
-/// Bits of the hash by which queues are dealt out.
+/// The number of hash bits available for shuffle sharding.
 const HASH_BITS: f64 = 60.0;
 
 fn defaults(level: &mut Object) {
@@ -124,7 +124,7 @@ fn queues(queuing: &Value, path: &str, causes: &mut Causes) {
         let why = format!("should not be greater than queues ({queues})");
         causes.invalid(format!("{path}.handSize"), &hand.into(), &why);
     } else if hand > 0 {
-        // A hand of more than this many cards cannot be dealt with that few bits, however many queues there are.
+        // A hand with more cards than there are bits can never be dealt, so the loop stops there.
         let bits: f64 = (0..hand.min(HASH_BITS as i64 + 1)).map(|card| ((queues - card) as f64).log2()).sum();
         if bits.ceil() > HASH_BITS {
             let why = format!(

@@ -1,4 +1,4 @@
-//! ReplicaSet: as many pods of one template as are wanted.
+//! ReplicaSet: a fixed number of pods from one template.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! ReplicationController: what ReplicaSets were before they were called so.
+//! ReplicationController: the predecessor of ReplicaSet.
 
 use serde_json::Value;
 
@@ -47,7 +47,7 @@ pub static KIND: KindDef = KindDef {
     ..KindDef::new("", "v1", "ReplicationController", "replicationcontrollers")
 };
 
-/// Its labels and its selector are those of its template, unless it says otherwise.
+/// Its labels and selector default to the template's labels.
 fn defaults(controller: &mut Object) {
     let spec = child_mut(controller, "spec");
     absent(spec, "replicas", 1);

@@ -1,4 +1,4 @@
-//! ResourceClaim: devices that pods ask for, and which they got.
+//! ResourceClaim: a request for devices, and their allocation.
 
 use super::{Access, KindDef, Rules, device_claims};
 use crate::Object;

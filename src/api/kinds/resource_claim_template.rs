@@ -1,4 +1,4 @@
-//! ResourceClaimTemplate: claims that are made for each pod.
+//! ResourceClaimTemplate: a template from which each pod gets its own claim.
 
 use super::{Access, KindDef, Rules, device_claims};
 use crate::Object;

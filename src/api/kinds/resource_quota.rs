@@ -1,4 +1,4 @@
-//! ResourceQuota: how much of everything a namespace may have.
+//! ResourceQuota: limits a namespace's total resource usage.
 
 use serde_json::Value;
 
@@ -43,9 +43,9 @@ pub static KIND: KindDef = KindDef {
     ..KindDef::new("", "v1", "ResourceQuota", "resourcequotas")
 };
 
-/// What of pods can be counted, and what of them adds up.
+/// The pod resources that a quota can track.
 const COMPUTE: [&str; 6] = ["cpu", "memory", "limits.cpu", "limits.memory", "requests.cpu", "requests.memory"];
-/// What else is counted, in every namespace.
+/// The other standard resources that a quota can track.
 const COUNTED: [&str; 13] = [
     "ephemeral-storage",
     "limits.ephemeral-storage",
@@ -61,7 +61,7 @@ const COUNTED: [&str; 13] = [
     "services.nodeports",
     "services.loadbalancers",
 ];
-/// Of pods that are bound to end, that have no requests, and so on. Two of a pair exclude each other.
+/// The quota scopes. The two scopes of a pair are mutually exclusive.
 const SCOPES: [&str; 7] = [
     "BestEffort",
     "NotBestEffort",
@@ -130,7 +130,7 @@ fn validate(quota: &Object, causes: &mut Causes) {
     conflicts(&selected, &spec["scopes"], causes);
 }
 
-/// Not everything that is counted has every scope.
+/// Checks that a scope applies to all resources in the quota.
 fn applies(scope: &str, spec: &Value, path: &str, shown: &Value, causes: &mut Causes) {
     let has_scope = |name: &str| match scope {
         "BestEffort" => name == "pods",

@@ -40,7 +40,7 @@ pub static KIND: KindDef = KindDef {
 
 const POOL_NAME_LEN_MAX: usize = 253;
 const DEVICES_MAX: usize = 128;
-/// Where the devices are: one of these says it.
+/// The fields that locate the devices. Exactly one must be set.
 const PLACES: [&str; 4] = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
 
 fn validate(slice: &Object, causes: &mut Causes) {

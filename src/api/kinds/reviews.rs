@@ -1,4 +1,5 @@
-//! Reviews: questions in the form of objects, answered at once and kept nowhere. Who is it, and what may they do?
+//! Reviews: authentication and authorization queries in the form of objects. They are answered immediately and never
+//! stored.
 
 use super::{KindDef, Rules};
 

@@ -1,4 +1,4 @@
-//! Role: what may be done in one namespace. Who may is in a RoleBinding.
+//! Role: permissions within one namespace. A RoleBinding grants them.
 
 use super::{KindDef, Rules};
 use crate::rbac::{self, form};

@@ -1,4 +1,4 @@
-//! RoleBinding: who has the rights of a role in one namespace.
+//! RoleBinding: grants a role within one namespace.
 
 use super::{KindDef, Rules};
 use crate::rbac::{self, form};

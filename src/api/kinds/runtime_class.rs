@@ -1,4 +1,4 @@
-//! RuntimeClass: which runtime starts a pod. What a class does to its pods is in [`crate::runtime_class`].
+//! RuntimeClass: selects the runtime for a pod. [`crate::runtime_class`] applies it to pods.
 
 use std::collections::HashSet;
 

@@ -1,4 +1,4 @@
-//! Secret: what pods read and nobody else should.
+//! Secret: confidential data for pods.
 
 use base64::Engine as _;
 use serde_json::Value;
@@ -10,7 +10,7 @@ use crate::table::{AGE, Column, NAME, count};
 use crate::validate::{Causes, data};
 use crate::{Object, meta};
 
-/// Whose token a Secret holds, or is to hold.
+/// The annotation that names the ServiceAccount of a token Secret.
 const ACCOUNT: &str = "kubernetes.io/service-account.name";
 
 pub static KIND: KindDef = KindDef {
@@ -79,7 +79,7 @@ fn content(obj: &Object, causes: &mut Causes) {
         match obj["data"].get(*key) {
             None => causes.required(field, ""),
             Some(value) if key.starts_with(".docker") => {
-                // What is in a Secret is nobody's to read, in errors neither.
+                // Never include a Secret's contents in an error.
                 if let Err(why) = is_json_map(value) {
                     causes.invalid(field, &"<secret contents redacted>".into(), &why);
                 }
@@ -89,7 +89,7 @@ fn content(obj: &Object, causes: &mut Causes) {
     }
 }
 
-/// Go's words for what is no map in JSON.
+/// Checks that the value is a JSON object, and returns Go's error message if not.
 fn is_json_map(encoded: &Value) -> Result<(), String> {
     let bytes = base64::engine::general_purpose::STANDARD.decode(encoded.as_str().unwrap_or_default());
     let bytes = bytes.unwrap_or_default();
@@ -105,7 +105,7 @@ fn is_json_map(encoded: &Value) -> Result<(), String> {
     Err(format!("json: cannot unmarshal {kind} into Go value of type map[string]interface {{}}"))
 }
 
-/// What Go says of the first character that no JSON has there; `column` is where it may be, if it is not in the first word.
+/// Go's message for the first invalid JSON character. `column` locates it if it is not in the first word.
 fn bad_character(text: &[u8], column: usize) -> String {
     let start = text.iter().position(|byte| !byte.is_ascii_whitespace()).unwrap_or(0);
     let show = |byte: Option<&u8>| char::from(byte.copied().unwrap_or(b' '));

@@ -1,4 +1,4 @@
-//! Service: one address for many pods. What it holds alone, and what is chosen for it, is in [`crate::service`].
+//! Service: one address for many pods. Its addresses and ports are handled in [`crate::service`].
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -56,7 +56,7 @@ const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ran
 /// As Kubernetes writes this field in its errors.
 const SOURCES: &str = "spec.LoadBalancerSourceRanges";
 
-/// Longest `sessionAffinityConfig.clientIP.timeoutSeconds`: a day.
+/// The maximum `sessionAffinityConfig.clientIP.timeoutSeconds`: one day.
 const AFFINITY_S_MAX: i64 = 86_400;
 
 fn validate(obj: &Object, causes: &mut Causes) {
@@ -162,7 +162,8 @@ fn ports(ports: &[Value], kind: &str, causes: &mut Causes) {
     }
 }
 
-/// Which families a cluster has is the registry's to know: see [`crate::service::fit_families`].
+/// Validates cluster IPs and families. Only the object registry knows the cluster's families: see
+/// [`crate::service::fit_families`].
 fn addresses(spec: &Value, causes: &mut Causes) {
     let list = items(&spec["clusterIPs"]);
     let all = &spec["clusterIPs"];
@@ -218,7 +219,7 @@ fn addresses(spec: &Value, causes: &mut Causes) {
     }
 }
 
-/// Who may come through a load balancer: by the field, or by the annotation that was before it.
+/// Validates the load balancer source ranges, from the field or the legacy annotation.
 fn source_ranges(obj: &Object, kind: &str, causes: &mut Causes) {
     let ranges = items(&obj["spec"]["loadBalancerSourceRanges"]);
     let old_way = annotation(obj, SOURCE_RANGES).filter(|_| ranges.is_empty());
@@ -280,7 +281,7 @@ fn validate_update(old: &Object, new: &Object, causes: &mut Causes) {
     if both(checked) && before["healthCheckNodePort"] != after["healthCheckNodePort"] {
         causes.forbidden("spec.healthCheckNodePort", "field is immutable");
     }
-    // An address may come or go with the type, but not change.
+    // A type change may add or remove the address, but not change it.
     if text(before, "type") == "ExternalName" || text(after, "type") == "ExternalName" {
         return;
     }

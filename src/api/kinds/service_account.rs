@@ -1,4 +1,4 @@
-//! ServiceAccount: as whom a pod speaks to the API.
+//! ServiceAccount: the identity with which a pod calls the API.
 
 use super::{KindDef, SubDef};
 

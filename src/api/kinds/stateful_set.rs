@@ -1,4 +1,4 @@
-//! StatefulSet: pods with a name and a storage each, made and replaced in order.
+//! StatefulSet: pods with stable names and storage, created and replaced in order.
 
 use serde_json::{Map, Value, json};
 
@@ -39,7 +39,7 @@ pub static KIND: KindDef = KindDef {
 };
 
 const RETENTION: [&str; 2] = ["Retain", "Delete"];
-/// What of a spec may change.
+/// The spec fields that may be updated.
 const MUTABLE: [&str; 7] = [
     "replicas",
     "ordinals",
@@ -249,7 +249,7 @@ mod tests {
         assert_eq!(causes("", |set| set["spec"]["template"]["spec"]["dnsPolicy"] = "Other".into()), 1);
     }
 
-    /// Guards kinds that are added later, too.
+    /// Also covers kinds that are added later.
     #[test]
     fn every_kind_with_a_pod_template_validates_it() {
         let mut checked = 0;

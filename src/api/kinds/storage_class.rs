@@ -1,4 +1,4 @@
-//! StorageClass: who makes volumes for claims, and how.
+//! StorageClass: the provisioner and parameters for dynamically provisioned volumes.
 
 use std::collections::HashSet;
 
@@ -32,7 +32,7 @@ pub static KIND: KindDef = KindDef {
     ..KindDef::new("storage.k8s.io", "v1", "StorageClass", "storageclasses")
 };
 
-/// Most parameters, and most bytes of all of them.
+/// The maximum number of parameters, and their maximum total size.
 const PARAMETERS_MAX: usize = 512;
 const PARAMETERS_LEN_MAX: usize = 256 << 10;
 
@@ -69,7 +69,7 @@ fn validate(obj: &Object, causes: &mut Causes) {
     }
 }
 
-/// Where volumes of the class may be: labels of nodes, each with its values once.
+/// Validates an allowed topology: node labels, each with unique values.
 fn topology(term: &Value, path: &str, causes: &mut Causes) {
     let mut keys = HashSet::new();
     for (at, expression) in items(&term["matchLabelExpressions"]).iter().enumerate() {

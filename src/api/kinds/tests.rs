@@ -47,7 +47,7 @@ fn every_selectable_field_is_in_the_schema_or_known_to_its_kind() {
     }
 }
 
-/// Else what is written there is dropped as unknown.
+/// Otherwise a written status would be dropped as an unknown field.
 #[test]
 fn every_status_is_in_the_schema() {
     let lacks = |kind: &&Arc<Kind>| kind.has_status && kind.schema.get().field("status").is_none();

@@ -1,4 +1,4 @@
-//! ValidatingAdmissionPolicy: expressions that must hold of what is written.
+//! ValidatingAdmissionPolicy: CEL expressions that validate objects on admission.
 
 use std::collections::HashSet;
 
@@ -47,7 +47,7 @@ const AUDIT_ANNOTATIONS_MAX: usize = 20;
 const VALUE_EXPRESSION_LEN_MAX: usize = 5 << 10;
 const REASONS: [&str; 3] = ["Forbidden", "Invalid", "RequestEntityTooLarge"];
 
-/// How many rules there are, and what they take their parameters from.
+/// The cells for the number of rules and the parameter kind.
 pub(super) fn cells(row: &Row<'_>, list: &str) -> Vec<Value> {
     let spec = &row.object["spec"];
     let parameters = match &spec["paramKind"] {

@@ -1,4 +1,4 @@
-//! ValidatingAdmissionPolicyBinding: where a policy counts, with which parameters, and what it does there.
+//! ValidatingAdmissionPolicyBinding: sets a policy's scope, parameters and actions.
 
 use std::collections::HashSet;
 

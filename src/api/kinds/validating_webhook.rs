@@ -1,4 +1,4 @@
-//! ValidatingWebhookConfiguration: who may refuse a request.
+//! ValidatingWebhookConfiguration: webhooks that can reject requests.
 
 use super::{KindDef, Rules, webhooks};
 

@@ -1,4 +1,4 @@
-//! VolumeAttachment: a volume is to be attached to a node, or is.
+//! VolumeAttachment: the intent to attach a volume to a node, and its status.
 
 use serde_json::Value;
 
@@ -36,7 +36,7 @@ pub static KIND: KindDef = KindDef {
     ..KindDef::new("storage.k8s.io", "v1", "VolumeAttachment", "volumeattachments")
 };
 
-/// Most bytes of what the driver wants to be told again, and of an error.
+/// The maximum sizes in bytes of the attachment metadata and of an error message.
 const METADATA_LEN_MAX: usize = 256 << 10;
 const MESSAGE_LEN_MAX: usize = 1 << 10;
 

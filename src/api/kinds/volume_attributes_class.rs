@@ -1,4 +1,4 @@
-//! VolumeAttributesClass: properties of volumes that may change while they are used.
+//! VolumeAttributesClass: volume properties that can be changed while the volume is in use.
 
 use super::{KindDef, Rules};
 use crate::Object;
@@ -26,7 +26,7 @@ pub static KIND: KindDef = KindDef {
     ..KindDef::new("storage.k8s.io", "v1", "VolumeAttributesClass", "volumeattributesclasses")
 };
 
-/// Most parameters, and most bytes of all of them.
+/// The maximum number of parameters, and their maximum total size.
 const PARAMETERS_MAX: usize = 512;
 const PARAMETERS_LEN_MAX: usize = 256 << 10;
 

@@ -1,4 +1,4 @@
-//! What both kinds of webhook configuration have in common: whom the servers ask about a request, and how.
+//! Defaults and validation shared by both kinds of webhook configuration.
 
 use std::collections::HashSet;
 

@@ -1,4 +1,4 @@
-//! Objects that `kubectl apply` wrote, and that server-side apply takes over: the annotation that tells what was last applied.
+//! Migration from client-side `kubectl apply` to server-side apply, using the last-applied annotation.
 
 use serde_json::Value;
 
@@ -8,10 +8,11 @@ use super::{Author, Intent, walk};
 use crate::patch::three_way::{LAST_APPLIED, with_last_applied};
 use crate::{FieldValidation, Kind, Object, conform_object, meta};
 
-/// Those who also write that annotation.
+/// The field managers that also write that annotation.
 const MANAGERS: [&str; 2] = ["kubectl", "phalanx"];
 
-/// Whether all that others lose by this apply was last applied by the client itself, and nobody has changed it since: then it was his.
+/// Whether every conflicting field was last applied by this client and is unchanged since. If so, the apply may take
+/// those fields over.
 pub fn may_take(kind: &Kind, schema: &dyn Schema, live: &Object, author: &Author<'_>, lost: &[FieldSet]) -> bool {
     if !MANAGERS.contains(&author.manager) {
         return false;
@@ -31,12 +32,12 @@ pub fn may_take(kind: &Kind, schema: &dyn Schema, live: &Object, author: &Author
     })
 }
 
-/// Keeps the annotation right where there is one, for the client that goes back to applying by itself.
+/// Updates the last-applied annotation if there is one, so that the client can return to client-side apply.
 pub fn keep_up(object: &mut Object, intent: &Intent, author: &Author<'_>) {
     if !MANAGERS.contains(&author.manager) || meta::annotation(object, LAST_APPLIED).is_none() {
         return;
     }
-    // To the letter what that client writes, so that the same file changes nothing.
+    // Write exactly what the client would, so that applying the same file changes nothing.
     let last = with_last_applied(intent.object());
     object["metadata"]["annotations"][LAST_APPLIED] = last["metadata"]["annotations"][LAST_APPLIED].clone();
 }

@@ -1,4 +1,4 @@
-//! Custom kinds: their own schema says who can own what.
+//! Field ownership for custom kinds, derived from their schema.
 use serde_json::Value;
 
 use super::schema::{Entry, Parts, Schema, Untyped};

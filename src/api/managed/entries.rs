@@ -1,31 +1,31 @@
-//! `metadata.managedFields`: who owns which fields, by manager, operation, subresource and, for updates, version.
+//! `metadata.managedFields`: the owned fields for each manager, operation, subresource and, for updates, version.
 
 use serde_json::{Map, Value};
 
 use super::set::FieldSet;
 use crate::{Object, meta};
 
-/// Most entries of updates; the oldest above that are put together. Kubernetes' own figure.
+/// The maximum number of update entries, as in Kubernetes. Older ones are merged.
 const UPDATERS_MAX: usize = 10;
-/// Who owns what the oldest updates wrote.
+/// The manager name for merged old updates.
 const ANCIENT: &str = "ancient-changes";
 
 /// The fields of one manager.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
     pub manager: String,
-    /// By server-side apply, and not by another write.
+    /// The operation is `Apply`, not `Update`.
     pub applies: bool,
     pub api_version: String,
-    /// Through which path below the object; empty for the object itself.
+    /// The subresource that was written. Empty for the object itself.
     pub subresource: String,
-    /// When a write last changed something here: RFC 3339, whole seconds.
+    /// The time of this manager's last change, in RFC 3339 with whole seconds.
     pub time: String,
     pub fields: FieldSet,
 }
 
 impl Entry {
-    /// Whether both are of the same manager in the same role. One who applies has one entry for all versions.
+    /// Whether both entries have the same manager and role. An applier has one entry for all versions.
     pub fn is_of(&self, other: &Entry) -> bool {
         self.manager == other.manager
             && self.applies == other.applies
@@ -33,7 +33,7 @@ impl Entry {
             && (self.applies || self.api_version == other.api_version)
     }
 
-    /// As messages about conflicts name it.
+    /// The entry's name in conflict messages.
     pub fn title(&self) -> String {
         let mut title = format!("{:?}", self.manager);
         if !self.subresource.is_empty() {
@@ -65,7 +65,7 @@ impl Entry {
         self.write_with(fields)
     }
 
-    /// With these `fieldsV1`, and not its own.
+    /// Serializes the entry with `fields` as its `fieldsV1`.
     fn write_with(self, fields: Value) -> Value {
         let operation = if self.applies { "Apply" } else { "Update" };
         let fields: [(&str, Value); 7] = [
@@ -83,20 +83,20 @@ impl Entry {
     }
 }
 
-/// The entries of an object; none if one of them cannot be read, as Kubernetes does it.
+/// Parses an object's entries. As in Kubernetes, returns none if any of them is invalid.
 pub fn read(object: &Object) -> Vec<Entry> {
     let list = object["metadata"]["managedFields"].as_array();
     list.and_then(|list| list.iter().map(Entry::read).collect()).unwrap_or_default()
 }
 
-/// Puts the entries into an object, without those that own nothing.
+/// Writes the entries to an object, omitting empty ones.
 pub fn write(object: &mut Object, mut entries: Vec<Entry>) {
     entries.retain(|entry| !entry.fields.is_empty());
     sort(&mut entries);
     put(object, entries.into_iter().map(Entry::write).collect());
 }
 
-/// Those who apply first, then the oldest.
+/// Sorts apply entries first, then by time.
 fn sort(entries: &mut [Entry]) {
     fn place(entry: &Entry) -> (bool, [&String; 4]) {
         (!entry.applies, [&entry.time, &entry.manager, &entry.api_version, &entry.subresource])
@@ -104,7 +104,7 @@ fn sort(entries: &mut [Entry]) {
     entries.sort_by(|a, b| place(a).cmp(&place(b)));
 }
 
-/// Makes `entry` the only one of an object, unless it owns nothing. What it owns comes as `fieldsV1`, and not in the entry.
+/// Makes `entry` an object's only entry, unless it owns nothing. Its fields are passed separately, as `fieldsV1`.
 pub fn write_only(object: &mut Object, entry: Entry, fields: Map<String, Value>) {
     let entries = match fields.is_empty() {
         true => Vec::new(),
@@ -122,7 +122,7 @@ fn put(object: &mut Object, entries: Vec<Value>) {
     }
 }
 
-/// Puts the oldest updates together, so that an object with many writers does not grow without end.
+/// Merges the oldest updates, so that an object with many writers does not grow without bound.
 pub fn limit(entries: &mut Vec<Entry>) {
     let (mut updaters, appliers) = std::mem::take(entries).into_iter().partition::<Vec<_>, _>(|entry| !entry.applies);
     *entries = appliers;
@@ -138,14 +138,14 @@ pub fn limit(entries: &mut Vec<Entry>) {
                 next.manager = ANCIENT.to_owned();
                 next.subresource.clear();
             }
-            // The only one of its version stays: there are never more of those than versions.
+            // The only entry of its version is kept. There cannot be more of those than versions.
             None => entries.push(oldest),
         }
     }
     entries.append(&mut updaters);
 }
 
-/// Whether both have the same owners of the same fields, whenever they wrote.
+/// Whether both objects have the same field ownership, ignoring timestamps.
 pub fn same_but_times(one: &Object, other: &Object) -> bool {
     let timeless = |object: &Object| {
         let mut entries = read(object);

@@ -1,4 +1,4 @@
-//! What a manager applies: only the fields that he has an opinion about.
+//! An applied configuration: only the fields that the manager has an opinion about.
 
 use serde_json::Value;
 
@@ -6,14 +6,16 @@ use super::{schema_of, walk};
 use crate::kinds::parse_group_version;
 use crate::{FieldValidation, Kind, Object, Status, conform_object, meta};
 
-/// A configuration that was sent to be applied, of the right kind and with known fields.
+/// An applied configuration that has the right kind and only known fields.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Intent(Object);
 
 impl Intent {
+    /// Checks an applied configuration.
+    ///
     /// # Errors
-    /// 400 for another kind, for wrong types and for entries about owners; 500 with Kubernetes' words for fields that the kind does not have and for
-    /// list items that nothing tells apart.
+    /// 400 for another kind, wrong types, or `managedFields`. 500 with Kubernetes' message for unknown fields and for
+    /// list items without unique keys.
     pub fn new(kind: &Kind, sent: &Value) -> Result<Intent, Status> {
         let (api_version, name) = (meta::api_version(sent), meta::kind(sent));
         if api_version != kind.api_version() || name != kind.kind {
@@ -45,7 +47,7 @@ impl Intent {
         Ok(Intent(meant(sent, conformed.object)))
     }
 
-    /// Nothing but these fields, which are known to be right.
+    /// Wraps fields that are already known to be valid.
     pub fn of(object: Object) -> Intent {
         Intent(object)
     }
@@ -55,7 +57,8 @@ impl Intent {
     }
 }
 
-/// What was sent, each value in the form in which it is stored. What is not stored since it is a zero stays: whoever sends it means it.
+/// The applied values in their stored form. Zero values, which storage omits, are kept because the manager set them
+/// explicitly.
 fn meant(sent: &Value, mut stored: Value) -> Value {
     match (sent, &mut stored) {
         (Value::Object(sent), Value::Object(stored)) => {

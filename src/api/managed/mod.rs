@@ -1,4 +1,4 @@
-//! Server-side apply: who owns which fields of an object, and what an applied configuration makes of it.
+//! Server-side apply: tracks field ownership, and merges an applied configuration into an object.
 //!
 //! ```text
 //!   what was sent ──Intent::new──▶ merge ──▶ take out what this manager gave up ──▶ compare with the live object
@@ -7,19 +7,24 @@
 //!                                                       new object, new entries ◀────────┘
 //! ```
 //!
-//! An owner is a manager (`fieldManager`, or the first word of the user agent) in one role: by apply, or by any other write, and through which
-//! subresource. Several may own a field, as long as they agree about its value. A field goes when its last owner leaves it out of what he applies.
+//! An owner is a manager (`fieldManager`, or the first word of the user agent) in one role: apply or update, through a
+//! particular subresource. Several owners can share a field while they agree on its value. A field is removed when its
+//! last owner omits it from an apply.
 //!
-//! What is recorded, and what not:
-//! - **Users' objects**: every write of a user, and every write of the cluster that changes more than the status.
-//! - **The cluster's own objects** (pods of a ReplicaSet, endpoint slices, leases, events, nodes) have no entries, as objects that were stored before
-//!   there were any. The first apply gives all they have to `before-first-apply`, as in Kubernetes. So ten thousand pods cost nothing.
-//! - **Statuses that the cluster reports** have no entries either, until somebody else writes a part of one through `status`.
+//! What is tracked:
+//! - **Users' objects**: every write by a user, and every write by the cluster that changes more than the status.
+//! - **The cluster's own objects** (a ReplicaSet's pods, EndpointSlices, leases, events, nodes) have no entries, like
+//!   objects that predate field tracking. So ten thousand pods cost nothing. As in Kubernetes, the first apply assigns
+//!   all their fields to `before-first-apply`.
+//! - **Statuses that the cluster reports** have no entries either, until another manager writes a part of one through
+//!   `status`.
 //!
-//! Entries of another version of the same kind name fields as they are called there. An apply compares the objects in each of these versions (`views`).
-//! Other writes ask no webhook, and take from such entries only what has the same name: an owner may keep a field too long, and is then named in a
-//! conflict beside who has changed it.
-//! Nothing here may know a kind by name, or what a store is.
+//! Entries from another version of the kind use that version's field names. An apply compares the objects in each of
+//! those versions (`views`). Other writes call no conversion webhook, and remove from such entries only the fields with
+//! the same name. An owner may therefore keep a field for too long, and appear in a conflict next to the manager that
+//! changed it.
+//!
+//! This module must not know any kind by name, or anything about the store.
 
 mod client_side;
 mod custom;
@@ -43,10 +48,10 @@ use self::walk::Changes;
 use super::fields::replace;
 use super::{Cause, FieldValidation, Kind, Object, Status, conform_object, meta};
 
-/// Who owned what an object had before anything was recorded.
+/// The owner of the fields that an object had before tracking started.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 
-/// What identifies an object, or is the system's own: nobody owns it.
+/// Identity and system-managed fields, which have no owner.
 static SYSTEM: LazyLock<FieldSet> = LazyLock::new(|| {
     FieldSet::from_value(&json!({
         "f:apiVersion": {},
@@ -59,14 +64,14 @@ static SYSTEM: LazyLock<FieldSet> = LazyLock::new(|| {
     }))
 });
 
-/// Who writes.
+/// The writer of a change.
 #[derive(Clone, Copy, Debug)]
 pub struct Author<'a> {
-    /// Empty for one who is not known.
+    /// Empty if unknown.
     pub manager: &'a str,
-    /// The path below the object through which he writes; empty for the object itself.
+    /// The subresource that is written. Empty for the object itself.
     pub subresource: &'a str,
-    /// A user of the API, and no part of the cluster.
+    /// The writer is an API user, not a cluster component.
     pub is_user: bool,
     pub now: jiff::Timestamp,
 }
@@ -91,7 +96,8 @@ fn schema_of(kind: &Kind) -> &dyn Schema {
     }
 }
 
-/// Whether a field of the object can be written through this path: all but the status where that has a path of its own, or nothing but the status.
+/// Whether a top-level field can be written through this subresource. If there is a status subresource, only it writes
+/// the status, and it writes nothing else.
 fn is_writable(kind: &Kind, subresource: &str, field: &str) -> bool {
     match subresource {
         "status" => matches!(field, "apiVersion" | "kind" | "metadata" | "status"),
@@ -99,7 +105,7 @@ fn is_writable(kind: &Kind, subresource: &str, field: &str) -> bool {
     }
 }
 
-/// What can be written through this path.
+/// Keeps only the fields that can be written through this subresource.
 fn writable(kind: &Kind, subresource: &str, mut object: Object) -> Object {
     if let Some(map) = object.as_object_mut() {
         map.retain(|field, _| is_writable(kind, subresource, field));
@@ -107,7 +113,7 @@ fn writable(kind: &Kind, subresource: &str, mut object: Object) -> Object {
     object
 }
 
-/// The fields of an object that somebody can own through this path.
+/// The fields of an object that can be owned through this subresource.
 fn fields_of<T: Tree>(kind: &Kind, subresource: &str, object: &Object) -> T {
     let schema = schema_of(kind);
     let system: &FieldSet = &SYSTEM;
@@ -120,7 +126,8 @@ fn fields_of<T: Tree>(kind: &Kind, subresource: &str, object: &Object) -> T {
     }
 }
 
-/// Gives a new object to who creates it, defaults included. What the system adds later has no owner.
+/// Records the creator as the owner of a new object's fields, including defaults. Fields that the system adds later
+/// have no owner.
 pub fn create(kind: &Kind, object: &mut Object, author: &Author<'_>) {
     if !author.is_user {
         return entries::write(object, Vec::new());
@@ -129,9 +136,11 @@ pub fn create(kind: &Kind, object: &mut Object, author: &Author<'_>) {
     entries::write_only(object, author.entry(kind, false, FieldSet::default()), fields);
 }
 
-/// Gives what a write changes to who writes. `new` has its final form but for this.
+/// Records the writer as the owner of the fields that an update changes. Apart from this, `new` must be in its final
+/// form.
 ///
-/// A user may change the entries themselves, as clients do that turn to server-side apply; an empty entry ends all recording.
+/// A user may edit the entries themselves, as clients do when they migrate to server-side apply. A single empty entry
+/// stops all tracking.
 pub fn update(kind: &Kind, old: &Object, new: &mut Object, author: &Author<'_>) {
     let (recorded, sent) = (&old["metadata"]["managedFields"], &new["metadata"]["managedFields"]);
     let may_edit = author.is_user && author.subresource.is_empty() && !sent.is_null() && sent != recorded;
@@ -175,11 +184,12 @@ pub fn update(kind: &Kind, old: &Object, new: &mut Object, author: &Author<'_>) 
     entries::write(new, entries);
 }
 
-/// The object with one manager's whole intent in it, and its new owners. Not defaulted, not validated.
+/// Applies a manager's intent, and returns the new object with its new owners. The result is not defaulted or
+/// validated.
 ///
 /// # Errors
-/// 409 with a cause for each field that others own and that would change; not with `force`, which takes them. Anything if `views` misses objects: then
-/// the same has to be applied again once it has them.
+/// 409 with a cause for each changed field that another manager owns, unless `force` takes those fields over. Also
+/// fails if `views` lacks converted objects, in which case the caller must supply them and apply again.
 pub fn apply(
     kind: &Kind,
     live: &Object,
@@ -215,7 +225,7 @@ pub fn apply(
 
     let changes = walk::compare(schema, live, &merged);
     let is_same = changes.is_empty();
-    // What is applied and yet missing now was set to its zero, which is not stored.
+    // An applied field that is missing now was set to its zero value, which is not stored.
     let mut taken = changes.written.shared_with(&applied);
     taken.add(&changes.removed.shared_with(&applied));
     let seen = views.compare(kind, live, &merged, Changes { written: taken, removed: changes.removed }, &entries)?;
@@ -241,10 +251,10 @@ pub fn apply(
     Ok(merged)
 }
 
-/// The object that an apply makes where there is none.
+/// The object that an apply creates if it does not exist.
 ///
 /// # Errors
-/// 400 for what is no object of this kind.
+/// 400 if the intent is not a valid object of this kind.
 pub fn apply_new(kind: &Kind, intent: &Intent, author: &Author<'_>) -> Result<Object, Status> {
     let mut object = conform_object(kind, intent.object().clone(), FieldValidation::Ignore)?.object;
     let fields = fields_of(kind, author.subresource, intent.object());
@@ -252,10 +262,10 @@ pub fn apply_new(kind: &Kind, intent: &Intent, author: &Author<'_>) -> Result<Ob
     Ok(object)
 }
 
-/// Puts the fields of `change` into an object as an apply would, without an owner: what a policy changes is nobody's.
+/// Merges `change` into an object as an apply would, but records no owner. Used for mutating policies.
 ///
 /// # Errors
-/// What is not in the object's type, and what could only be replaced as a whole.
+/// A field is not in the object's type, or the change would modify an atomic value.
 pub fn merge(kind: &Kind, object: &mut Object, change: &Value) -> Result<(), String> {
     let schema = schema_of(kind);
     let mut whole = Vec::new();
@@ -270,7 +280,7 @@ pub fn merge(kind: &Kind, object: &mut Object, change: &Value) -> Result<(), Str
     Ok(())
 }
 
-/// Whether two states differ in nothing but when somebody last wrote: then nothing is to be stored.
+/// Whether two states differ only in their `managedFields` timestamps, in which case nothing needs to be stored.
 pub fn same_but_times(one: &Object, other: &Object) -> bool {
     let same = |one, other, but| all_but(one, but).eq(all_but(other, but));
     one == other
@@ -279,7 +289,7 @@ pub fn same_but_times(one: &Object, other: &Object) -> bool {
             && entries::same_but_times(one, other)
 }
 
-/// The entries of a map but for one; none if it is missing.
+/// The entries of a map except `name`. Empty if the map is missing.
 fn all_but<'a>(map: &'a Value, name: &'a str) -> impl Iterator<Item = (&'a String, &'a Value)> {
     map.as_object().into_iter().flatten().filter(move |(other, _)| other.as_str() != name)
 }

@@ -1,45 +1,45 @@
-//! What ownership of fields must know about types.
+//! The type information that field ownership needs.
 
 use serde_json::Value;
 
 use crate::schema::{Field, Form, ListType, Shape, Type};
 
-/// The type of a value. Kinds that are compiled in have it from the table of fields, others from what defines them.
+/// The type of a value. It comes from the type table for built-in kinds, and from the definition for custom kinds.
 pub trait Schema {
     fn parts(&self) -> Parts<'_>;
 
-    /// The type of an entry of a map; asked only where [`Schema::parts`] says that it is one.
+    /// The type of a map entry. Called only if [`Schema::parts`] reports a map.
     fn entry(&self, name: &str) -> Entry<'_>;
 
-    /// What a missing field stands for, where items of a list are told apart by it.
+    /// The default of a missing field that is a list key.
     fn default(&self) -> Option<Value> {
         None
     }
 }
 
-/// Which parts of a value can have owners of their own. A value that is not of its type has none.
+/// The parts of a value that can have separate owners. A value that does not match its type has none.
 pub enum Parts<'a> {
-    /// None: a scalar, or a map or list that is atomic.
+    /// A scalar, or an atomic map or list.
     None,
     /// The entries of a map.
     Entries,
-    /// The members of a list without order.
+    /// The members of a set.
     Members,
-    /// The items of a list, which these fields tell apart, and their type.
+    /// The items of a list that is keyed by these fields, and the item type.
     Items(Vec<&'a str>, &'a dyn Schema),
 }
 
 /// An entry of a map.
 pub enum Entry<'a> {
-    /// A field that the type names: it exists by what it holds.
+    /// A declared field. It is owned only through its contents.
     Field(&'a dyn Schema),
-    /// One that users name, such as a label: whoever made it owns that, too.
+    /// A user-defined key, such as a label. Its creator also owns the key itself.
     Key(&'a dyn Schema),
     /// The type has no such field.
     Undeclared,
 }
 
-/// Values of which nothing is known: maps are owned by entry, lists as a whole.
+/// The schema of unknown values: maps are owned by entry, and lists are atomic.
 pub struct Untyped;
 
 impl Schema for Untyped {
@@ -94,7 +94,8 @@ impl Schema for Field {
             (Shape::List(_), Some(ListType::Set)) => Parts::Members,
             (Shape::List(item), Some(ListType::Map(keys))) => Parts::Items(keys.clone(), &**item),
             _ if self.atomic_map => Parts::None,
-            // Of a volume's claim a person may name one half, and the system the other: the only reference that is not atomic.
+            // A user and the system may each set a part of a volume's `claimRef`. It is the only reference that is not
+            // atomic.
             (Shape::Type(_), _) if self.name == "claimRef" => Parts::Entries,
             (shape, _) => shape.parts(),
         }

@@ -1,28 +1,28 @@
-//! Sets of fields, in the form of `fieldsV1`: a tree whose steps are texts.
+//! Field sets in the `fieldsV1` format: a tree whose steps are strings.
 //!
-//! `f:replicas` is a field, or the key of a map; `k:{"name":"web"}` the item of a list that has these keys; `v:"a"` a member of a list that is a
-//! set. A field can be in the set by itself, by what is below it, or both (`.`).
+//! `f:replicas` is a field or a map key, `k:{"name":"web"}` is the list item with these keys, and `v:"a"` is a member
+//! of a set list. A set can contain a field itself, its children, or both (`.`).
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use serde_json::{Map, Value};
 
-/// Fields of an object. No step leads to nothing.
+/// A set of an object's fields. It has no empty nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldSet(BTreeMap<String, Node>);
 
-/// What is in a set of one field.
+/// One field's membership in a set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Node<T = FieldSet> {
-    /// The field itself: its value, or that the item or entry exists.
+    /// The field itself is in the set: its value, or the existence of the item or entry.
     pub itself: bool,
     pub below: T,
 }
 
-/// What can be made of the fields of an object: a set, or `fieldsV1` at once where there is no other set to compare it with.
+/// An output for an object's fields: a set, or `fieldsV1` directly if there is no other set to compare with.
 pub trait Tree: Default {
-    /// Adds the field at `step`, which is not there yet; nothing for an empty node.
+    /// Adds the field at `step`, which must be new. An empty node is ignored.
     fn grow(&mut self, step: String, node: Node<Self>);
 }
 
@@ -45,7 +45,7 @@ impl Tree for Map<String, Value> {
 }
 
 impl<T: Default> Node<T> {
-    /// The field itself, and nothing below it.
+    /// The field itself, without children.
     pub fn whole() -> Node<T> {
         Node { itself: true, below: T::default() }
     }
@@ -58,7 +58,7 @@ impl Node {
 }
 
 impl FieldSet {
-    /// Reads `fieldsV1`. Steps of a kind that is not known are left out, as Kubernetes does.
+    /// Parses `fieldsV1`. Unknown kinds of steps are ignored, as in Kubernetes.
     pub fn from_value(value: &Value) -> FieldSet {
         let mut set = FieldSet::default();
         for (step, value) in value.as_object().into_iter().flatten() {
@@ -97,13 +97,13 @@ impl FieldSet {
         self.0.iter().map(|(step, node)| (step.as_str(), node))
     }
 
-    /// Adds what is in the set of the field at `step`.
+    /// Merges `node` into the field at `step`.
     pub fn put(&mut self, step: String, node: Node) {
         if node.is_empty() {
             return;
         }
         match self.0.entry(step) {
-            // Moved: what lies deep would be copied once for each level above it.
+            // Move the node, or deep fields would be copied once for each level above them.
             Entry::Vacant(place) => {
                 place.insert(node);
             }
@@ -115,7 +115,7 @@ impl FieldSet {
         }
     }
 
-    /// The union.
+    /// Adds the fields of `other`.
     pub fn add(&mut self, other: &FieldSet) {
         for (step, node) in &other.0 {
             match self.0.get_mut(step) {
@@ -130,7 +130,7 @@ impl FieldSet {
         }
     }
 
-    /// The difference. A field that goes leaves those below it.
+    /// Removes the fields of `other`. Removing a field does not remove its children.
     pub fn subtract(&mut self, other: &FieldSet) {
         if other.is_empty() {
             return;
@@ -144,7 +144,7 @@ impl FieldSet {
         });
     }
 
-    /// What is in both.
+    /// The intersection.
     #[must_use]
     pub fn shared_with(&self, other: &FieldSet) -> FieldSet {
         let mut shared = FieldSet::default();
@@ -157,7 +157,7 @@ impl FieldSet {
         shared
     }
 
-    /// Each field as messages name it, such as `.spec.containers[name="web"].image`.
+    /// Each field's path as used in messages, such as `.spec.containers[name="web"].image`.
     pub fn paths(&self) -> Vec<String> {
         let mut paths = Vec::new();
         self.collect("", &mut paths);
@@ -172,7 +172,7 @@ impl FieldSet {
     }
 }
 
-/// One step as messages name it: `.image`, `[name="web"]`, `[="a"]`.
+/// Formats one step for messages: `.image`, `[name="web"]`, `[="a"]`.
 pub fn spoken(step: &str) -> String {
     let (kind, rest) = step.split_at_checked(2).unwrap_or((step, ""));
     match kind {
@@ -213,7 +213,7 @@ mod tests {
                 ".spec.containers[name=\"web\"].name",
             ]
         );
-        // A kind of step that a later version may bring.
+        // A kind of step that a later version may add.
         assert_eq!(FieldSet::from_value(&json!({"z:1": {}, "f:a": {}})).paths(), [".a"]);
     }
 

@@ -6,7 +6,7 @@ use super::*;
 use crate::lifecycle::prepare_create_by;
 use crate::{Kinds, NewObject, Patch, apply_patch, prepare_update, set_defaults};
 
-/// One object, written as the registry writes it.
+/// One object, written as the object registry would write it.
 struct World {
     kind: std::sync::Arc<Kind>,
     object: Object,
@@ -86,7 +86,7 @@ impl World {
         self.object = next;
     }
 
-    /// What each manager owns, as messages name it.
+    /// Each manager's field paths.
     fn owners(&self) -> Vec<(String, Vec<String>)> {
         let entries = entries::read(&self.object).into_iter();
         entries.map(|entry| (entry.title(), entry.fields.paths())).collect()
@@ -186,7 +186,8 @@ fn other_writes_own_what_they_change() {
     assert!(world.owns("\"m\" using apps/v1").contains(&format!("{c}.image")));
     let status = world.apply("a", &deployment("nginx"), false).expect_err("m owns the image");
     assert_eq!(status.message, format!("Apply failed with 1 conflict: conflict with \"m\" using apps/v1: {c}.image"));
-    // What he gives up goes, and with a container what others set in it; theirs stay.
+    // Omitted fields are removed, and a removed container takes other managers' fields with it. Their other fields
+    // stay.
     world.apply("a", &json!({"spec": {"replicas": 0}}), false).expect("gives up");
     let containers = &world.object["spec"]["template"]["spec"]["containers"];
     assert_eq!(containers.as_array().map(Vec::len), Some(1), "{containers}");
@@ -304,7 +305,7 @@ fn entries_can_be_edited_and_dropped() {
     entries[0]["operation"] = "Apply".into();
     world.patch("", "m", json!({"metadata": {"managedFields": entries}}));
     assert_eq!(world.owners(), [("\"kubectl\"".to_owned(), vec![".data.k".to_owned()])]);
-    // Who does not know entries does not lose them.
+    // An update without `managedFields` keeps the existing entries.
     let author = world.author("m", "");
     let mut next = world.object.clone();
     meta::metadata_mut(&mut next).remove("managedFields");
@@ -388,7 +389,7 @@ fn one_of(rng: &mut StdRng, words: &[&str]) -> Value {
     words.choose(rng).copied().into()
 }
 
-/// Some intent about a Deployment; of `names` all that users name.
+/// A random intent for a Deployment, with all user-defined keys taken from `names`.
 fn random_intent(rng: &mut StdRng, names: &[&str]) -> Value {
     let mut config = json!({"metadata": {"labels": {}, "annotations": {}}, "spec": {"template": {"spec": {}}}});
     let labels: Vec<&&str> = names.iter().filter(|_| rng.random_bool(0.6)).collect();
@@ -412,7 +413,7 @@ fn random_intent(rng: &mut StdRng, names: &[&str]) -> Value {
     config
 }
 
-/// Lists in one order.
+/// Sorts all lists, for comparison.
 fn sorted(value: &Value) -> Value {
     match value {
         Value::Object(map) => map.iter().map(|(name, value)| (name.clone(), sorted(value))).collect(),
@@ -476,7 +477,7 @@ fn appliers_of_different_things_can_come_in_any_order() {
     }
 }
 
-/// As this layer writes sets: a field that its type names is never there by itself when something below it is.
+/// Normalizes a set as this module writes them: a declared field is never in the set itself if one of its children is.
 fn plain(schema: &dyn Schema, set: &FieldSet) -> FieldSet {
     let mut plain_set = FieldSet::default();
     for (step, node) in set.iter() {

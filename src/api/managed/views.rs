@@ -1,8 +1,8 @@
-//! Owners who wrote in another version of a kind, where fields may have other names. What an apply changes is compared as each of them sees it, by
-//! the rules of Kubernetes' `structured-merge-diff`.
+//! Handles owners that wrote in another version of a kind, where fields may have other names. An apply's changes are
+//! compared in each owner's version, following Kubernetes' `structured-merge-diff`.
 //!
-//! A webhook may have to convert the objects. Nothing here waits for one: what is missing is noted, and the apply fails. The caller has it made, and
-//! applies again.
+//! The objects may need a conversion webhook, and this module never waits for one. It records the missing conversions
+//! and fails the apply. The caller performs them and applies again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,37 +14,38 @@ use super::walk::{self, Changes};
 use crate::fields::replace;
 use crate::{Kind, Object, Status, meta};
 
-/// An object in another version, and its kind there; none where that version is not served.
+/// An object converted to another version, with the kind of that version. `None` if the version is not served.
 type View = Option<(Arc<Kind>, Object)>;
 
-/// Objects in other versions of their kind, for one apply.
+/// The converted objects for one apply.
 #[derive(Debug, Default)]
 pub struct Views {
-    /// Each with what it was made of, and the `apiVersion` that it has.
+    /// The source object, the target `apiVersion`, and the result.
     made: Vec<(Object, String, View)>,
     missing: Vec<(Object, String)>,
 }
 
-/// What an apply changes.
+/// An apply's changes, in each owner's version.
 pub struct Seen {
     here: Changes,
     elsewhere: BTreeMap<String, Changes>,
 }
 
 impl Seen {
-    /// As this owner sees it. To one of a version that is not served any more, the names of this one apply.
+    /// The changes in this owner's version, or in the applied version if the owner's is no longer served.
     pub fn by(&self, entry: &Entry) -> &Changes {
         self.elsewhere.get(&entry.api_version).unwrap_or(&self.here)
     }
 }
 
-/// Whether an entry has the names of another version. Without a webhook, custom kinds have the same ones in all.
+/// Whether an entry uses another version's field names. Without a webhook, all versions of a custom kind have the same
+/// names.
 fn is_foreign(kind: &Kind, entry: &Entry) -> bool {
     let renames = kind.custom.as_ref().is_none_or(|custom| custom.conversion.is_some());
     renames && entry.api_version != kind.api_version()
 }
 
-/// What is owned by the names of each other version.
+/// The owned fields for each other version.
 fn owned_elsewhere(kind: &Kind, entries: &[Entry]) -> BTreeMap<String, FieldSet> {
     let mut owned: BTreeMap<String, FieldSet> = BTreeMap::new();
     for entry in entries.iter().filter(|entry| is_foreign(kind, entry)) {
@@ -54,12 +55,12 @@ fn owned_elsewhere(kind: &Kind, entries: &[Entry]) -> BTreeMap<String, FieldSet>
 }
 
 impl Views {
-    /// The objects that somebody has to convert before the same is applied again, each with the `apiVersion` that it is to have.
+    /// The objects that the caller must convert before it applies again, each with its target `apiVersion`.
     pub fn take_missing(&mut self) -> Vec<(Object, String)> {
         std::mem::take(&mut self.missing)
     }
 
-    /// What has become of one of them; none if its version is not served.
+    /// Supplies the result of one conversion, or `None` if the version is not served.
     pub fn learn(&mut self, object: Object, api_version: String, view: Option<(Arc<Kind>, Object)>) {
         self.made.push((object, api_version, view));
     }
@@ -72,14 +73,14 @@ impl Views {
         }
         self.missing.push((object, api_version.to_owned()));
         Err(Status::internal(format!(
-            "the object has still to be converted to {api_version}, in which it has an owner"
+            "the object must first be converted to {api_version}, in which a manager owns fields"
         )))
     }
 
-    /// What makes `next` of `live`. `here` are the changes in the version that is applied.
+    /// The changes from `live` to `next` in each owner's version. `here` are the changes in the applied version.
     ///
     /// # Errors
-    /// What has still to be converted.
+    /// A conversion is missing.
     pub(super) fn compare(
         &mut self,
         kind: &Kind,
@@ -92,7 +93,7 @@ impl Views {
         if here.is_empty() {
             return Ok(Seen { here, elsewhere });
         }
-        // All are asked for, so that what is missing is missing once.
+        // Request all conversions before failing, so that one retry is enough.
         let mut pairs = Vec::new();
         for version in owned_elsewhere(kind, entries).into_keys() {
             let (old, new) = (self.of(live, &version), self.of(next, &version));
@@ -106,10 +107,11 @@ impl Views {
         Ok(Seen { here, elsewhere })
     }
 
-    /// Takes out of an object what `before` had and nobody claims any more. What others own in their versions stays, whatever it is called there.
+    /// Removes the fields in `before` that no manager claims any more. Fields that others own in their versions stay,
+    /// whatever they are called there.
     ///
     /// # Errors
-    /// What has still to be converted.
+    /// A conversion is missing.
     pub(super) fn give_up(
         &mut self,
         kind: &Kind,
@@ -139,7 +141,7 @@ impl Views {
                 without(&theirs, &mut less);
                 if less != seen {
                     *object = self.back(kind, &less, &whole)?;
-                    // He may want the same by the names of this version now.
+                    // The manager may now claim the same fields under this version's names.
                     owned.insert(kind.api_version(), claimed.clone());
                 }
             }
@@ -162,7 +164,7 @@ impl Views {
         Ok(())
     }
 
-    /// What is left of `whole`, in its own version again.
+    /// Converts the remainder of `whole` back to its own version.
     fn back(&mut self, kind: &Kind, less: &Object, whole: &Object) -> Result<Object, Status> {
         let made = self.of(less, &kind.api_version())?;
         let mut object = made.map_or_else(|| whole.clone(), |(_, object)| object);

@@ -1,7 +1,8 @@
-//! Objects and sets of fields together: what an object has, what differs between two, and how one intent goes into an object and out of it.
+//! Operations on objects and field sets: extracting an object's fields, comparing two objects, merging an intent, and
+//! removing fields.
 //!
-//! The rules are those of Kubernetes' `structured-merge-diff`. One thing is simpler: a field that its type names is never in a set by itself when
-//! something below it is, since it exists by what it holds.
+//! The rules are those of Kubernetes' `structured-merge-diff`, with one simplification: a declared field is never in a
+//! set itself if one of its children is.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -11,10 +12,10 @@ use serde_json::{Map, Value};
 use super::schema::{Entry, Parts, Schema, Untyped};
 use super::set::{FieldSet, Node, Tree};
 
-/// What makes one object out of another.
+/// The difference between two objects.
 #[derive(Debug, Default, PartialEq)]
 pub struct Changes {
-    /// New fields, and those with another value.
+    /// Fields that were added or changed.
     pub written: FieldSet,
     pub removed: FieldSet,
 }
@@ -25,12 +26,12 @@ impl Changes {
     }
 }
 
-/// The step to a field, or to an entry of a map: each write makes dozens.
+/// The step for a field or map entry. Each write builds dozens of these.
 fn step_of(name: &str) -> String {
     ["f:", name].concat()
 }
 
-/// The step to an item of a list; none for an item without any of its keys, and for a list that has no parts.
+/// The step for a list item. `None` for an item without any of its keys, and for an atomic list.
 fn step_to(parts: &Parts<'_>, item: &Value) -> Option<String> {
     match parts {
         Parts::Members => Some(format!("v:{item}")),
@@ -54,7 +55,7 @@ fn step_to(parts: &Parts<'_>, item: &Value) -> Option<String> {
     }
 }
 
-/// The items of a list by their steps, those of the same step together; none where it is owned as a whole.
+/// A list's items, grouped by step. `None` if the list is owned as a whole.
 fn items<'a>(parts: &Parts<'_>, list: &'a Value) -> Option<BTreeMap<String, Vec<&'a Value>>> {
     let mut items: BTreeMap<String, Vec<&Value>> = BTreeMap::new();
     for item in list.as_array()? {
@@ -63,12 +64,12 @@ fn items<'a>(parts: &Parts<'_>, list: &'a Value) -> Option<BTreeMap<String, Vec<
     Some(items)
 }
 
-/// All that an object has.
+/// The set of all fields in a value.
 pub fn extract(schema: &dyn Schema, value: &Value) -> FieldSet {
     has(schema, value, None).below
 }
 
-/// What these entries of a map have, without the fields in `but`. That names no items of lists.
+/// The fields of these map entries, excluding those in `but`, which must not name list items.
 pub fn extract_entries<'a, T: Tree>(
     schema: &dyn Schema,
     entries: impl Iterator<Item = (&'a String, &'a Value)>,
@@ -86,7 +87,7 @@ pub fn extract_entries<'a, T: Tree>(
 }
 
 fn has<T: Tree>(schema: &dyn Schema, value: &Value, but: Option<&FieldSet>) -> Node<T> {
-    // Most values: their types need not be asked for parts.
+    // Most values are scalars, which need no type lookup.
     if !value.is_object() && !value.is_array() {
         return Node::whole();
     }
@@ -112,7 +113,7 @@ fn has_entry<T: Tree>(entry: &Entry<'_>, value: &Value, but: Option<&FieldSet>) 
     }
 }
 
-/// Items that cannot be told apart are owned together, as a whole.
+/// Items with the same key are owned together, atomically.
 fn has_item<T: Tree>(parts: &Parts<'_>, same: &[&Value]) -> Node<T> {
     match (parts, same) {
         (Parts::Items(_, schema), [item]) => Node { itself: true, ..has(*schema, item, None) },
@@ -120,7 +121,7 @@ fn has_item<T: Tree>(parts: &Parts<'_>, same: &[&Value]) -> Node<T> {
     }
 }
 
-/// What differs.
+/// Compares two values.
 pub fn compare(schema: &dyn Schema, old: &Value, new: &Value) -> Changes {
     if old == new {
         return Changes::default();
@@ -129,7 +130,7 @@ pub fn compare(schema: &dyn Schema, old: &Value, new: &Value) -> Changes {
     Changes { written: written.below, removed: removed.below }
 }
 
-/// What is written, and what is removed, between two values that are not the same.
+/// The written and the removed fields between two unequal values.
 fn differs(schema: &dyn Schema, old: &Value, new: &Value) -> (Node, Node) {
     let (mut written, mut removed): (Node, Node) = (Node::default(), Node::default());
     let parts = schema.parts();
@@ -137,7 +138,7 @@ fn differs(schema: &dyn Schema, old: &Value, new: &Value) -> (Node, Node) {
         (Parts::Entries, Value::Object(old), Value::Object(new)) => {
             for (name, value) in new {
                 let before = old.get(name);
-                // Most fields: they need neither a step nor a type.
+                // Most fields are unchanged, and need neither a step nor a type.
                 if before == Some(value) {
                     continue;
                 }
@@ -182,10 +183,10 @@ fn differs(schema: &dyn Schema, old: &Value, new: &Value) -> (Node, Node) {
     (written, removed)
 }
 
-/// The maps and lists in a value that have no parts with owners of their own: they are replaced whole.
+/// Collects the paths of the atomic maps and lists in a value.
 ///
 /// # Errors
-/// The first field that its type does not have.
+/// The first field that is not in the type.
 pub fn wholes(schema: &dyn Schema, value: &Value, path: &str, found: &mut Vec<String>) -> Result<(), String> {
     match (schema.parts(), value) {
         (Parts::None, Value::Object(_) | Value::Array(_)) => found.push(path.to_owned()),
@@ -212,11 +213,11 @@ pub fn wholes(schema: &dyn Schema, value: &Value, path: &str, found: &mut Vec<St
     Ok(())
 }
 
-/// Puts what is applied into an object. Nothing goes by this, but parts that have no owners of their own are replaced.
+/// Merges an applied value into an object. Removes nothing, but replaces atomic values.
 pub fn merge(schema: &dyn Schema, live: &mut Value, applied: &Value) {
     let parts = schema.parts();
     match (&parts, live, applied) {
-        // Nothing is said about the parts.
+        // The applied value specifies no children.
         (Parts::Entries | Parts::Members | Parts::Items(..), Value::Object(_) | Value::Array(_), Value::Null) => {}
         (Parts::Entries, Value::Object(live), Value::Object(applied)) => {
             for (name, value) in applied {
@@ -238,13 +239,13 @@ pub fn merge(schema: &dyn Schema, live: &mut Value, applied: &Value) {
     }
 }
 
-/// What is applied keeps its order, and what is not stays where it was: behind the item that it followed.
+/// Applied items keep their order. Every other item stays after the item that it followed.
 fn merge_list(parts: &Parts<'_>, live: &[Value], applied: &[Value]) -> Option<Vec<Value>> {
     let steps = |list: &[Value]| list.iter().map(|item| step_to(parts, item)).collect::<Option<Vec<String>>>();
     let (live_steps, applied_steps) = (steps(live)?, steps(applied)?);
     let mut known: BTreeMap<&str, Option<&Value>> = BTreeMap::new();
     for (step, item) in live_steps.iter().zip(live) {
-        // Several of the same step give way to the applied one.
+        // Items with a duplicate key are replaced by the applied one.
         known.entry(step).and_modify(|item| *item = None).or_insert(Some(item));
     }
     let wanted: std::collections::BTreeSet<&str> = applied_steps.iter().map(String::as_str).collect();
@@ -263,7 +264,7 @@ fn merge_list(parts: &Parts<'_>, live: &[Value], applied: &[Value]) -> Option<Ve
         if !wanted.contains(step.as_str()) {
             list.push(item.clone());
         } else if shared.next_if(|next| *next == step).is_some() {
-            // All that is applied before it, and it.
+            // Emit the applied items up to and including this one.
             for (at, item) in rest.by_ref() {
                 list.push(merged(at, item));
                 if at == step {
@@ -276,7 +277,7 @@ fn merge_list(parts: &Parts<'_>, live: &[Value], applied: &[Value]) -> Option<Ve
     Some(list)
 }
 
-/// Whether the type itself names the field at `step`, and the type of what is there.
+/// Whether the field at `step` is declared by the type, and the field's type.
 pub fn step_into<'a>(schema: &'a dyn Schema, step: &str) -> (bool, &'a dyn Schema) {
     match (schema.parts(), step.strip_prefix("f:")) {
         (Parts::Entries, Some(name)) => match schema.entry(name) {
@@ -289,7 +290,7 @@ pub fn step_into<'a>(schema: &'a dyn Schema, step: &str) -> (bool, &'a dyn Schem
     }
 }
 
-/// What goes when nobody claims more than `claimed`: of what was owned before, the highest fields that nobody owns now.
+/// The fields to remove: the topmost ones in `before` that are no longer in `claimed`.
 pub fn given_up(schema: &dyn Schema, before: &FieldSet, claimed: &FieldSet) -> FieldSet {
     let mut gone = FieldSet::default();
     let nothing = FieldSet::default();
@@ -312,7 +313,7 @@ pub fn given_up(schema: &dyn Schema, before: &FieldSet, claimed: &FieldSet) -> F
     gone
 }
 
-/// Takes fields out of an object, with all below them. A map or list that is empty by this goes, too.
+/// Removes fields and their children from an object. A map or list that becomes empty is removed too.
 pub fn remove(schema: &dyn Schema, value: &mut Value, gone: &FieldSet) {
     let parts = schema.parts();
     match value {
@@ -346,7 +347,8 @@ pub fn remove(schema: &dyn Schema, value: &mut Value, gone: &FieldSet) {
     }
 }
 
-/// Items of an applied list that nothing tells apart, in Kubernetes' words: `.spec.ports: duplicate entries for key [port=80]`.
+/// Reports applied list items without unique keys, with Kubernetes' message: `.spec.ports: duplicate entries for key
+/// [port=80]`.
 pub fn alike(schema: &dyn Schema, value: &Value, path: &str, found: &mut Vec<String>) {
     let parts = schema.parts();
     match value {

@@ -17,17 +17,17 @@ pub const MERGE_PATCH: &str = "application/merge-patch+json";
 pub const STRATEGIC_MERGE_PATCH: &str = "application/strategic-merge-patch+json";
 pub const APPLY_PATCH: &str = "application/apply-patch+yaml";
 
-/// What objects of custom kinds take: nobody has said how to merge their lists.
+/// The patch types for custom kinds, which do not support strategic merge.
 const OF_CUSTOM_KINDS: &[&str] = &[JSON_PATCH, MERGE_PATCH, APPLY_PATCH];
 
-/// Most operations of one JSON patch, as in Kubernetes.
+/// The maximum number of operations in a JSON patch, as in Kubernetes.
 const OPERATIONS_MAX: usize = 10_000;
 
-/// Most that the copies of one JSON patch may add up to, as in Kubernetes: each may take what the one before it made, so without a limit a short
-/// patch would double an object until memory ends.
+/// The maximum total size that a JSON patch may copy, as in Kubernetes. Each copy can include the previous one, so
+/// without a limit a short patch could exhaust memory.
 const COPIED_BYTES_MAX: usize = 3 * 1024 * 1024;
 
-/// Deepest nesting of a patch's maps and lists. serde_json refuses more than 128 when it parses.
+/// The maximum nesting depth of a patch, the same as serde_json's limit.
 const DEPTH_MAX: usize = 128;
 
 /// A parsed patch body.
@@ -40,10 +40,10 @@ pub enum Patch {
     Apply(Value),
 }
 
-/// Whether objects of a kind take patches of this media type. As in Kubernetes that is said before anybody looks for the object.
+/// Checks that a kind supports this patch type. As in Kubernetes, this happens before the object is looked up.
 ///
 /// # Errors
-/// 415 with the media types that a custom kind takes.
+/// 415 with the media types that a custom kind supports.
 pub fn check_patch_type(kind: &Kind, media_type: &str) -> Result<(), Status> {
     match kind.custom.is_none() || OF_CUSTOM_KINDS.contains(&media_type) {
         true => Ok(()),
@@ -54,7 +54,7 @@ pub fn check_patch_type(kind: &Kind, media_type: &str) -> Result<(), Status> {
 /// Parses the body of a PATCH by its Content-Type.
 ///
 /// # Errors
-/// 415 for another media type, 400 for a body that is no such patch, 413 for too many operations.
+/// 415 for an unknown media type, 400 for a malformed patch, and 413 for too many operations.
 pub fn parse_patch(media_type: &str, body: &[u8]) -> Result<Patch, Status> {
     let essence = media_type.split(';').next().unwrap_or_default().trim();
     let object = |body: &[u8]| -> Result<Value, Status> {
@@ -87,12 +87,12 @@ pub fn parse_patch(media_type: &str, body: &[u8]) -> Result<Patch, Status> {
             Ok(Patch::Json(patch))
         }
         MERGE_PATCH => object(body).map(Patch::Merge),
-        // As a whole object of the kind would be; of a merge patch the numbers stay as they are written.
+        // Normalize numbers as for a whole object. A merge patch keeps them as written.
         STRATEGIC_MERGE_PATCH => object(body).map(yaml::whole).map(Patch::Strategic),
         APPLY_PATCH => {
             let text = yaml::text(body).map_err(|e| Status::bad_request(format!("error decoding YAML: {e}")))?;
             let value = yaml::documents(&text).map_err(|e| {
-                // In Go's words, which clients look for.
+                // Use Go's message, because clients match on it.
                 Status::bad_request(match e.repeated_key() {
                     Some(key) => format!("error strict decoding YAML: line {}: key {key:?} already set in map", e.line),
                     None => format!("error decoding YAML: {e}"),
@@ -114,19 +114,20 @@ fn shallow(object: &Object) -> Result<(), Status> {
     }
 }
 
-/// Whether a map of the object has no such member.
+/// Whether `path` names a missing member of an existing map.
 fn lacks(object: &Object, path: &Pointer) -> bool {
     let parent = path.parent().and_then(|parent| object.pointer(parent.as_str()));
     parent.is_some_and(Value::is_object) && object.pointer(path.as_str()).is_none()
 }
 
-/// Carries out a JSON patch, one operation after another. As in Kubernetes, and other than in RFC 6902, a member that is not there can be
-/// tested for null, and be replaced.
+/// Applies a JSON patch in order. As in Kubernetes, and unlike RFC 6902, a missing member can be tested against null
+/// and can be replaced.
 ///
 /// # Errors
-/// 422 for what does not fit, 413 for copies of too much, 400 for what would be nested too deeply: the stack of a server ends, too.
+/// 422 if an operation fails, 413 if too much is copied, and 400 if the result is nested deeply enough to risk a stack
+/// overflow.
 fn operate(object: &mut Object, operations: &[PatchOperation]) -> Result<(), Status> {
-    // No operation nests the object deeper by more than the steps of its path.
+    // An operation deepens the object by at most the length of its path.
     let (mut copied, mut steps) = (0, 0);
     for operation in operations {
         if let PatchOperation::Copy(copy) = operation
@@ -139,7 +140,8 @@ fn operate(object: &mut Object, operations: &[PatchOperation]) -> Result<(), Sta
         }
         let added;
         let operation = match operation {
-            // Nothing there is null to a test: so operators see that there is no finalizer yet before they add one.
+            // A missing member equals null in a test. Operators use this to check that there are no finalizers before
+            // they add one.
             PatchOperation::Test(test) if test.value.is_null() && lacks(object, &test.path) => continue,
             PatchOperation::Replace(replace) if lacks(object, &replace.path) => {
                 added = PatchOperation::Add(AddOperation { path: replace.path.clone(), value: replace.value.clone() });
@@ -157,10 +159,11 @@ fn operate(object: &mut Object, operations: &[PatchOperation]) -> Result<(), Sta
     shallow(object)
 }
 
-/// The object after the patch; not conformed, not defaulted, not validated.
+/// Returns the patched object, which is not conformed, defaulted or validated.
 ///
 /// # Errors
-/// 422 for a JSON patch that does not fit, 500 with Kubernetes' text for a bad strategic patch, 415 for [`Patch::Apply`].
+/// 422 if a JSON patch fails, 500 with Kubernetes' message for a bad strategic merge patch, and 415 for
+/// [`Patch::Apply`].
 pub fn apply_patch(kind: &Kind, current: &Object, patch: &Patch) -> Result<Object, Status> {
     match patch {
         Patch::Json(operations) => {

@@ -1,10 +1,11 @@
 //! Strategic merge patch: a merge patch that knows which lists are merged by which key.
 //!
-//! The directives: `$patch: replace|delete|merge`, `$setElementOrder/<list>`, `$deleteFromPrimitiveList/<list>`,
-//! `$retainKeys`. The schema says for each list whether it is merged (`patch_merge`) and by which key (`merge_key`).
+//! The directives are `$patch: replace|delete|merge`, `$setElementOrder/<list>`, `$deleteFromPrimitiveList/<list>` and
+//! `$retainKeys`. The schema specifies whether each list is merged (`patch_merge`), and by which key (`merge_key`).
 //!
-//! A merge key may repeat (port 53 over UDP and TCP). Kubernetes changes the first element that has it; here the other keys
-//! of the list, and how often `$setElementOrder` names it, say which element is meant, and whether it is a new one.
+//! A merge key may repeat, such as port 53 for both UDP and TCP. Kubernetes then changes the first element with that
+//! key. Here, the list's other keys and the number of occurrences in `$setElementOrder` determine which element is
+//! meant, and whether it is new.
 
 use serde_json::{Map, Value};
 
@@ -17,7 +18,7 @@ pub(super) const RETAIN_KEYS: &str = "$retainKeys";
 pub(super) const SET_ORDER: &str = "$setElementOrder/";
 pub(super) const DELETE_FROM: &str = "$deleteFromPrimitiveList/";
 
-/// `current` after the patch.
+/// Applies a strategic merge patch to `current`.
 ///
 /// # Errors
 /// 500 with Kubernetes' text for an unknown directive or an item without its merge key.
@@ -28,7 +29,7 @@ pub fn merge(ty: TypeId, current: &Object, patch: &Value) -> Result<Object, Stat
     maps(Some(ty), current.clone(), patch, 0).map(|merged| Value::Object(merged.unwrap_or_default()))
 }
 
-/// An element of a list after its patch; `None` if it does not fit.
+/// A list element after its patch, or `None` if the patch does not apply.
 pub(super) fn merged_element(ty: Option<TypeId>, element: Value, patch: &Map<String, Value>) -> Option<Value> {
     let Value::Object(element) = element else { return None };
     maps(ty, element, patch, 0).ok().flatten().map(Value::Object)
@@ -132,7 +133,7 @@ fn directives_on_lists(
         let Some(order) = order.as_array() else {
             return Err(Status::server_error(format!("invalid patch format of {SET_ORDER}{list}")));
         };
-        // A list that the patch changes has been put in order with that.
+        // If the patch changes the list, the merge has already ordered it.
         if let Some(Value::Array(items)) = current.get_mut(list).filter(|_| !patch.contains_key(list)) {
             let key = field_of(ty, list).and_then(|field| field.merge_key);
             *items = ordered(key, items.clone(), order, items);
@@ -189,7 +190,7 @@ fn lists(
         };
         let has_id = |element: &Value| element.get(key) == Some(id);
         let is_deleted = directive(item).as_deref() == Some("delete");
-        // How many elements are to have this key in the end, as far as the patch says.
+        // The number of elements with this key in the final order.
         let wanted = order.iter().filter(|element| has_id(element) && element.get(PATCH).is_none()).count();
         if is_deleted {
             let mut kept = 0;
@@ -217,7 +218,7 @@ fn lists(
     Ok(ordered(Some(key), merged, order, &current))
 }
 
-/// Whether an element has all that the patch says of the keys that tell the list's elements apart.
+/// Whether an element matches all list keys that the patch specifies.
 fn is_same(field: &Field, element: &Value, patch: &Map<String, Value>) -> bool {
     let Some(ListType::Map(keys)) = &field.list else { return true };
     let ty = struct_of(&field.shape);
@@ -228,8 +229,8 @@ fn is_same(field: &Field, element: &Value, patch: &Map<String, Value>) -> bool {
     })
 }
 
-/// Puts a merged list in order: elements that `order` names as it names them, others as they stood `before`. Of the two kinds,
-/// an element of the second comes first only where both were there before, in that order; so new elements lead.
+/// Orders a merged list. Elements in `order` follow that order, and the others keep their order from `before`. An
+/// unlisted element precedes a listed one only if both existed before in that order, so new elements come first.
 fn ordered(key: Option<&str>, merged: Vec<Value>, order: &[Value], before: &[Value]) -> Vec<Value> {
     let id = |item: &Value| match key {
         Some(key) => item.get(key).cloned().unwrap_or_default(),
@@ -262,7 +263,7 @@ fn ordered(key: Option<&str>, merged: Vec<Value>, order: &[Value], before: &[Val
     result
 }
 
-/// A value where none was: as the patch has it, and nothing in it is merged with anything. None if it only deletes.
+/// A value that has no current counterpart, taken from the patch without merging. `None` if the patch only deletes.
 fn new(value: &Value) -> Option<Value> {
     let directive = |value: &Value| value.get(PATCH).and_then(Value::as_str).map(str::to_owned);
     if directive(value).as_deref() == Some("delete") {
@@ -286,7 +287,7 @@ fn is_directive(name: &str) -> bool {
     name == PATCH || name == RETAIN_KEYS || name.starts_with(SET_ORDER) || name.starts_with(DELETE_FROM)
 }
 
-/// A value that replaces another: directives in it mean nothing any more.
+/// A replacement value, with its directives removed.
 fn clean(value: Value) -> Value {
     match value {
         Value::Object(map) => Value::Object(without_directives(map)),
@@ -378,7 +379,7 @@ mod tests {
             merge(ty, &json!({"spec": {"ports": ports}}), &patch).map(|merged| merged["spec"]["ports"].clone())
         };
         let (udp, tcp) = (json!({"port": 53, "protocol": "UDP"}), json!({"port": 53, "protocol": "TCP"}));
-        // What kubectl sends for a second port 53, for both where none was, and for one less.
+        // The patches that kubectl sends to add a second port 53, to add both, and to remove one.
         assert_eq!(patched(json!([udp]), &[53, 53], json!([tcp])), Ok(json!([udp, tcp])));
         assert_eq!(patched(json!([]), &[53, 53], json!([udp, tcp])), Ok(json!([udp, tcp])));
         let gone = json!({"port": 53, "$patch": "delete"});
@@ -386,7 +387,7 @@ mod tests {
         assert_eq!(patched(json!([udp, tcp]), &[], json!([gone])), Ok(json!([])));
         let named = json!({"port": 53, "protocol": "TCP", "name": "t"});
         assert_eq!(patched(json!([udp, tcp]), &[53, 53], json!([named])), Ok(json!([udp, named])));
-        // One port of another protocol is still that one port.
+        // Changing the protocol of a single port does not add a port.
         assert_eq!(patched(json!([udp]), &[53], json!([tcp])), Ok(json!([tcp])));
     }
 

@@ -1,4 +1,4 @@
-//! What `apply` sends: the patch from what was applied last, what is wanted, and what is there.
+//! Computes the patch for client-side `apply` from the last applied, the desired and the live object.
 //!
 //! ```text
 //!   last applied ---- gone from wanted ----> delete (null, $patch: delete)
@@ -10,9 +10,9 @@
 //! (k8s.io/apimachinery/pkg/util/strategicpatch, `CreateThreeWayMergePatch`), with Kubernetes' merge keys from the schema;
 //! [`merge`] is RFC 7386's, for kinds whose lists have no keys the client knows.
 //!
-//! It goes further than kubectl where that loses something: a list in which a merge key repeats (port 53 over UDP and TCP)
-//! is compared by all that tells its elements apart, and sent whole; a value left empty in a map of texts (`PROXY:`) is an
-//! empty text each time, not only when the object is created.
+//! It improves on kubectl in two cases where kubectl loses data. A list with a repeated merge key (port 53 for UDP and
+//! TCP) is compared by all its keys and sent whole. An empty value in a string map (`PROXY:`) always means an empty
+//! string, not only on create.
 
 use serde_json::{Map, Value, json};
 
@@ -22,10 +22,10 @@ use crate::kinds::parse_group_version;
 use crate::meta;
 use crate::schema::{Field, Form, ListType, Shape, TypeId, type_of_kind};
 
-/// Annotation that holds what was applied last (kubectl's).
+/// kubectl's annotation with the last applied configuration.
 pub const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// The object with [`LAST_APPLIED`] set to what the user gave.
+/// Returns the object with [`LAST_APPLIED`] set to its own contents.
 pub fn with_last_applied(object: &Value) -> Value {
     let mut plain = object.clone();
     if let Some(metadata) = plain.get_mut("metadata").and_then(Value::as_object_mut) {
@@ -45,7 +45,7 @@ pub fn with_last_applied(object: &Value) -> Value {
     plain
 }
 
-/// What was applied last, from the live object.
+/// The last applied configuration of a live object.
 pub fn last_applied(live: &Value) -> Option<Value> {
     let text = live.pointer("/metadata/annotations")?.get(LAST_APPLIED)?.as_str()?;
     serde_json::from_str(text).ok()
@@ -57,8 +57,8 @@ fn canonical(value: &Value) -> String {
     sorted.to_string()
 }
 
-/// The strategic merge patch; `None` when there is nothing to change. The kind that `wanted` names says how lists are
-/// merged; those of a kind that Kubernetes does not have are replaced.
+/// The strategic merge patch, or `None` if nothing changes. The kind of `wanted` determines how lists are merged. For a
+/// kind that Kubernetes does not have, lists are replaced.
 pub fn strategic(last: Option<&Value>, wanted: &Value, live: &Value) -> Option<Value> {
     let (group, version) = parse_group_version(meta::api_version(wanted));
     let ty = type_of_kind(group, version, meta::kind(wanted));
@@ -74,7 +74,7 @@ pub fn merge(last: Option<&Value>, wanted: &Value, live: &Value) -> Option<Value
     patch(None, last, wanted, live)
 }
 
-/// Gives the values of maps that are null what they are when the object is created: an empty text, a zero.
+/// Replaces null map values with the zero value that a create would give them.
 fn fill(shape: &Shape, value: &mut Value) {
     match (shape, value) {
         (Shape::Type(id), Value::Object(map)) if id.get().form == Form::Object => {
@@ -120,7 +120,7 @@ fn maps(ty: Option<TypeId>, last: Option<&Fields>, wanted: &Fields, live: &Field
             (Value::Null, Some(_)) => {
                 patch.insert(name.clone(), Value::Null);
             }
-            // Nulls inside what is new would be sent as deletions of what is not there: harmless, and left as they are.
+            // Nulls in a new value are sent as deletions of absent fields, which is harmless.
             (_, None) => {
                 patch.insert(name.clone(), value.clone());
             }
@@ -158,7 +158,7 @@ fn maps(ty: Option<TypeId>, last: Option<&Fields>, wanted: &Fields, live: &Field
     patch
 }
 
-/// One of several, such as a volume's source: what is not wanted goes, whoever set it.
+/// For a union such as a volume's source, removes the members that are not desired, whichever client set them.
 fn retain(patch: &mut Fields, wanted: &Fields, live: &Fields) {
     let is_set = |map: &Fields, name: &String| map.get(name).is_some_and(|value| !value.is_null());
     let is_more = live.keys().any(|name| is_set(live, name) && !is_set(wanted, name));
@@ -172,7 +172,7 @@ fn retain(patch: &mut Fields, wanted: &Fields, live: &Fields) {
 fn lists(patch: &mut Fields, field: &'static Field, last: &[Value], wanted: &[Value], live: &[Value]) {
     let Some(key) = field.merge_key else { return sets(patch, field.name, last, wanted, live) };
     let repeats = |list: &[Value]| (1..list.len()).any(|at| list[..at].iter().any(|e| e.get(key) == list[at].get(key)));
-    // Without its key an element cannot be merged; the server then says what is missing.
+    // An element without its key cannot be merged. The server then reports the missing key.
     let lacks_key = wanted.iter().chain(live).chain(last).any(|e| e.get(key).is_none());
     if lacks_key || [last, wanted, live].into_iter().any(repeats) {
         return whole_list(patch, field, last, wanted, live);
@@ -196,7 +196,7 @@ fn lists(patch: &mut Fields, field: &'static Field, last: &[Value], wanted: &[Va
             elements.push(json!({PATCH: "delete", key: element[key]}));
         }
     }
-    // The order of those that both have; others may have added elements between them.
+    // Compare only the order of the common elements, because other clients may have added some in between.
     let order = |list: &[Value], others: &[Value]| -> Vec<Value> {
         list.iter().filter(|e| find(others, e).is_some()).map(|e| e[key].clone()).collect()
     };
@@ -235,8 +235,8 @@ fn sets(patch: &mut Fields, name: &str, last: &[Value], wanted: &[Value], live: 
     }
 }
 
-/// A list that its merge key does not tell apart, such as port 53 over UDP and TCP: a patch by key would change the wrong
-/// element. What it is to be is put together here, and replaces what is there.
+/// Handles a list whose merge key is not unique, such as port 53 for UDP and TCP, where a patch by key would change the
+/// wrong element. Builds the complete desired list, which replaces the live one.
 fn whole_list(patch: &mut Fields, field: &'static Field, last: &[Value], wanted: &[Value], live: &[Value]) {
     let ty = struct_of(&field.shape);
     let keys = match &field.list {
@@ -248,7 +248,7 @@ fn whole_list(patch: &mut Fields, field: &'static Field, last: &[Value], wanted:
         keys.iter().map(of_key).collect()
     };
     let (mut live_left, mut last_left): (Vec<_>, Vec<_>) = (live.iter().collect(), last.iter().collect());
-    // Of several with the same keys (variables of the environment may repeat), the first belongs to the first.
+    // Elements with the same keys, such as repeated environment variables, are paired in order.
     let take = |list: &mut Vec<&Value>, element: &Value| -> Option<Value> {
         let at = list.iter().position(|e| id(e) == id(element))?;
         Some(list.remove(at).clone())
@@ -264,7 +264,7 @@ fn whole_list(patch: &mut Fields, field: &'static Field, last: &[Value], wanted:
             },
         });
     }
-    // Neither wanted now nor before: others own it.
+    // Keep the elements that are neither desired nor last applied, because other clients own them.
     list.extend(live_left.into_iter().filter(|e| take(&mut last_left, e).is_none()).cloned());
     if list != live {
         list.push(json!({PATCH: "replace"}));

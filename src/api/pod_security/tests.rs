@@ -1,4 +1,4 @@
-//! The words are those of a Kubernetes 1.34, recorded.
+//! The expected messages were recorded from Kubernetes 1.34.
 
 use serde_json::{Value, json};
 

@@ -5,19 +5,19 @@ use serde_json::Value;
 use crate::webhook::{Asked, Operation, review};
 use crate::{Kind, Object};
 
-/// A write, without what it writes: that may change on the way.
+/// The attributes of a write. The new object is passed separately, because mutations change it.
 #[derive(Clone, Copy, Debug)]
 pub struct Call<'a> {
     pub kind: &'a Kind,
     /// Empty for the object itself.
     pub subresource: &'a str,
     pub operation: Operation,
-    /// Empty for what is in none.
+    /// Empty for cluster-scoped objects.
     pub namespace: &'a str,
     pub name: &'a str,
-    /// What is there now; null for a new object.
+    /// The current object, or null for a create.
     pub old: &'a Object,
-    /// The namespace itself; null for what is in none.
+    /// The Namespace object, or null for cluster-scoped objects.
     pub place: &'a Object,
     /// Kubernetes' `UserInfo`.
     pub user: &'a Value,
@@ -25,7 +25,8 @@ pub struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// The variable `request`: an `AdmissionRequest` without the objects. `seen`: in which version the policy wants to see it.
+    /// The variable `request`: an `AdmissionRequest` without the objects. `seen` is the version that the policy
+    /// matches.
     pub fn request(&self, seen: &Kind) -> Value {
         let Call { kind, subresource, operation, namespace, name, user, dry_run, .. } = *self;
         let asked = Asked { kind, subresource, operation, namespace, name, old: None, manager: "", dry_run, user };

@@ -1,6 +1,6 @@
-//! The expressions of policies: what they may name, and how they are run.
+//! Compiles and evaluates the expressions of policies.
 //!
-//! A variable of a policy is worked out when the first expression needs it, once for each request. All of them share one budget.
+//! A policy's variables are evaluated lazily, at most once for each request. All expressions share one cost budget.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -12,12 +12,12 @@ use serde_json::Value;
 
 use crate::fields::{items, text};
 
-/// What an expression is told when a variable has no value.
+/// The error that an expression gets for a variable without a value.
 const NO_VALUE: &str = "no such attribute";
 pub(super) const OUT_OF_BUDGET: &str =
     "validation failed due to running out of cost budget, no further validation rules will be run";
 
-/// An expression that makes no sense.
+/// An expression that does not compile.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wrong {
     pub path: String,
@@ -25,12 +25,12 @@ pub struct Wrong {
     pub why: String,
 }
 
-/// What expressions look at.
+/// The inputs of an expression.
 #[derive(Clone, Copy)]
 pub struct Facts<'a> {
-    /// As it will be; null when it is deleted.
+    /// The new object, or null for a delete.
     pub object: &'a Value,
-    /// As it is; null when it is new.
+    /// The old object, or null for a create.
     pub old: &'a Value,
     /// See [`Call::request`](super::Call::request).
     pub request: &'a Value,
@@ -42,15 +42,15 @@ pub struct Facts<'a> {
 #[derive(Debug)]
 pub(super) struct Expression {
     program: Program,
-    /// The variables that it names, by their numbers. Each of them names only those before it.
+    /// The indexes of the variables that it uses. Each variable uses only earlier ones.
     needs: Vec<usize>,
     text: String,
 }
 
-/// A variable of the policy's own.
+/// A variable that the policy defines.
 #[derive(Debug)]
 pub(super) struct Variable {
-    /// With `variables.` before it.
+    /// Includes the prefix `variables.`.
     name: String,
     expression: Expression,
 }
@@ -104,7 +104,8 @@ fn namespace() -> Type {
     object("kubernetes.Namespace", &[], [("metadata", metadata), ("spec", spec), ("status", status)])
 }
 
-/// What all expressions may name. `object`: its type, if that is known. `parameters`: of what type they are, if there are any.
+/// The variables available to all expressions. `object` is the object's type, and `parameters` is the type of the
+/// parameters, if there are any.
 pub(super) fn declared(object: Type, parameters: Option<Type>) -> Declared {
     let declared = Declared::default()
         .with("object", object.clone())
@@ -117,14 +118,14 @@ pub(super) fn declared(object: Type, parameters: Option<Type>) -> Declared {
     }
 }
 
-/// The same, and who may do what.
+/// Adds the `authorizer` variable.
 pub(super) fn with_authorizer(declared: Declared) -> Declared {
     declared
         .with("authorizer", Type::Opaque(AUTHORIZER))
         .with("authorizer.requestResource", Type::Opaque(RESOURCE_CHECK))
 }
 
-/// Compiles the expressions of one policy, and keeps what is wrong with them.
+/// Compiles the expressions of one policy and collects their errors.
 #[derive(Default)]
 pub(super) struct Compiler {
     pub variables: Vec<Variable>,
@@ -133,10 +134,10 @@ pub(super) struct Compiler {
 }
 
 impl Compiler {
-    /// `wanted`: the types that it may give, and how they are called; none for any.
+    /// Compiles one expression. `wanted` lists the allowed result types, and is empty to allow any.
     pub fn expression(&mut self, path: String, text: &str, declared: &Declared, wanted: &[Type]) -> Option<Expression> {
         if text.trim().is_empty() {
-            // That has its own refusal.
+            // Validation reports this error separately.
             return None;
         }
         let why = match Program::compile(text, declared) {
@@ -157,13 +158,14 @@ impl Compiler {
         None
     }
 
-    /// The variables of a policy, which may name those before them. Gives what may be named after them.
+    /// Compiles a policy's variables, each of which may use the earlier ones. Returns the declarations for later
+    /// expressions.
     pub fn variables(&mut self, list: &Value, path: &str, mut declared: Declared) -> Declared {
         for (at, variable) in items(list).iter().enumerate() {
             let path = format!("{path}[{at}].expression");
             let name = format!("variables.{}", text(variable, "name"));
             let Some(expression) = self.expression(path, text(variable, "expression"), &declared, &[]) else {
-                // What names it is not to blame.
+                // Declare it anyway, so that expressions that use it report no further errors.
                 declared = declared.with(&name, Type::Dyn);
                 continue;
             };
@@ -175,11 +177,11 @@ impl Compiler {
     }
 }
 
-/// One run of a policy's expressions over the same facts.
+/// One evaluation of a policy's expressions on the same inputs.
 pub(super) struct Scope<'a> {
     variables: &'a [Variable],
     inputs: Vec<(&'a str, Input<'a>)>,
-    /// Of the variables that are worked out by now: why they have no value, if they have none.
+    /// The outcome of each variable that has been evaluated so far.
     known: Vec<Option<Result<(), String>>>,
     budget: Budget,
 }
@@ -209,7 +211,7 @@ impl<'a> Scope<'a> {
         Scope { variables, inputs, known, budget: Budget::new(budget) }
     }
 
-    /// Gives variables their values, and before them those that they name.
+    /// Evaluates variables after the variables that they use.
     fn work_out(&mut self, needs: &[usize]) {
         let variables = self.variables;
         let mut wanted: BTreeSet<usize> = needs.iter().copied().collect();
@@ -236,15 +238,15 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Why the first of these variables has no value that has none.
+    /// The error of the first of these variables that failed.
     fn failed(&self, needs: &[usize]) -> Option<String> {
         needs.iter().find_map(|at| self.known[*at].clone()?.err())
     }
 
-    /// Runs an expression.
+    /// Evaluates an expression.
     ///
     /// # Errors
-    /// Kubernetes' words for what went wrong.
+    /// Kubernetes' message for the failure.
     pub fn run(&mut self, expression: &'a Expression) -> Result<Cel<'a>, String> {
         self.work_out(&expression.needs);
         let before = self.budget.left();
@@ -258,12 +260,12 @@ impl<'a> Scope<'a> {
     }
 }
 
-/// `matchConditions`: all of them must hold for a request to be looked at. Those of webhooks are the same.
+/// The `matchConditions` of a policy or webhook, which must all be true for it to apply.
 #[derive(Debug, Default)]
 pub struct Conditions(Vec<Expression>);
 
 impl Conditions {
-    /// Those of a webhook, and what is wrong with them.
+    /// Compiles a webhook's conditions, and returns them with their errors.
     pub fn new(list: &Value, path: &str) -> (Conditions, Vec<Wrong>) {
         let mut compiler = Compiler::default();
         let conditions = Conditions::compile(&mut compiler, list, path, &with_authorizer(declared(Type::Dyn, None)));
@@ -282,10 +284,10 @@ impl Conditions {
         self.0.is_empty()
     }
 
-    /// Whether all of them hold. One that does not decides, also where others fail.
+    /// Whether all conditions are true. A false condition takes precedence over errors in the others.
     ///
     /// # Errors
-    /// Kubernetes' words for those that have no answer.
+    /// Kubernetes' message for the conditions that failed to evaluate.
     pub fn hold(&self, facts: Facts<'_>) -> Result<bool, String> {
         let mut scope = Scope::new(facts, &[], BUDGET_OF_CONDITIONS);
         let mut failed = Vec::new();

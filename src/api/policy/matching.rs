@@ -1,4 +1,4 @@
-//! For which writes a policy or a binding is: `matchConstraints` and `matchResources`.
+//! Matches writes against a policy's `matchConstraints` or a binding's `matchResources`.
 
 use std::sync::Arc;
 
@@ -8,12 +8,12 @@ use super::Call;
 use crate::fields::{has, items, text_or, words};
 use crate::{Kind, LabelSelector, Object, meta};
 
-/// See the module.
+/// Parsed `matchConstraints` or `matchResources`.
 #[derive(Clone, Debug)]
 pub struct Constraints {
     rules: Vec<Rule>,
     excluded: Vec<Rule>,
-    /// Rules are for the versions alone that they name. Others are for the same objects in any version.
+    /// `matchPolicy: Exact`: rules match only the versions that they list, not equivalent ones.
     is_exact: bool,
     namespaces: LabelSelector,
     objects: LabelSelector,
@@ -25,16 +25,16 @@ struct Rule {
     groups: Vec<String>,
     versions: Vec<String>,
     resources: Vec<String>,
-    /// None: of any name.
+    /// Empty matches any name.
     names: Vec<String>,
     scope: String,
 }
 
 impl Constraints {
-    /// Without any they are for everything.
+    /// Parses constraints. Missing constraints match everything.
     pub fn new(of: &Value) -> Constraints {
         let rules = |list: &str| items(&of[list]).iter().map(Rule::new).collect();
-        // One that cannot be read selects everything: rather asked too often than passed over.
+        // An invalid selector matches everything, so that the policy is not bypassed.
         let selector = |field: &str| match &of[field] {
             Value::Null => LabelSelector::default(),
             selector => LabelSelector::from_object(selector).unwrap_or_default(),
@@ -48,8 +48,8 @@ impl Constraints {
         }
     }
 
-    /// In which version a write is to be seen; `None` if they are not for it. `object`: as it will be; null when it is deleted. `versions`: the same
-    /// objects under other names.
+    /// The version in which a write matches, or `None` if it does not. `object` is the new object, or null for a
+    /// delete. `versions` are the kind's equivalent versions.
     pub fn wants<'k>(&self, call: &Call<'k>, object: &Object, versions: &'k [Arc<Kind>]) -> Option<&'k Kind> {
         let any = |rules: &[Rule], kind: &Kind| rules.iter().any(|rule| rule.is_for(call, object, kind));
         let all = || [call.kind].into_iter().chain(versions.iter().map(|kind| &**kind).filter(|_| !self.is_exact));
@@ -60,13 +60,14 @@ impl Constraints {
         if all().any(|kind| any(&self.excluded, kind)) {
             return None;
         }
-        // What a request carries beside objects has no labels that could be selected.
+        // A request body without metadata has no labels to match.
         let selected = |object: &Object| !object["metadata"].is_null() && self.objects.matches(meta::labels(object));
         let is_selected = self.objects.is_empty() || selected(object) || selected(call.old);
         Some(seen).filter(|_| is_selected && self.is_place(call, object))
     }
 
-    /// What is in no namespace is in all of them, but a namespace is in itself.
+    /// Matches the namespace selector. Cluster-scoped objects always match, except that a Namespace is matched by its
+    /// own labels.
     fn is_place(&self, call: &Call<'_>, object: &Object) -> bool {
         let place = match call.kind.is("", "Namespace") {
             true if object.is_null() => call.old,
@@ -89,7 +90,7 @@ impl Rule {
         }
     }
 
-    /// Whether it is for the write, if that were one of `kind`.
+    /// Whether the rule would match the write if its kind were `kind`.
     fn is_for(&self, call: &Call<'_>, object: &Object, kind: &Kind) -> bool {
         let in_scope = match self.scope.as_str() {
             "Namespaced" => call.kind.namespaced,

@@ -1,11 +1,11 @@
-//! Policies of admission: ValidatingAdmissionPolicy and MutatingAdmissionPolicy, compiled once and asked about each write
-//! (`pkg/admission/plugin/policy` of apiserver).
+//! Admission policies: ValidatingAdmissionPolicy and MutatingAdmissionPolicy, compiled once and evaluated for each
+//! write (`pkg/admission/plugin/policy` of apiserver).
 //!
 //! ```text
-//! policy (an object) ──Policy::new──▶ constraints, conditions, variables, rules ── wrong ones are refused when it is written
+//! policy (an object) ──Policy::new──▶ constraints, conditions, variables, rules ── invalid ones are rejected on write
 //! write ──Call──▶ Constraints::are_for ──▶ Facts ──▶ Policy::{applies, validate, mutate}
 //! ```
-//! Pure: who asks has found the parameters and the namespace, and does what the bindings say.
+//! Pure: the caller resolves the parameters and the namespace, and carries out the bindings' actions.
 
 mod call;
 mod expressions;
@@ -29,28 +29,28 @@ use crate::fields::{items, text};
 use crate::validate::Causes;
 use crate::{LabelSelector, Object, meta};
 
-/// Where a policy counts, and what it does there.
+/// A policy binding: the policy's scope, parameters and actions.
 #[derive(Clone, Debug)]
 pub struct Binding {
     pub name: String,
     /// The name of its policy.
     pub policy: String,
-    /// Narrows what the policy is for.
+    /// Narrows the policy's constraints.
     pub constraints: Constraints,
     pub parameters: Option<Parameters>,
     /// `Deny`, `Warn` and `Audit`.
     pub actions: Vec<String>,
 }
 
-/// Which objects a policy takes its parameters from.
+/// A binding's `paramRef`: selects the parameter objects.
 #[derive(Clone, Debug)]
 pub struct Parameters {
-    /// Empty: where the request is.
+    /// If empty, the request's namespace is used.
     pub namespace: String,
-    /// One of them, or all that are selected.
+    /// The name of one object. If `None`, all objects that match the selector are used.
     pub name: Option<String>,
     pub selector: LabelSelector,
-    /// Nothing is let through while there are none.
+    /// Requests are denied while there is no parameter object.
     pub must_exist: bool,
 }
 
@@ -74,12 +74,12 @@ impl Binding {
     }
 }
 
-/// What of a policy's expressions makes no sense.
+/// Reports the expressions of a policy that do not compile.
 pub(crate) fn check(policy: &Object, causes: &mut Causes) {
     refuse(Policy::new(policy).wrong, causes);
 }
 
-/// The same for the `matchConditions` of a webhook.
+/// Reports the `matchConditions` of a webhook that do not compile.
 pub(crate) fn check_conditions(conditions: &Value, path: &str, causes: &mut Causes) {
     refuse(Conditions::new(conditions, path).1, causes);
 }

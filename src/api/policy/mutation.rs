@@ -1,4 +1,4 @@
-//! What a MutatingAdmissionPolicy changes: an object to apply, or a JSON patch, made by an expression.
+//! The mutations of a MutatingAdmissionPolicy: expressions that produce an apply configuration or a JSON patch.
 
 use phalanx_cel::{BUDGET, Declared, Type};
 use serde_json::Value;
@@ -10,13 +10,13 @@ use crate::fields::{items, text};
 use crate::patch::{JSON_PATCH, apply_patch, parse_patch};
 use crate::{FieldValidation, Kind, Object, managed, set_defaults};
 
-/// What an object is found by.
+/// The fields that identify an object.
 const IDENTITY: [&str; 5] = ["/apiVersion", "/kind", "/metadata/name", "/metadata/namespace", "/metadata/uid"];
 
 #[derive(Debug)]
 pub(super) struct Mutation {
     expression: Expression,
-    /// It makes operations, and no object.
+    /// The expression produces JSON patch operations instead of an object.
     is_patch: bool,
 }
 
@@ -28,7 +28,7 @@ impl Mutation {
             let is_patch = mutation["patchType"] == "JSONPatch";
             let field = if is_patch { "jsonPatch" } else { "applyConfiguration" };
             let path = format!("spec.mutations[{at}].{field}.expression");
-            // Objects that are made here have no type of their own.
+            // Objects that expressions construct are untyped.
             let wanted = if is_patch { vec![Type::list(Type::Dyn), Type::Dyn] } else { vec![Type::Dyn] };
             let expression = compiler.expression(path, text(&mutation[field], "expression"), &declared, &wanted);
             all.extend(expression.map(|expression| Mutation { expression, is_patch }));
@@ -45,7 +45,7 @@ impl Mutation {
             let patch = parse_patch(JSON_PATCH, made.to_string().as_bytes());
             next = match patch.and_then(|patch| apply_patch(kind, &next, &patch)) {
                 Ok(next) => next,
-                // A patch may say itself for which objects it is.
+                // A failed `test` operation means that the patch does not apply to this object.
                 Err(_) if is_tested => return Ok(next),
                 Err(why) => return Err(format!("JSON Patch: {why}")),
             };
@@ -59,21 +59,21 @@ impl Mutation {
 }
 
 impl Policy {
-    /// The object as the policy wants it. `facts` has it as it is.
+    /// Applies the policy's mutations to the object in `facts`.
     ///
     /// # Errors
-    /// What went wrong.
+    /// A description of the failure.
     pub fn mutate(&self, call: &Call<'_>, facts: Facts<'_>) -> Result<Object, String> {
         let mut object = facts.object.clone();
         for mutation in &self.mutations {
             match mutation.change(call.kind, self, Facts { object: &object, ..facts }) {
                 Ok(next) => object = next,
-                // What its other mutations do stays.
+                // Skip this mutation and keep the others.
                 Err(_) if self.is_optional => {}
                 Err(why) => return Err(why),
             }
         }
-        // It would be stored where it says that it is not.
+        // With a changed identity, the object would be stored under the wrong key.
         match IDENTITY.into_iter().find(|path| object.pointer(path) != facts.object.pointer(path)) {
             Some(path) => Err(format!("error applying patch: {path} cannot be changed")),
             None => Ok(object),

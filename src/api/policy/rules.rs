@@ -1,4 +1,4 @@
-//! A policy, compiled: what it demands of a write, and what it notes about it.
+//! A compiled policy: its validations and audit annotations.
 
 use phalanx_cel::{BUDGET, Type, Value as Cel};
 use serde_json::Value;
@@ -11,23 +11,23 @@ use super::mutation::Mutation;
 use crate::fields::{items, text, text_or};
 use crate::{Object, meta};
 
-/// Longest message that an expression may make.
+/// The maximum length of a `messageExpression` result.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
-/// Longest note for the audit log.
+/// The maximum length of an audit annotation.
 const NOTE_BYTES_MAX: usize = 10 << 10;
 
-/// See the module. It is of either kind.
+/// A compiled validating or mutating policy.
 #[derive(Debug)]
 pub struct Policy {
     pub name: String,
     /// `apiVersion` and `kind` of its parameters.
     pub parameters: Option<(String, String)>,
-    /// What fails lets the request through: `failurePolicy: Ignore`.
+    /// `failurePolicy: Ignore`: errors do not deny the request.
     pub is_optional: bool,
-    /// It wants to see what others change after it: `reinvocationPolicy: IfNeeded`.
+    /// `reinvocationPolicy: IfNeeded`: the policy runs again after later mutations.
     pub again: bool,
     pub constraints: Constraints,
-    /// What makes no sense. With any of it the policy has failed whenever it is asked.
+    /// The compile errors. If there are any, every evaluation fails.
     pub wrong: Vec<Wrong>,
     conditions: Conditions,
     pub(super) variables: Vec<Variable>,
@@ -39,34 +39,34 @@ pub struct Policy {
 #[derive(Debug)]
 struct Validation {
     rule: Expression,
-    /// Makes the message.
-    teller: Option<Expression>,
+    /// The compiled `messageExpression`.
+    message_expression: Option<Expression>,
     message: String,
     reason: String,
 }
 
-/// Why a policy is against a write.
+/// The reason why a policy denies a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Denial {
-    /// Which of its rules, by their order.
+    /// The index of the validation.
     pub rule: usize,
     /// Such as `Invalid`.
     pub reason: String,
     pub message: String,
 }
 
-/// What a policy says to a write.
+/// The result of evaluating a policy on a write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
     pub denials: Vec<Denial>,
-    /// What could not be worked out, and denies the request whatever the binding says.
+    /// Evaluation errors that deny the request regardless of the binding's actions.
     pub failures: Vec<String>,
-    /// Keys and texts for the audit log.
+    /// Audit annotations, as keys and values.
     pub notes: Vec<(String, String)>,
 }
 
 impl Policy {
-    /// Of a policy as it is stored.
+    /// Compiles a stored policy.
     pub fn new(policy: &Object) -> Policy {
         let spec = &policy["spec"];
         let kind = &spec["paramKind"];
@@ -79,14 +79,15 @@ impl Policy {
             let path = |field: &str| format!("spec.validations[{at}].{field}");
             let (own, message) = (text(validation, "expression"), text(validation, "message").trim());
             let rule = compiler.expression(path("expression"), own, &all, &[Type::Bool]);
-            let teller = text(validation, "messageExpression");
-            let teller = compiler.expression(path("messageExpression"), teller, &all, &[Type::String]);
+            let message_expression = text(validation, "messageExpression");
+            let message_expression =
+                compiler.expression(path("messageExpression"), message_expression, &all, &[Type::String]);
             let Some(rule) = rule else { continue };
             let message =
                 if message.is_empty() { format!("failed expression: {}", own.trim()) } else { message.to_owned() };
             validations.push(Validation {
                 rule,
-                teller,
+                message_expression,
                 message,
                 reason: text_or(&validation["reason"], "Invalid").to_owned(),
             });
@@ -113,25 +114,25 @@ impl Policy {
         }
     }
 
-    /// Why it cannot be asked at all.
+    /// The error that prevents the policy from being evaluated, if any.
     pub fn fault(&self) -> Option<&str> {
         self.wrong.first().map(|wrong| wrong.why.as_str())
     }
 
-    /// Whether its conditions hold, so that it has a say.
+    /// Whether the policy's match conditions are true.
     ///
     /// # Errors
-    /// What went wrong.
+    /// A description of the failure.
     pub fn applies(&self, facts: Facts<'_>) -> Result<bool, String> {
         self.conditions.hold(facts)
     }
 
-    /// What fails is a denial, unless the policy is optional.
+    /// Turns an error into a denial, unless the failure policy is `Ignore`.
     fn failed(&self, rule: usize, message: String) -> Option<Denial> {
         (!self.is_optional).then(|| Denial { rule, reason: "Invalid".to_owned(), message })
     }
 
-    /// What it says to a write.
+    /// Evaluates the policy's validations and audit annotations.
     pub fn validate(&self, facts: Facts<'_>) -> Verdict {
         let mut verdict = Verdict::default();
         match self.fault().map_or_else(|| self.applies(facts), |why| Err(why.to_owned())) {
@@ -147,7 +148,10 @@ impl Policy {
             match scope.run(&validation.rule) {
                 Ok(value) if value.as_bool() == Some(true) => {}
                 Ok(_) => {
-                    let told = validation.teller.as_ref().and_then(|teller| message(&scope.run(teller).ok()?));
+                    let told = validation
+                        .message_expression
+                        .as_ref()
+                        .and_then(|expression| message(&scope.run(expression).ok()?));
                     verdict.denials.push(Denial {
                         rule: at,
                         reason: validation.reason.clone(),
@@ -175,20 +179,20 @@ impl Policy {
     }
 }
 
-/// A text that can be told: of one line, and not too long.
+/// The value as a message, if it is a single line within the length limit.
 fn message(value: &Cel<'_>) -> Option<String> {
     let text = value.as_str()?.trim();
     (!text.is_empty() && text.len() <= MESSAGE_BYTES_MAX && !text.contains('\n')).then(|| text.to_owned())
 }
 
-/// A text for the audit log, cut where it gets too long.
+/// The value as an audit annotation, truncated to the length limit.
 fn note(value: &Cel<'_>) -> Option<String> {
     let text = value.as_str()?.trim();
     let end = (0..=text.len().min(NOTE_BYTES_MAX)).rev().find(|at| text.is_char_boundary(*at)).unwrap_or_default();
     (!text.is_empty()).then(|| text[..end].to_owned())
 }
 
-/// An annotation of the audit log by which all failures are found that did not deny the request.
+/// An entry for the audit annotation that lists the failures that did not deny the request.
 pub fn failure_note(policy: &str, binding: &str, denial: &Denial, actions: &[String]) -> Value {
     serde_json::json!({
         "message": denial.message, "policy": policy, "binding": binding, "expressionIndex": denial.rule, "validationActions": actions,

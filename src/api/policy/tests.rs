@@ -7,7 +7,7 @@ use super::*;
 use crate::Kinds;
 use crate::webhook::Operation;
 
-/// Who may do nothing but `get`.
+/// An authorizer that allows only `get`.
 struct Reader;
 
 impl Authorizer for Reader {
@@ -31,7 +31,7 @@ fn policy(mut spec: Value) -> Policy {
     policy
 }
 
-/// Runs `look` on a new deployment, or on one that had `old` replicas.
+/// Runs `look` on a new Deployment, or on an update of one that had `old` replicas.
 fn with<T>(replicas: i64, old: Option<i64>, look: impl FnOnce(&Call<'_>, Facts<'_>) -> T) -> T {
     let kinds = Kinds::builtin();
     let (object, old) = (deployment(replicas), old.map_or(Value::Null, deployment));
@@ -117,10 +117,10 @@ fn variables_may_be_many_and_build_on_each_other() {
     let sum = chain(1_000, |last| format!("{last} + 1"));
     let policy = policy(json!({"variables": sum, "validations": [{"expression": "variables.v999 == 999"}]}));
     assert_eq!(told(&policy, 1, None), [""; 0]);
-    // Nobody could look through such a list on a stack that ends.
+    // Traversing a list nested this deeply would overflow the stack.
     let lists = chain(1_000, |last| format!("[dyn({last})]"));
     let policy = Policy::new(&json!({"metadata": {"name": "p"}, "spec": {"variables": lists}}));
-    assert!(policy.fault().is_some_and(|why| why.contains("values lie deeper within each other")));
+    assert!(policy.fault().is_some_and(|why| why.contains("values are nested deeper than")));
 }
 
 #[test]

@@ -1,6 +1,6 @@
-//! Whether the expressions of a policy fit the kinds that it is for (`validating/typechecking.go` of apiserver).
+//! Type-checks a policy's expressions against the kinds that it matches (`validating/typechecking.go` of apiserver).
 //!
-//! A policy runs on objects of any type, so this refuses nothing: people are told what cannot work before it fails. Called by the controller that writes
+//! A policy can run on objects of any type, so this only warns and never rejects. Used by the controller that writes
 //! `status.typeChecking`.
 
 use std::collections::HashMap;
@@ -16,10 +16,10 @@ use crate::kinds::parse_group_version;
 use crate::schema::{Form, Shape, TypeId, type_of_kind};
 use crate::{Kind, Kinds, Object};
 
-/// Most kinds that one rule is checked for.
+/// The maximum number of kinds that one rule is checked against.
 const KINDS_MAX: usize = 10;
 
-/// What a ValidatingAdmissionPolicy has as `status.typeChecking`. `kinds`: all that are served.
+/// Computes a ValidatingAdmissionPolicy's `status.typeChecking`. `kinds` are all served kinds.
 pub fn type_check(policy: &Object, kinds: &Kinds) -> Value {
     let spec = &policy["spec"];
     let mut types = Types::default();
@@ -34,7 +34,7 @@ pub fn type_check(policy: &Object, kinds: &Kinds) -> Value {
         let mut compiler = Compiler::default();
         let declared = with_authorizer(declared(types.of_kind(&kind), parameters.clone()));
         let declared = compiler.variables(&spec["variables"], "spec.variables", declared);
-        // What is wrong with a variable itself is no matter of types.
+        // Errors in the variables themselves are not reported as type errors.
         compiler.wrong.clear();
         for (at, validation) in items(&spec["validations"]).iter().enumerate() {
             for field in ["expression", "messageExpression"] {
@@ -51,7 +51,7 @@ pub fn type_check(policy: &Object, kinds: &Kinds) -> Value {
             }
         }
     }
-    // In the order in which the policy has them.
+    // Sort in the policy's order.
     let place = |path: &str| {
         let (number, field) = path.trim_start_matches("spec.validations[").split_once(']').unwrap_or_default();
         (number.parse::<usize>().unwrap_or_default(), field.to_owned())
@@ -70,7 +70,8 @@ fn words(list: &Value) -> Vec<&str> {
     items(list).iter().filter_map(Value::as_str).collect()
 }
 
-/// The kinds that the rules of a policy name, by group, version and kind. Rules for any group, any version or any resource name none.
+/// The kinds that a policy's rules list, sorted by group, version and kind. Rules with a wildcard group, version or
+/// resource are skipped.
 fn wanted(spec: &Value, kinds: &Kinds) -> Vec<Arc<Kind>> {
     let mut found: Vec<Arc<Kind>> = Vec::new();
     for rule in items(&spec["matchConstraints"]["resourceRules"]) {
@@ -93,7 +94,7 @@ fn wanted(spec: &Value, kinds: &Kinds) -> Vec<Arc<Kind>> {
     found
 }
 
-/// The types of kinds, as expressions see them.
+/// Converts the types of kinds to CEL types.
 #[derive(Default)]
 struct Types(HashMap<TypeId, Type>);
 
@@ -105,7 +106,7 @@ impl Types {
         match Type::of_schema(&custom.open_api(), true) {
             Some(Type::Object(of)) => {
                 let fields = of.fields.values().map(|field| (field.name.clone(), field.of.clone()));
-                // The last of a name counts.
+                // The last field with a name wins.
                 let metadata = ("metadata".to_owned(), self.of(object_meta()));
                 Type::object(&kind.kind, fields.chain([metadata]))
             }
@@ -117,7 +118,7 @@ impl Types {
         if let Some(known) = self.0.get(&id) {
             return known.clone();
         }
-        // Where a type holds itself, nothing is said about it.
+        // A recursive reference is typed as `dyn`.
         self.0.insert(id, Type::Dyn);
         let ty = id.get();
         let of = match ty.form {

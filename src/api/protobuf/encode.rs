@@ -1,5 +1,5 @@
-//! Objects as protobuf, for clients that take nothing else: the way back, by the same tags. What has no numbers for its fields, such as the objects of
-//! custom kinds and tables, has no such form.
+//! Encodes objects as protobuf, for clients that accept nothing else. Types without field numbers, such as custom
+//! resources and tables, cannot be encoded.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -11,7 +11,7 @@ use crate::{kinds, meta};
 
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
 
-/// The body for an object, for a list of objects, or for a `Status`; `None` for what has no such form.
+/// Encodes an object, a list or a `Status`. Returns `None` if it has no protobuf form.
 pub fn to_protobuf(value: &Value) -> Option<Vec<u8>> {
     let (api_version, kind) = (meta::api_version(value), meta::kind(value));
     let (group, version) = kinds::parse_group_version(api_version);
@@ -35,7 +35,7 @@ pub fn to_protobuf(value: &Value) -> Option<Vec<u8>> {
     Some(body)
 }
 
-/// An event of a watch, after its length in four bytes. An object that has no such form stays JSON.
+/// Encodes a watch event with a four-byte length prefix. An object without a protobuf form is embedded as JSON.
 pub fn event_to_protobuf(event: &Value) -> Vec<u8> {
     let object = to_protobuf(&event["object"]).unwrap_or_else(|| event["object"].to_string().into_bytes());
     let (mut extension, mut message) = (Vec::new(), Vec::new());
@@ -88,13 +88,13 @@ pub(super) fn number(tag: u32, value: i64, out: &mut Vec<u8>) {
     unsigned(tag, value.cast_unsigned(), out);
 }
 
-/// Adds a number to a message, or a yes, which is 1.
+/// Appends an integer field. A boolean true is 1.
 pub fn unsigned(tag: u32, value: u64, out: &mut Vec<u8>) {
     varint(u64::from(tag) << 3, out);
     varint(value, out);
 }
 
-/// Adds a part that has a length, such as a text or another message, to a message.
+/// Appends a length-delimited field, such as a string or a nested message.
 pub fn bytes(tag: u32, value: &[u8], out: &mut Vec<u8>) {
     varint((u64::from(tag) << 3) | 2, out);
     varint(value.len() as u64, out);
@@ -107,7 +107,7 @@ fn object(ty: &'static Type, value: &Value, out: &mut Vec<u8>) {
     }
 }
 
-/// Writes those fields that lie in the inlined message of this path: as [`super::fields`] reads them.
+/// Writes the fields of the inlined message at `path`, as [`super::fields`] reads them.
 fn fields(ty: &'static Type, path: [u32; 2], map: &Map<String, Value>, out: &mut Vec<u8>) {
     let own = ty.fields.iter().filter(|field| field.tag != 0 && [field.outermost_tag, field.outer_tag] == path);
     for field in own {
@@ -115,7 +115,7 @@ fn fields(ty: &'static Type, path: [u32; 2], map: &Map<String, Value>, out: &mut
             write(field, value, out);
         }
     }
-    // By their tags, without a list to sort: nearly no type has any.
+    // Visit inlined messages in tag order without allocating a list, because almost no type has any.
     let behind = |last: u32| ty.fields.iter().filter_map(|field| below(field, path)).filter(|tag| *tag > last).min();
     let mut next = behind(0);
     while let Some(tag) = next {
@@ -128,7 +128,8 @@ fn fields(ty: &'static Type, path: [u32; 2], map: &Map<String, Value>, out: &mut
     }
 }
 
-/// The next inlined message on the way from this path to a field; `None` if that lies elsewhere, or here.
+/// The tag of the next inlined message between `path` and a field. `None` if the field is directly at `path` or not
+/// below it.
 fn below(field: &Field, path: [u32; 2]) -> Option<u32> {
     match path {
         [0, 0] => [field.outermost_tag, field.outer_tag].into_iter().find(|tag| *tag != 0),
@@ -147,7 +148,7 @@ fn write(field: &Field, value: &Value, out: &mut Vec<u8>) {
                 let mut entry = Vec::new();
                 bytes(1, key.as_bytes(), &mut entry);
                 match item.as_ref() {
-                    // Go's named lists of texts are messages of their own.
+                    // Go's named string lists are separate messages.
                     Shape::List(item) => {
                         let mut list = Vec::new();
                         value.as_array().into_iter().flatten().for_each(|value| scalar(1, item, value, &mut list));
@@ -211,7 +212,7 @@ fn typed(tag: u32, ty: &'static Type, value: &Value, out: &mut Vec<u8>) {
     bytes(tag, &message, out);
 }
 
-/// A schema, or what stands in its place.
+/// Encodes a union of a schema and another value.
 fn schema_or_other(ty: &'static Type, value: &Value, out: &mut Vec<u8>) {
     match (ty.short_name(), value) {
         ("JSONSchemaPropsOrBool", Value::Bool(allows)) => number(1, i64::from(*allows), out),

@@ -1,12 +1,13 @@
-//! The document of OpenAPI v2 as protobuf (`openapiv2/OpenAPIv2.proto` of gnostic): client-go reads no other form. Argo CD, Pulumi and older kubectls
-//! learn from it which fields a kind has, and how lists are merged. What a field holds beside the specification is YAML, and JSON is that.
+//! Encodes the OpenAPI v2 document as protobuf (`openapiv2/OpenAPIv2.proto` of gnostic), the only form that client-go
+//! reads. Argo CD, Pulumi and older kubectl versions use it to learn a kind's fields and how its lists are merged.
+//! Extension values are YAML strings, and JSON is valid YAML.
 
 use serde_json::Value;
 
 use super::encode::{bytes, number};
 use crate::fields::{entries, items, text};
 
-/// The whole document.
+/// Encodes the whole document.
 pub fn openapi_to_protobuf(document: &Value) -> Vec<u8> {
     let (mut out, mut info) = (Vec::new(), Vec::new());
     word(1, &document["swagger"], &mut out);
@@ -63,7 +64,7 @@ fn named(name: &str, value: &[u8]) -> Vec<u8> {
     entry
 }
 
-/// What begins with `x-`.
+/// Encodes a vendor extension (`x-...`).
 fn extension(tag: u32, name: &str, value: &Value, out: &mut Vec<u8>) {
     if name.starts_with("x-") {
         let mut entry = Vec::new();
@@ -207,7 +208,7 @@ fn parameters(tag: u32, list: &Value, out: &mut Vec<u8>) {
         } else {
             let (kind, ty) = match place {
                 "header" => (1, 5),
-                // It says first whether it may be empty.
+                // In a query parameter, `allowEmptyValue` precedes the type.
                 "query" => (3, 6),
                 _ => (4, 5),
             };
@@ -252,7 +253,7 @@ mod tests {
         assert_eq!(schema(&of), wanted.concat());
     }
 
-    /// The rules by which client-go refuses the whole document (`pkg/util/proto` of kube-openapi).
+    /// Checks the rules whose violation makes client-go reject the whole document (`pkg/util/proto` of kube-openapi).
     #[test]
     fn clients_can_read_every_definition() {
         fn look(at: &str, of: &Value, known: &BTreeSet<&str>) {

@@ -49,7 +49,7 @@ fn envelope(api_version: &str, kind: &str, raw: &[Vec<u8>]) -> Vec<u8> {
     [b"k8s\0".to_vec(), unknown.concat()].concat()
 }
 
-/// Made once: a thousand messages need them.
+/// Built once, because a thousand messages need them.
 static KINDS: LazyLock<Arc<Kinds>> = LazyLock::new(Kinds::builtin);
 
 fn decoded(kind: &str, body: &[u8]) -> Result<Object, Status> {
@@ -302,7 +302,7 @@ fn what_kubectl_sends_decodes() {
     assert_eq!(read("Secret", KUBECTL_SECRET)["data"], json!({"k": "dg=="}));
 }
 
-/// An object, as it is after it was written as protobuf and read again.
+/// An object after a protobuf round trip.
 fn there_and_back(object: &Object) -> Object {
     let kinds = Kinds::builtin();
     let kind = kinds.of(object).expect("served");
@@ -358,7 +358,7 @@ fn what_is_written_is_read_as_it_was() {
     ] {
         let mut object = json!({"apiVersion": api_version, "kind": kind, "metadata": about});
         object.as_object_mut().expect("a map").extend(content.as_object().expect("a map").clone());
-        // In the form that all objects have here.
+        // Normalize the object first.
         let kinds = Kinds::builtin();
         let known = decode(
             &kinds,

@@ -1,9 +1,9 @@
-//! The roles and bindings that every cluster has, and how one that has them already is brought up to date.
+//! The default roles and bindings, and their reconciliation in an existing cluster.
 //!
-//! Names and rights are Kubernetes' own (`bootstrappolicy`), since charts, operators and people name these roles. Left out are those of
-//! controllers that are no client of an API here (`system:controller:...`): they would give rights to accounts that nobody watches. Autoscalers are
-//! one, of the API servers of others that have metrics.
-//! `system:aggregated-metrics-reader` is what metrics-server brings, whose place the cluster itself takes.
+//! The names and permissions are Kubernetes' (`bootstrappolicy`), because charts, operators and users refer to them.
+//! The `system:controller:...` roles are omitted: the controllers are not API clients here, so those roles would only
+//! grant permissions to unused accounts. The autoscaler is the exception, because it is a client of external metrics
+//! API servers. `system:aggregated-metrics-reader` normally comes with metrics-server, which the cluster replaces.
 
 use serde_json::{Value, json};
 
@@ -12,10 +12,10 @@ use crate::fields::{entries, items};
 use crate::kinds::{Access, BUILTIN, KindDef};
 use crate::{Object, meta};
 
-/// With `false` here a default role or binding is left as it is.
+/// Set to `false`, this annotation stops a default role or binding from being reconciled.
 pub const AUTO_UPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
-/// Lists are words with blanks between them; an empty group is the core group.
+/// A rule whose lists are space-separated words. An empty group is the core group.
 struct Rule {
     verbs: &'static str,
     groups: &'static str,
@@ -31,17 +31,17 @@ const fn named(verbs: &'static str, groups: &'static str, resources: &'static st
     Rule { verbs, groups, resources, names }
 }
 
-/// The place of a group whose kinds say themselves that they are in the role ([`add_kinds`]).
+/// A placeholder for a group whose kinds declare their own access ([`add_kinds`]).
 const fn kinds(verbs: &'static str, group: &'static str) -> Rule {
     rule(verbs, group, "")
 }
 
-/// For paths that are no resource.
+/// A rule for non-resource URLs.
 const fn paths(verbs: &'static str, paths: &'static str) -> Rule {
     Rule { verbs, groups: PATHS, resources: paths, names: "" }
 }
 
-/// In the place of groups: what follows are paths.
+/// A sentinel group, meaning that the resources are non-resource URLs.
 const PATHS: &str = "/";
 const READ: &str = "get list watch";
 const WRITE: &str = "create delete deletecollection patch update";
@@ -49,15 +49,15 @@ const READ_UPDATE: &str = "get list patch update watch";
 const READ_WRITE: &str = "create delete deletecollection get list patch update watch";
 const TOKEN_REVIEW: Rule = rule("create", "authentication.k8s.io", "tokenreviews");
 const ACCESS_REVIEW: Rule = rule("create", "authorization.k8s.io", "subjectaccessreviews");
-/// Events are in both.
+/// Events exist in both groups.
 const CORE_AND_EVENTS: &str = " events.k8s.io";
 const EVENTS: Rule = rule("create patch update", CORE_AND_EVENTS, "events");
 const SIGNING: &str = "certificates.k8s.io";
 
-/// Roles that gather the rules of others, after those that they gather.
+/// The aggregated roles, each after the roles that it includes.
 const GATHERING: [(&str, &str); 3] = [("view", "edit"), ("edit", "admin"), ("admin", "")];
 
-/// Name, into which of `admin`, `edit` and `view` the rules go, and the rules.
+/// Each role's name, which of `admin`, `edit` and `view` it aggregates into, and its rules.
 const ROLES: &[(&str, &str, &[Rule])] = &[
     ("cluster-admin", "", &[rule("*", "*", "*"), paths("*", "*")]),
     (
@@ -94,7 +94,7 @@ const ROLES: &[(&str, &str, &[Rule])] = &[
         "system:aggregate-to-edit",
         "edit",
         &[
-            // To read these is to change something, or to become somebody.
+            // Reading these allows changes or impersonation.
             rule(READ, "", "pods/attach pods/exec pods/portforward pods/proxy secrets services/proxy"),
             rule("impersonate", "", "serviceaccounts"),
             rule(WRITE, "", "pods pods/attach pods/exec pods/portforward pods/proxy"),
@@ -105,7 +105,7 @@ const ROLES: &[(&str, &str, &[Rule])] = &[
                 "configmaps persistentvolumeclaims replicationcontrollers replicationcontrollers/scale secrets serviceaccounts services services/proxy",
             ),
             rule(WRITE, CORE_AND_EVENTS, "events"),
-            // And the kinds of the group.
+            // The group's kinds are added to this rule.
             rule(WRITE, "apps", "deployments/rollback"),
             kinds(WRITE, "autoscaling"),
             kinds(WRITE, "batch"),
@@ -134,7 +134,7 @@ const ROLES: &[(&str, &str, &[Rule])] = &[
                 "",
                 "bindings limitranges namespaces/status pods/log pods/status replicationcontrollers/status resourcequotas resourcequotas/status",
             ),
-            // In a namespace this is the namespace itself.
+            // Within a namespace, this covers only that namespace.
             rule(READ, "", "namespaces"),
             rule(READ, CORE_AND_EVENTS, "events"),
             kinds(READ, "discovery.k8s.io"),
@@ -170,7 +170,7 @@ const ROLES: &[(&str, &str, &[Rule])] = &[
         )],
     ),
     // ---- nodes -----------------------------------------------------------------------------------------------------------------
-    // Bound to nobody: what a node may depends on its pods, and the node authoriser knows them.
+    // Not bound to any subject: a node's permissions depend on its pods, which the node authorizer tracks.
     (
         "system:node",
         "",
@@ -248,7 +248,7 @@ const ROLES: &[(&str, &str, &[Rule])] = &[
         "",
         &[named("approve", SIGNING, "signers", "kubernetes.io/kube-apiserver-client-kubelet")],
     ),
-    // ---- what runs beside the cluster ------------------------------------------------------------------------------------------
+    // ---- external components ----
     (
         "system:kube-controller-manager",
         "",
@@ -265,7 +265,7 @@ const ROLES: &[(&str, &str, &[Rule])] = &[
             rule("list watch", "*", "*"),
         ],
     ),
-    // Schedulers of one's own are bound to these two.
+    // Custom schedulers are bound to these two roles.
     (
         "system:kube-scheduler",
         "",
@@ -311,10 +311,10 @@ const ROLES: &[(&str, &str, &[Rule])] = &[
     ),
 ];
 
-/// Kind, name, and the namespace of an account.
+/// A subject: its kind, its name, and for a ServiceAccount its namespace.
 type Named = (&'static str, &'static str, &'static str);
 
-/// ClusterRoles of all, and to whom they are bound.
+/// ClusterRoles that are bound by default, and their subjects.
 const BINDINGS: &[(&str, &[Named])] = &[
     ("cluster-admin", &[("Group", "system:masters", "")]),
     ("system:discovery", &[("Group", "system:authenticated", "")]),
@@ -331,14 +331,14 @@ const BINDINGS: &[(&str, &[Named])] = &[
     ("system:controller:horizontal-pod-autoscaler", &[("ServiceAccount", "horizontal-pod-autoscaler", "kube-system")]),
 ];
 
-/// API servers beside the cluster's own learn in this ConfigMap whom they may believe.
+/// The ConfigMap from which extension API servers learn which CAs and headers to trust.
 const AUTHENTICATION: &str = "extension-apiserver-authentication";
 
 fn words(text: &str) -> Vec<String> {
     text.split(' ').map(str::to_owned).collect()
 }
 
-/// As [`words`], where an empty text is no word.
+/// Like [`words`], but an empty string yields no words.
 fn words_if_any(text: &str) -> Vec<String> {
     if text.is_empty() { Vec::new() } else { words(text) }
 }
@@ -380,8 +380,8 @@ fn joins(object: &mut Object, roles: &str) {
     }
 }
 
-/// Adds those of `all` kinds that `view` reads, or that `edit` writes, as they say themselves ([`KindDef::access`]): each to the rule of its group
-/// with these verbs, or to a new one behind all others.
+/// Adds the kinds in `all` that `view` may read or `edit` may write, according to [`KindDef::access`]. Each joins its
+/// group's rule with these verbs, or a new rule at the end.
 fn add_kinds(rules: &mut Vec<PolicyRule>, verbs: &'static str, all: &[&KindDef]) {
     let is_reading = verbs == READ;
     let is_in = |access: Access| access == Access::Write || (is_reading && access == Access::Read);
@@ -392,7 +392,7 @@ fn add_kinds(rules: &mut Vec<PolicyRule>, verbs: &'static str, all: &[&KindDef])
             rules.push(empty);
             rules.len() - 1
         });
-        // A status is the controllers' to write.
+        // Only controllers may write a status.
         let parts = [("", true), ("/scale", kind.has_scale), ("/status", kind.has_status && is_reading)];
         let resources = &mut rules[at].resources;
         resources.extend(parts.into_iter().filter(|(_, has)| *has).map(|(part, _)| [kind.plural, part].concat()));
@@ -402,7 +402,7 @@ fn add_kinds(rules: &mut Vec<PolicyRule>, verbs: &'static str, all: &[&KindDef])
     }
 }
 
-/// All of them, as they are made in a new cluster.
+/// All default roles and bindings, as they are created in a new cluster.
 pub fn objects() -> Vec<Object> {
     let mut all: Vec<Object> = ROLES
         .iter()
@@ -424,7 +424,7 @@ pub fn objects() -> Vec<Object> {
         joins(&mut made, joined);
         let label = format!("{GROUP}/aggregate-to-{name}");
         made["aggregationRule"] = json!({"clusterRoleSelectors": [{"matchLabels": {label: "true"}}]});
-        // Whole at once; later the controller sees to it.
+        // Aggregate the rules now. The controller maintains them afterwards.
         made["rules"] = aggregated(&made, &all).unwrap_or_default().into();
         all.push(made);
     }
@@ -457,8 +457,8 @@ fn named_subject((kind, name, namespace): &Named) -> Value {
     }
 }
 
-/// A default role or binding with what its present state lacks; `None` when it lacks nothing, or wants to be left alone, or binds another role by now,
-/// which the default's subjects must not get. What people have added stays.
+/// Adds what a default role or binding is missing, and keeps users' additions. Returns `None` if nothing is missing, if
+/// it opts out, or if the binding now references another role, which the default subjects must not get.
 pub fn updated(present: &Object, default: &Object) -> Option<Object> {
     if meta::annotation(present, AUTO_UPDATE) == Some("false") || meta::is_terminating(present) {
         return None;
@@ -490,7 +490,7 @@ pub fn updated(present: &Object, default: &Object) -> Option<Object> {
             let rule = PolicyRule::of(rule);
             lacking.iter().any(|right| missing(std::slice::from_ref(&rule), std::slice::from_ref(right)).is_empty())
         };
-        // Whole rules, so that they can be read.
+        // Add whole rules, so that they stay readable.
         add("rules", items(&default["rules"]).iter().filter(lacks).cloned().collect());
     } else if present["aggregationRule"].is_null() {
         next["aggregationRule"] = default["aggregationRule"].clone();

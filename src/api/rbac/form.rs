@@ -1,4 +1,4 @@
-//! What Role, ClusterRole, RoleBinding and ClusterRoleBinding have in common: their defaults, their form and their columns.
+//! Defaults, validation and columns shared by Role, ClusterRole, RoleBinding and ClusterRoleBinding.
 
 use serde_json::Value;
 
@@ -15,7 +15,7 @@ pub fn role_cells(row: &Row<'_>) -> Vec<Value> {
     vec![row.name(), text(&row.object["metadata"], "creationTimestamp").into()]
 }
 
-/// The rules of a role. `everywhere`: of a ClusterRole.
+/// Validates the rules of a role. `everywhere` means that it is a ClusterRole.
 pub fn rules(role: &Object, everywhere: bool, causes: &mut Causes) {
     for (at, rule) in items(&role["rules"]).iter().enumerate() {
         let path = format!("rules[{at}]");
@@ -52,7 +52,7 @@ pub fn binding_defaults(binding: &mut Object) {
     }
 }
 
-/// The form of a binding. `everywhere`: of a ClusterRoleBinding.
+/// Validates a binding. `everywhere` means that it is a ClusterRoleBinding.
 pub fn binding(binding: &Object, everywhere: bool, causes: &mut Causes) {
     let role = &binding["roleRef"];
     if text(role, "apiGroup") != GROUP {

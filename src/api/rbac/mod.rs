@@ -1,8 +1,8 @@
-//! Roles (RBAC): what a rule allows, which rights some rules have that others lack, and which rules a ClusterRole gathers from others.
+//! RBAC rules: what a rule allows, whether some rules cover others, and ClusterRole aggregation.
 //!
-//! Pure. Kubernetes' own are `plugin/pkg/auth/authorizer/rbac` and `component-helpers/auth/rbac`: what a rule allows there it allows here,
-//! and nothing else. Must never know who is bound to a role: the gateway does (`gateway::rbac`). [`defaults`] has the roles that every cluster
-//! has.
+//! Pure. A rule allows exactly what it does in Kubernetes (`plugin/pkg/auth/authorizer/rbac` and
+//! `component-helpers/auth/rbac`). This module must never know who is bound to a role, which is the job of
+//! `gateway::rbac`. [`defaults`] has the default roles.
 
 pub mod defaults;
 pub(crate) mod form;
@@ -14,29 +14,30 @@ use serde_json::{Map, Value, json};
 use super::fields::{items, text};
 use super::{LabelSelector, Object, meta};
 
-/// The group of roles and their bindings.
+/// The API group of roles and bindings.
 pub const GROUP: &str = "rbac.authorization.k8s.io";
-/// In a rule: every verb, group, resource or path.
+/// The wildcard for any verb, group, resource or path.
 pub const ALL: &str = "*";
 
-/// Single rights into which the rules of one comparison are taken apart at most. What is left then counts as not held.
+/// The maximum number of single permissions that one comparison expands rules into. The remaining rules count as not
+/// held.
 const RIGHTS_MAX: usize = 10_000;
 
-/// One rule of a role: everything that its lists say together is allowed.
+/// One rule of a role. It allows every combination of its lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct PolicyRule {
     pub verbs: Vec<String>,
-    /// An empty text is the core group.
+    /// An empty string is the core group.
     pub api_groups: Vec<String>,
     /// `pods`, `pods/log`, `*/scale`.
     pub resources: Vec<String>,
-    /// Only these objects; without any, all.
+    /// Restricts the rule to these objects. Empty means all.
     pub resource_names: Vec<String>,
-    /// Paths that are no resource; one may end with `*`.
+    /// Non-resource URL paths, which may end with `*`.
     pub non_resource_urls: Vec<String>,
 }
 
-/// What somebody wants to do.
+/// An action to authorize.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ask<'a> {
     Resource {
@@ -47,18 +48,18 @@ pub enum Ask<'a> {
         subresource: &'a str,
         /// Empty at the cluster scope.
         namespace: &'a str,
-        /// Empty for what has none: a collection, or a new object.
+        /// Empty for a collection or a new object.
         name: &'a str,
     },
     Path {
-        /// In small letters, such as `get`.
+        /// In lowercase, such as `get`.
         verb: &'a str,
         path: &'a str,
     },
 }
 
 impl PolicyRule {
-    /// From an object's `rules`. What is missing or of a wrong type allows nothing.
+    /// Parses an entry of `rules`. Missing or mistyped fields allow nothing.
     pub fn of(rule: &Value) -> PolicyRule {
         let list =
             |field: &str| items(&rule[field]).iter().filter_map(Value::as_str).map(str::to_owned).collect::<Vec<_>>();
@@ -71,12 +72,12 @@ impl PolicyRule {
         }
     }
 
-    /// All of a role.
+    /// All rules of a role.
     pub fn all_of(role: &Object) -> Vec<PolicyRule> {
         items(&role["rules"]).iter().map(PolicyRule::of).collect()
     }
 
-    /// As it stands in an object.
+    /// The rule as JSON.
     pub fn to_value(&self) -> Value {
         let mut value = Map::new();
         for (field, list) in self.lists() {
@@ -87,7 +88,7 @@ impl PolicyRule {
         value.into()
     }
 
-    /// In the order in which Kubernetes names them.
+    /// The rule's lists, in Kubernetes' order.
     fn lists(&self) -> [(&'static str, &Vec<String>); 5] {
         [
             ("apiGroups", &self.api_groups),
@@ -112,11 +113,11 @@ impl PolicyRule {
         }
     }
 
-    /// Whether whoever has this rule has all of `other`.
+    /// Whether this rule allows everything that `other` does.
     fn covers(&self, other: &PolicyRule) -> bool {
         let resource = |wanted: &String| {
             let (resource, subresource) = wanted.split_once('/').unwrap_or((wanted, ""));
-            // A wildcard is not one of the resources that it stands for.
+            // A specific resource does not cover a wildcard.
             self.resources.iter().any(|own| own == wanted || is_resource(own, resource, subresource))
         };
         other.verbs.iter().all(|verb| has(&self.verbs, verb))
@@ -129,14 +130,14 @@ impl PolicyRule {
             }
     }
 
-    /// How many single rights it is.
+    /// The number of single permissions in the rule.
     fn rights(&self) -> usize {
         let resources = self.api_groups.len().saturating_mul(self.resources.len());
         let resources = resources.saturating_mul(self.resource_names.len().max(1));
         self.verbs.len().saturating_mul(resources.saturating_add(self.non_resource_urls.len()))
     }
 
-    /// Each single right of it as a rule.
+    /// Expands the rule into one rule for each single permission.
     fn apart(&self) -> impl Iterator<Item = PolicyRule> {
         let one = |text: &String| vec![text.clone()];
         let names: Vec<Vec<String>> = match self.resource_names.as_slice() {
@@ -166,12 +167,12 @@ impl PolicyRule {
     }
 }
 
-/// As Kubernetes prints a rule that somebody lacks.
+/// Formats a missing rule as Kubernetes does.
 impl std::fmt::Display for PolicyRule {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let part = |(field, list): (&str, &Vec<String>)| {
             let (first, rest) = field.split_at(1);
-            // Go's own names of the fields.
+            // Use Go's field names.
             let name = if field == "apiGroups" { "APIGroups".to_owned() } else { first.to_uppercase() + rest };
             format!("{name}:{}", quoted(list))
         };
@@ -190,7 +191,7 @@ fn has(own: &[String], wanted: &str) -> bool {
     own.iter().any(|own| own == ALL || own == wanted)
 }
 
-/// Whether `own`, from a rule, is this resource.
+/// Whether the rule entry `own` matches this resource.
 fn is_resource(own: &str, resource: &str, subresource: &str) -> bool {
     match own.split_once('/') {
         _ if own == ALL => true,
@@ -199,12 +200,12 @@ fn is_resource(own: &str, resource: &str, subresource: &str) -> bool {
     }
 }
 
-/// Whether `own`, from a rule, is this path.
+/// Whether the rule entry `own` matches this path.
 fn is_path(own: &str, path: &str) -> bool {
     own == path || own.strip_suffix('*').is_some_and(|begin| path.starts_with(begin.trim_end_matches('*')))
 }
 
-/// All that there is.
+/// Rules that allow everything.
 pub fn full_authority() -> [PolicyRule; 2] {
     let all = || vec![ALL.to_owned()];
     [
@@ -213,13 +214,13 @@ pub fn full_authority() -> [PolicyRule; 2] {
     ]
 }
 
-/// What of `wanted` the rules `own` do not allow; empty if they allow all of it.
+/// The parts of `wanted` that the rules `own` do not allow. Empty if they allow everything.
 pub fn missing(own: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule> {
     let held = |rule: &PolicyRule| own.iter().any(|own| own.covers(rule));
     let mut left = RIGHTS_MAX;
     let mut missing = Vec::new();
     for rule in wanted.iter().filter(|rule| !held(rule)) {
-        // Several rules may allow together what none does alone.
+        // Several rules together may cover a rule that none covers alone.
         match left.checked_sub(rule.rights()) {
             Some(rest) => {
                 left = rest;
@@ -231,7 +232,7 @@ pub fn missing(own: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule> {
     missing
 }
 
-/// The lines that tell people which rights are missing: those to the same resource are put together.
+/// Describes missing permissions, with one line for each resource.
 pub fn described(missing: Vec<PolicyRule>) -> Vec<String> {
     let mut verbs: BTreeMap<PolicyRule, Vec<String>> = BTreeMap::new();
     let mut whole = Vec::new();
@@ -253,15 +254,15 @@ pub fn described(missing: Vec<PolicyRule>) -> Vec<String> {
     lines.into_iter().collect()
 }
 
-/// The rules that a ClusterRole gathers from those that it selects, in the order of its selectors and of their names, each once. `None` if it
-/// has rules of its own.
+/// The rules that an aggregated ClusterRole collects, without duplicates, ordered by selector and then by role name.
+/// `None` if the role is not aggregated.
 pub fn aggregated(role: &Object, all: &[Object]) -> Option<Vec<Value>> {
     let selectors = role["aggregationRule"].as_object()?.get("clusterRoleSelectors");
     let mut named: Vec<&Object> = all.iter().filter(|other| meta::name(other) != meta::name(role)).collect();
     named.sort_by_key(|other| meta::name(other));
     let (mut rules, mut known) = (Vec::new(), HashSet::new());
     for selector in selectors.map(items).unwrap_or_default() {
-        // One that cannot be read selects nothing.
+        // An invalid selector matches nothing.
         let Ok(selector) = LabelSelector::from_object(selector) else { continue };
         for other in named.iter().filter(|other| selector.matches(meta::labels(other))) {
             rules.extend(items(&other["rules"]).iter().filter(|rule| known.insert(rule.to_string())).cloned());
@@ -270,7 +271,8 @@ pub fn aggregated(role: &Object, all: &[Object]) -> Option<Vec<Value>> {
     Some(rules)
 }
 
-/// The user that a subject of a binding in `namespace` (empty: of all) is, or the group.
+/// Resolves a binding's subject to a user or group. `namespace` is the binding's, and is empty for a
+/// ClusterRoleBinding.
 pub fn subject(subject: &Value, namespace: &str) -> Option<Subject> {
     let name = text(subject, "name");
     match text(subject, "kind") {
@@ -285,7 +287,7 @@ pub fn subject(subject: &Value, namespace: &str) -> Option<Subject> {
     }
 }
 
-/// Whom a binding names.
+/// The subject of a binding.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Subject {
     User(String),

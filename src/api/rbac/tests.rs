@@ -115,7 +115,7 @@ fn a_cluster_role_gathers_the_rules_of_those_that_it_selects() {
     assert_eq!(aggregated(&gathering, &all), None);
     let selector = |label: &str| json!({"matchLabels": {label: "true"}});
     gathering["aggregationRule"] = json!({"clusterRoleSelectors": [selector("y"), selector("x")]});
-    // Not its own, which would never go again.
+    // A role does not aggregate its own rules, because they could never be removed.
     assert_eq!(aggregated(&gathering, &all), Some(vec![json!({"verbs": ["list"]}), json!({"verbs": ["get"]})]));
     gathering["aggregationRule"] = json!({"clusterRoleSelectors": []});
     assert_eq!(aggregated(&gathering, &all), Some(vec![]));
@@ -148,7 +148,7 @@ fn the_default_roles_are_valid_and_grow_from_viewer_to_administrator() {
     assert_eq!(missing(&rules("cluster-admin"), &admin), []);
     let may = |rules: &[PolicyRule], line: &str| rules.iter().any(|rule| rule.allows(&ask(line)));
     assert!(may(&view, "get pods") && may(&view, "get pods/log a") && may(&view, "get namespaces default"));
-    // To read one of these is to get further.
+    // Reading any of these would allow privilege escalation.
     for line in ["get secrets", "get pods/exec a", "get pods/portforward a", "get services/proxy a", "create pods"] {
         assert!(!may(&view, line) && (may(&edit, line) || may(&admin, line)), "{line}");
     }
@@ -196,7 +196,7 @@ fn what_a_default_role_lacks_is_added_and_what_people_added_stays() {
     present["roleRef"]["name"] = "view".into();
     assert_eq!(updated(&present, &expected), None, "not everybody is to have that role");
 
-    // Its rules are the controller's.
+    // The controller maintains its rules.
     let expected = default("ClusterRole", "admin");
     let mut present = expected.clone();
     present["rules"] = json!([]);

@@ -6,17 +6,17 @@
 //! ```
 //!
 //! A shape is `string`, `bytes`, `bool`, `int32`, `int64`, `double`, `any`, `@TYPE`, `[]SHAPE` or `{}SHAPE`. A tag `1.2` is
-//! tag 2 inside the protobuf message of tag 1, which JSON does not have; `3.1.2` lies in two such messages. Notes are words
+//! tag 2 inside the protobuf message of tag 1, which JSON does not have; `3.1.2` is in two such messages. Notes are words
 //! such as `required`, `pointer`, `list=map:name`, `patch=merge`, `key=name`, `map=atomic`, `default="TCP"`, `gvk=apps/v1/Deployment`, and
-//! `enum=Always|Never` for the only texts that a field, or each entry of a list or map, is to have; `_` stands for a blank there.
+//! `enum=Always|Never` for the allowed strings of a field, or of each entry in a list or map; `_` stands for a space.
 //!
-//! A field keeps `0`, `false` or an empty text, list or map only with `pointer` or `required`: without, `fuel: 0` vanishes from the stored object.
-//! What people may leave out is `pointer`, with what they get then, as in `pointer default=50`; `required` is for what they have to say.
-//! `required` and `enum` refuse nothing and `default` fills in nothing, though clients read them in OpenAPI: that is for `validate` and `defaults`
-//! of the kind.
+//! A field keeps `0`, `false` or an empty string, list or map only if it has `pointer` or `required`. Otherwise `fuel:
+//! 0` is dropped from the stored object. Mark an optional field with `pointer` and its default, as in `pointer
+//! default=50`, and a mandatory one with `required`. `required`, `enum` and `default` are only published in OpenAPI.
+//! The kind's `validate` and `defaults` must enforce them.
 //!
-//! The table is part of the binary, so a line that cannot be read is a bug of the generator; tests read every line.
-//! Types that kinds bring themselves have the same shapes and notes.
+//! The table is part of the binary, so a malformed line is a bug in the generator, and tests parse every line. Types
+//! that kinds supply themselves use the same shapes and notes.
 
 use std::collections::HashMap;
 
@@ -25,14 +25,14 @@ use super::{Field, Form, ListType, Shape, Type, TypeDef, TypeId};
 /// Group, version and kind.
 type Object = (&'static str, &'static str, &'static str);
 
-/// What every object has, as the table says it of Kubernetes' own.
+/// The fields that every object has, in the table's format.
 static COMMON: [&str; 3] = [
     "apiVersion\tstring\t\t\tAPIVersion defines the versioned schema of this representation of an object.",
     "kind\tstring\t\t\tKind is a string value representing the REST resource this object represents.",
     "metadata\t@io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta\t1\t\tStandard object's metadata.",
 ];
 
-/// The types of the table, and behind them those that kinds bring, each with the object that it is for.
+/// Parses the table, and appends the types that kinds supply, each given with its kind.
 pub fn parse(text: &'static str, own: &[(Object, &TypeDef)]) -> Vec<Type> {
     let lines = || text.lines().filter(|line| !line.starts_with('#'));
     let ids: HashMap<&str, TypeId> = lines()
@@ -90,7 +90,7 @@ fn parse_type(line: &'static str) -> Type {
 fn own_type(object: Object, ty: &TypeDef, ids: &HashMap<&str, TypeId>) -> Type {
     let root = (ty.name.rsplit('.').next() == Some(object.2)).then_some(object);
     let common = COMMON.iter().filter(|_| root.is_some()).map(|line| parse_field(line, ids));
-    // Behind that of the metadata.
+    // Tag 1 is the metadata.
     let first = if root.is_some() { 2 } else { 1 };
     let own = ty.fields.iter().zip(first..);
     let own = own.map(|(&[name, shape, notes, doc], tag)| Field { tag, ..field(name, shape, notes, doc, ids) });

@@ -1,7 +1,8 @@
-//! The types and fields of Kubernetes' stable API groups: one table that everything else in this layer reads.
+//! The types and fields of Kubernetes' stable API groups, in one table that the rest of this crate reads.
 //!
-//! The table is generated (`tools/schema`), lies packed in the program (`build.rs`), and is unpacked and parsed once, on first use. It is immutable,
-//! so it is shared by all servers of a process. Kinds that Kubernetes does not have bring their types themselves ([`TypeDef`]).
+//! The table is generated (`tools/schema`), embedded in compressed form (`build.rs`), and parsed once on first use. It
+//! is immutable, so all servers in a process share it. Kinds that Kubernetes does not have supply their own types
+//! ([`TypeDef`]).
 
 mod load;
 
@@ -15,7 +16,7 @@ use crate::kinds::BUILTIN;
 
 static PACKED: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/table.txt.gz"));
 
-/// A type of the table.
+/// The ID of a type in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TypeId(pub(crate) u16);
 
@@ -24,9 +25,9 @@ pub struct TypeId(pub(crate) u16);
 pub enum Form {
     /// A map with known fields.
     Object,
-    /// `resource.Quantity`: a text such as `500m`, or a number.
+    /// `resource.Quantity`: a string such as `500m`, or a number.
     Quantity,
-    /// A number or a text.
+    /// An integer or a string.
     IntOrString,
     /// RFC 3339, whole seconds.
     Time,
@@ -51,13 +52,14 @@ pub struct Type {
     pub doc: &'static str,
 }
 
-/// A type that Kubernetes does not have, in the file of the kind that needs it.
+/// A type that Kubernetes does not have, defined in the file of the kind that needs it.
 pub struct TypeDef {
-    /// With its group backwards, and its version: `org.example.v1.BoatSpec`. That of the object is called like the kind, and has `apiVersion`, `kind` and
-    /// `metadata` without saying so.
+    /// The reversed group, the version and the name: `org.example.v1.BoatSpec`. The object's own type has the kind's
+    /// name, and implicitly has `apiVersion`, `kind` and `metadata`.
     pub name: &'static str,
     pub doc: &'static str,
-    /// Name, shape, notes and description of each, in the words of the table (`load.rs`). Protobuf knows them by their place: a new one stands last.
+    /// Each field's name, shape, notes and description, in the table's format (`load.rs`). Protobuf tags follow the
+    /// position, so add new fields at the end.
     pub fields: &'static [[&'static str; 4]],
 }
 
@@ -82,21 +84,21 @@ pub enum Shape {
 pub enum ListType {
     Atomic,
     Set,
-    /// Items are told apart by these keys.
+    /// Items are identified by these keys.
     Map(Vec<&'static str>),
 }
 
 /// One field of a type.
 #[derive(Debug)]
 pub struct Field {
-    /// As in JSON.
+    /// The JSON name.
     pub name: &'static str,
     pub shape: Shape,
-    /// The protobuf tag; 0 where the field is not known there.
+    /// The protobuf tag, or 0 if the field has none.
     pub tag: u32,
-    /// The tag of the protobuf message around it that JSON does not have; 0 for most.
+    /// The tag of an enclosing protobuf message that JSON inlines. Usually 0.
     pub outer_tag: u32,
-    /// The tag of another such message, around that one; 0 for nearly all.
+    /// The tag of a second inlined message around that one. Almost always 0.
     pub outermost_tag: u32,
     pub required: bool,
     /// A Go pointer to a scalar: its zero differs from its absence.
@@ -107,18 +109,18 @@ pub struct Field {
     pub patch_merge: bool,
     /// Strategic merge patch drops the keys that `$retainKeys` does not name.
     pub patch_retain_keys: bool,
-    /// Strategic merge patch tells the items of this list apart by this key.
+    /// The key that identifies this list's items in a strategic merge patch.
     pub merge_key: Option<&'static str>,
     /// The default that OpenAPI publishes, as JSON.
     pub default: Option<&'static str>,
-    /// As the table has them; see [`Field::known_values`].
+    /// The enum values in the table's format; see [`Field::known_values`].
     known: Option<&'static str>,
     pub doc: &'static str,
 }
 
 impl Field {
-    /// The texts that OpenAPI publishes as the only ones for the field, or for each entry of a list or map; none where any may stand. They refuse
-    /// nothing: validation has lists of its own, in Kubernetes too, and many differ from these.
+    /// The enum that OpenAPI publishes for the field, or for each entry of a list or map. Empty if any value is
+    /// allowed. It is not enforced: as in Kubernetes, validation has its own lists, and many of them differ.
     pub fn known_values(&self) -> Vec<String> {
         self.known.into_iter().flat_map(|values| values.split('|')).map(|value| value.replace('_', " ")).collect()
     }
@@ -164,7 +166,7 @@ static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
     }
 });
 
-/// The text of the table. What is parsed borrows from it, so it stays in memory.
+/// The text of the table. The parsed types borrow from it, so it stays in memory.
 fn unpacked() -> &'static str {
     let mut text = String::new();
     GzDecoder::new(PACKED).read_to_string(&mut text).expect("invariant: the build has packed it");
@@ -182,12 +184,12 @@ pub fn type_named(name: &str) -> Option<TypeId> {
     SCHEMA.by_name.get(name).copied()
 }
 
-/// The type of an object that says it is this kind; also kinds that are not served.
+/// The type of a kind, including kinds that are not served.
 pub fn type_of_kind(group: &str, version: &str, kind: &str) -> Option<TypeId> {
     SCHEMA.by_root.get(&(group, version, kind)).copied()
 }
 
-/// All types: Kubernetes' own, sorted by name, and those that kinds bring.
+/// All types: Kubernetes' own, sorted by name, then those that kinds supply.
 pub fn types() -> impl Iterator<Item = (TypeId, &'static Type)> {
     SCHEMA.types.iter().enumerate().map(|(at, ty)| (TypeId(at as u16), ty))
 }
@@ -233,7 +235,7 @@ mod tests {
         assert!(fields > 2000, "only {fields} fields");
     }
 
-    /// OpenAPI has them for texts alone.
+    /// OpenAPI publishes enums only for strings.
     #[test]
     fn only_texts_have_known_values() {
         let mut fields = 0;
@@ -248,7 +250,7 @@ mod tests {
         assert!(fields > 90, "only {fields} fields");
     }
 
-    /// A misspelled shape would be any value, whatever a client sends.
+    /// A misspelled shape would silently accept any value.
     #[test]
     fn what_kinds_say_of_their_own_fields_is_understood() {
         for ty in BUILTIN.iter().flat_map(|kind| kind.types) {
@@ -263,11 +265,11 @@ mod tests {
         }
     }
 
-    /// A field without a tag is lost where a client writes protobuf, as Kubernetes' own do.
+    /// A field without a tag is lost when a client sends protobuf, as Kubernetes' own clients do.
     #[test]
     fn every_field_that_clients_send_has_a_tag() {
         let is_sent = |ty: &Type, field: &Field| {
-            // Those of the envelope, what only servers say, and what only an alpha version has.
+            // Exempt: envelope fields, fields that only servers send, and alpha-only fields.
             !matches!(field.name, "apiVersion" | "kind")
                 && !ty.name.ends_with("version.Info")
                 && ![ty.name, field.name].iter().any(|name| name.to_lowercase().contains("nodeallocatable"))

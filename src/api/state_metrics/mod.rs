@@ -1,9 +1,10 @@
-//! What objects tell Prometheus, by the names and labels of kube-state-metrics, which dashboards and alerts of Kubernetes ask for.
+//! Prometheus metrics about objects, with the names and labels of kube-state-metrics, which Kubernetes dashboards and
+//! alerts query.
 //!
 //! ```text
-//! object ── table: which figures its kind has, and where they stand; pods: the same of pods ──▶ Lines ──▶ text
+//! object ── table: each kind's metrics and their fields; pods: the same for pods ──▶ Lines ──▶ text
 //! ```
-//! Pure. What Kubernetes leaves out of an object since it is 0 is told as 0; what is not known is not told.
+//! Pure. A field that Kubernetes omits when it is 0 is reported as 0. Unknown values are not reported.
 
 mod pods;
 mod table;
@@ -20,36 +21,36 @@ use crate::{Object, meta};
 
 pub use table::KINDS;
 
-/// What a condition can be. Each has a line, for alerts ask for any of them.
+/// The statuses of a condition. Each gets a series, because alerts may query any of them.
 const STATES: [&str; 3] = ["true", "false", "unknown"];
 
-/// What begins the names of resources that are counted in bytes.
+/// The name prefixes of resources that are measured in bytes.
 const BYTES: [&str; 4] = ["memory", "storage", "ephemeral-storage", "hugepages-"];
 
-/// The name of a figure, and where it stands in an object.
+/// A metric name, and the location of its value in an object.
 type Place = (&'static str, &'static str);
 
-/// A kind, and what its objects tell.
+/// A kind and its metrics.
 pub struct Told {
     pub group: &'static str,
     pub version: &'static str,
     pub plural: &'static str,
-    /// The label that names its objects.
+    /// The label that holds an object's name.
     label: &'static str,
-    /// 0 where they do not stand in the object.
+    /// Metrics that are 0 if their field is absent.
     counts: &'static [Place],
-    /// Left out where they do not stand there.
+    /// Metrics that are omitted if their field is absent.
     known: &'static [Place],
-    /// What more than a number is told of.
-    more: fn(&mut Teller<'_>, &Object),
+    /// Emits the metrics that are not plain fields.
+    more: fn(&mut Emitter<'_>, &Object),
 }
 
-/// Lines by the name of their figure: the format has all of one name together.
+/// Samples grouped by metric name, as the text format requires.
 #[derive(Default)]
 pub struct Lines(BTreeMap<&'static str, String>);
 
 impl Lines {
-    /// Adds what an object of this kind tells.
+    /// Adds the metrics of one object.
     pub fn add(&mut self, told: &Told, object: &Object) {
         let mut labels = String::new();
         if !meta::namespace(object).is_empty() {
@@ -59,24 +60,24 @@ impl Lines {
         if ["pods", "services"].contains(&told.plural) {
             put(&mut labels, "uid", meta::uid(object));
         }
-        let mut teller = Teller { lines: self, labels };
+        let mut emitter = Emitter { lines: self, labels };
         for (name, place) in told.counts {
-            teller.tell(name, &[], object.pointer(place).and_then(number).unwrap_or_default());
+            emitter.emit(name, &[], object.pointer(place).and_then(number).unwrap_or_default());
         }
         for (name, place) in told.known {
             if let Some(value) = object.pointer(place).and_then(number) {
-                teller.tell(name, &[], value);
+                emitter.emit(name, &[], value);
             }
         }
-        (told.more)(&mut teller, object);
+        (told.more)(&mut emitter, object);
     }
 
-    /// In Prometheus' text format.
+    /// Renders the samples in Prometheus' text format.
     pub fn text(self) -> String {
         let mut text = String::new();
         for (name, lines) in self.0 {
             let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-            // Writing to a text never fails.
+            // Writing to a `String` never fails.
             let _ = writeln!(text, "# TYPE {name} {kind}");
             text += &lines;
         }
@@ -84,15 +85,15 @@ impl Lines {
     }
 }
 
-/// Tells of one object.
-struct Teller<'a> {
+/// Emits the metrics of one object.
+struct Emitter<'a> {
     lines: &'a mut Lines,
-    /// Those that name it.
+    /// The labels that identify the object.
     labels: String,
 }
 
-impl Teller<'_> {
-    fn tell(&mut self, name: &'static str, more: &[(&str, &str)], value: f64) {
+impl Emitter<'_> {
+    fn emit(&mut self, name: &'static str, more: &[(&str, &str)], value: f64) {
         let lines = self.lines.0.entry(name).or_default();
         lines.push_str(name);
         lines.push('{');
@@ -103,21 +104,21 @@ impl Teller<'_> {
         let _ = writeln!(lines, "}} {value}");
     }
 
-    /// That something is so, which its labels say.
+    /// Emits an info metric, whose labels carry the information.
     fn fact(&mut self, name: &'static str, labels: &[(&str, &str)]) {
-        self.tell(name, labels, 1.0);
+        self.emit(name, labels, 1.0);
     }
 
-    /// Which of `all` something is: 1 for this one, and 0 for the others.
+    /// Emits one series for each value in `all`: 1 for the current value, and 0 for the others.
     fn one_of(&mut self, name: &'static str, more: &[(&str, &str)], label: &str, all: &[&str], is: &str) {
         for &one in all {
             let mut labels = more.to_vec();
             labels.push((label, one));
-            self.tell(name, &labels, number_of(one.eq_ignore_ascii_case(is)));
+            self.emit(name, &labels, number_of(one.eq_ignore_ascii_case(is)));
         }
     }
 
-    /// All conditions of the object.
+    /// Emits all conditions of the object.
     fn conditions(&mut self, name: &'static str, object: &Object) {
         for condition in items(&object["status"]["conditions"]) {
             let labels = [("condition", text(condition, "type"))];
@@ -141,7 +142,7 @@ impl Teller<'_> {
         }
     }
 
-    /// Amounts of resources, each in its unit.
+    /// Emits resource amounts, each in its unit.
     fn amounts(&mut self, name: &'static str, more: &[(&str, &str)], amounts: &Value) {
         for (resource, amount) in amounts.as_object().into_iter().flatten() {
             let Ok(amount) = Quantity::from_value(amount) else { continue };
@@ -153,12 +154,12 @@ impl Teller<'_> {
             let resource = resource.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
             let mut labels = more.to_vec();
             labels.extend([("resource", resource.as_str()), ("unit", unit)]);
-            self.tell(name, &labels, value);
+            self.emit(name, &labels, value);
         }
     }
 }
 
-/// Appends a label, whatever somebody has called something.
+/// Appends a label and escapes its value.
 fn put(labels: &mut String, label: &str, value: &str) {
     if !labels.is_empty() && !labels.ends_with('{') {
         labels.push(',');
@@ -166,7 +167,7 @@ fn put(labels: &mut String, label: &str, value: &str) {
     let _ = write!(labels, "{label}={}", quoted(value));
 }
 
-/// A number, a time in seconds since 1970, or whether something is so.
+/// Converts a number, a timestamp (to seconds since 1970) or a boolean to a sample value.
 fn number(value: &Value) -> Option<f64> {
     match value {
         Value::Bool(is_so) => Some(number_of(*is_so)),
@@ -186,7 +187,7 @@ mod tests {
     use super::*;
     use crate::Kinds;
 
-    /// What these objects of a kind tell.
+    /// The metrics of these objects of one kind.
     fn told(plural: &str, objects: &[Object]) -> String {
         let kind = KINDS.iter().find(|kind| kind.plural == plural).expect("a kind that tells something");
         let mut lines = Lines::default();

@@ -1,14 +1,14 @@
-//! Which kinds tell something, and what: the table, and what numbers alone do not say.
+//! The table of kinds and their metrics, with functions for the metrics that are not plain fields.
 
-use super::{STATES, Teller, Told, pods};
+use super::{Emitter, STATES, Told, pods};
 use crate::fields::{items, text};
 use crate::quantity::Quantity;
 use crate::{Object, meta};
 
-/// What begins the labels that say which roles a node has.
+/// The prefix of node role labels.
 const ROLE: &str = "node-role.kubernetes.io/";
 
-/// All kinds that tell something.
+/// All kinds that have metrics.
 pub const KINDS: &[Told] = &[
     Told {
         group: "",
@@ -21,7 +21,7 @@ pub const KINDS: &[Told] = &[
             ("kube_pod_deletion_timestamp", "/metadata/deletionTimestamp"),
             ("kube_pod_start_time", "/status/startTime"),
         ],
-        more: pods::tell,
+        more: pods::emit,
     },
     Told {
         group: "",
@@ -39,9 +39,9 @@ pub const KINDS: &[Told] = &[
         label: "namespace",
         counts: &[],
         known: &[("kube_namespace_created", "/metadata/creationTimestamp")],
-        more: |teller, namespace| {
+        more: |emitter, namespace| {
             let phase = text(&namespace["status"], "phase");
-            teller.one_of("kube_namespace_status_phase", &[], "phase", &["Active", "Terminating"], phase);
+            emitter.one_of("kube_namespace_status_phase", &[], "phase", &["Active", "Terminating"], phase);
         },
     },
     Told {
@@ -51,7 +51,7 @@ pub const KINDS: &[Told] = &[
         label: "service",
         counts: &[],
         known: &[("kube_service_created", "/metadata/creationTimestamp")],
-        more: |teller, service| {
+        more: |emitter, service| {
             let spec = &service["spec"];
             let address = &service["status"]["loadBalancer"]["ingress"][0];
             let labels = [
@@ -59,8 +59,8 @@ pub const KINDS: &[Told] = &[
                 ("external_name", text(spec, "externalName")),
                 ("load_balancer_ip", text(address, "ip")),
             ];
-            teller.fact("kube_service_info", &labels);
-            teller.fact("kube_service_spec_type", &[("type", text(spec, "type"))]);
+            emitter.fact("kube_service_info", &labels);
+            emitter.fact("kube_service_spec_type", &[("type", text(spec, "type"))]);
         },
     },
     Told {
@@ -88,12 +88,12 @@ pub const KINDS: &[Told] = &[
         label: "resourcequota",
         counts: &[],
         known: &[("kube_resourcequota_created", "/metadata/creationTimestamp")],
-        more: |teller, quota| {
+        more: |emitter, quota| {
             for kind in ["hard", "used"] {
                 for (resource, amount) in quota["status"][kind].as_object().into_iter().flatten() {
                     if let Ok(amount) = Quantity::from_value(amount) {
                         let labels = [("resource", resource.as_str()), ("type", kind)];
-                        teller.tell("kube_resourcequota", &labels, amount.milli() as f64 / 1e3);
+                        emitter.emit("kube_resourcequota", &labels, amount.milli() as f64 / 1e3);
                     }
                 }
             }
@@ -116,11 +116,11 @@ pub const KINDS: &[Told] = &[
             ("kube_deployment_status_replicas_updated", "/status/updatedReplicas"),
         ],
         known: &[("kube_deployment_created", "/metadata/creationTimestamp")],
-        more: |teller, deployment| {
+        more: |emitter, deployment| {
             for condition in items(&deployment["status"]["conditions"]) {
                 let labels = [("reason", text(condition, "reason")), ("condition", text(condition, "type"))];
                 let status = text(condition, "status");
-                teller.one_of("kube_deployment_status_condition", &labels, "status", &STATES, status);
+                emitter.one_of("kube_deployment_status_condition", &labels, "status", &STATES, status);
             }
         },
     },
@@ -138,7 +138,7 @@ pub const KINDS: &[Told] = &[
             ("kube_replicaset_status_replicas", "/status/replicas"),
         ],
         known: &[("kube_replicaset_created", "/metadata/creationTimestamp")],
-        more: |teller, set| teller.owners("kube_replicaset_owner", set),
+        more: |emitter, set| emitter.owners("kube_replicaset_owner", set),
     },
     Told {
         group: "apps",
@@ -156,11 +156,11 @@ pub const KINDS: &[Told] = &[
             ("kube_statefulset_status_replicas_updated", "/status/updatedReplicas"),
         ],
         known: &[("kube_statefulset_created", "/metadata/creationTimestamp")],
-        more: |teller, set| {
+        more: |emitter, set| {
             let status = &set["status"];
             let [current, update] = ["currentRevision", "updateRevision"].map(|field| text(status, field));
-            teller.fact("kube_statefulset_status_current_revision", &[("revision", current)]);
-            teller.fact("kube_statefulset_status_update_revision", &[("revision", update)]);
+            emitter.fact("kube_statefulset_status_current_revision", &[("revision", current)]);
+            emitter.fact("kube_statefulset_status_update_revision", &[("revision", update)]);
         },
     },
     Told {
@@ -210,15 +210,15 @@ pub const KINDS: &[Told] = &[
             ("kube_cronjob_status_last_schedule_time", "/status/lastScheduleTime"),
             ("kube_cronjob_status_last_successful_time", "/status/lastSuccessfulTime"),
         ],
-        more: |teller, job| {
+        more: |emitter, job| {
             let spec = &job["spec"];
             let labels = [
                 ("schedule", text(spec, "schedule")),
                 ("concurrency_policy", text(spec, "concurrencyPolicy")),
                 ("timezone", text(spec, "timeZone")),
             ];
-            teller.fact("kube_cronjob_info", &labels);
-            teller.tell("kube_cronjob_status_active", &[], items(&job["status"]["active"]).len() as f64);
+            emitter.fact("kube_cronjob_info", &labels);
+            emitter.emit("kube_cronjob_status_active", &[], items(&job["status"]["active"]).len() as f64);
         },
     },
     Told {
@@ -233,15 +233,15 @@ pub const KINDS: &[Told] = &[
             ("kube_horizontalpodautoscaler_status_desired_replicas", "/status/desiredReplicas"),
         ],
         known: &[("kube_horizontalpodautoscaler_spec_min_replicas", "/spec/minReplicas")],
-        more: |teller, scaler| {
+        more: |emitter, scaler| {
             let target = &scaler["spec"]["scaleTargetRef"];
             let labels = [
                 ("scaletargetref_api_version", text(target, "apiVersion")),
                 ("scaletargetref_kind", text(target, "kind")),
                 ("scaletargetref_name", text(target, "name")),
             ];
-            teller.fact("kube_horizontalpodautoscaler_info", &labels);
-            teller.conditions("kube_horizontalpodautoscaler_status_condition", scaler);
+            emitter.fact("kube_horizontalpodautoscaler_info", &labels);
+            emitter.conditions("kube_horizontalpodautoscaler_status_condition", scaler);
         },
     },
     Told {
@@ -261,7 +261,7 @@ pub const KINDS: &[Told] = &[
     },
 ];
 
-fn node(teller: &mut Teller<'_>, node: &Object) {
+fn node(emitter: &mut Emitter<'_>, node: &Object) {
     let (spec, status) = (&node["spec"], &node["status"]);
     let info = &status["nodeInfo"];
     let inner = items(&status["addresses"]).iter().find(|address| address["type"] == "InternalIP");
@@ -276,69 +276,69 @@ fn node(teller: &mut Teller<'_>, node: &Object) {
         ("system_uuid", text(info, "systemUUID")),
         ("internal_ip", inner.map_or("", |address| text(address, "address"))),
     ];
-    teller.fact("kube_node_info", &labels);
+    emitter.fact("kube_node_info", &labels);
     for role in meta::labels(node).into_iter().flat_map(|labels| labels.keys()) {
         if let Some(role) = role.strip_prefix(ROLE) {
-            teller.fact("kube_node_role", &[("role", role)]);
+            emitter.fact("kube_node_role", &[("role", role)]);
         }
     }
     for taint in items(&spec["taints"]) {
         let labels = ["key", "value", "effect"].map(|field| (field, text(taint, field)));
-        teller.fact("kube_node_spec_taint", &labels);
+        emitter.fact("kube_node_spec_taint", &labels);
     }
-    teller.conditions("kube_node_status_condition", node);
-    teller.amounts("kube_node_status_allocatable", &[], &status["allocatable"]);
-    teller.amounts("kube_node_status_capacity", &[], &status["capacity"]);
+    emitter.conditions("kube_node_status_condition", node);
+    emitter.amounts("kube_node_status_allocatable", &[], &status["allocatable"]);
+    emitter.amounts("kube_node_status_capacity", &[], &status["capacity"]);
 }
 
-fn claim(teller: &mut Teller<'_>, claim: &Object) {
+fn claim(emitter: &mut Emitter<'_>, claim: &Object) {
     let (spec, phases) = (&claim["spec"], ["Pending", "Bound", "Lost"]);
     let labels = [
         ("storageclass", text(spec, "storageClassName")),
         ("volumename", text(spec, "volumeName")),
         ("volumemode", text(spec, "volumeMode")),
     ];
-    teller.fact("kube_persistentvolumeclaim_info", &labels);
+    emitter.fact("kube_persistentvolumeclaim_info", &labels);
     for mode in items(&spec["accessModes"]) {
         let mode = mode.as_str().unwrap_or_default();
-        teller.fact("kube_persistentvolumeclaim_access_mode", &[("access_mode", mode)]);
+        emitter.fact("kube_persistentvolumeclaim_access_mode", &[("access_mode", mode)]);
     }
     if let Ok(asked) = Quantity::from_value(&spec["resources"]["requests"]["storage"]) {
-        teller.tell("kube_persistentvolumeclaim_resource_requests_storage_bytes", &[], asked.value() as f64);
+        emitter.emit("kube_persistentvolumeclaim_resource_requests_storage_bytes", &[], asked.value() as f64);
     }
     let phase = text(&claim["status"], "phase");
-    teller.one_of("kube_persistentvolumeclaim_status_phase", &[], "phase", &phases, phase);
+    emitter.one_of("kube_persistentvolumeclaim_status_phase", &[], "phase", &phases, phase);
 }
 
-fn volume(teller: &mut Teller<'_>, volume: &Object) {
+fn volume(emitter: &mut Emitter<'_>, volume: &Object) {
     let (spec, phases) = (&volume["spec"], ["Pending", "Available", "Bound", "Released", "Failed"]);
-    teller.fact("kube_persistentvolume_info", &[("storageclass", text(spec, "storageClassName"))]);
+    emitter.fact("kube_persistentvolume_info", &[("storageclass", text(spec, "storageClassName"))]);
     if let Ok(size) = Quantity::from_value(&spec["capacity"]["storage"]) {
-        teller.tell("kube_persistentvolume_capacity_bytes", &[], size.value() as f64);
+        emitter.emit("kube_persistentvolume_capacity_bytes", &[], size.value() as f64);
     }
     let of = &spec["claimRef"];
     if of.is_object() {
         let labels = [("claim_namespace", text(of, "namespace")), ("name", text(of, "name"))];
-        teller.fact("kube_persistentvolume_claim_ref", &labels);
+        emitter.fact("kube_persistentvolume_claim_ref", &labels);
     }
     let phase = text(&volume["status"], "phase");
-    teller.one_of("kube_persistentvolume_status_phase", &[], "phase", &phases, phase);
+    emitter.one_of("kube_persistentvolume_status_phase", &[], "phase", &phases, phase);
 }
 
-fn job(teller: &mut Teller<'_>, job: &Object) {
-    teller.fact("kube_job_info", &[]);
-    teller.owners("kube_job_owner", job);
+fn job(emitter: &mut Emitter<'_>, job: &Object) {
+    emitter.fact("kube_job_info", &[]);
+    emitter.owners("kube_job_owner", job);
     let conditions = items(&job["status"]["conditions"]);
     let failed = conditions.iter().find(|condition| condition["type"] == "Failed");
     let reason = failed.map_or("", |condition| text(condition, "reason"));
     let count = job["status"]["failed"].as_f64().unwrap_or_default();
-    teller.tell("kube_job_status_failed", &[("reason", reason)], count);
+    emitter.emit("kube_job_status_failed", &[("reason", reason)], count);
     for condition in conditions {
         let name = match text(condition, "type") {
             "Complete" => "kube_job_complete",
             "Failed" => "kube_job_failed",
             _ => continue,
         };
-        teller.one_of(name, &[], "condition", &STATES, text(condition, "status"));
+        emitter.one_of(name, &[], "condition", &STATES, text(condition, "status"));
     }
 }

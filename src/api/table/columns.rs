@@ -1,4 +1,4 @@
-//! The columns that a kind has in its table.
+//! The table columns of a kind.
 
 use serde_json::{Value, json};
 
@@ -10,9 +10,9 @@ use crate::{Kind, Object};
 #[derive(Clone, Copy, Debug)]
 pub struct Column {
     name: &'static str,
-    /// As OpenAPI names it.
+    /// The OpenAPI type.
     ty: &'static str,
-    /// Where its description is in the schema (`Type.field`), or the description itself.
+    /// A schema field (`Type.field`) whose description to use, or the description itself.
     doc: &'static str,
     /// Printed with `-o wide` only.
     wide: bool,
@@ -21,7 +21,7 @@ pub struct Column {
 }
 
 impl Column {
-    /// A column of texts. `doc` is a field of the schema (`PodStatus.podIP`) whose description it has, or a description.
+    /// A string column. `doc` is a description, or a schema field such as `PodStatus.podIP` whose description to use.
     pub const fn text(name: &'static str, doc: &'static str) -> Self {
         Column::of("string", name, doc)
     }
@@ -37,7 +37,7 @@ impl Column {
         self
     }
 
-    /// Comes from the object's status, and would claim something without it.
+    /// Marks a column that comes from the object's status and would be misleading without it.
     pub const fn of_status(mut self) -> Self {
         self.is_of_status = true;
         self
@@ -50,7 +50,7 @@ pub const CREATED_AT: Column = Column::of("date", "Created At", "ObjectMeta.crea
 pub const CONTAINERS: Column = Column::text("Containers", "Names of each container in the template.").wide();
 pub const IMAGES: Column = Column::text("Images", "Images referenced by each container in the template.").wide();
 
-/// Those of a `scale`, whatever it scales.
+/// The columns of a `scale`, for any kind.
 const SCALE: [Column; 4] = [
     NAME,
     Column::of("integer", "Desired", "ScaleSpec.replicas"),
@@ -77,7 +77,7 @@ fn definitions(columns: &[Column], module: &str) -> Vec<Value> {
         json!({
             "name": column.name,
             "type": column.ty,
-            // So Kubernetes says of who attaches a volume, too.
+            // Kubernetes also gives the Attacher column the format `name`.
             "format": if matches!(column.name, "Name" | "Attacher") { "name" } else { "" },
             "description": describe(module, column.doc),
             "priority": i32::from(column.wide),
@@ -86,8 +86,8 @@ fn definitions(columns: &[Column], module: &str) -> Vec<Value> {
     columns.iter().map(definition).collect()
 }
 
-/// Has a table, if the answer is one, say of no object how it was: nobody knows that of earlier versions, which are kept without their status. What was
-/// wanted stays: `0/6` becomes `-/6`.
+/// If the response is a table, blanks the cells that come from the status. Earlier versions are stored without their
+/// status. Desired values stay, so `0/6` becomes `-/6`.
 pub fn without_status(kind: &Kind, answer: &mut Object) {
     if answer["kind"] != "Table" {
         return;
@@ -102,7 +102,8 @@ pub fn without_status(kind: &Kind, answer: &mut Object) {
     }
 }
 
-/// The schema's words for `Type.field`, or the text itself. The type is one of the module `own`, or of those that all share.
+/// The schema's description of `Type.field`, or else the text itself. The type is looked up in the module `own` and
+/// among the shared types.
 fn describe(own: &str, text: &'static str) -> &'static str {
     let Some((ty, field)) = text.split_once('.').filter(|_| !text.contains(' ')) else {
         return text;

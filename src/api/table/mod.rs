@@ -1,6 +1,7 @@
 //! `meta.k8s.io/v1` Tables: the columns that `kubectl get` prints, rendered by the server.
 //!
-//! Columns and cells are those of Kubernetes' printers, and stand in the file of each kind. One without any shows name and age.
+//! The columns and cells match Kubernetes' printers, and are defined in each kind's file. A kind without any shows name
+//! and age.
 
 mod columns;
 mod rows;
@@ -22,7 +23,7 @@ const IDENTITY: [&str; 6] = ["name", "namespace", "uid", "ownerReferences", "cre
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum IncludeObject {
     None,
-    /// Of the metadata only which object it is, whose, and since when. Kubernetes does not know this.
+    /// Only the metadata for identity, owners and timestamps. This is a Phalanx extension.
     Identity,
     /// As `PartialObjectMetadata`.
     #[default]
@@ -31,7 +32,7 @@ pub enum IncludeObject {
 }
 
 impl IncludeObject {
-    /// Parses the `includeObject` parameter; an empty one is the default. None if there is no such value.
+    /// Parses the `includeObject` parameter. An empty value is the default, and an unknown one returns `None`.
     pub fn parse(text: &str) -> Option<Self> {
         match text {
             "" | "Metadata" => Some(IncludeObject::Metadata),
@@ -42,7 +43,7 @@ impl IncludeObject {
     }
 }
 
-/// The metadata of the list that a table stands for.
+/// The metadata of the list that a table represents.
 #[derive(Clone, Debug, Default)]
 pub struct ListMeta<'a> {
     pub resource_version: &'a str,
@@ -50,7 +51,7 @@ pub struct ListMeta<'a> {
     pub remaining_item_count: Option<u64>,
 }
 
-/// The objects as a Table. `now` is for the ages.
+/// Renders objects as a Table. `now` is used to compute ages.
 pub fn table(
     kind: &Kind,
     items: &[&Object],
@@ -64,7 +65,7 @@ pub fn table(
     with_rows(columns::of(kind), rows, list)
 }
 
-/// The `scale` of an object as a Table. Its columns are the same whatever it scales.
+/// Renders a `scale` as a Table. Its columns are the same for every kind.
 pub fn scale_table(scale: &Object, now: jiff::Timestamp, include: IncludeObject, list: &ListMeta<'_>) -> Object {
     let row = Row { object: scale, now };
     let replicas = |part: &str| Value::from(number(&scale[part]["replicas"]));
@@ -107,7 +108,7 @@ fn identity(object: &Object) -> Object {
     json!({"metadata": known.collect::<Map<_, _>>()})
 }
 
-/// The metadata of an object alone, as metadata informers want it.
+/// An object's metadata as `PartialObjectMetadata`, for metadata informers.
 pub fn partial_object_metadata(object: &Object) -> Object {
     json!({"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": object["metadata"]})
 }

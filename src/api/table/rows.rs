@@ -1,4 +1,4 @@
-//! What the cells of a row are made of, by the rules of Kubernetes' printers.
+//! Helpers that format cells as Kubernetes' printers do.
 
 use serde_json::Value;
 
@@ -9,10 +9,10 @@ use crate::{LabelSelector, Object, meta};
 pub const NONE: &str = "<none>";
 pub const UNKNOWN: &str = "<unknown>";
 pub const UNSET: &str = "<unset>";
-/// Most items of a list that are shown; the rest is counted.
+/// The maximum number of list items shown. The rest are counted.
 const SHOWN_MAX: usize = 3;
 
-/// An object that is printed, and when.
+/// An object to print, and the current time.
 pub struct Row<'a> {
     pub object: &'a Object,
     pub now: jiff::Timestamp,
@@ -27,14 +27,14 @@ impl Row<'_> {
         age(meta::creation_timestamp(self.object), self.now).into()
     }
 
-    /// How the row ends of what has pods made by a template: its age, its containers, their images, and its selector.
+    /// The last cells of a workload's row: its age, containers, images and selector.
     pub fn end_of_workload(&self) -> [Value; 4] {
         let spec = &self.object["spec"];
         let [names, images] = containers(&spec["template"]);
         [self.age(), names, images, selector(&spec["selector"]).into()]
     }
 
-    /// When it was made, for kinds whose table shows no age.
+    /// The creation time, for kinds whose table has no age column.
     pub fn created(&self) -> Value {
         self.object["metadata"]["creationTimestamp"].clone()
     }
@@ -63,13 +63,13 @@ pub fn number(value: &Value) -> i64 {
     value.as_i64().unwrap_or(0)
 }
 
-/// A `metav1.LabelSelector`, as people write it.
+/// Formats a `metav1.LabelSelector` as a selector string.
 pub fn selector(value: &Value) -> String {
     let text = LabelSelector::from_object(value).map(|selector| selector.to_string()).unwrap_or_default();
     if text.is_empty() { NONE.to_owned() } else { text }
 }
 
-/// The first few, and how many more there are; `empty` for none.
+/// The first few items and a count of the rest, or `empty` if there are none.
 pub fn some(items: &[String], empty: &str) -> String {
     match items.len() {
         0 => empty.to_owned(),
@@ -78,7 +78,7 @@ pub fn some(items: &[String], empty: &str) -> String {
     }
 }
 
-/// The addresses in the status of what has a load balancer.
+/// The addresses in a load balancer status.
 pub fn balancer(status: &Value) -> String {
     let mut addresses: Vec<&str> = items(&status["loadBalancer"]["ingress"])
         .iter()

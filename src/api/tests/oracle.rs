@@ -1,5 +1,5 @@
-//! Compares with the recorded answers of a real Kubernetes, where they lie beside this repository (`../shared/oracle`).
-//! They are no part of it: without them these tests say that they were skipped.
+//! Compares with responses recorded from real Kubernetes, if they are next to this repository (`../shared/oracle`).
+//! They are not part of the repository, and without them these tests report that they were skipped.
 
 use std::path::PathBuf;
 
@@ -40,7 +40,7 @@ fn create(
     if causes.is_empty() { Ok(object) } else { Err(Status::invalid(kind, meta::name(&object), causes)) }
 }
 
-/// What differs from Kubernetes by design, or from run to run.
+/// Removes what differs from Kubernetes by design, or from run to run.
 fn comparable(object: Object) -> Object {
     // Jobs have their uid in labels, too.
     let text = object.to_string().replace(meta::uid(&object), "uid");
@@ -49,7 +49,7 @@ fn comparable(object: Object) -> Object {
     for field in ["uid", "creationTimestamp", "resourceVersion", "managedFields"] {
         metadata.remove(field);
     }
-    // Addresses and ports are the registry's choice.
+    // The object registry allocates addresses and ports.
     if object["kind"] == "Service" && object["spec"]["clusterIP"] != "None" {
         let spec = meta::child_mut(&mut object, "spec");
         spec.remove("clusterIP");
@@ -131,7 +131,7 @@ fn refusals_equal_those_of_kubernetes() {
         else {
             continue;
         };
-        // What other objects decide is the registry's.
+        // Checks that depend on other objects belong to the object registry.
         let name = case["case"].as_str().unwrap_or_default();
         if name.contains("priorityclass")
             || name.contains("serviceaccount")
@@ -275,7 +275,7 @@ fn rows_equal_those_of_kubernetes() {
             let cells = row.as_array().expect("cells").iter().enumerate();
             cells.filter(|(at, _)| !ages.contains(at)).map(|(_, cell)| cell.clone()).collect()
         };
-        // What moves between two looks is not compared.
+        // Skip cells that change between two reads.
         if matches!(kind.kind.as_str(), "Pod" | "Deployment" | "ReplicaSet" | "Event" | "Lease") {
             continue;
         }

@@ -1,4 +1,4 @@
-//! Rules of the annotations that say something about a pod, in pods and in templates.
+//! Validates the well-known annotations of pods and pod templates.
 
 use serde_json::Value;
 
@@ -6,7 +6,7 @@ use super::{Causes, Path, landlock, security, text};
 use crate::fields::entries;
 use crate::meta::{DELETION_COST, EXCLUSIVE, MIRROR};
 
-/// Those at `path`, of a pod or a template with this `spec`.
+/// Validates the annotations at `path` of a pod or template with this `spec`.
 pub fn of_pod(annotations: &Value, spec: &Value, path: Path<'_>, causes: &mut Causes) {
     let node = text(spec, "nodeName");
     if let Some(value) = annotations.get(MIRROR).filter(|_| node.is_empty()) {
@@ -18,7 +18,7 @@ pub fn of_pod(annotations: &Value, spec: &Value, path: Path<'_>, causes: &mut Ca
     }
     if let Some(cost) = annotations.get(DELETION_COST) {
         let digits = cost.as_str().unwrap_or_default();
-        // As Go parses it back: neither `+1` nor `01`.
+        // The number must round-trip, as in Go, so `+1` and `01` are invalid.
         if digits.parse::<i32>().ok().is_none_or(|number| number.to_string() != digits) {
             causes.invalid(format_args!("{path}[{DELETION_COST}]"), cost, "must be a 32bit integer");
         }
@@ -26,7 +26,7 @@ pub fn of_pod(annotations: &Value, spec: &Value, path: Path<'_>, causes: &mut Ca
     security::annotations(annotations, spec, path, causes);
 }
 
-/// What an update of a pod may not do to its annotations.
+/// Validates an update of a pod's annotations.
 pub fn update(old: &Value, new: &Value, causes: &mut Causes) {
     let path = "metadata.annotations";
     let (before, after) = (entries(&old["metadata"]["annotations"]), entries(&new["metadata"]["annotations"]));
@@ -35,9 +35,9 @@ pub fn update(old: &Value, new: &Value, causes: &mut Causes) {
     }
     let kind = |key: &str| match key {
         MIRROR => Some("mirror pod annotation"),
-        // What runs is bound to its node's lease from its start on, or never.
+        // Fencing is fixed once a pod is on a node.
         EXCLUSIVE if !text(&old["spec"], "nodeName").is_empty() => {
-            Some("what its containers had to begin with; replace the pod")
+            Some("the fencing of a scheduled pod; recreate the pod")
         }
         _ if key.starts_with(security::APP_ARMOR_OF) => Some("AppArmor annotations"),
         _ => None,

@@ -1,19 +1,19 @@
-//! Rules of what a pod is given to prove who it is, or to know whom to trust: names of signers and of their roots.
+//! Validates a pod's certificates and trust bundles, including signer names.
 
 use serde_json::Value;
 
 use super::{Causes, Path, meta, names, text};
 use crate::fields::entries;
 
-/// Longest name of a signer: a domain, a slash, a namespace, a dot and a name.
+/// The maximum length of a signer name: a domain, a slash, a namespace, a dot and a name.
 const SIGNER_LEN_MAX: usize = 571;
 const DOMAIN_LEN_MAX: usize = 253;
-/// Shortest and longest life of a pod's certificate in seconds, and the longest that Kubernetes' own signers give.
+/// The minimum and maximum lifetime of a pod certificate in seconds, and the maximum for Kubernetes' own signers.
 const LIFE_S_MIN: i64 = 3_600;
 const LIFE_S_MAX: i64 = 91 * 86_400;
 const LIFE_S_MAX_OF_KUBERNETES: i64 = 86_400;
 const KEY_TYPES: [&str; 6] = ["RSA3072", "RSA4096", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519"];
-/// The files in which a pod may have its certificate.
+/// The fields that name a pod certificate's files.
 pub const FILES: [&str; 3] = ["credentialBundlePath", "keyPath", "certificateChainPath"];
 
 /// The name of a signer, such as `example.com/mine`.
@@ -42,12 +42,13 @@ pub fn signer(name: &str, field: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// The name of a ClusterTrustBundle: that of its signer comes first, if it has one, with colons for slashes.
+/// Validates a ClusterTrustBundle name. If it has a signer, it starts with the signer's name, with colons instead of
+/// slashes.
 fn bundle_name(name: &str) -> Result<(), String> {
     names::dns_subdomain(name.rsplit_once(':').map_or(name, |(_, name)| name))
 }
 
-/// A `clusterTrustBundle` of a projected volume, beside its file.
+/// Validates a projected `clusterTrustBundle`, except for its file path.
 pub fn trust_bundle(bundle: &Value, path: Path<'_>, causes: &mut Causes) {
     let selector = &bundle["labelSelector"];
     match (bundle["name"].as_str(), bundle["signerName"].as_str()) {
@@ -73,7 +74,7 @@ pub fn trust_bundle(bundle: &Value, path: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// A `podCertificate` of a projected volume, beside its files.
+/// Validates a projected `podCertificate`, except for its file paths.
 pub fn of_pod(certificate: &Value, path: Path<'_>, causes: &mut Causes) {
     let (name, key_type) = (text(certificate, "signerName"), text(certificate, "keyType"));
     signer(name, &format_args!("{path}.signerName"), causes);

@@ -1,4 +1,4 @@
-//! Rules of containers: those of pods and templates, init containers, sidecars and ephemeral ones.
+//! Validates the containers of pods and templates, including init, sidecar and ephemeral containers.
 
 use std::collections::{HashMap, HashSet};
 
@@ -7,11 +7,11 @@ use serde_json::Value;
 use super::resources::{self, Of};
 use super::{Causes, Path, env, handler, items, names, network, security, text};
 
-/// Most rules by which a container decides whether it is started again, and most exit codes in one.
+/// The maximum number of restart rules in a container, and of exit codes in one rule.
 const RESTART_RULES_MAX: usize = 20;
 const EXIT_CODES_MAX: usize = 255;
 
-/// What ephemeral containers cannot have.
+/// Fields that are forbidden in ephemeral containers.
 const NOT_EPHEMERAL: [&str; 8] = [
     "ports",
     "lifecycle",
@@ -23,14 +23,14 @@ const NOT_EPHEMERAL: [&str; 8] = [
     "restartPolicyRules",
 ];
 
-/// The pod around a container.
+/// The pod that contains a container.
 pub struct Around<'a> {
     pub spec: &'a Value,
-    /// Whether it is a pod, and not the template of one.
+    /// Whether it is a pod, not a template.
     pub is_pod: bool,
-    /// Those that are good, by their names.
+    /// The valid volumes, by name.
     pub volumes: HashMap<&'a str, &'a Value>,
-    /// The names that it gives to devices.
+    /// The names of the pod's resource claims.
     pub claims: HashSet<&'a str>,
 }
 
@@ -44,7 +44,7 @@ impl Around<'_> {
     }
 }
 
-/// All containers of a pod but the ephemeral ones, which have a way of their own into it.
+/// Validates all of a pod's containers except ephemeral ones, which are added through a subresource.
 pub fn all(around: &Around<'_>, path: Path<'_>, causes: &mut Causes) {
     let (containers, init) = (items(&around.spec["containers"]), items(&around.spec["initContainers"]));
     if containers.is_empty() {
@@ -69,7 +69,7 @@ pub fn all(around: &Around<'_>, path: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// Those that came to a running pod, each beside all containers that it has.
+/// Validates ephemeral containers, each against all of the pod's other containers.
 pub fn ephemeral(around: &Around<'_>, path: Path<'_>, causes: &mut Causes) {
     let ephemeral = items(&around.spec["ephemeralContainers"]);
     if ephemeral.is_empty() {
@@ -133,7 +133,7 @@ fn common(container: &Value, around: &Around<'_>, path: Path<'_>, causes: &mut C
     handler::stop_signal(container, text(&around.spec["os"], "name"), path, causes);
 }
 
-/// Variables come out of files that containers of the pod itself have written.
+/// Checks that variables are read only from files in the pod's own emptyDir volumes.
 fn files_of_variables(env: &Value, around: &Around<'_>, path: Path<'_>, causes: &mut Causes) {
     for (at, variable) in items(env).iter().enumerate() {
         let file = &variable["valueFrom"]["fileKeyRef"];
@@ -204,7 +204,7 @@ fn mounts(container: &Value, around: &Around<'_>, list: Path<'_>, causes: &mut C
             causes.invalid(format_args!("{path}.subPathExpr"), &expanded.into(), why);
         }
         for (field, value) in [("subPath", plain), ("subPathExpr", expanded)] {
-            // From here on Kubernetes does not say which mount it is.
+            // From here on, Kubernetes omits the mount's index from the path.
             causes.form(format_args!("{list}.{field}"), value, names::descending_path);
         }
         propagation(mount, &container["securityContext"], list, causes);
@@ -275,12 +275,12 @@ fn devices(container: &Value, around: &Around<'_>, list: Path<'_>, causes: &mut 
     }
 }
 
-/// What the items of a list have at `field`.
+/// The values of `field` in a list's items.
 fn texts<'a>(list: &'a Value, field: &str) -> HashSet<&'a str> {
     items(list).iter().map(|item| text(item, field)).collect()
 }
 
-/// Whether a container is started again, where it differs from its pod.
+/// Validates a container's own restart policy and rules.
 fn restart_policy(container: &Value, path: Path<'_>, causes: &mut Causes) {
     let field = format_args!("{path}.restartPolicy");
     let rules = items(&container["restartPolicyRules"]);
@@ -308,7 +308,7 @@ fn restart_policy(container: &Value, path: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// How a container takes other resources while it runs.
+/// Validates a container's in-place resize policies.
 fn resize_policies(container: &Value, pod_policy: &str, path: Path<'_>, causes: &mut Causes) {
     let path = format_args!("{path}.resizePolicy");
     let mut seen: Vec<&str> = Vec::new();

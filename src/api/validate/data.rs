@@ -1,19 +1,19 @@
-//! What ConfigMaps and Secrets have in common: their data.
+//! Validates the data of ConfigMaps and Secrets.
 
 use serde_json::Value;
 
 use super::{Causes, names};
 use crate::Object;
 
-/// Largest sum of the values: 1 MiB.
+/// The maximum total size of the values: 1 MiB.
 pub const LEN_MAX: usize = 1 << 20;
 
-/// Checks the keys of the map at `field`, and returns how much text its values are.
+/// Checks the keys of the map at `field`, and returns the total size of its values.
 pub fn texts(obj: &Object, field: &str, causes: &mut Causes) -> usize {
     keys(obj, field, str::len, causes)
 }
 
-/// The same, of values that are written as base64: what counts is what they stand for.
+/// Like `texts`, for base64 values. Returns their decoded size.
 pub fn bytes(obj: &Object, field: &str, causes: &mut Causes) -> usize {
     let decoded = |text: &str| text.len() / 4 * 3 - text.bytes().rev().take_while(|byte| *byte == b'=').count();
     keys(obj, field, decoded, causes)
@@ -30,7 +30,7 @@ fn keys(obj: &Object, field: &str, len: fn(&str) -> usize, causes: &mut Causes) 
     size
 }
 
-/// Once `immutable` is set, neither it nor the data changes.
+/// Once `immutable` is set, neither it nor the data may change.
 pub fn immutable(old: &Object, new: &Object, fields: &[&str], causes: &mut Causes) {
     if old["immutable"] != Value::Bool(true) {
         return;

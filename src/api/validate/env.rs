@@ -1,11 +1,11 @@
-//! Rules of environment variables, and of the fields and resources of its own pod that a container may see.
+//! Validates environment variables and downward API references.
 
 use serde_json::Value;
 
 use super::{Causes, Path, items, names, text};
 use crate::quantity::Quantity;
 
-/// The fields of its own pod that an environment variable may hold.
+/// The pod fields that an environment variable may reference.
 const OF_VARIABLES: [&str; 9] = [
     "metadata.name",
     "metadata.namespace",
@@ -17,10 +17,10 @@ const OF_VARIABLES: [&str; 9] = [
     "status.podIP",
     "status.podIPs",
 ];
-/// Those that a file in a volume may hold.
+/// The pod fields that a volume file may reference.
 pub const OF_FILES: [&str; 5] =
     ["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];
-/// Those that are known, but that no container may see.
+/// Fields that are known but not exposed to containers.
 const KNOWN: [&str; 4] = ["spec.host", "spec.restartPolicy", "spec.schedulerName", "status.phase"];
 const RESOURCES: [&str; 6] = [
     "limits.cpu",
@@ -30,7 +30,7 @@ const RESOURCES: [&str; 6] = [
     "requests.ephemeral-storage",
     "requests.memory",
 ];
-/// What memory and disks may be counted in.
+/// The allowed divisors for memory and storage.
 const UNITS: [&str; 13] = ["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei"];
 const SOURCES: [&str; 5] = ["fieldRef", "resourceFieldRef", "configMapKeyRef", "secretKeyRef", "fileKeyRef"];
 
@@ -128,7 +128,7 @@ pub fn field(of: &Value, allowed: &[&str], path: Path<'_>, causes: &mut Causes) 
     }
 }
 
-/// A `resourceFieldRef`. In a `file` it must say whose resource it is.
+/// Validates a `resourceFieldRef`. In a `file`, it must name its container.
 pub fn resource(of: &Value, file: bool, path: Path<'_>, causes: &mut Causes) {
     let name = text(of, "resource");
     let pages = ["limits.hugepages-", "requests.hugepages-"].iter().any(|prefix| name.starts_with(prefix));

@@ -1,4 +1,4 @@
-//! Rules of what a container is asked or told: probes, hooks, and the signal that stops it.
+//! Validates a container's probes, lifecycle hooks and stop signal.
 
 use std::fmt::Display;
 
@@ -46,7 +46,7 @@ const STOP_SIGNALS: [&str; 34] = [
 
 const PROBES: [&str; 3] = ["livenessProbe", "readinessProbe", "startupProbe"];
 
-/// The probes and hooks of a container that runs for as long as its pod. `grace_s` is the pod's.
+/// Validates the probes and hooks of a long-running container. `grace_s` is the pod's grace period.
 pub fn all(container: &Value, grace_s: i64, path: Path<'_>, causes: &mut Causes) {
     for hook in ["postStart", "preStop"] {
         let body = &container["lifecycle"][hook];
@@ -64,7 +64,7 @@ pub fn all(container: &Value, grace_s: i64, path: Path<'_>, causes: &mut Causes)
     }
 }
 
-/// An init container that ends before the others begin has none of them.
+/// Checks that a regular init container has no probes or hooks.
 pub fn none(container: &Value, path: Path<'_>, causes: &mut Causes) {
     for field in ["lifecycle"].into_iter().chain(PROBES).filter(|field| !container[*field].is_null()) {
         let why = "may not be set for init containers without restartPolicy=Always";
@@ -126,7 +126,7 @@ fn action(of: &Value, kinds: &[&str], grace_s: i64, path: Path<'_>, causes: &mut
     }
 }
 
-/// The number of a port, or its name.
+/// Validates a port number or name.
 pub fn port(port: &Value, field: impl Display, causes: &mut Causes) {
     match port {
         Value::String(name) => {

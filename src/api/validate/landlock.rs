@@ -1,4 +1,4 @@
-//! Rules of the annotations that confine containers by Landlock: those that Kubernetes had for AppArmor's.
+//! Validates Landlock annotations, with the rules that Kubernetes had for AppArmor annotations.
 
 use serde_json::Value;
 
@@ -11,7 +11,8 @@ pub fn has_container(spec: &Value, name: &str) -> bool {
     lists.iter().flat_map(|list| items(&spec[*list])).any(|container| text(container, "name") == name)
 }
 
-/// Those in the annotations at `path`, of a new pod or a template. A name that is no container's would leave one unconfined.
+/// Validates the annotations at `path` of a new pod or a template. An unknown container name is an error, because a
+/// typo would leave a container unconfined.
 pub fn annotations(annotations: &Value, spec: &Value, path: Path<'_>, causes: &mut Causes) {
     for (key, value) in annotations.as_object().into_iter().flatten() {
         let Some(name) = key.strip_prefix(PREFIX) else { continue };
@@ -28,7 +29,7 @@ fn rules(key: &str, value: &Value, path: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// A container keeps what it began with. An ephemeral one that is to come may have its rules before it comes.
+/// An existing container's rules may not change. Rules for an ephemeral container may be added before the container is.
 pub fn update(old: &Object, new: &Object, causes: &mut Causes) {
     let path = "metadata.annotations";
     let (before, after) = (&old["metadata"]["annotations"], &new["metadata"]["annotations"]);

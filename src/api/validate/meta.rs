@@ -1,4 +1,4 @@
-//! Rules of metadata, and of the small types that many kinds use: selectors, taints, tolerations.
+//! Validates metadata, and small types that many kinds use: selectors, taints and tolerations.
 
 use std::collections::HashSet;
 use std::fmt::Display;
@@ -9,7 +9,7 @@ use super::{Causes, Path, items, names, text};
 use crate::meta as metadata;
 use crate::{Kind, Object};
 
-/// Largest sum of all annotations: 256 KiB.
+/// The maximum total size of all annotations: 256 KiB.
 const ANNOTATIONS_LEN_MAX: usize = 256 << 10;
 
 pub fn object(kind: &Kind, obj: &Object, causes: &mut Causes) {
@@ -40,7 +40,8 @@ pub fn object(kind: &Kind, obj: &Object, causes: &mut Causes) {
     annotations(&obj["metadata"]["annotations"], &"metadata.annotations", causes);
     owners(obj, causes);
     let finalizers = metadata::finalizers(obj);
-    // Argo CD and Rook hold their own kinds by names without a path, as do definitions of kinds; Kubernetes only warns of it.
+    // Argo CD and Rook use unqualified finalizer names on their own kinds, as do CustomResourceDefinitions. Kubernetes
+    // only warns about those.
     let by_others = kind.custom.is_some() || matches!(&*kind.group, "apiextensions.k8s.io" | "apiregistration.k8s.io");
     for (at, finalizer) in finalizers.iter().enumerate() {
         let field = format_args!("metadata.finalizers[{at}]");
@@ -56,7 +57,7 @@ pub fn object(kind: &Kind, obj: &Object, causes: &mut Causes) {
     }
 }
 
-/// A prefix as the name that it is the beginning of: it may end with a dash, which no name does.
+/// Makes a name prefix valid as a name. A prefix may end with a dash, but a name may not.
 fn without_last_dash(prefix: &str) -> String {
     match prefix.strip_suffix('-') {
         Some(rest) if !rest.is_empty() => {
@@ -67,7 +68,7 @@ fn without_last_dash(prefix: &str) -> String {
     }
 }
 
-/// What holds an object must say whose it is.
+/// Checks that a finalizer name is standard or fully qualified.
 pub fn finalizer_name(finalizer: &str, field: impl Display, causes: &mut Causes) {
     if let Err(why) = names::qualified_name(finalizer) {
         causes.invalid(field, &finalizer.into(), &why);
@@ -112,7 +113,7 @@ pub fn update(old: &Object, new: &Object, causes: &mut Causes) {
             causes.invalid(format!("metadata.{field}"), after, "field is immutable");
         }
     }
-    // What is being deleted can lose finalizers, but not gain them.
+    // A terminating object can lose finalizers, but not gain them.
     if metadata::is_terminating(old) {
         let before = metadata::finalizers(old);
         let added: Vec<&str> = metadata::finalizers(new).into_iter().filter(|f| !before.contains(f)).collect();
@@ -169,7 +170,7 @@ pub fn label_selector(selector: &Value, path: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// How a label is compared, and whether it has the values for it.
+/// Validates a selector operator and its values.
 pub fn operator(expression: &Value, path: Path<'_>, causes: &mut Causes) {
     let none = items(&expression["values"]).is_empty();
     match text(expression, "operator") {

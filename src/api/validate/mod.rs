@@ -1,12 +1,13 @@
-//! Whether an object follows the rules of its kind, in Kubernetes' words: clients show them, and some match on them.
+//! Validates objects with Kubernetes' messages, which clients show and sometimes match on.
 //!
-//! Run on conformed and defaulted objects, so types are right and defaults are there. All problems are reported, not only
-//! the first.
+//! Runs on conformed and defaulted objects, so types are correct and defaults are present. All errors are reported, not
+//! only the first.
 //!
-//! What one kind alone demands is in its file in `kinds/`; the modules here are rules that several have in common.
+//! Rules for a single kind are in its file in `kinds/`. The modules here have the shared rules.
 //!
-//! Kubernetes' own rules are in `pkg/apis/*/validation`: what it takes is taken here, and what it refuses is refused with the same field and the
-//! same words. A rule that comes later than an object does not hold the object up: see [`Causes::since`].
+//! The reference is `pkg/apis/*/validation` in Kubernetes. What it accepts is accepted here, and what it rejects is
+//! rejected with the same field and message. A rule that is newer than an object does not block updates to it: see
+//! `Causes::since`.
 
 mod annotations;
 mod certificates;
@@ -40,11 +41,11 @@ pub use resources::is_extended as is_extended_resource;
 use super::fields::{items, text};
 use super::{Cause, Kind, Object};
 
-/// Where a value stands, such as `spec.containers[0]`. Made by `format_args!`, so that it becomes a text only where something is wrong there: each
-/// write asks for hundreds of them, and nearly none is read.
+/// A field path such as `spec.containers[0]`. Built with `format_args!`, so that it is formatted only on error: each
+/// write builds hundreds, and almost none are read.
 pub(crate) type Path<'a> = &'a dyn Display;
 
-/// Why this object may not be created; empty if it may. Run on a defaulted object that has its name.
+/// Validates a new object, which must be defaulted and named. Returns no causes if it is valid.
 pub fn validate_create(kind: &Kind, obj: &Object) -> Vec<Cause> {
     let mut causes = Causes::default();
     state(kind, obj, &mut causes);
@@ -56,18 +57,19 @@ pub fn validate_create(kind: &Kind, obj: &Object) -> Vec<Cause> {
     causes.list
 }
 
-/// What must hold in every state, beside the schema of a custom kind: that one forgives by value, not by message.
+/// The checks for every state, except a custom kind's schema, which ratchets by value instead of by message.
 fn state(kind: &Kind, obj: &Object, causes: &mut Causes) {
     meta::object(kind, obj, causes);
     (kind.rules.validate)(obj, causes);
 }
 
-/// Why this update through `subresource` (empty: the object itself) is not allowed; empty if it is. Run on defaulted objects.
+/// Validates an update through `subresource`, which is empty for the object itself. Both objects must be defaulted.
+/// Returns no causes if it is valid.
 pub fn validate_update(kind: &Kind, subresource: &str, old: &Object, new: &Object) -> Vec<Cause> {
     validate_update_and_warn(kind, subresource, old, new, &|_| ())
 }
 
-/// As [`validate_update`]. `warn` is told which rules of a custom kind are broken where nothing has changed, as Kubernetes does it.
+/// Like [`validate_update`]. As in Kubernetes, `warn` receives a custom kind's rule violations in unchanged values.
 pub fn validate_update_and_warn(
     kind: &Kind,
     subresource: &str,
@@ -78,7 +80,7 @@ pub fn validate_update_and_warn(
     let mut causes = Causes::default();
     meta::update(old, new, &mut causes);
     if subresource == "status" {
-        // All but the status and the metadata is as it was.
+        // Only the status and the metadata can have changed.
         causes.since(old, new, |object, causes| meta::object(kind, object, causes));
         custom_update(kind, old, new, &mut causes, warn);
         (kind.rules.validate_status)(old, new, &mut causes);
@@ -99,14 +101,14 @@ fn custom_update(kind: &Kind, old: &Object, new: &Object, causes: &mut Causes, w
     }
 }
 
-/// What of a write, to a new object or to `old`, is not for users, beside all that is for nobody.
+/// Additional validation for a user's create or update: rejects what only the system may write.
 pub fn validate_user(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<Cause> {
     let mut causes = Causes::default();
     (kind.rules.validate_user)(old, new, &mut causes);
     causes.list
 }
 
-/// The problems found so far. There are a thousand places that may find one, so what notes it is called there, and not a part of each.
+/// The errors found so far. Its methods are not inlined, because they have a thousand call sites.
 #[derive(Default)]
 pub(crate) struct Causes {
     list: Vec<Cause>,
@@ -126,8 +128,8 @@ impl Causes {
         self.list.iter().any(|cause| reasons.contains(&cause.reason.as_str()))
     }
 
-    /// What `check` has against the new state and had not against the old one. So an object that an earlier version of the program took can
-    /// still be changed, and finished, but not be made worse.
+    /// Reports only the errors that `check` finds in the new state and not in the old one. So an object that an earlier
+    /// release accepted can still be updated and deleted, but not made worse.
     pub fn since(&mut self, old: &Object, new: &Object, check: impl Fn(&Object, &mut Causes)) {
         let mut now = Causes::default();
         check(new, &mut now);
@@ -155,12 +157,12 @@ impl Causes {
     #[cold]
     #[inline(never)]
     pub fn invalid(&mut self, field: impl Display, value: &Value, why: &str) {
-        // As Go prints what is not there.
+        // Go prints a missing value this way.
         let shown = if value.is_null() { "\"null\"".to_owned() } else { value.to_string() };
         self.push("FieldValueInvalid", field, format!("Invalid value: {shown}: {why}"));
     }
 
-    /// A text that must have a form, unless it is empty.
+    /// Checks the format of a string, unless it is empty.
     pub fn form(&mut self, field: impl Display, text: &str, check: fn(&str) -> Result<(), String>) {
         if !text.is_empty()
             && let Err(why) = check(text)
@@ -169,12 +171,12 @@ impl Causes {
         }
     }
 
-    /// A text that must be there, and have a form.
+    /// Checks that a string is present and has the right format.
     pub fn required_form(&mut self, field: impl Display, text: &str, check: fn(&str) -> Result<(), String>) {
         if text.is_empty() { self.required(field, "") } else { self.form(field, text, check) }
     }
 
-    /// A value that stays what it was.
+    /// Checks that a value is unchanged.
     pub fn immutable(&mut self, field: impl Display, old: &Value, new: &Value) {
         if old != new {
             self.invalid(field, new, "field is immutable");
@@ -217,7 +219,7 @@ impl Causes {
         self.list.push(not_supported(&field.to_string(), value, supported));
     }
 
-    /// A text that must be one of `supported`; an empty one is a missing one.
+    /// Checks that a string is one of `supported`. An empty string counts as missing.
     pub fn one_of(&mut self, field: impl Display, value: &Value, supported: &[&str]) {
         match value.as_str().unwrap_or_default() {
             "" => self.required(field, ""),
@@ -226,21 +228,21 @@ impl Causes {
         }
     }
 
-    /// A text that must be one of `supported`, if there is one.
+    /// Checks that a string, if present, is one of `supported`.
     pub fn one_of_if_any(&mut self, field: impl Display, value: &Value, supported: &[&str]) {
         if !value.is_null() && !supported.iter().any(|word| value == word) {
             self.not_supported(field, value.as_str().unwrap_or_default(), supported);
         }
     }
 
-    /// A whole number that must lie between two others; nothing is fine.
+    /// Checks that an integer, if present, is within an inclusive range.
     pub fn in_range(&mut self, field: impl Display, value: &Value, least: i64, most: i64) {
         if value.as_i64().is_some_and(|number| !(least..=most).contains(&number)) {
             self.invalid(field, value, &format!("must be between {least} and {most}, inclusive"));
         }
     }
 
-    /// A whole number that must not be negative; nothing is fine.
+    /// Checks that an integer, if present, is not negative.
     pub fn not_negative(&mut self, field: impl Display, value: &Value) {
         if value.as_i64().is_some_and(|n| n < 0) {
             self.invalid(field, value, "must be greater than or equal to 0");
@@ -248,7 +250,7 @@ impl Causes {
     }
 }
 
-/// A value that is none of those allowed.
+/// The cause for an unsupported value.
 pub fn not_supported(field: &str, value: &str, supported: &[&str]) -> Cause {
     let list: Vec<String> = supported.iter().map(|word| format!("{word:?}")).collect();
     Cause {

@@ -1,4 +1,4 @@
-//! The forms of names, keys and values, with the sentences in which Kubernetes explains them.
+//! Validates the formats of names, keys and values, with Kubernetes' messages.
 
 fn is_alphanumeric(byte: u8) -> bool {
     byte.is_ascii_lowercase() || byte.is_ascii_digit()
@@ -20,7 +20,7 @@ fn is_label(text: &str) -> bool {
 /// A DNS-1123 label, such as a namespace's name.
 ///
 /// # Errors
-/// What is wrong, in Kubernetes' words.
+/// Kubernetes' error message.
 pub fn dns_label(text: &str) -> Result<(), String> {
     if text.len() > LABEL_LEN_MAX {
         return Err(too_long(LABEL_LEN_MAX));
@@ -34,7 +34,7 @@ pub fn dns_label(text: &str) -> Result<(), String> {
 /// A DNS-1123 subdomain, such as most objects' name.
 ///
 /// # Errors
-/// What is wrong, in Kubernetes' words.
+/// Kubernetes' error message.
 pub fn dns_subdomain(text: &str) -> Result<(), String> {
     if text.len() > SUBDOMAIN_LEN_MAX {
         return Err(too_long(SUBDOMAIN_LEN_MAX));
@@ -56,7 +56,7 @@ fn is_name_part(text: &str) -> bool {
 /// `name` or `prefix.example.com/name`: a label's key, a finalizer, a resource.
 ///
 /// # Errors
-/// What is wrong, in Kubernetes' words.
+/// Kubernetes' error message.
 pub fn qualified_name(text: &str) -> Result<(), String> {
     let form = "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
     let (prefix, name) = match text.split_once('/') {
@@ -93,7 +93,7 @@ pub fn label_key(text: &str) -> Result<(), String> {
 /// The value of a label; it may be empty.
 ///
 /// # Errors
-/// What is wrong, in Kubernetes' words.
+/// Kubernetes' error message.
 pub fn label_value(text: &str) -> Result<(), String> {
     if text.len() > LABEL_LEN_MAX {
         return Err(too_long(LABEL_LEN_MAX));
@@ -121,7 +121,7 @@ pub fn config_key(text: &str) -> Result<(), String> {
     Err("a valid config key must consist of alphanumeric characters, '-', '_' or '.' (e.g. 'key.name',  or 'KEY_NAME',  or 'key-name', regex used for validation is '[-._a-zA-Z0-9]+')".to_owned())
 }
 
-/// A DNS-1123 subdomain whose labels may have underscores, such as a domain in which a pod's resolver searches.
+/// A DNS-1123 subdomain whose labels may have underscores, such as a pod's DNS search domain.
 pub fn subdomain_with_underscores(text: &str) -> Result<(), String> {
     if text.len() > SUBDOMAIN_LEN_MAX {
         return Err(too_long(SUBDOMAIN_LEN_MAX));
@@ -170,7 +170,7 @@ pub fn domain_path(text: &str) -> Result<(), String> {
     Err("Invalid path (regex used for validation is '[A-Za-z0-9/\\-._~%!$&'()*+,;=:]+')".to_owned())
 }
 
-/// What can stand between two slashes of a URL.
+/// A single segment of a URL path.
 pub fn path_segment(text: &str) -> Result<(), String> {
     if matches!(text, "." | "..") {
         return Err(format!("may not be '{text}'"));
@@ -210,12 +210,12 @@ pub fn no_backsteps(path: &str) -> Result<(), String> {
     if path.split('/').any(|part| part == "..") { Err("must not contain '..'".to_owned()) } else { Ok(()) }
 }
 
-/// A path that leads down from where it begins.
+/// A relative path without `..` segments.
 pub fn descending_path(path: &str) -> Result<(), String> {
     if path.starts_with('/') { Err("must be a relative path".to_owned()) } else { no_backsteps(path) }
 }
 
-/// A path of a file in a volume. Those that begin with `..` are the volume's own.
+/// The path of a file in a volume. Names that start with `..` are reserved for the volume's own use.
 pub fn file_path(path: &str) -> Result<(), String> {
     descending_path(path)?;
     if path.starts_with("..") { Err("must not start with '..'".to_owned()) } else { Ok(()) }

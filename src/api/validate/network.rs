@@ -1,4 +1,4 @@
-//! What kinds of services and their endpoints have in common: ports, protocols and addresses.
+//! Validates the ports, protocols and addresses of Services and their endpoints.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -17,14 +17,14 @@ fn is_port(value: &Value) -> bool {
     value.as_i64().is_some_and(|port| (1..=65_535).contains(&port))
 }
 
-/// A number that must be a port.
+/// Validates a port number.
 pub fn port(field: impl Display, value: &Value, causes: &mut Causes) {
     if !is_port(value) {
         causes.invalid(field, &if value.is_null() { json!(0) } else { value.clone() }, PORT_RANGE);
     }
 }
 
-/// Why no client can be sent to an address: it is everybody's own, or nobody's.
+/// The error for an address that clients cannot be sent to: unspecified, loopback or link-local.
 fn special(ip: IpAddr) -> Option<String> {
     let local = "may not be in the link-local range (169.254.0.0/16, fe80::/10)";
     let multicast = "may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)";
@@ -40,7 +40,7 @@ fn special(ip: IpAddr) -> Option<String> {
     Some(why.to_owned())
 }
 
-/// An address outside the cluster at which something is to answer.
+/// Validates an external IP address.
 pub fn outside(field: impl Display, value: &Value, causes: &mut Causes) {
     match value.as_str().unwrap_or_default().parse().map(special) {
         Ok(None) => {}
@@ -49,8 +49,8 @@ pub fn outside(field: impl Display, value: &Value, causes: &mut Causes) {
     }
 }
 
-/// Addresses by which users would have nodes talk to themselves, or to what is not the cluster's: refused where they are new. Pods that have
-/// the machine's network alone have such addresses, and controllers write them.
+/// Rejects newly added special addresses in a user's write, because they would direct nodes to themselves or outside
+/// the cluster. Controllers may write them, because pods without their own network have such addresses.
 pub fn special_addresses(
     addresses: fn(&Object) -> Vec<(String, String)>,
     old: Option<&Object>,
@@ -65,7 +65,7 @@ pub fn special_addresses(
     }
 }
 
-/// Where a load balancer answers, in the status of a Service or an Ingress.
+/// Validates the load balancer status of a Service or an Ingress.
 pub fn balancer(status: &Value, causes: &mut Causes) {
     for (at, place) in items(&status["loadBalancer"]["ingress"]).iter().enumerate() {
         let path = format!("status.loadBalancer.ingress[{at}]");

@@ -1,4 +1,4 @@
-//! Rules of where pods may run, and beside which others.
+//! Validates node affinity, pod affinity and topology spread constraints.
 
 use std::collections::HashMap;
 
@@ -7,9 +7,10 @@ use serde_json::Value;
 use super::{Causes, Path, items, meta, names, text};
 use crate::fields::entries;
 
-/// Greatest weight of a wish.
+/// The maximum weight of a preferred term.
 const WEIGHT_MAX: i64 = 100;
-/// Of each list in which a pod speaks of others. The scheduler counts for each entry on all nodes; Kubernetes has no bound here.
+/// The maximum length of each list that refers to other pods. Kubernetes has no limit, but the scheduler counts pods on
+/// all nodes for each entry.
 const PEERS_MAX: usize = 100;
 
 pub fn affinity(affinity: &Value, path: Path<'_>, causes: &mut Causes) {
@@ -47,7 +48,7 @@ fn weight(wish: &Value, path: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// Which nodes will do: a `v1.NodeSelector`.
+/// Validates a `v1.NodeSelector`.
 pub fn node_selector(selector: &Value, path: Path<'_>, causes: &mut Causes) {
     let (terms, path) = (items(&selector["nodeSelectorTerms"]), format_args!("{path}.nodeSelectorTerms"));
     if terms.is_empty() {
@@ -58,7 +59,7 @@ pub fn node_selector(selector: &Value, path: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// A wish may name values that no label can have: it is then never met.
+/// A preferred term may have invalid label values. It then never matches.
 fn node_selector_term(term: &Value, must: bool, path: Path<'_>, causes: &mut Causes) {
     for (at, expression) in items(&term["matchExpressions"]).iter().enumerate() {
         let path = format_args!("{path}.matchExpressions[{at}]");
@@ -128,7 +129,7 @@ fn pod_term(term: &Value, path: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// Keys of labels whose values are the pod's own.
+/// Validates label keys whose values are taken from the pod itself.
 fn label_keys(keys: &Value, selector: &Value, path: Path<'_>, causes: &mut Causes) {
     if selector.is_null() {
         return causes.forbidden(path, "must not be specified when labelSelector is not set");

@@ -1,4 +1,4 @@
-//! Rules of pods and of the pod templates of workloads.
+//! Validates pods and pod templates.
 
 use std::collections::HashSet;
 use std::fmt::Display;
@@ -11,14 +11,14 @@ use super::network::NO_IP;
 use super::resources::Of;
 use super::{Causes, Path, annotations, items, landlock, meta, names, placement, resources, security, text, volumes};
 
-/// Most name servers, and most domains to search, that a resolver takes; and the length of those together.
+/// The resolver's limits: the number of name servers, the number of search domains, and their total length.
 const NAMESERVERS_MAX: usize = 3;
 const SEARCHES_MAX: usize = 32;
 const SEARCHES_LEN_MAX: usize = 2048;
-/// Longest name that a kernel takes for a host.
+/// The kernel's maximum hostname length.
 const HOSTNAME_LEN_MAX: usize = 64;
 
-/// A template of pods: its metadata and its spec.
+/// Validates a pod template's metadata and spec.
 pub fn template(template: &Value, path: Path<'_>, causes: &mut Causes) {
     let metadata = &template["metadata"];
     meta::labels(&metadata["labels"], &format_args!("{path}.labels"), causes);
@@ -34,13 +34,13 @@ pub fn template(template: &Value, path: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// A pod in any state.
+/// Validates a pod in any state.
 pub fn pod(pod: &Value, causes: &mut Causes) {
     annotations::of_pod(&pod["metadata"]["annotations"], &pod["spec"], &"metadata.annotations", causes);
     spec(&pod["spec"], Some(text(&pod["metadata"], "name")), &"spec", causes);
 }
 
-/// The spec at `path` of the pod of this name, or of a template.
+/// Validates the spec at `path`. `pod` is the pod's name, or `None` for a template.
 fn spec(spec: &Value, pod: Option<&str>, path: Path<'_>, causes: &mut Causes) {
     let volumes = volumes::of_pod(&spec["volumes"], pod, &format_args!("{path}.volumes"), causes);
     device_claims(&spec["resourceClaims"], &format_args!("{path}.resourceClaims"), causes);
@@ -124,21 +124,21 @@ fn device_claims(claims: &Value, path: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// With the host's network, the host's port is the container's; and no two containers want the same one.
+/// Checks that host ports are unique, and that with `hostNetwork` they equal the container ports.
 fn host_ports(spec: &Value, is_pod: bool, path: Path<'_>, causes: &mut Causes) {
     let on_host = spec["hostNetwork"] == Value::Bool(true);
     let mut taken = HashSet::new();
     for list in ["containers", "initContainers"] {
         for (at, container) in items(&spec[list]).iter().enumerate() {
             if list == "initContainers" {
-                // They run one after another.
+                // Init containers run one at a time, so they can reuse ports.
                 taken.clear();
             }
             for (index, port) in items(&container["ports"]).iter().enumerate() {
                 let path = format_args!("{path}.{list}[{at}].ports[{index}].hostPort");
                 let number = port["hostPort"].as_i64().unwrap_or(0);
                 let other = port["containerPort"].as_i64().unwrap_or(0) != number;
-                // A template need not say it: its pods will.
+                // A template may omit the host port, because its pods get it by defaulting.
                 if on_host && list == "containers" && other && (is_pod || number != 0) {
                     let why = "must match `containerPort` when `hostNetwork` is true";
                     causes.invalid(path, &number.into(), why);
@@ -210,7 +210,7 @@ fn dns(spec: &Value, path: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// What a pod waits for: before it is placed, and before it counts as ready.
+/// Validates scheduling gates and readiness gates.
 fn gates(spec: &Value, path: Path<'_>, causes: &mut Causes) {
     let named = |name: &str, field: Path<'_>, causes: &mut Causes| {
         if let Err(why) = names::qualified_name(name) {

@@ -1,4 +1,4 @@
-//! Rules of the status of a pod, for those who write it over the API.
+//! Validates a pod status that is written through the API.
 
 use std::net::IpAddr;
 
@@ -29,7 +29,7 @@ pub fn update(old: &Object, new: &Object, causes: &mut Causes) {
     addresses(after, causes);
 }
 
-/// What has ended for good does not run again.
+/// Checks that a container that has terminated permanently does not run again.
 fn ends(spec: &Value, containers: &str, before: &Value, after: &Value, statuses: &str, causes: &mut Causes) {
     let named = |list: &'_ Value, name: &str| items(list).iter().find(|of| text(of, "name") == name).cloned();
     for (at, was) in items(&before[statuses]).iter().enumerate() {
@@ -38,7 +38,7 @@ fn ends(spec: &Value, containers: &str, before: &Value, after: &Value, statuses:
             continue;
         }
         let container = named(&spec[containers], name).unwrap_or_default();
-        // Its own policy decides, and by rules it may be started whatever that says.
+        // The container's own policy applies, and restart rules may restart it regardless of that policy.
         let again = match (containers, text(&container, "restartPolicy"), text(spec, "restartPolicy")) {
             ("ephemeralContainers", ..) => false,
             _ if !container["restartPolicyRules"].is_null() => true,

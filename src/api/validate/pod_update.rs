@@ -1,4 +1,4 @@
-//! What may change in a pod that exists: by itself, and through the subresources that change a part of it.
+//! Validates updates of a pod, both direct and through its subresources.
 
 use serde_json::{Map, Value};
 
@@ -7,7 +7,7 @@ use crate::fields::entries;
 use crate::meta::{MIRROR, annotation};
 use crate::{Object, qos};
 
-/// What may change is written down in this text, which people search for.
+/// Kubernetes' exact message, which users search for.
 const ALLOWED: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
 /// An update of the pod itself.
@@ -59,7 +59,7 @@ pub fn main(old: &Object, new: &Object, causes: &mut Causes) {
     }
 }
 
-/// A deadline may come, and come nearer.
+/// A deadline may be added or shortened.
 fn deadline(before: &Value, after: &Value, causes: &mut Causes) {
     let field = "spec.activeDeadlineSeconds";
     let seconds = |spec: &Value| spec["activeDeadlineSeconds"].as_i64();
@@ -74,7 +74,7 @@ fn deadline(before: &Value, after: &Value, causes: &mut Causes) {
     }
 }
 
-/// Tolerations only ever come; how long one lasts may change.
+/// Tolerations may only be added, except that `tolerationSeconds` may change.
 fn tolerations(before: &Value, after: &Value, causes: &mut Causes) {
     let without_time = |toleration: &Value| -> Map<String, Value> {
         let fields = entries(toleration).iter().filter(|(field, _)| *field != "tolerationSeconds");
@@ -86,7 +86,7 @@ fn tolerations(before: &Value, after: &Value, causes: &mut Causes) {
     }
 }
 
-/// A pod that still waits to be placed may be bound to fewer nodes, not to others.
+/// A gated pod's placement may only be narrowed.
 fn placement_of_gated(before: &Value, after: &Value, causes: &mut Causes) {
     let (old, new) = (entries(&before["nodeSelector"]), entries(&after["nodeSelector"]));
     if old.iter().any(|(label, value)| new.get(label) != Some(value)) {
@@ -109,7 +109,7 @@ fn placement_of_gated(before: &Value, after: &Value, causes: &mut Causes) {
     for (at, (old, new)) in old.iter().zip(&new).enumerate() {
         let lists = || ["matchExpressions", "matchFields"].into_iter();
         let grown = lists().all(|list| items(&new[list]).starts_with(items(&old[list])));
-        // An empty term fits no node, and one with anything in it could.
+        // An empty term matches no node, so adding to it would widen the placement.
         let was_empty = lists().all(|list| items(&old[list]).is_empty());
         if !grown || was_empty && old != new {
             causes.invalid(format!("{path}[{at}]"), new, "only additions are allowed (no mutations or deletions)");
@@ -117,7 +117,7 @@ fn placement_of_gated(before: &Value, after: &Value, causes: &mut Causes) {
     }
 }
 
-/// Ephemeral containers only ever come.
+/// Ephemeral containers may only be added.
 pub fn ephemeral_containers(old: &Object, new: &Object, causes: &mut Causes) {
     annotations::update(old, new, causes);
     if annotation(old, MIRROR).is_some() {
@@ -136,7 +136,7 @@ pub fn ephemeral_containers(old: &Object, new: &Object, causes: &mut Causes) {
     }
 }
 
-/// Only CPU and memory change in place, and never so that the pod would be of another QoS class.
+/// Only CPU and memory can be resized in place, and the QoS class must not change.
 pub fn resize(old: &Object, new: &Object, causes: &mut Causes) {
     annotations::update(old, new, causes);
     if annotation(old, MIRROR).is_some() {
@@ -190,7 +190,7 @@ pub fn resize(old: &Object, new: &Object, causes: &mut Causes) {
     }
 }
 
-/// What was asked for once can be changed, not taken back.
+/// A request or limit can be changed, but not removed.
 fn kept(before: &Value, after: &Value, path: &str, causes: &mut Causes) {
     for part in ["requests", "limits"] {
         if entries(&before[part]).keys().any(|resource| after[part].get(resource).is_none()) {
@@ -199,11 +199,11 @@ fn kept(before: &Value, after: &Value, path: &str, causes: &mut Causes) {
     }
 }
 
-/// What of a container, or of a pod beside its containers, stays as it is in a resize.
+/// The parts of a container, or of a pod without its containers, that a resize must not change.
 fn without_cpu_and_memory(of: &Value) -> Value {
     let mut rest = of.clone();
     let Some(fields) = rest.as_object_mut() else { return rest };
-    // How a container is resized may come with the resize.
+    // The resize policy may change with the resize.
     for field in ["resizePolicy", "containers", "initContainers"] {
         fields.remove(field);
     }
@@ -221,7 +221,7 @@ fn without_cpu_and_memory(of: &Value) -> Value {
     rest
 }
 
-/// Where two values differ first, and how: `spec.restartPolicy: "Always" -> "Never"`.
+/// Describes the first difference between two values: `spec.restartPolicy: "Always" -> "Never"`.
 fn first_difference(before: &Value, after: &Value, path: &str) -> String {
     match (before, after) {
         (Value::Object(old), Value::Object(new)) => {

@@ -1,36 +1,36 @@
-//! Rules of storage outside the cluster: disks of clouds, and volumes of storage systems.
+//! Validates external volume sources: cloud disks and storage systems.
 //!
-//! No node here mounts most of them. They are checked all the same: who tries a manifest here learns what a cluster with their drivers would
-//! say of it. Called by [`super::volumes`], which has seen that what must be there is there.
+//! Phalanx nodes cannot mount most of them. They are validated anyway, so that a manifest gets the same errors as on a
+//! cluster with their drivers. Called by [`super::volumes`], which has already checked the required fields.
 
 use serde_json::Value;
 
 use super::{Causes, Path, items, names, text};
 use crate::fields::entries;
 
-/// Whose storage it is.
+/// The volume that a source belongs to.
 #[derive(Clone, Copy)]
 pub struct Owner<'a> {
-    /// Of the volume in its pod, or of the PersistentVolume.
+    /// The name of the pod's volume or of the PersistentVolume.
     pub name: &'a str,
     pub is_persistent: bool,
 }
 
-/// Longest name of a volume and its iSCSI portal together, with a colon between them.
+/// The maximum length of `<volume name>:<iSCSI portal>`.
 const ISCSI_LEN_MAX: usize = 64;
-/// Longest name of a tenant of Quobyte.
+/// The maximum length of a Quobyte tenant.
 const TENANT_LEN_MAX: usize = 64;
-/// Largest number of a SCSI unit, and of a disk's partition.
+/// The maximum SCSI LUN and disk partition number.
 const NUMBER_MAX: i64 = 255;
 
-/// What must hold of the source `kind` at `path`; `volume` is the path of what has it.
+/// Validates the source `kind` at `path`. `volume` is the path of the enclosing volume.
 pub fn details(kind: &str, of: &Value, owner: Owner<'_>, volume: Path<'_>, path: Path<'_>, causes: &mut Causes) {
     let below = |part: &str| format!("{path}.{part}");
     match kind {
         "gcePersistentDisk" | "awsElasticBlockStore" => {
             let partition = &of["partition"];
             if partition.as_i64().is_some_and(|number| !(0..=NUMBER_MAX).contains(&number)) {
-                // 0 is the whole disk, though Kubernetes does not say so.
+                // 0 means the whole disk, although Kubernetes' message excludes it.
                 causes.invalid(
                     below("partition"),
                     partition,
@@ -85,7 +85,7 @@ pub fn details(kind: &str, of: &Value, owner: Owner<'_>, volume: Path<'_>, path:
     }
 }
 
-/// A secret that a volume names. A PersistentVolume, which is in no namespace, says where it is.
+/// Validates a secret reference. A PersistentVolume is cluster-scoped, so it must also give the namespace.
 fn secret(of: &Value, owner: Owner<'_>, path: Path<'_>, causes: &mut Causes) {
     if of.is_null() {
         return;
@@ -134,10 +134,10 @@ fn iscsi(of: &Value, owner: Owner<'_>, volume: Path<'_>, path: Path<'_>, causes:
     }
 }
 
-/// Whether it is the name of an iSCSI target or initiator (RFC 3720, 3.2.6.3); nothing if it does not even begin like one.
+/// Whether this is a valid iSCSI target or initiator name (RFC 3720, 3.2.6.3). `None` if it has no known prefix.
 fn is_iscsi_name(name: &str) -> Option<bool> {
     let kind = name.get(..3).filter(|kind| matches!(*kind, "iqn" | "eui" | "naa"))?;
-    // Behind the kind is a dot.
+    // Skip the prefix and its dot.
     let rest = name.get(4..).unwrap_or_default();
     let is_of = |len: usize| rest.len() == len && rest.bytes().all(|byte| byte.is_ascii_alphanumeric());
     Some(match kind {
@@ -147,7 +147,7 @@ fn is_iscsi_name(name: &str) -> Option<bool> {
     })
 }
 
-/// `2001-04.com.example:storage`: since when somebody had the domain, the domain, and what is called so there.
+/// Checks the form `2001-04.com.example:storage`: a date, a reversed domain and a name.
 fn is_qualified_name(text: &str) -> bool {
     let Some((owner, name)) = text.split_once(':') else { return false };
     let since = owner.as_bytes().get(..8).unwrap_or_default();
@@ -195,7 +195,7 @@ fn quobyte(of: &Value, path: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// `host:port`, or `[2001:db8::1]:port`. Neither need be there.
+/// Checks the form `host:port` or `[2001:db8::1]:port`. Either part may be empty.
 fn is_host_and_port(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let plain = |text: &str| !text.contains(['[', ']']);

@@ -1,4 +1,4 @@
-//! Rules of what containers, pods and nodes have and ask for: names of resources, and their amounts.
+//! Validates the resource names and amounts of containers, pods and nodes.
 
 use std::collections::HashSet;
 
@@ -8,7 +8,7 @@ use super::{Causes, Path, items, names, text};
 use crate::fields::entries;
 use crate::quantity::Quantity;
 
-/// What quotas and nodes count, beside what containers ask for.
+/// The standard resources of quotas and nodes, besides those of containers.
 const COUNTED: [&str; 17] = [
     "configmaps",
     "limits.cpu",
@@ -31,7 +31,7 @@ const COUNTED: [&str; 17] = [
 const OF_CONTAINERS: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 const HUGE_PAGES: &str = "hugepages-";
 
-/// Whose resources they are: each may name others.
+/// The owner of a resource list. Each allows different resource names.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Of {
     Container,
@@ -42,7 +42,7 @@ fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
-/// Such as `example.com/gpu`: counted in whole ones, and never shared.
+/// Whether this is an extended resource such as `example.com/gpu`, which is integral and cannot be overcommitted.
 pub fn is_extended(name: &str) -> bool {
     !is_native(name) && !name.starts_with("requests.") && names::qualified_name(&format!("requests.{name}")).is_ok()
 }
@@ -73,7 +73,7 @@ fn name_of(of: Of, name: &str, path: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// An amount of a resource, which some have in whole ones only.
+/// Validates a resource amount. Some resources allow only integers.
 pub fn amount(name: &str, value: &Value, path: Path<'_>, causes: &mut Causes) {
     let Ok(amount) = Quantity::from_value(value) else { return };
     if amount.is_negative() {
@@ -91,7 +91,7 @@ pub fn amount(name: &str, value: &Value, path: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// `resources` of a container or of a pod. `claims` are the names that the pod gives to devices.
+/// Validates the `resources` of a container or pod. `claims` are the names of the pod's resource claims.
 pub fn requirements(resources: &Value, of: Of, claims: &HashSet<&str>, path: Path<'_>, causes: &mut Causes) {
     let (limits, requests) = (entries(&resources["limits"]), entries(&resources["requests"]));
     for (list, amounts) in [("limits", limits), ("requests", requests)] {
@@ -134,7 +134,7 @@ fn device_claims(of: &Value, known: &HashSet<&str>, path: Path<'_>, causes: &mut
             continue;
         }
         causes.form(format_args!("{field}.request"), request, names::dns_label);
-        // A whole claim has all of its requests in it.
+        // A reference to a whole claim covers all its requests.
         let whole = if request.is_empty() { !named.insert(name) } else { seen.contains(&(name, "")) };
         if !seen.insert((name, request)) || whole {
             let shown = if request.is_empty() { name.to_owned() } else { format!("{name}/{request}") };
@@ -151,8 +151,8 @@ fn device_claims(of: &Value, known: &HashSet<&str>, path: Path<'_>, causes: &mut
     }
 }
 
-/// What the containers of a pod ask of a resource at once: they and the sidecars together, or an init container beside the sidecars before it.
-/// Nothing if none asks.
+/// The peak request of a pod's containers for a resource: the containers plus sidecars, or an init container plus the
+/// sidecars before it. `None` if none requests it.
 pub fn asked_by_containers(spec: &Value, resource: &str) -> Option<Quantity> {
     let request = |container: &Value| {
         let resources = &container["resources"];
@@ -176,7 +176,7 @@ pub fn asked_by_containers(spec: &Value, resource: &str) -> Option<Quantity> {
     any.then(|| most.max(running))
 }
 
-/// `resources` of a pod as a whole, beside those of its containers.
+/// Validates pod-level `resources` against those of the containers.
 pub fn of_pod(spec: &Value, path: Path<'_>, causes: &mut Causes) {
     let resources = &spec["resources"];
     if resources.is_null() {

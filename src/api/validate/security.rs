@@ -1,4 +1,4 @@
-//! Rules of the security contexts of pods and containers, and of the annotations that came before them.
+//! Validates the security contexts of pods and containers, and the legacy annotations for them.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -8,17 +8,17 @@ use serde_json::Value;
 use super::{Causes, Path, items, names, text, windows};
 use crate::fields::entries;
 
-/// Most that a user or group can have as its number.
+/// The maximum user or group ID.
 const ID_MAX: i64 = i32::MAX as i64;
-/// Longest path of a profile on the node, in bytes.
+/// The maximum length of a localhost profile path, in bytes.
 const PROFILE_LEN_MAX: usize = 4095;
 
-/// How profiles were named before there were fields for them; the name of a container follows the last two.
+/// The legacy profile annotations. The last two are followed by a container name.
 const SECCOMP_OF_POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
 const SECCOMP_OF: &str = "container.seccomp.security.alpha.kubernetes.io/";
 pub const APP_ARMOR_OF: &str = "container.apparmor.security.beta.kubernetes.io/";
 
-/// What of a pod's security context only Linux has.
+/// The Linux-only fields of a pod's security context.
 const LINUX_OF_PODS: [&str; 11] = [
     "appArmorProfile",
     "seLinuxOptions",
@@ -32,7 +32,7 @@ const LINUX_OF_PODS: [&str; 11] = [
     "supplementalGroupsPolicy",
     "seLinuxChangePolicy",
 ];
-/// What of a container's only Linux has.
+/// The Linux-only fields of a container's security context.
 const LINUX_OF_CONTAINERS: [&str; 10] = [
     "appArmorProfile",
     "seLinuxOptions",
@@ -46,7 +46,7 @@ const LINUX_OF_CONTAINERS: [&str; 10] = [
     "runAsGroup",
 ];
 
-/// What is alike in both contexts.
+/// Validates the fields that both contexts have.
 fn common(context: &Value, path: Path<'_>, causes: &mut Causes) {
     for field in ["runAsUser", "runAsGroup"] {
         causes.in_range(format_args!("{path}.{field}"), &context[field], 0, ID_MAX);
@@ -105,7 +105,7 @@ fn app_armor(profile: &Value, path: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// The security context of a pod, and what of its spec depends on it. `path` is the spec's.
+/// Validates a pod's security context and the related spec fields. `path` is the path of the spec.
 pub fn of_pod(spec: &Value, path: Path<'_>, causes: &mut Causes) {
     let context = &spec["securityContext"];
     let field = format_args!("{path}.securityContext");
@@ -138,9 +138,9 @@ pub fn of_pod(spec: &Value, path: Path<'_>, causes: &mut Causes) {
     os(spec, path, causes);
 }
 
-/// The namespace of the kernel to which a parameter belongs, as a pod names what it shares with its node.
+/// The pod field that shares a sysctl's kernel namespace with the host, if there is one.
 fn shared_by(sysctl: &str) -> Option<&'static str> {
-    // With a slash first, slashes part the name and dots are in its parts.
+    // If the first separator is a slash, slashes separate the parts and dots are literal.
     let dotted = match sysctl.find(['.', '/']) {
         Some(at) if sysctl[at..].starts_with('/') => sysctl.replace('/', "."),
         _ => sysctl.to_owned(),
@@ -190,7 +190,7 @@ pub fn of_container(context: &Value, host_users: bool, path: Path<'_>, causes: &
     }
 }
 
-/// Which container of a pod it is, as a path such as `spec.containers[0]`.
+/// A container's position in a pod, displayed as a path such as `spec.containers[0]`.
 pub struct Place<'a> {
     spec: Path<'a>,
     list: &'static str,
@@ -210,7 +210,7 @@ pub fn containers<'a>(spec: &'a Value, path: Path<'a>) -> impl Iterator<Item = (
     })
 }
 
-/// What does not go with the system that a pod says it is for.
+/// Rejects fields that do not apply to the pod's `os`.
 fn os(spec: &Value, path: Path<'_>, causes: &mut Causes) {
     if spec["os"].is_null() {
         return;
@@ -244,7 +244,7 @@ fn os(spec: &Value, path: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// Where a profile is named in the old way, too, it must be the same one. `path` is the spec's.
+/// Checks that legacy profile annotations agree with the fields. `path` is the path of the spec.
 pub fn profiles(annotations: &Value, spec: &Value, path: Path<'_>, causes: &mut Causes) {
     if entries(annotations).is_empty() {
         return;
@@ -285,7 +285,7 @@ fn same_profile(profile: &Value, old_way: &Value, what: &str, path: Path<'_>, ca
     }
 }
 
-/// The annotations by which profiles were named before there were fields for them. `path` is that of the annotations.
+/// Validates the legacy profile annotations. `path` is the path of the annotations.
 pub fn annotations(annotations: &Value, spec: &Value, path: Path<'_>, causes: &mut Causes) {
     for (key, value) in entries(annotations) {
         let profile = value.as_str().unwrap_or_default();

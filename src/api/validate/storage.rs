@@ -1,4 +1,4 @@
-//! What volumes and claims have in common, in pods and by themselves.
+//! Validation shared by volumes and claims, both in pods and as separate objects.
 
 use serde_json::Value;
 
@@ -7,10 +7,10 @@ use crate::quantity::Quantity;
 
 const ACCESS_MODES: [&str; 4] = ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 const VOLUME_MODES: [&str; 2] = ["Block", "Filesystem"];
-/// Longest name of a CSI driver.
+/// The maximum length of a CSI driver name.
 const DRIVER_LEN_MAX: usize = 63;
 
-/// What a claim asks for, be it one of its own or made for a pod.
+/// Validates a claim spec, either of a PersistentVolumeClaim or of an ephemeral volume.
 pub fn claim(spec: &Value, path: Path<'_>, causes: &mut Causes) {
     access_modes(spec, path, "at least 1 access mode is required", causes);
     if !spec["selector"].is_null() {
@@ -83,7 +83,7 @@ pub fn driver(name: &str, field: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// An amount of storage that must be there.
+/// Validates a required storage size.
 pub fn storage(field: Path<'_>, value: &Value, causes: &mut Causes) {
     match Quantity::from_value(value) {
         _ if value.is_null() => causes.required(field, ""),

@@ -13,7 +13,7 @@ fn now() -> jiff::Timestamp {
     jiff::Timestamp::from_second(1_700_000_000).expect("in range")
 }
 
-/// A new object as a request makes it, and its kind: it has its defaults, and lacks what its type does not keep. A field that the type lacks is refused.
+/// A new object as a create produces it, defaulted and normalized, with its kind. Unknown fields are rejected.
 pub fn create(object: Object) -> (std::sync::Arc<Kind>, Object) {
     let kinds = Kinds::builtin();
     let kind = kinds.of(&object).expect("served").clone();
@@ -37,7 +37,7 @@ pub fn problems_of_change(old: Object, change: impl FnOnce(&mut Object)) -> Vec<
     validate_update(&kind, "", &old, &new).into_iter().map(|c| format!("{}: {}", c.field, c.message)).collect()
 }
 
-/// What a write of the status is told. The old object has the status that it came with.
+/// The errors for a status write. The old object keeps the status that it was given.
 pub fn problems_of_status(object: Object, change: impl FnOnce(&mut Object)) -> Vec<String> {
     let status = object["status"].clone();
     let (kind, mut old) = create(object);
@@ -248,7 +248,7 @@ fn a_pod_that_has_a_node_becomes_neither_exclusive_nor_ordinary() {
     };
     let mut placed = pod_with("nodeName", json!("n1"));
     let field = "metadata.annotations[phalanx.dev/exclusive]";
-    let why = "what its containers had to begin with; replace the pod";
+    let why = "the fencing of a scheduled pod; recreate the pod";
     assert_eq!(change(&placed, json!("true")), [format!("{field}: Forbidden: may not add {why}")]);
     placed["metadata"]["annotations"] = json!({"phalanx.dev/exclusive": "true"});
     assert_eq!(change(&placed, json!("true")), [""; 0]);
@@ -286,7 +286,7 @@ fn secrets_have_the_keys_of_their_type() {
     assert!(problem.starts_with("data[a/b]: Invalid value: \"a/b\": a valid config key must consist of"), "{problem}");
 }
 
-/// What a patch through `pods/resize` is told.
+/// The errors for a patch through `pods/resize`.
 fn problems_of_resize(pod: Object, change: impl FnOnce(&mut Object)) -> Vec<String> {
     let (kind, old) = create(pod);
     assert_eq!(validate_create(&kind, &old), [], "the old object is good");

@@ -1,6 +1,6 @@
-//! Rules of the volumes of pods, and of what PersistentVolumes have in common with them: where storage lies.
+//! Validates the volumes of pods, and the volume sources that PersistentVolumes share with them.
 //!
-//! What only some sources have is in [`remote`].
+//! Rules for specific external sources are in [`remote`].
 
 use std::collections::{HashMap, HashSet};
 
@@ -13,10 +13,10 @@ use crate::quantity::Quantity;
 
 /// Modes of files are at most 0777.
 const MODE_MAX: i64 = 0o777;
-/// Shortest and longest life of a token in a volume, in seconds.
+/// The minimum and maximum lifetime of a projected token, in seconds.
 const TOKEN_S: (i64, i64) = (600, 1 << 32);
 
-/// The sources of volumes in the order in which Kubernetes looks at them, each with the fields that must be there.
+/// The volume sources in the order in which Kubernetes checks them, each with its required fields.
 static SOURCES: [(&str, &[&str]); 31] = [
     ("emptyDir", &[]),
     ("hostPath", &["path"]),
@@ -51,7 +51,8 @@ static SOURCES: [(&str, &[&str]); 31] = [
     ("image", &[]),
 ];
 
-/// Checks the volumes of a pod, or of a template if there is no `pod`'s name. Returns the good ones, which containers may mount.
+/// Validates the volumes of a pod, or of a template if `pod` is `None`. Returns the valid ones, which containers may
+/// mount.
 pub fn of_pod<'a>(
     volumes: &'a Value,
     pod: Option<&str>,
@@ -92,9 +93,9 @@ pub fn of_pod<'a>(
     good
 }
 
-/// The one place where the storage of a volume lies, be it a pod's or a PersistentVolume.
+/// Validates the single source of a pod's volume or a PersistentVolume.
 pub fn source(volume: &Value, owner: Owner<'_>, path: Path<'_>, causes: &mut Causes) {
-    // A volume has few fields: each is looked up among the sources, and not each source among the fields.
+    // A volume has few fields, so look up each field among the sources instead of the reverse.
     let there = entries(volume).iter().filter(|(_, of)| !of.is_null());
     let mut there: Vec<_> = there.filter_map(|(name, of)| Some((place_of(name)?, of))).collect();
     there.sort_by_key(|(place, _)| *place);
@@ -104,7 +105,7 @@ pub fn source(volume: &Value, owner: Owner<'_>, path: Path<'_>, causes: &mut Cau
             causes.forbidden(format_args!("{path}.{name}"), "may not specify more than 1 volume type");
             continue;
         }
-        // As Kubernetes names what is wrong in it.
+        // Kubernetes uses this name in its field paths.
         let shown = if name == "gcePersistentDisk" { "persistentDisk" } else { name };
         let field = format_args!("{path}.{shown}");
         for part in needed.iter().filter(|part| is_empty(&of[**part])) {
@@ -118,7 +119,7 @@ pub fn source(volume: &Value, owner: Owner<'_>, path: Path<'_>, causes: &mut Cau
     }
 }
 
-/// Where this source stands in the table, if it is one.
+/// The index of a source in the table, if it is one.
 fn place_of(source: &str) -> Option<usize> {
     SOURCES.iter().position(|(name, _)| *name == source)
 }
@@ -193,7 +194,7 @@ fn mode(of: &Value, field: &str, path: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// Which keys of a ConfigMap or Secret are which files.
+/// Validates the mapping from ConfigMap or Secret keys to files.
 fn files_of_keys(files: &Value, path: Path<'_>, causes: &mut Causes) {
     for (at, file) in items(files).iter().enumerate() {
         let path = format_args!("{path}[{at}]");
@@ -205,7 +206,7 @@ fn files_of_keys(files: &Value, path: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// A file with a field of the pod. `path` is that of the list's owner: Kubernetes does not say which file it is.
+/// Validates a downward API file. `path` is that of the list's parent, because Kubernetes omits the index.
 fn file_of_pod(file: &Value, path: Path<'_>, causes: &mut Causes) {
     causes.required_form(format_args!("{path}.path"), text(file, "path"), names::file_path);
     let (field, resource) = (&file["fieldRef"], &file["resourceFieldRef"]);

@@ -1,16 +1,17 @@
-//! Rules of what only Windows has in security contexts. No node here runs it; manifests for both systems are common.
+//! Validates the Windows fields of security contexts. No Phalanx node runs Windows, but manifests for both systems are
+//! common.
 
 use serde_json::Value;
 
 use super::security::containers;
 use super::{Causes, Path, names};
 
-/// Longest text of a credential specification, in KiB.
+/// The maximum size of a credential spec, in KiB.
 const CREDENTIAL_KIB_MAX: usize = 64;
-/// Longest domain and longest name of a user, in bytes.
+/// The maximum lengths of a domain and a user name, in bytes.
 const DOMAIN_LEN_MAX: usize = 255;
 const USER_LEN_MAX: usize = 104;
-/// Longest name that NetBIOS has for a domain, in characters.
+/// The maximum length of a NetBIOS domain name, in characters.
 const NETBIOS_LEN_MAX: usize = 15;
 
 /// `windowsOptions` of a pod or of a container.
@@ -36,7 +37,7 @@ pub fn options(options: &Value, path: Path<'_>, causes: &mut Causes) {
     }
 }
 
-/// What is wrong with the name of a user, with or without a domain before it.
+/// The errors in a user name, which may have a domain prefix.
 fn wrong_with_user(name: &str) -> Vec<String> {
     let one = |why: &str| vec![why.to_owned()];
     if name.is_empty() {
@@ -84,7 +85,7 @@ fn is_dns(domain: &str) -> bool {
     domain.split('.').all(|label| names::dns_label(&label.to_ascii_lowercase()).is_ok())
 }
 
-/// Containers that are processes of their node: all of a pod are, or none.
+/// Checks that either all or none of a pod's containers are host processes.
 pub fn host_processes(spec: &Value, path: Path<'_>, causes: &mut Causes) {
     let of = |context: &Value| context["windowsOptions"]["hostProcess"].as_bool();
     let of_pod = of(&spec["securityContext"]);

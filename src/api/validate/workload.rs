@@ -1,4 +1,4 @@
-//! What workloads have in common: a selector, the template that it must match, and numbers of pods.
+//! Validation shared by workloads: the selector, the template that it must match, and replica counts.
 
 use serde_json::{Value, json};
 
@@ -13,7 +13,7 @@ pub fn selector_update(old: &Object, new: &Object, causes: &mut Causes) {
 pub fn selector_and_template(spec: &Value, causes: &mut Causes) {
     let replicas = &spec["replicas"];
     causes.not_negative("spec.replicas", replicas);
-    // Decoding sees to it, and whoever writes the number by another way is stopped here: controllers count in 32 bits.
+    // Controllers count in 32 bits. Decoding enforces that range, and this check covers writes that bypass decoding.
     causes.in_range("spec.replicas", &replicas.as_i64().unwrap_or(0).max(0).into(), 0, i32::MAX.into());
     let selector = &spec["selector"];
     let empty = |field: &str| selector[field].as_object().is_none_or(|m| m.is_empty());
@@ -46,7 +46,7 @@ pub fn selector_and_template(spec: &Value, causes: &mut Causes) {
     }
 }
 
-/// A number of pods or a percentage; its number, if it is one.
+/// Validates a pod count or a percentage, and returns its number.
 pub fn amount(value: &Value, path: &str, causes: &mut Causes) -> Option<i64> {
     if let Some(number) = value.as_i64() {
         causes.not_negative(path, value);
@@ -58,11 +58,11 @@ pub fn amount(value: &Value, path: &str, causes: &mut Causes) -> Option<i64> {
     if digits.is_none() {
         causes.invalid(path, value, "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', regex used for validation is '[0-9]+%')");
     }
-    // More digits than a number holds are more than anybody has.
+    // Saturate a number that is too large.
     digits.map(|digits| digits.parse().unwrap_or(i64::MAX))
 }
 
-/// Counts of pods in a status: none is negative, and each is at most another.
+/// Validates the pod counts in a status: none is negative, and each pair in `at_most` is in order.
 pub fn counts(new: &Object, fields: &[&str], at_most: &[(&str, &str)], causes: &mut Causes) {
     let status = &new["status"];
     let count = |field: &str| status[field].as_i64().unwrap_or(0);

@@ -1,8 +1,11 @@
-//! What is allowed and still worth a word: definitions that hide each other, fields that do nothing any more, names that no host can have.
+//! Warnings for valid but suspicious input: definitions that hide each other, fields that no longer have any effect,
+//! and names that are not valid hostnames.
 //!
-//! Clients show these texts beside their own, so they are Kubernetes' (`pkg/api/*/warnings.go`). Left out is what would be untrue here, or is said
-//! there of what nobody asked for: that a headless Service has no session affinity. One is Phalanx's own: that plain processes run no image. Pods are
-//! warned of when they are made, all else also when it is changed. Pure. Called by the registry's admission, for what users write.
+//! Clients display these messages, so they are Kubernetes' (`pkg/api/*/warnings.go`). Omitted are those that would be
+//! untrue here, and one about a value that the user did not set: that a headless Service has no session affinity. One
+//! is Phalanx's own: that plain processes run no image. Pods get warnings on create, and other kinds on update too.
+//!
+//! Pure. The object registry's admission calls it for users' writes.
 
 mod pod;
 #[cfg(test)]
@@ -19,18 +22,18 @@ use super::fields::{entries, items, text};
 use super::quantity::Quantity;
 use super::{Kind, Object, meta};
 
-/// Warnings about one write; what comes then is not said.
+/// The maximum number of warnings for one write.
 const WARNINGS_MAX: usize = 64;
-/// With how many definitions before it each is compared, so that a request with a hundred thousand of them takes no longer to check than to read.
+/// Each definition is compared with at most this many earlier ones, so that checking a huge request stays linear.
 const COMPARED_MAX: usize = 100;
-/// The longest name of a host, in bytes (RFC 1123).
+/// The maximum hostname length in bytes (RFC 1123).
 const HOST_NAME_LEN_MAX: usize = 63;
 
-/// From how many completions on, together with [`PARALLEL_MAX`], Kubernetes advises against an indexed Job.
+/// Above this number of completions, combined with [`PARALLEL_MAX`], Kubernetes warns about an indexed Job.
 const COMPLETIONS_MAX: i64 = 100_000;
 const PARALLEL_MAX: i64 = 10_000;
 
-/// Labels of nodes that have other names now.
+/// Deprecated node labels.
 const OLD_LABELS: [(&str, &str); 5] = [
     ("beta.kubernetes.io/arch", "deprecated since v1.14; use \"kubernetes.io/arch\" instead"),
     ("beta.kubernetes.io/os", "deprecated since v1.14; use \"kubernetes.io/os\" instead"),
@@ -42,7 +45,7 @@ const OLD_LABELS: [(&str, &str); 5] = [
     ("beta.kubernetes.io/instance-type", "deprecated since v1.17; use \"node.kubernetes.io/instance-type\" instead"),
 ];
 
-/// Types of volumes that are no more: the field, its name in warnings, and since when.
+/// Deprecated volume types: the field, its name in warnings, and the deprecation notice.
 const OLD_VOLUMES: [(&str, &str, &str); 9] = [
     ("photonPersistentDisk", "photonPersistentDisk", "deprecated in v1.11, non-functional in v1.16+"),
     ("gitRepo", "gitRepo", "deprecated in v1.11, and disabled by default in v1.33+"),
@@ -63,31 +66,31 @@ const INGRESS_CLASS: &str = "kubernetes.io/ingress.class";
 const TOPOLOGY_HINTS: &str = "service.kubernetes.io/topology-aware-hints";
 const MOUNTABLE_SECRETS: &str = "kubernetes.io/enforce-mountable-secrets";
 
-/// What was said so far.
+/// The warnings collected so far.
 #[derive(Default)]
-struct Said(Vec<String>);
+struct Warnings(Vec<String>);
 
-impl Said {
+impl Warnings {
     fn say(&mut self, warning: String) {
         if self.0.len() < WARNINGS_MAX {
             self.0.push(warning);
         }
     }
 
-    /// About one field.
+    /// Adds a warning about one field.
     fn of(&mut self, field: impl Display, what: impl Display) {
         self.say(format!("{field}: {what}"));
     }
 
-    /// About one annotation, where the metadata is at `at`.
+    /// Adds a warning about one annotation in the metadata at `at`.
     fn annotation(&mut self, at: &str, key: &str, what: &str) {
         self.of(format_args!("{at}metadata.annotations[{key}]"), what);
     }
 }
 
-/// What to tell who writes a valid object. `old` is what there was before, if it is no new one.
+/// The warnings for a write of a valid object. `old` is the previous state, or `None` for a create.
 pub fn warnings(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<String> {
-    let mut said = Said::default();
+    let mut said = Warnings::default();
     if kind.custom.is_some() {
         finalizers(old, new, &mut said);
         return said.0;
@@ -161,8 +164,8 @@ pub fn warnings(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<String> 
     said.0
 }
 
-/// The name of an object becomes that of a host, and most programs take no dots there.
-fn host_name(object: &Object, becomes: &str, said: &mut Said) {
+/// Warns if an object's name, which becomes a hostname, is not a DNS label.
+fn host_name(object: &Object, becomes: &str, said: &mut Warnings) {
     let name = meta::name(object);
     let mut why = Vec::new();
     if name.len() > HOST_NAME_LEN_MAX {
@@ -177,8 +180,8 @@ fn host_name(object: &Object, becomes: &str, said: &mut Said) {
     }
 }
 
-/// Somebody else may call a finalizer the same, if no domain is in its name.
-fn finalizers(old: Option<&Object>, new: &Object, said: &mut Said) {
+/// Warns about finalizers without a domain, whose names could collide.
+fn finalizers(old: Option<&Object>, new: &Object, said: &mut Warnings) {
     const KUBERNETES: [&str; 3] = ["foregroundDeletion", "kubernetes", "orphan"];
     let known: BTreeSet<&str> = old.map(meta::finalizers).unwrap_or_default().into_iter().collect();
     for name in meta::finalizers(new) {
@@ -190,8 +193,8 @@ fn finalizers(old: Option<&Object>, new: &Object, said: &mut Said) {
     }
 }
 
-/// A Job, or what a CronJob makes Jobs from: `spec` is at `at` in `object`.
-fn job(at: &str, object: &Object, spec: &Value, is_new: bool, said: &mut Said) {
+/// Checks a Job or a CronJob's job template. `spec` is at `at` in `object`.
+fn job(at: &str, object: &Object, spec: &Value, is_new: bool, said: &mut Warnings) {
     if is_new {
         host_name(object, "Pod names and hostnames", said);
     }
@@ -205,7 +208,7 @@ fn job(at: &str, object: &Object, spec: &Value, is_new: bool, said: &mut Said) {
     pod::look(&format!("{at}.template."), &spec["template"], said);
 }
 
-fn service(service: &Object, said: &mut Said) {
+fn service(service: &Object, said: &mut Warnings) {
     let spec = &service["spec"];
     if meta::annotation(service, TOPOLOGY_HINTS).is_some() {
         let now = "service.kubernetes.io/topology-mode";
@@ -245,7 +248,7 @@ fn service(service: &Object, said: &mut Said) {
     }
 }
 
-fn volume(volume: &Object, said: &mut Said) {
+fn volume(volume: &Object, said: &mut Warnings) {
     for (key, now) in [(STORAGE_CLASS, STORAGE_CLASS_NOW), (MOUNT_OPTIONS, MOUNT_OPTIONS_NOW)] {
         if meta::annotation(volume, key).is_some() {
             said.annotation("", key, now);
@@ -262,15 +265,15 @@ fn volume(volume: &Object, said: &mut Said) {
     old_volume("spec", spec, said);
 }
 
-// ---- what several kinds have in common ----------------------------------------------------------------------------------------
+// ---- shared by several kinds ----
 
-/// Why a label of nodes should not be asked for any more.
+/// The deprecation notice for a node label.
 fn old_label(key: &str) -> Option<&'static str> {
     OLD_LABELS.iter().find(|(old, _)| *old == key).map(|(_, why)| *why)
 }
 
-/// A term that chooses nodes.
-fn node_term(at: &str, term: &Value, said: &mut Said) {
+/// Checks a node selector term.
+fn node_term(at: &str, term: &Value, said: &mut Warnings) {
     for (n, expression) in items(&term["matchExpressions"]).iter().enumerate() {
         let key = text(expression, "key");
         if let Some(why) = old_label(key) {
@@ -279,8 +282,8 @@ fn node_term(at: &str, term: &Value, said: &mut Said) {
     }
 }
 
-/// A volume of a type that nothing can mount any more.
-fn old_volume(at: &str, source: &Value, said: &mut Said) {
+/// Warns about a deprecated volume type.
+fn old_volume(at: &str, source: &Value, said: &mut Warnings) {
     for (field, name, why) in OLD_VOLUMES {
         if source[field].is_object() {
             said.of(format_args!("{at}.{name}"), why);
@@ -288,15 +291,15 @@ fn old_volume(at: &str, source: &Value, said: &mut Said) {
     }
 }
 
-/// The storage that a claim asks for.
-fn asked_storage(at: &str, claim: &Value, said: &mut Said) {
+/// Checks the storage that a claim requests.
+fn asked_storage(at: &str, claim: &Value, said: &mut Warnings) {
     for part in ["requests", "limits"] {
         whole_bytes(&format!("{at}.resources.{part}"), &claim["resources"][part], "storage", said);
     }
 }
 
-/// There is no half of a byte: `100m` of memory is a tenth of one, and was meant as 100 MB.
-fn whole_bytes(at: &str, amounts: &Value, resource: &str, said: &mut Said) {
+/// Warns about fractional bytes: `100m` of memory is a tenth of a byte, where 100 MB was meant.
+fn whole_bytes(at: &str, amounts: &Value, resource: &str, said: &mut Warnings) {
     let Ok(amount) = Quantity::from_value(&amounts[resource]) else { return };
     if !amount.is_whole() {
         let why = format!("fractional byte value \"{amount}\" is invalid, must be an integer");
@@ -304,8 +307,8 @@ fn whole_bytes(at: &str, amounts: &Value, resource: &str, said: &mut Said) {
     }
 }
 
-/// An address that others may read as another one, or do not find when they compare texts.
-fn address(at: &str, address: &Value, said: &mut Said) {
+/// Warns about a non-canonical address, which other software may parse differently or fail to match as text.
+fn address(at: &str, address: &Value, said: &mut Warnings) {
     let text = address.as_str().unwrap_or_default();
     let Ok(IpAddr::V6(ip)) = text.parse::<IpAddr>() else { return };
     if let Some(ip) = ip.to_ipv4_mapped() {

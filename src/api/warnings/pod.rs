@@ -1,11 +1,11 @@
-//! What is odd about a pod, or about the template of pods. Called by the module above for each kind that has one.
+//! Warnings for pods and pod templates. The parent module calls this for each kind that has one.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
-use super::{COMPARED_MAX, Said, address, asked_storage, node_term, old_label, old_volume, whole_bytes};
+use super::{COMPARED_MAX, Warnings, address, asked_storage, node_term, old_label, old_volume, whole_bytes};
 use crate::Object;
 use crate::fields::{entries, items, text};
 use crate::validate::label_value;
@@ -16,10 +16,10 @@ const APP_ARMOR_OF: &str = "container.apparmor.security.beta.kubernetes.io/";
 const SECCOMP_NOW: &str = "non-functional in v1.27+; use the \"seccompProfile\" field instead";
 const APP_ARMOR_NOW: &str = "deprecated since v1.30; use the \"appArmorProfile\" field instead";
 
-/// The class of pods that are plain processes of their machine.
+/// The runtime class of pods that run as plain processes.
 const PROCESS: &str = "process";
 
-/// Annotations that nothing reads any more.
+/// Annotations that no longer have any effect.
 const OLD_ANNOTATIONS: [(&str, &str); 3] = [
     (
         "scheduler.alpha.kubernetes.io/critical-pod",
@@ -29,11 +29,11 @@ const OLD_ANNOTATIONS: [(&str, &str); 3] = [
     ("security.alpha.kubernetes.io/unsafe-sysctls", "non-functional in v1.11+; use the \"sysctls\" field instead"),
 ];
 
-/// A file of a volume: its path there, and from where it comes if the volume has several sources.
+/// A file in a volume: its path, and its source if the volume has several.
 type File<'a> = (&'a str, String);
 
-/// `pod` lies at `at` in the object, which is empty or ends with a dot.
-pub fn look(at: &str, pod: &Object, said: &mut Said) {
+/// Checks `pod`, which is at `at` in its object. `at` is empty or ends with a dot.
+pub fn look(at: &str, pod: &Object, said: &mut Warnings) {
     let (spec, annotations) = (&pod["spec"], &pod["metadata"]["annotations"]);
     let here = format!("{at}spec");
     nodes(&here, spec, said);
@@ -73,7 +73,7 @@ pub fn look(at: &str, pod: &Object, said: &mut Said) {
         let why = "must be >= 0; negative values are invalid and will be treated as 1";
         said.of(format_args!("{here}.terminationGracePeriodSeconds"), why);
     }
-    neighbours(&here, spec, said);
+    pod_affinity(&here, spec, said);
     for (n, server) in items(&spec["dnsConfig"]["nameservers"]).iter().enumerate() {
         address(&format!("{here}.dnsConfig.nameservers[{n}]"), server, said);
     }
@@ -82,22 +82,22 @@ pub fn look(at: &str, pod: &Object, said: &mut Said) {
     }
 }
 
-/// Whoever gives a pod another image expects something of it. `old` is what was there before.
-pub fn images(here: &str, old: &Value, spec: &Value, said: &mut Said) {
+/// Warns when a plain-process pod's image is changed, which has no effect. `old` is the previous spec.
+pub fn images(here: &str, old: &Value, spec: &Value, said: &mut Warnings) {
     if spec["runtimeClassName"] != PROCESS {
         return;
     }
     for (n, container) in items(&spec["containers"]).iter().enumerate() {
         let before = items(&old["containers"]).iter().find(|before| before["name"] == container["name"]);
         if before.is_some_and(|before| before["image"] != container["image"]) {
-            let why = "ignored: pods of the runtime class \"process\" are plain processes, and run no image";
+            let why = "ignored: pods of the runtime class \"process\" are plain processes and run no image";
             said.of(format_args!("{here}.containers[{n}].image"), why);
         }
     }
 }
 
-/// By what it chooses its nodes.
-fn nodes(here: &str, spec: &Value, said: &mut Said) {
+/// Checks node selection.
+fn nodes(here: &str, spec: &Value, said: &mut Warnings) {
     for key in entries(&spec["nodeSelector"]).keys() {
         if let Some(why) = old_label(key) {
             said.of(format_args!("{here}.nodeSelector[{key}]"), why);
@@ -130,8 +130,8 @@ fn nodes(here: &str, spec: &Value, said: &mut Said) {
     }
 }
 
-/// Which pods it wants beside it, and which not.
-fn neighbours(here: &str, spec: &Value, said: &mut Said) {
+/// Checks pod affinity and anti-affinity.
+fn pod_affinity(here: &str, spec: &Value, said: &mut Warnings) {
     for side in ["podAffinity", "podAntiAffinity"] {
         let affinity = &spec["affinity"][side];
         let way = "requiredDuringSchedulingIgnoredDuringExecution";
@@ -145,15 +145,15 @@ fn neighbours(here: &str, spec: &Value, said: &mut Said) {
     }
 }
 
-/// Whether a term is about any pods.
-fn selects(at: &str, term: &Value, said: &mut Said) {
+/// Warns about a term that matches no pods.
+fn selects(at: &str, term: &Value, said: &mut Warnings) {
     if term["labelSelector"].is_null() {
         said.of(format_args!("{at}.labelSelector"), "a null labelSelector results in matching no pod");
     }
 }
 
-/// Items of a list that say the same in `field`.
-fn twice(at: &str, list: &Value, field: &str, said: &mut Said) {
+/// Warns about list items with the same value in `field`.
+fn twice(at: &str, list: &Value, field: &str, said: &mut Warnings) {
     let mut known = BTreeSet::new();
     for (n, item) in items(list).iter().enumerate() {
         let value = text(item, field);
@@ -163,7 +163,7 @@ fn twice(at: &str, list: &Value, field: &str, said: &mut Said) {
     }
 }
 
-/// All containers, each with its place.
+/// All containers, each with its path.
 fn containers<'a>(here: &str, spec: &'a Value) -> Vec<(String, &'a Value)> {
     let mut found = Vec::new();
     for list in ["initContainers", "containers", "ephemeralContainers"] {
@@ -173,8 +173,8 @@ fn containers<'a>(here: &str, spec: &'a Value) -> Vec<(String, &'a Value)> {
     found
 }
 
-/// Profiles of a container that stand in annotations, where nobody looks for them.
-fn profiles(at: &str, annotations: &Value, spec: &Value, container: &Value, said: &mut Said) {
+/// Warns about a container's legacy profile annotations.
+fn profiles(at: &str, annotations: &Value, spec: &Value, container: &Value, said: &mut Warnings) {
     let (own, name) = (&container["securityContext"], text(container, "name"));
     let has = |key: &str| annotations.get(key).is_some();
     let seccomp = format!("{SECCOMP_OF}{name}");
@@ -188,15 +188,15 @@ fn profiles(at: &str, annotations: &Value, spec: &Value, container: &Value, said
     }
 }
 
-/// Variables of the same name, of which only the last one counts.
-fn environment(here: &str, container: &Value, said: &mut Said) {
+/// Warns about variables with the same name, of which only the last takes effect.
+fn environment(here: &str, container: &Value, said: &mut Warnings) {
     let mut known = BTreeSet::new();
     for (n, variable) in items(&container["env"]).iter().enumerate() {
         let (name, value) = (text(variable, "name"), text(variable, "value"));
         if known.insert(name) {
             continue;
         }
-        // `PATH=$(PATH):/more` goes on from what was there.
+        // `PATH=$(PATH):/more` extends the earlier value and is fine.
         let before = format!("$({name})");
         if variable["valueFrom"].is_object() || value == before || !value.contains(&before) {
             let why = format!("hides previous definition of {name:?}, which may be dropped when using apply");
@@ -205,13 +205,13 @@ fn environment(here: &str, container: &Value, said: &mut Said) {
     }
 }
 
-/// Where a port of the node leads to the container: its address, and its number or 0.
+/// A port's host IP and host port, which is 0 if unset.
 fn on_host(port: &Value) -> (&str, i64) {
     (text(port, "hostIP"), port["hostPort"].as_i64().unwrap_or_default())
 }
 
-/// Ports that are named or numbered as others of the pod, which has one address.
-fn ports(containers: &[(String, &Value)], said: &mut Said) {
+/// Warns about duplicate port names and numbers. All containers of a pod share one address.
+fn ports(containers: &[(String, &Value)], said: &mut Warnings) {
     let mut all: Vec<(String, &Value)> = Vec::new();
     for (here, container) in containers {
         let each = items(&container["ports"]).iter().enumerate();
@@ -256,8 +256,8 @@ fn ports(containers: &[(String, &Value)], said: &mut Said) {
     }
 }
 
-/// Files of one volume that lie in each other's way.
-fn files(volume: &Value, said: &mut Said) {
+/// Warns about overlapping file paths in one volume.
+fn files(volume: &Value, said: &mut Warnings) {
     const KINDS: [(&str, &str); 3] = [("configMap", "ConfigMap"), ("secret", "Secret"), ("downwardAPI", "DownwardAPI")];
     fn listed<'a>(source: &'a Value, from: &str) -> impl Iterator<Item = File<'a>> {
         items(&source["items"]).iter().map(move |item| (text(item, "path").trim_end_matches('/'), from.to_owned()))
@@ -287,7 +287,7 @@ fn files(volume: &Value, said: &mut Said) {
     overlaps(volume, "Projected", &all, said);
 }
 
-fn overlaps(volume: &Value, kind: &str, files: &[File<'_>], said: &mut Said) {
+fn overlaps(volume: &Value, kind: &str, files: &[File<'_>], said: &mut Warnings) {
     let is_in = |path: &str, folder: &str| {
         let rest = path.strip_prefix(folder).filter(|_| !folder.is_empty());
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))

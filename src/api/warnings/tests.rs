@@ -3,7 +3,7 @@ use serde_json::{Value, json};
 use super::{WARNINGS_MAX, warnings};
 use crate::{Kinds, NewObject, Object, prepare_create, set_defaults, validate_create};
 
-/// What is said of a new object, which must be valid, and again of the same with another annotation.
+/// The warnings for creating a valid object, and for then updating it with another annotation.
 fn said(mut object: Object) -> (Vec<String>, Vec<String>) {
     let kinds = Kinds::builtin();
     let kind = kinds.of(&object).expect("served");
@@ -21,7 +21,7 @@ fn object(api_version: &str, kind: &str, name: &str, spec: Value) -> Object {
     json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": name}, "spec": spec})
 }
 
-/// What is said of a pod whose spec has these fields, too.
+/// The warnings for a pod with these additional spec fields.
 fn of_pod(fields: Value) -> Vec<String> {
     let mut spec = json!({"containers": [{"name": "c", "image": "i"}]});
     spec.as_object_mut().expect("fields").extend(fields.as_object().expect("fields").clone());
@@ -30,7 +30,7 @@ fn of_pod(fields: Value) -> Vec<String> {
     at_first
 }
 
-/// What is said of a pod with these containers.
+/// The warnings for a pod with these containers.
 fn of_containers(containers: Value) -> Vec<String> {
     of_pod(json!({"containers": containers}))
 }

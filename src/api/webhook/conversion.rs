@@ -1,4 +1,4 @@
-//! `ConversionReview`: custom objects of one version turned into another by a webhook of their definition.
+//! `ConversionReview`: converts custom resources between versions with their definition's webhook.
 
 use serde_json::{Value, json};
 
@@ -11,16 +11,16 @@ const GROUP: &str = "apiextensions.k8s.io";
 const KIND: &str = "ConversionReview";
 const VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 
-/// How the objects of a definition get from one version into another.
+/// How a definition's objects are converted between versions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conversion {
     pub converter: Converter,
-    /// The `apiVersion` in which they are stored.
+    /// The storage `apiVersion`.
     pub stored: String,
 }
 
 impl Conversion {
-    /// `None` where versions differ in their name alone.
+    /// Reads a definition's conversion settings. Returns `None` if its versions differ only in name.
     pub fn of(definition: &Object) -> Option<Conversion> {
         let spec = &definition["spec"];
         let stored = items(&spec["versions"]).iter().find(|version| version["storage"] == Value::Bool(true))?;
@@ -37,7 +37,7 @@ pub struct Converter {
 }
 
 impl Converter {
-    /// `None` where versions differ in their name alone.
+    /// Parses a `conversion`. Returns `None` if the versions differ only in name.
     pub fn of(conversion: &Value) -> Option<Converter> {
         let webhook = &conversion["webhook"];
         let spoken = items(&webhook["conversionReviewVersions"]);
@@ -46,7 +46,7 @@ impl Converter {
         (conversion["strategy"] == "Webhook").then_some(Converter { client, version: version.unwrap_or(VERSIONS[0]) })
     }
 
-    /// What the webhook is asked, to have these as `api_version`.
+    /// The request that converts `objects` to `api_version`.
     pub fn question(&self, objects: &[Object], api_version: &str, uid: &str) -> Value {
         json!({
             "apiVersion": format!("{GROUP}/{}", self.version),
@@ -55,10 +55,10 @@ impl Converter {
         })
     }
 
-    /// The objects that it has made of `asked`, in their order.
+    /// Parses the response, and returns the converted objects in the order of `asked`.
     ///
     /// # Errors
-    /// Kubernetes' words for what is wrong with the answer, without whom it comes from.
+    /// Kubernetes' message for an invalid response, without the webhook's name.
     pub fn answer(&self, asked: &[Object], api_version: &str, uid: &str, body: &[u8]) -> Result<Vec<Object>, String> {
         let mut review: Value = serde_json::from_slice(body).map_err(|error| format!("failed: {error}"))?;
         if self.version == "v1" {
@@ -95,7 +95,7 @@ impl Converter {
     }
 }
 
-/// The converted object, with the metadata that it had: labels and annotations alone are the webhook's to change.
+/// The converted object with its original metadata. The webhook may change only labels and annotations.
 fn same(asked: &Object, mut made: Object, api_version: &str) -> Result<Object, String> {
     let version = meta::api_version(&made);
     if version != api_version {

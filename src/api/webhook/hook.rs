@@ -1,4 +1,4 @@
-//! One webhook of a configuration: for which requests it is, and where it is reached.
+//! One webhook of a configuration: which requests it matches, and how to reach it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,14 +11,14 @@ use crate::fields::{has, items, text, text_or, words};
 use crate::policy::Conditions;
 use crate::{Kind, LabelSelector, Object, meta};
 
-/// What a configuration that was stored without a timeout gets; Kubernetes' own figure.
+/// The default timeout, as in Kubernetes.
 const TIMEOUT_S: u64 = 10;
-/// The port of services that name none.
+/// The default Service port.
 const HTTPS_PORT: u16 = 443;
-/// The versions of AdmissionReview that are spoken.
+/// The supported AdmissionReview versions.
 const VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 
-/// What is done to an object, as rules name it.
+/// An admission operation, as rules name it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
     Create,
@@ -48,17 +48,17 @@ impl Operation {
     }
 }
 
-/// A request that webhooks may be asked about, without the object, which they may change.
+/// The attributes of an admission request. The new object is passed separately, because webhooks may change it.
 #[derive(Clone, Copy, Debug)]
 pub struct Asked<'a> {
     pub kind: &'a Kind,
     /// Empty for the object itself.
     pub subresource: &'a str,
     pub operation: Operation,
-    /// Empty for what is in none.
+    /// Empty for cluster-scoped objects.
     pub namespace: &'a str,
     pub name: &'a str,
-    /// What is there now.
+    /// The current object.
     pub old: Option<&'a Object>,
     /// The `fieldManager` parameter; may be empty.
     pub manager: &'a str,
@@ -72,13 +72,13 @@ impl Asked<'_> {
         self.kind.is("", "Namespace")
     }
 
-    /// A namespace lies in itself.
+    /// The request's namespace. For a Namespace, that is its own name.
     pub fn place(&self) -> &str {
         if self.is_namespace() { self.name } else { self.namespace }
     }
 }
 
-/// Where a webhook is reached.
+/// The address of a webhook.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
     Url(String),
@@ -86,21 +86,21 @@ pub enum Target {
         namespace: String,
         name: String,
         port: u16,
-        /// With a slash at its start, or empty.
+        /// Starts with a slash, or is empty.
         path: String,
     },
 }
 
-/// Where a webhook is reached, and whom its certificate must come from.
+/// A webhook's address, and the CAs that verify its certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Client {
     pub target: Target,
-    /// PEM; empty for those that the machine trusts.
+    /// PEM. If empty, the system's trusted roots are used.
     pub authorities: Vec<u8>,
 }
 
 impl Client {
-    /// From a `clientConfig`.
+    /// Parses a `clientConfig`.
     pub fn of(config: &Value) -> Client {
         let service = &config["service"];
         let target = match config["url"].as_str() {
@@ -113,13 +113,13 @@ impl Client {
                 Target::Service { namespace: part("namespace"), name: part("name"), port, path }
             }
         };
-        // What is no base64 was refused when it was written; nobody's certificate comes from it.
+        // Validation rejects invalid base64. If it is stored anyway, it verifies no certificate.
         let authorities = text(config, "caBundle");
         let authorities = STANDARD.decode(authorities).unwrap_or_else(|_| authorities.as_bytes().to_vec());
         Client { target, authorities }
     }
 
-    /// The URL that people know it by.
+    /// The URL for messages.
     pub fn url(&self) -> String {
         match &self.target {
             Target::Url(url) => url.clone(),
@@ -149,7 +149,7 @@ impl Rule {
         }
     }
 
-    /// Whether it is for the request, if that were one for `kind`.
+    /// Whether the rule would match the request if its kind were `kind`.
     fn is_for(&self, asked: &Asked<'_>, kind: &Kind) -> bool {
         let in_none = asked.is_namespace() || asked.namespace.is_empty();
         let in_scope = match self.scope.as_str() {
@@ -168,21 +168,21 @@ impl Rule {
     }
 }
 
-/// See the module.
+/// A parsed admission webhook.
 #[derive(Clone, Debug)]
 pub struct Hook {
     pub name: String,
     pub client: Client,
     pub timeout: Duration,
-    /// Whether a request goes on when the webhook cannot be asked: `failurePolicy: Ignore`.
+    /// `failurePolicy: Ignore`: the request proceeds if the webhook cannot be called.
     pub is_optional: bool,
-    /// Whether it wants to see what others change after it: `reinvocationPolicy: IfNeeded`.
+    /// `reinvocationPolicy: IfNeeded`: the webhook is called again after later mutations.
     pub again: bool,
-    /// Whether it may be asked about what is not stored.
+    /// The webhook may be called for dry runs.
     pub is_dry: bool,
-    /// The first version of AdmissionReview that it and this program speak.
+    /// The first AdmissionReview version that both the webhook and this program support.
     pub version: &'static str,
-    /// `matchConditions`. Those that make no sense were refused when they were written, and are left out here.
+    /// `matchConditions`. Validation rejects conditions that do not compile, so any such ones are omitted here.
     pub conditions: Arc<Conditions>,
     is_exact: bool,
     rules: Vec<Rule>,
@@ -197,7 +197,7 @@ impl Hook {
     }
 
     fn of(hook: &Value) -> Hook {
-        // One that is missing selects everything here, as one that cannot be read: rather asked too often than passed over.
+        // A missing or invalid selector matches everything, so that the webhook is not bypassed.
         let selector = |field: &str| match &hook[field] {
             Value::Null => LabelSelector::default(),
             selector => LabelSelector::from_object(selector).unwrap_or_default(),
@@ -220,7 +220,8 @@ impl Hook {
         }
     }
 
-    /// In which version it wants to see the object; `None` if its rules are not for this request. `versions`: the same objects under other names.
+    /// The version in which the request matches the webhook's rules, or `None` if it does not. `versions` are the
+    /// kind's equivalent versions.
     pub fn wants<'k>(&self, asked: &Asked<'k>, versions: &'k [Arc<Kind>]) -> Option<&'k Kind> {
         let is_for = |kind: &Kind| self.rules.iter().any(|rule| rule.is_for(asked, kind));
         if is_for(asked.kind) {
@@ -232,18 +233,18 @@ impl Hook {
         versions.iter().map(|kind| &**kind).find(|kind| is_for(kind))
     }
 
-    /// Whether the labels of the object, or those that it had, are selected.
+    /// Whether the object selector matches the new or the old object.
     pub fn selects(&self, asked: &Asked<'_>, new: Option<&Object>) -> bool {
         let selects = |object: &Object| !object["metadata"].is_null() && self.objects.matches(meta::labels(object));
         self.objects.is_empty() || new.is_some_and(selects) || asked.old.is_some_and(selects)
     }
 
-    /// Whether the labels of the request's namespace decide. What is in none is never left out by them.
+    /// Whether the namespace selector applies to the request. It never excludes cluster-scoped objects.
     pub fn minds_namespace(&self, asked: &Asked<'_>) -> bool {
         !self.namespaces.is_empty() && (asked.is_namespace() || !asked.namespace.is_empty())
     }
 
-    /// Whether this namespace is selected.
+    /// Whether the namespace selector matches this namespace.
     pub fn selects_namespace(&self, namespace: &Object) -> bool {
         self.namespaces.matches(meta::labels(namespace))
     }

@@ -1,11 +1,11 @@
-//! Webhooks: programs that are asked about what is written (AdmissionReview), and that turn custom objects from one version into another
-//! (ConversionReview).
+//! Admission webhooks (AdmissionReview) and conversion webhooks (ConversionReview): matching, requests and responses.
 //!
 //! ```text
-//!   configuration ──Hook::all──▶ Hook ──wants, fits──▶ is it to be asked? ──review::question──▶ bytes
+//!   configuration ──Hook::all──▶ Hook ──wants, fits──▶ does it match? ─────review::question──▶ bytes
 //!                                                                 bytes ──review::answer────▶ allowed, patch, warnings
 //! ```
-//! Pure: the words are those of Kubernetes, and nothing here reads an object, a clock or the network. `registry::webhooks` asks them in their order.
+//! Pure: nothing here reads the store, a clock or the network. The messages are Kubernetes'. The `webhooks` module of
+//! `phalanx-objects` makes the calls.
 
 pub mod conversion;
 mod hook;

@@ -1,4 +1,4 @@
-//! `AdmissionReview`: what a webhook is asked, and what it answers.
+//! `AdmissionReview`: builds the request to a webhook and parses its response.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -11,26 +11,26 @@ use crate::{Kind, Object, Reason, Status};
 
 const GROUP: &str = "admission.k8s.io";
 const KIND: &str = "AdmissionReview";
-/// Longest warning that is passed on, in characters; Kubernetes' own figure.
+/// The maximum length of a forwarded warning in characters, as in Kubernetes.
 const WARNING_CHARS_MAX: usize = 256;
-/// Warnings of one webhook that are passed on.
+/// The maximum number of warnings forwarded from one webhook.
 const WARNINGS_MAX: usize = 32;
-/// Notes of one webhook that are kept.
+/// The maximum number of audit annotations kept from one webhook.
 const NOTES_MAX: usize = 32;
 
-/// What a webhook has to say.
+/// A webhook's response.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Answer {
-    /// Why not, in Kubernetes' words.
+    /// `Ok` if the request is allowed, else the status for the client.
     pub verdict: Result<(), Status>,
-    /// What it changes; only of those that may.
+    /// The patch from a mutating webhook.
     pub patch: Option<Patch>,
     pub warnings: Vec<String>,
-    /// What the audit log is to be told, by keys that begin with the name of the webhook.
+    /// Audit annotations, whose keys start with the webhook's name.
     pub notes: Vec<(String, String)>,
 }
 
-/// Group, version and kind of what a request carries.
+/// The group, version and kind of a request's body.
 fn kind_of(kind: &Kind, subresource: &str) -> Value {
     match kind.subresource(subresource) {
         Some(sub) => json!({"group": sub.group, "version": sub.version, "kind": sub.kind}),
@@ -42,7 +42,8 @@ fn resource_of(kind: &Kind) -> Value {
     json!({"group": kind.group, "version": kind.version, "resource": kind.plural})
 }
 
-/// What is asked for, without its objects: the variable `request` of conditions. `seen`: in which version the webhook wants to see it.
+/// The request without its objects, which is the variable `request` in conditions. `seen` is the version that the
+/// webhook matches.
 pub fn request(asked: &Asked<'_>, seen: &Kind) -> Value {
     let mut request = json!({
         "kind": kind_of(seen, asked.subresource),
@@ -76,7 +77,7 @@ pub fn request(asked: &Asked<'_>, seen: &Kind) -> Value {
     request
 }
 
-/// The question about a request. `new` and `old`: in the version that the webhook wants to see.
+/// Builds the AdmissionReview for a request. `new` and `old` are in the version that the webhook matches.
 pub fn question(
     hook: &Hook,
     asked: &Asked<'_>,
@@ -91,15 +92,15 @@ pub fn question(
     json!({"apiVersion": format!("{GROUP}/{}", hook.version), "kind": KIND, "request": request})
 }
 
-/// Reads what a webhook has answered to the question `uid`. `changes`: whether it may change the object.
+/// Parses a webhook's response to the request `uid`. `changes` means that it is a mutating webhook.
 ///
 /// # Errors
-/// What is wrong with the answer.
+/// A description of why the response is invalid.
 pub fn answer(hook: &Hook, uid: &str, changes: bool, body: &[u8]) -> Result<Answer, String> {
     let review: Value = serde_json::from_slice(body).map_err(|error| error.to_string())?;
     let wanted = format!("{GROUP}/{}, Kind={KIND}", hook.version);
     let got = format!("{}, Kind={}", text(&review, "apiVersion"), text(&review, "kind"));
-    // The older version did not say what it is.
+    // v1beta1 responses need not state their kind.
     if hook.version == "v1" && got != wanted {
         return Err(format!("expected webhook response of {wanted}, got {got}"));
     }
@@ -150,10 +151,10 @@ fn patch(hook: &Hook, response: &Value, changes: bool) -> Result<Option<Patch>, 
     Ok(Some(patch).filter(|patch| !matches!(patch, Patch::Json(operations) if operations.0.is_empty())))
 }
 
-/// What the client is told when a webhook says no.
+/// The status for the client when a webhook denies a request.
 ///
 /// # Errors
-/// When the status is none.
+/// The webhook's status is malformed.
 fn refusal(name: &str, status: &Value) -> Result<Status, String> {
     let mut refusal = match status {
         Value::Null => Status::server_error(""),
@@ -169,17 +170,17 @@ fn refusal(name: &str, status: &Value) -> Result<Status, String> {
         ("", "") => format!("{denied} without explanation"),
         ("", why) | (why, _) => format!("{denied}: {why}"),
     };
-    // A word of its own is no reason that this program could pass on.
+    // Drop a reason that this program does not know.
     refusal.reason = refusal.reason.filter(|reason| *reason != Reason::Unknown);
     Ok(refusal)
 }
 
-/// 500 for a webhook that could not be asked, or that answers nonsense.
+/// 500 for a webhook that could not be called or returned an invalid response.
 pub fn failed(name: &str, why: &str) -> Status {
     Status::internal(format!("failed calling webhook {name:?}: {why}"))
 }
 
-/// 400 for one that has effects beside its answer, asked about what is not stored.
+/// 400 for a dry run that matches a webhook with side effects.
 pub fn not_dry(name: &str) -> Status {
     Status::bad_request(format!("admission webhook {name:?} does not support dry run"))
 }

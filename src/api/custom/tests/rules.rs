@@ -1,4 +1,4 @@
-//! Rules of custom kinds: what they refuse, in which words, and what they let through.
+//! Validation rules of custom kinds: what they accept and reject, and their messages.
 
 use serde_json::{Value, json};
 
@@ -9,14 +9,14 @@ fn told(causes: Causes) -> Vec<String> {
     causes.into_list().into_iter().map(|cause| format!("{}: {}", cause.field, cause.message)).collect()
 }
 
-/// What the rules of a schema of whole objects have against an object, which was `old` before.
+/// The rule violations of an object whose previous state is `old`.
 fn check(schema: &Value, old: Option<&Value>, object: &Value) -> Vec<String> {
     let mut causes = Causes::default();
     rules::check(&Schema::new(schema), "", object, old, &mut causes);
     told(causes)
 }
 
-/// What is wrong with a definition whose `spec` is this.
+/// The validation errors of a definition with this `spec` schema.
 fn define(spec: Value) -> Vec<String> {
     let mut causes = Causes::default();
     structural::check(&json!({"type": "object", "properties": {"spec": spec}}), "schema", &mut causes);
@@ -183,7 +183,7 @@ fn a_rule_that_must_cost_too_much_is_refused_with_its_definition() {
     assert!(refused.len() == 3 && refused[1].contains("[0].rule: Forbidden: contributed to"), "{refused:?}");
     assert!(refused[2].starts_with("schema: Forbidden: x-kubernetes-validations") && refused[2].contains(of_all));
     assert_eq!(define(list(json!({"maxItems": 100}), pairs)), [""; 0]);
-    // Each of them is cheap enough, and all together are not.
+    // Each rule is within its limit, but their total is not.
     let rules = vec![json!({"rule": pairs}); 30];
     let many =
         json!({"type": "array", "maxItems": 1_300, "items": {"type": "string"}, "x-kubernetes-validations": rules});

@@ -1,4 +1,5 @@
-//! `apply` and a server together: whoever applies A and then B has what he would have had with B alone, and a second time changes nothing.
+//! Client-side apply against a server: applying A and then B equals applying B alone, and applying B again changes
+//! nothing.
 
 use serde_json::{Value, json};
 
@@ -35,7 +36,7 @@ fn applied(live: Option<&Object>, manifest: &Value) -> Object {
     next
 }
 
-/// Without what says how it came to be so.
+/// The object without the fields that record its history.
 fn content(mut object: Object) -> Object {
     let metadata = object["metadata"].as_object_mut().expect("metadata");
     metadata.remove("generation");
@@ -43,7 +44,7 @@ fn content(mut object: Object) -> Object {
     object
 }
 
-/// Goes from each of the manifests to each other one.
+/// Applies every manifest on top of every other one.
 fn all_ways(manifests: &[Value]) {
     for first in manifests {
         let created = applied(None, first);

@@ -10,7 +10,7 @@ fn deployment(image: &str) -> Value {
             {"name": "c", "image": image, "ports": [{"containerPort": 80}]}]}}}})
 }
 
-/// As the server completes it.
+/// The object with the server's defaults.
 fn defaulted(image: &str) -> Value {
     json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"uid": "u"},
         "spec": {"replicas": 2, "revisionHistoryLimit": 10, "template": {"spec": {
@@ -30,7 +30,7 @@ fn config_map(data: Value) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "data": data})
 }
 
-/// What the server has after `wanted` was applied; it must be settled then.
+/// The live object after applying `wanted`. Asserts that a second apply changes nothing.
 fn applied(last: Option<&Value>, wanted: &Value, live: &Value) -> Value {
     let kinds = Kinds::builtin();
     let kind = kinds.of(wanted).expect("served");
@@ -135,7 +135,7 @@ fn ports_that_differ_in_their_protocol_alone_stay_apart() {
     };
     let both = service(json!([udp, tcp]));
     assert_eq!(strategic(Some(&both), &both, &live(&[&udp, &tcp])), None);
-    // Another label, another port, one port less, one more, the other order.
+    // Change a label, change a port, remove one, add one, and reverse the order.
     let mut labelled = both.clone();
     labelled["metadata"] = json!({"labels": {"v": "2"}});
     let patch = strategic(Some(&both), &labelled, &live(&[&udp, &tcp]));
@@ -149,7 +149,7 @@ fn ports_that_differ_in_their_protocol_alone_stay_apart() {
     let more = applied(Some(&service(json!([udp]))), &both, &live(&[&udp]));
     assert_eq!(more["spec"]["ports"], json!([live(&[&udp])["spec"]["ports"][0], tcp]));
     assert_eq!(applied(Some(&both), &service(json!([tcp, udp])), &live(&[&udp, &tcp])), live(&[&tcp, &udp]));
-    // What others added stays.
+    // Other clients' additions stay.
     let extra = json!({"name": "web", "port": 80});
     assert_eq!(applied(Some(&both), &both, &live(&[&udp, &tcp, &extra])), live(&[&udp, &tcp, &extra]));
     assert_eq!(applied(Some(&both), &service(json!([udp])), &live(&[&udp, &tcp, &extra])), live(&[&udp, &extra]));
@@ -180,7 +180,7 @@ fn another_source_of_a_volume_or_strategy_replaces_the_one_before() {
     let volume = |source: Value| pod(json!({"containers": [{"name": "c", "image": "i"}], "volumes": [source]}));
     let live = volume(json!({"name": "v", "configMap": {"name": "m", "defaultMode": 420}}));
     let wanted = volume(json!({"name": "v", "emptyDir": {}}));
-    // Also when somebody else had set the one before.
+    // Also if another client set the previous value.
     assert_eq!(applied(Some(&wanted), &wanted, &live), wanted);
 
     let strategy =
@@ -201,7 +201,7 @@ fn lists_without_keys_are_replaced_whole() {
     let wanted = deployment("nginx:2");
     let patch = merge(None, &wanted, &defaulted("nginx:1")).expect("changed");
     assert_eq!(patch["spec"]["template"]["spec"]["containers"], wanted["spec"]["template"]["spec"]["containers"]);
-    // Of a kind that Kubernetes does not have, nobody knows the keys.
+    // The merge keys of a kind that Kubernetes does not have are unknown.
     let own = |names: &[&str]| json!({"apiVersion": "x.org/v1", "kind": "Pod", "spec": {"containers": names}});
     assert_eq!(strategic(None, &own(&["a"]), &own(&["b"])), Some(json!({"spec": {"containers": ["a"]}})));
 }

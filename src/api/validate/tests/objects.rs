@@ -1,4 +1,4 @@
-//! What Kubernetes refuses of objects that are no pods, each rule with its field and its words; and what an old object may keep.
+//! Validation of kinds other than pods: each rule's field and message, and what existing objects may keep.
 
 use serde_json::{Value, json};
 
@@ -47,7 +47,7 @@ fn secrets() {
 
 #[test]
 fn what_counts_of_data_is_what_it_stands_for() {
-    // Three bytes in four letters: a mebibyte, and a byte more.
+    // Four base64 characters encode three bytes: one mebibyte, and one byte more.
     let most = format!("{}AA==", "AAAA".repeat((1 << 20) / 3));
     let more = format!("{}AAA=", "AAAA".repeat((1 << 20) / 3));
     let secret = |text: &str| object("v1/Secret", json!({"data": {"a": text}}));

@@ -1,4 +1,4 @@
-//! What Kubernetes refuses of a pod's volumes, each rule with its field and its words; and what it takes.
+//! Volume validation: each rule's field and message, and what is accepted.
 
 use serde_json::{Value, json};
 
