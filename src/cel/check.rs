@@ -1,7 +1,7 @@
-//! Whether an expression makes sense, and what there is to do for it: names are looked up once, and what can be said before it runs is said here, in
-//! the words of `cel-go`.
+//! Type-checks an expression and builds its evaluation plan. Names are resolved once, and static errors are reported
+//! with the messages of `cel-go`.
 //!
-//! Pure. Called by the crate's root; `eval` does what is planned here.
+//! Pure. Called by the crate root. `eval` executes the plan.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use super::types::{Params, Type};
 use super::value::Value;
 use super::{Declared, Fault};
 
-/// Something to do.
+/// A node of the evaluation plan.
 #[derive(Debug)]
 pub(super) enum Node {
     Const(Value<'static>),
-    /// A variable that whoever runs it gives, by its number among those that the expression names.
+    /// An input variable, by its index among those that the expression uses.
     Variable(usize),
-    /// What a loop has bound, by how many are bound outside of it.
+    /// A loop variable, by the number of loop variables bound outside it.
     Local(usize),
     Select {
         of: Box<Node>,
@@ -36,7 +36,7 @@ pub(super) enum Node {
         name: &'static str,
         args: Vec<Node>,
     },
-    /// A search for a pattern that is known before.
+    /// A search with a constant, precompiled pattern.
     Search {
         name: &'static str,
         pattern: Regex,
@@ -51,12 +51,12 @@ pub(super) enum Node {
     Loop(Box<Loop>),
 }
 
-/// Something done for each item of a list, or entry of a map.
+/// A comprehension over the items of a list or the entries of a map.
 #[derive(Debug)]
 pub(super) struct Loop {
     pub kind: LoopKind,
     pub range: Node,
-    /// It binds an index or a key, too.
+    /// It also binds an index or key.
     pub two: bool,
     pub filter: Option<Node>,
     pub body: Node,
@@ -72,12 +72,12 @@ pub(super) enum LoopKind {
     TransformMap,
     TransformMapEntry,
     SortBy,
-    /// On what an optional value holds.
+    /// Maps the content of an optional value.
     OptMap,
     OptFlatMap,
 }
 
-/// Types as values, by the names that expressions have for them.
+/// The type names that expressions can use as values.
 const TYPES: [(&str, &str); 15] = [
     ("bool", "bool"),
     ("int", "int"),
@@ -96,32 +96,32 @@ const TYPES: [(&str, &str); 15] = [
     ("net.CIDR", "net.CIDR"),
 ];
 
-/// What a change of an object is made of (JSON patch).
+/// The type of a JSON patch operation.
 const PATCH: &str = "JSONPatch";
 const PATCH_FIELDS: [&str; 4] = ["op", "path", "from", "value"];
 
-/// What a pattern takes that is no larger than usual, and what all patterns of an expression may take, in bytes.
+/// The memory budget for an ordinary pattern, and for all patterns of an expression, in bytes.
 const PATTERN_BYTES: usize = 64 << 10;
 const PATTERNS_BYTES_MAX: usize = 32 << 20;
 
 pub(super) struct Checker<'a> {
     declared: &'a Declared,
     params: Params,
-    /// What loops have bound: name and type.
+    /// The loop variables in scope, with their types.
     locals: Vec<(String, Type)>,
-    /// Items of one literal may differ: they are for `format`.
+    /// A literal's items may have different types, as in the arguments of `format`.
     may_differ: bool,
-    /// For further patterns, in bytes.
+    /// The remaining memory budget for patterns, in bytes.
     room: usize,
     pub faults: Vec<Fault>,
-    /// The variables that it names, by their numbers among those declared, in the order in which it first does.
+    /// The declaration indexes of the variables that the expression uses, in order of first use.
     pub used: Vec<usize>,
-    /// The places of these there.
+    /// Maps a declaration index to its position in `used`.
     places: HashMap<usize, usize>,
 }
 
 impl<'a> Checker<'a> {
-    /// `bytes`: how long the expression is.
+    /// `bytes` is the length of the expression.
     pub(super) fn new(declared: &'a Declared, bytes: usize) -> Self {
         Self {
             declared,
@@ -135,12 +135,12 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// The plan for an expression and the type of what it gives. If there are any faults, both are worth nothing.
+    /// Returns an expression's plan and result type. Both are meaningless if any errors were recorded.
     pub(super) fn plan(&mut self, expr: &Expr) -> (Node, Type) {
         let (node, of) = self.check(expr);
         let of = self.params.settled(&of);
         if self.params.is_spent() {
-            // What else was found may be wrong for that.
+            // Discard the other errors, which may be consequences of this one.
             self.faults = vec![Fault::new(0, "the types of this expression are too large to be checked")];
         }
         (node, of)
@@ -219,7 +219,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Types of one literal agree.
+    /// Unifies the types of a literal's items.
     fn join(&mut self, at: usize, known: Type, found: Type) -> Type {
         if !self.params.agree(&known, &found) {
             if self.may_differ {
@@ -230,7 +230,7 @@ impl<'a> Checker<'a> {
         if found == Type::Dyn { found } else { known }
     }
 
-    /// What may be missing is optional.
+    /// Plans a literal's element. One that is marked with `?` must have an optional type.
     fn maybe(&mut self, expr: &Expr, optional: bool) -> (Node, Type) {
         let (node, of) = self.check(expr);
         if !optional {
@@ -261,7 +261,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// A variable that is given, or a type.
+    /// Resolves a declared variable or a type name.
     fn global(&mut self, name: &str) -> Option<(Node, Type)> {
         if let Some(&number) = self.declared.by_name.get(name) {
             let place = *self.places.entry(number).or_insert(self.used.len());
@@ -275,7 +275,7 @@ impl<'a> Checker<'a> {
     }
 
     fn select(&mut self, expr: &Expr, of: &Expr, field: &str, optional: bool) -> (Node, Type) {
-        // `a.b` may be a name, but not where `a` is bound.
+        // `a.b` may be a qualified name, unless `a` is a loop variable.
         if let Some(name) = qualified(expr)
             && !self.locals.iter().any(|(local, _)| name.starts_with(&format!("{local}.")))
             && let Some(found) = self.global(&name)
@@ -289,7 +289,7 @@ impl<'a> Checker<'a> {
         (Node::Select { of: Box::new(of), field, optional }, found)
     }
 
-    /// A field as JSON has it, its type, and whether it is of an optional value.
+    /// Resolves a field: its JSON name, its type, and whether the operand is optional.
     fn field(&mut self, at: usize, operand: &Type, field: &str) -> (String, Type, bool) {
         let mut operand = self.params.known(operand);
         let mut is_optional = false;
@@ -324,7 +324,7 @@ impl<'a> Checker<'a> {
         (Node::Has { of: Box::new(node), field }, Type::Bool)
     }
 
-    /// A call on something: a loop, a function whose name has several parts, or one of a value.
+    /// Plans a call with a target: a comprehension, a namespaced function, or a method.
     fn member(&mut self, at: usize, target: &Expr, name: &str, args: &[Expr]) -> (Node, Type) {
         if let Some(found) = self.comprehension(target, name, args) {
             return found;
@@ -350,7 +350,7 @@ impl<'a> Checker<'a> {
         for overload in all.iter().filter(|one| one.member == member && one.args.len() == types.len()) {
             if let Some(found) = self.resolve(overload, &types) {
                 result = Some(match result {
-                    // Which one it is turns out when it runs.
+                    // Several overloads match, so the result type is known only at run time.
                     Some(known) if known != found => Type::Dyn,
                     _ => found,
                 });
@@ -367,7 +367,7 @@ impl<'a> Checker<'a> {
         (self.known_before(at, name, nodes), result)
     }
 
-    /// What a call gives if this is the way. What is known of types then, stays known.
+    /// The result type if this overload matches. The inferred types are then kept.
     fn resolve(&mut self, overload: &Overload, args: &[Type]) -> Option<Type> {
         let before = self.params.mark();
         let first = self.params.add(PARAMS);
@@ -380,7 +380,7 @@ impl<'a> Checker<'a> {
         Some(self.params.known(&shifted(&overload.result, first)))
     }
 
-    /// Does what need not be done at each run, and finds what is wrong there.
+    /// Precomputes and validates constant arguments, so that this is not repeated on each run.
     fn known_before(&mut self, at: usize, name: &'static str, args: Vec<Node>) -> Node {
         let text = |node: &Node| match node {
             Node::Const(Value::String(text)) => Some(text.to_string()),
@@ -406,7 +406,7 @@ impl<'a> Checker<'a> {
         Node::Call { name, args }
     }
 
-    /// Nobody can say how much a pattern takes but by trying.
+    /// Compiles a constant pattern. Its memory use can be found only by trying.
     fn pattern(&mut self, text: &str) -> Result<Regex, String> {
         let (read, bytes) = match super::pattern(text, PATTERN_BYTES) {
             Ok(read) => (read, PATTERN_BYTES),
@@ -416,7 +416,7 @@ impl<'a> Checker<'a> {
         Ok(read)
     }
 
-    /// `all`, `map` and their like. `None`: it is none of them.
+    /// Plans a macro such as `all` or `map`. Returns `None` if the call is not one.
     fn comprehension(&mut self, target: &Expr, name: &str, args: &[Expr]) -> Option<(Node, Type)> {
         let (kind, names, has_filter) = match (name, args.len()) {
             ("all", 2 | 3) => (LoopKind::All, args.len() - 1, false),
@@ -454,7 +454,7 @@ impl<'a> Checker<'a> {
         let types = match (is_two, second.clone()) {
             (false, _) => vec![first.clone()],
             (true, Some(second)) => vec![first.clone(), second],
-            // Of a list, the index comes first.
+            // For a list, the first variable is the index.
             (true, None) => vec![Type::Int, first.clone()],
         };
         let outside = self.locals.len();
@@ -494,7 +494,7 @@ impl<'a> Checker<'a> {
         Some((Node::Loop(Box::new(Loop { kind, range, two: is_two, filter, body })), result))
     }
 
-    /// The types that a loop binds: of an item, or of a key and a value.
+    /// The types of a loop's variables: the item, or the key and the value.
     fn bound_by(&mut self, at: usize, kind: LoopKind, of: &Type) -> (Type, Option<Type>) {
         let of = self.params.known(of);
         let is_optional = matches!(kind, LoopKind::OptMap | LoopKind::OptFlatMap);
@@ -517,7 +517,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Changes of objects: `Object.spec{replicas: 1}` and `JSONPatch{op: "remove", path: "/a"}`.
+    /// Plans a mutation literal, such as `Object.spec{replicas: 1}` or `JSONPatch{op: "remove", path: "/a"}`.
     fn object(&mut self, at: usize, name: &str, fields: &[(String, Expr, bool)]) -> (Node, Type) {
         let is_patch = name == PATCH;
         if !self.declared.changes || !(is_patch || name == "Object" || name.starts_with("Object.")) {
@@ -536,7 +536,7 @@ impl<'a> Checker<'a> {
     }
 }
 
-/// A type of the table, with numbers of its own for what is not given.
+/// Renumbers the type parameters of an overload's type, starting at `first`.
 fn shifted(of: &Type, first: usize) -> Type {
     match of {
         Type::Param(number) => Type::Param(first + number),

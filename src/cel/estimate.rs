@@ -1,21 +1,21 @@
-//! What an expression can cost at least where everything is as large as it may be: never more than Kubernetes estimates (`checker/cost.go` of `cel-go`),
-//! so that nothing is refused that Kubernetes takes.
+//! Estimates a lower bound on an expression's cost for inputs of maximum size. It never exceeds Kubernetes' estimate
+//! (`checker/cost.go` of `cel-go`), so nothing is rejected that Kubernetes accepts.
 //!
-//! Loops are what costs. How often one runs is known where it goes over a part of a variable; of anything else, once is assumed. Pure. Called by the
-//! crate's root.
+//! Loops dominate the cost. The iteration count is known for a loop over a part of a variable, and is assumed to be one
+//! otherwise. Pure. Called by the crate root.
 
 use super::Variable;
 use super::check::{LoopKind, Node};
 
-/// A step to any item of a list, or to any value of a map.
+/// The path step for any list item or map value.
 pub const ANY: &str = "*";
 
-/// Where a value comes from: the name of a variable, and the steps from there.
+/// The origin of a value: a variable name and the steps from it.
 type Path = Option<Vec<String>>;
 
 pub(super) struct Estimate<'a> {
     names: &'a [Variable],
-    /// How many items or entries a value can have.
+    /// Returns the maximum number of items or entries at a path.
     most: &'a dyn Fn(&[String]) -> u64,
     locals: Vec<Path>,
 }

@@ -1,7 +1,8 @@
-//! Does what `check` has planned, and counts what it costs, as Kubernetes does (`interpreter/runtimecost.go`, `pkg/cel/library/cost.go`).
+//! Executes the plan from `check`, and tracks its cost as Kubernetes does (`interpreter/runtimecost.go`,
+//! `pkg/cel/library/cost.go`).
 //!
-//! Beside the cost there is a limit on what may be made on the way: a few words can ask for more than any memory holds, at little cost. Must never
-//! begin what the budget does not allow. Called by the crate's root.
+//! Allocation is limited too, because a short and cheap expression can ask for more memory than exists. Must never
+//! start an operation that the budget does not allow. Called by the crate root.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -15,28 +16,28 @@ use super::types::Type;
 use super::value::{Entries, Key, Text, Value, are_ordered};
 use super::{Input, RunError};
 
-/// Most bytes that one run makes on the way.
+/// The maximum number of bytes that one run may allocate.
 const ROOM_BYTES_MAX: usize = 64 << 20;
-/// What an item of a list counts as.
+/// The number of bytes charged for one list item.
 const ITEM_BYTES: usize = 64;
-/// What it costs to make a list and a map (`common/cost.go`).
+/// The cost of creating a list and a map (`common/cost.go`).
 const LIST_COST: u64 = 10;
 const MAP_COST: u64 = 30;
-/// How many looks at parts of values cost one. In Kubernetes many cost nothing, such as those at what lies within two lists that are compared: then a
-/// few words about a large object can keep a processor busy for minutes.
+/// The number of value visits that cost one unit. In Kubernetes many visits are free, such as those to nested values
+/// when two lists are compared, so a short expression on a large object can keep a CPU busy for minutes.
 const LOOKS: usize = 10;
-/// Bytes that are read with one look.
+/// The number of bytes read that count as one visit.
 const BYTES_A_LOOK: usize = 64;
-/// What it costs to read a pattern that is known only when an expression runs, and how many of them are kept.
+/// The cost of compiling a pattern at run time, and the number of such patterns that are cached.
 const PATTERN_COST: u64 = 2_000;
 const PATTERNS_MAX: usize = 32;
 
-/// What a run may still use.
+/// The remaining cost and memory budget of a run.
 pub(super) struct Meter {
     pub cost: u64,
     pub cost_max: u64,
     room: usize,
-    /// Those that are not paid for yet.
+    /// Visits that have not been charged yet.
     looks: usize,
     patterns: Vec<(String, Regex)>,
 }
@@ -51,19 +52,19 @@ impl Meter {
         if self.cost > self.cost_max { Err(RunError::TooCostly) } else { Ok(()) }
     }
 
-    /// Pays for looks at so many parts of values.
+    /// Charges for visiting this many values.
     pub(super) fn look(&mut self, parts: usize) -> Result<(), RunError> {
         let looks = self.looks.saturating_add(parts);
         self.looks = looks % LOOKS;
         self.charge((looks / LOOKS) as u64)
     }
 
-    /// Pays for so many bytes that are read.
+    /// Charges for reading this many bytes.
     pub(super) fn read(&mut self, bytes: usize) -> Result<(), RunError> {
         self.look(bytes / BYTES_A_LOOK)
     }
 
-    /// A pattern that is known only now. Loops ask for the same ones again and again.
+    /// Compiles a pattern at run time. Results are cached, because loops repeat the same patterns.
     pub(super) fn pattern(&mut self, text: &str) -> Result<Regex, RunError> {
         if let Some((_, known)) = self.patterns.iter().find(|(known, _)| known == text) {
             return Ok(known.clone());
@@ -77,7 +78,7 @@ impl Meter {
         Ok(read)
     }
 
-    /// Asks before so many bytes are made.
+    /// Charges for this many bytes before they are allocated.
     pub(super) fn make(&mut self, bytes: usize) -> Result<(), RunError> {
         self.room = self.room.checked_sub(bytes).ok_or(RunError::TooCostly)?;
         Ok(())
@@ -90,7 +91,7 @@ impl Meter {
 
 /// One run of a program.
 pub(super) struct Run<'a> {
-    /// By their numbers, with their types.
+    /// The input variables by index, with their types.
     pub variables: Vec<Option<(Input<'a>, &'a Type)>>,
     pub locals: Vec<Value<'a>>,
     pub meter: Meter,
@@ -100,7 +101,7 @@ pub(super) fn failed<T>(why: impl Into<String>) -> Result<T, RunError> {
     Err(RunError::Failed(why.into()))
 }
 
-/// `cel-go`'s words for arguments of types that a function does not take.
+/// The `cel-go` error for argument types that a function does not accept.
 pub(super) fn no_overload<T>() -> Result<T, RunError> {
     failed("no such overload")
 }
@@ -160,7 +161,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Bytes are made of text whenever somebody looks at them.
+    /// Charges for a bytes value, which is decoded from base64 on every access.
     fn paid(&mut self, value: Value<'a>) -> Result<Value<'a>, RunError> {
         if let Value::Bytes(bytes) = &value {
             self.meter.read(bytes.len())?;
@@ -172,7 +173,7 @@ impl<'a> Run<'a> {
     fn select(&mut self, of: &'a Node, field: &'a str, optional: bool) -> Result<Value<'a>, RunError> {
         let of = self.eval(of)?;
         self.meter.charge(1)?;
-        // Of what may be missing, the field may be missing, too.
+        // Selecting from an optional value gives an optional result.
         let (of, is_optional) = match of {
             Value::Optional(None) => return Ok(Value::Optional(None)),
             Value::Optional(Some(of)) => (Value::clone(&of), true),
@@ -186,7 +187,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Terms of `||` (which one `true` decides) or `&&` (one `false`). What fails counts only if no other term decides.
+    /// Evaluates the terms of `||` (decided by one `true`) or `&&` (decided by one `false`). An error counts only if no
+    /// other term decides.
     #[inline(never)]
     fn terms(&mut self, terms: &'a [Node], decides: bool) -> Result<Value<'a>, RunError> {
         let mut first = None;
@@ -286,7 +288,7 @@ impl<'a> Run<'a> {
         gathered.result(each.kind)
     }
 
-    /// On what an optional value holds.
+    /// Evaluates a macro on the content of an optional value.
     fn optional(&mut self, each: &'a Loop, range: Value<'a>) -> Result<Value<'a>, RunError> {
         let held = match range {
             Value::Optional(Some(held)) => held,
@@ -299,8 +301,8 @@ impl<'a> Run<'a> {
         Ok(if each.kind == LoopKind::OptMap { Value::some(body?) } else { body? })
     }
 
-    /// One step of a loop. Gives whether to go on. What the words of a macro cost is what they become in `cel-go`: a condition, a step and what is
-    /// gathered.
+    /// Runs one iteration and returns whether to continue. The cost is that of the macro's expansion in `cel-go`: a
+    /// condition, a step and an accumulator.
     fn once(&mut self, each: &'a Loop, item: Value<'a>, gathered: &mut Gathered<'a>) -> Result<bool, RunError> {
         self.meter.charge(match each.kind {
             LoopKind::All => 3,
@@ -369,7 +371,7 @@ impl<'a> Run<'a> {
     }
 }
 
-/// What the steps of a loop have come to.
+/// The accumulator of a loop.
 #[derive(Default)]
 struct Gathered<'a> {
     decided: Option<bool>,
@@ -380,7 +382,7 @@ struct Gathered<'a> {
 }
 
 impl<'a> Gathered<'a> {
-    /// What went wrong first counts, unless another item decides.
+    /// Records an error. The first one is reported, unless another item decides the result.
     fn fail(&mut self, error: RunError) {
         self.error.get_or_insert(error);
     }
@@ -414,7 +416,7 @@ fn insert<'a>(all: &mut BTreeMap<Key<'a>, Value<'a>>, key: Value<'a>, value: Val
     }
 }
 
-/// A field of an object, or an entry of a map by a text.
+/// Reads an object's field, or a map's entry with a string key.
 fn field_of<'a>(of: &Value<'a>, field: &'a str) -> Result<Option<Value<'a>>, RunError> {
     match of {
         Value::Map(entries) => entries.get(&Key::String(Text::Given(field))),
@@ -424,7 +426,7 @@ fn field_of<'a>(of: &Value<'a>, field: &'a str) -> Result<Option<Value<'a>>, Run
     }
 }
 
-/// Whether it is there, whatever it is.
+/// Whether a field is present, without reading it.
 fn has_field<'a>(of: &Value<'a>, field: &'a str) -> Result<bool, RunError> {
     match of {
         Value::Map(entries) => Ok(entries.has(&Key::String(Text::Given(field)))),
@@ -434,7 +436,7 @@ fn has_field<'a>(of: &Value<'a>, field: &'a str) -> Result<bool, RunError> {
     }
 }
 
-/// What is at an index, or by a key. `None`: nothing.
+/// The value at an index or key, or `None` if there is none.
 pub(super) fn at<'a>(of: &Value<'a>, index: &Value<'a>) -> Result<Option<Value<'a>>, RunError> {
     match of {
         Value::List(items) => match index.key() {
@@ -447,7 +449,7 @@ pub(super) fn at<'a>(of: &Value<'a>, index: &Value<'a>) -> Result<Option<Value<'
     }
 }
 
-/// The same where something must be there.
+/// Like `at`, but a missing value is an error.
 pub(super) fn must_be_at<'a>(of: &Value<'a>, index: &Value<'a>) -> Result<Value<'a>, RunError> {
     match (at(of, index)?, of, index) {
         (Some(found), _, _) => Ok(found),

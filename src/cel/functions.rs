@@ -1,27 +1,28 @@
-//! All functions and operators that expressions have, by their types: CEL's own, and the libraries of Kubernetes 1.37 (`pkg/cel/environment`).
+//! The signatures of all functions and operators: CEL's own, and the libraries of Kubernetes 1.37
+//! (`pkg/cel/environment`).
 //!
-//! Pure. Called by `check`; `library` carries them out.
+//! Pure. Used by `check`. The implementations are in `library`.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 
 use super::types::Type;
 
-/// One way to call a function.
+/// One overload of a function.
 #[derive(Debug)]
 pub(super) struct Overload {
-    /// It is called on its first argument: `a.f(b)`.
+    /// It is a method on its first argument: `a.f(b)`.
     pub member: bool,
-    /// With that one.
+    /// The argument types, including the receiver.
     pub args: Vec<Type>,
     pub result: Type,
 }
 
-/// Types within one overload that are not given; they are numbered from 0.
+/// The number of type parameters in one overload, numbered from 0.
 pub(super) const PARAMS: usize = 2;
 
-/// `name(arguments) result`, or `type:name(arguments) result` for what is called on a value. `A` and `B` are any types, and `$` is each of those
-/// after `for`.
+/// One overload on each line: `name(arguments) result`, or `type:name(arguments) result` for a method. `A` and `B` are
+/// type parameters, and `$` expands to each type after `for`.
 const LIBRARY: &str = "
 !_(bool) bool
 -_($) $ for int double
@@ -177,14 +178,14 @@ kubernetes.authorization.Decision:$() string for reason error
 jsonpatch.escapeKey(string) string
 ";
 
-/// What can be compared, also with each other.
+/// The types that support ordering comparisons.
 const ORDERED: [&str; 8] = ["int", "uint", "double", "bool", "string", "bytes", "timestamp", "duration"];
 
 static FUNCTIONS: LazyLock<HashMap<&'static str, Vec<Overload>>> = LazyLock::new(|| {
     let mut all: HashMap<&'static str, Vec<Overload>> = HashMap::new();
     let mut add = |line: &str| {
         let (name, overload) = read(line);
-        // Names live as long as the program, of which there is one.
+        // Each distinct name is stored once, for the lifetime of the program.
         let known = all.keys().find(|known| **known == name).copied();
         all.entry(known.unwrap_or_else(|| Box::leak(name.into_boxed_str()))).or_default().push(overload);
     };
@@ -203,18 +204,18 @@ static FUNCTIONS: LazyLock<HashMap<&'static str, Vec<Overload>>> = LazyLock::new
     all
 });
 
-/// The ways to call a function, with its name. `None`: there is none of this name.
+/// The static name and the overloads of a function, or `None` if it does not exist.
 pub(super) fn overloads(name: &str) -> Option<(&'static str, &'static [Overload])> {
     FUNCTIONS.get_key_value(name).map(|(name, all)| (*name, &all[..]))
 }
 
-/// A line without `$`.
+/// Parses a line whose `$` has been expanded.
 fn read(line: &str) -> (String, Overload) {
     let (receiver, rest) = match line.split_once(':') {
         Some((receiver, rest)) => (Some(of(receiver)), rest),
         None => (None, line),
     };
-    // The first bracket opens the arguments, but where an operator has one.
+    // The first parenthesis opens the arguments, unless the operator's name contains a bracket.
     let open = rest.find("](").map_or_else(|| rest.find('('), |at| Some(at + 1)).unwrap_or(rest.len());
     let close = matching(rest, open);
     let mut args: Vec<Type> = receiver.iter().cloned().collect();
@@ -223,7 +224,7 @@ fn read(line: &str) -> (String, Overload) {
     (rest[..open].to_owned(), overload)
 }
 
-/// Where the bracket is closed that opens at a place.
+/// Finds the bracket that closes the one at `open`.
 fn matching(text: &str, open: usize) -> usize {
     let mut depth = 0;
     for (at, c) in text.char_indices().skip_while(|(at, _)| *at < open) {
@@ -237,7 +238,7 @@ fn matching(text: &str, open: usize) -> usize {
     text.len()
 }
 
-/// What stands between commas, outside of brackets.
+/// Splits at the commas outside of brackets.
 fn parts(text: &str) -> Vec<&str> {
     let (mut parts, mut begin, mut depth) = (vec![], 0, 0);
     for (at, c) in text.char_indices() {
@@ -255,7 +256,7 @@ fn parts(text: &str) -> Vec<&str> {
     parts
 }
 
-/// Types that only functions look into.
+/// The opaque types, which only library functions can inspect.
 const OPAQUE: [&str; 11] = [
     "kubernetes.URL",
     "net.IP",
@@ -317,7 +318,7 @@ mod tests {
         assert_eq!(said("sum").len(), 4);
         assert_eq!(said("size")[3], "(map(_var0, _var1)) int");
         assert!(said("check").iter().all(|one| one.ends_with(") kubernetes.authorization.Decision")));
-        // Every name of a type is one.
+        // Every type name in the table must be a known type.
         for (name, all) in FUNCTIONS.iter() {
             let is_dyn = |one: &Overload| one.result == Type::Dyn;
             assert!(*name == "dyn" || !all.iter().any(is_dyn), "{name}");

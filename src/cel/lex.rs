@@ -1,15 +1,15 @@
-//! The words of an expression, with what stands in its literals (CEL's language definition, syntax).
+//! Splits an expression into tokens and decodes its literals (the syntax in CEL's language definition).
 //!
 //! Pure. Called by `parse`.
 
 use super::Fault;
 
-/// What a word is.
+/// A token.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Word {
-    /// A name, also one that is reserved.
+    /// An identifier, which may be a reserved word.
     Name(String),
-    /// A name between backquotes: of a field whose own name is none.
+    /// A backquoted field name, for names that are not identifiers.
     Quoted(String),
     Int(u64),
     Uint(u64),
@@ -27,7 +27,7 @@ const SIGNS: [&str; 26] = [
     "{", "}", "=", "&",
 ];
 
-/// All words, each with where it begins, in bytes.
+/// All tokens, each with its byte offset.
 pub(super) fn words(text: &str) -> Result<Vec<(usize, Word)>, Fault> {
     let mut words = vec![];
     let mut at = 0;
@@ -67,7 +67,7 @@ pub(super) fn words(text: &str) -> Result<Vec<(usize, Word)>, Fault> {
     }
 }
 
-/// The letters before a string, and its quotes. `None`: none begins here.
+/// The prefix and the opening quotes of a string literal, or `None` if none starts here.
 fn opening(text: &str) -> Option<(&str, &str)> {
     let letters = text.bytes().take(3).position(|byte| matches!(byte, b'"' | b'\''))?;
     let prefix = text.get(..letters)?;
@@ -96,7 +96,7 @@ fn literal(text: &str, prefix: &str, quote: &str) -> Result<(Word, usize), Strin
         match chars.next() {
             None => return Err(format!("Syntax error: token recognition error at: '{quote}'")),
             Some('\n' | '\r') if quote.len() == 1 => {
-                return Err("Syntax error: a string in single quotes ends on its line".to_owned());
+                return Err("Syntax error: a single-quoted string must end on the same line".to_owned());
             }
             Some('\\') if !is_raw => rest = escaped(chars.as_str(), is_bytes, &mut out)?,
             Some(c) => {
@@ -107,7 +107,7 @@ fn literal(text: &str, prefix: &str, quote: &str) -> Result<(Word, usize), Strin
     }
 }
 
-/// What follows a backslash. Gives what comes after that.
+/// Decodes an escape sequence after its backslash, and returns the remaining text.
 fn escaped<'a>(text: &'a str, is_bytes: bool, out: &mut Vec<u8>) -> Result<&'a str, String> {
     let first = text.chars().next().ok_or("unable to unescape string, found '\\' as last character")?;
     let plain = match first {

@@ -1,13 +1,15 @@
-//! Kubernetes' expressions (CEL): rules of custom resources, policies of admission, conditions and selectors.
+//! CEL as Kubernetes uses it: for custom resource validation rules, admission policies, match conditions and device
+//! selectors.
 //!
 //! ```text
 //! text ──▶ lex ──▶ parse ──▶ check, with `types` and the table in `functions` ──▶ Program
 //! Program, variables, Budget ──▶ eval, with `library` ──▶ Value
-//! Program, sizes ──▶ estimate ──▶ what it can cost
-//! Program ──▶ nesting ──▶ how deep values can lie within each other
+//! Program, sizes ──▶ estimate ──▶ estimated cost
+//! Program ──▶ nesting ──▶ maximum nesting depth of values
 //! ```
-//! Whoever writes an expression is a stranger, and it runs while others wait: how high its tree is, what it costs and what it makes on the way have
-//! limits, those of Kubernetes where that has one. Pure: no clock, no file, no network. Must never copy an object to look at it.
+//! Expressions are untrusted input, and requests wait while they run. So their tree height, cost and allocation are
+//! limited, with Kubernetes' limits where it has them. Pure: no clock, files or network. Must never copy an input
+//! object in order to read it.
 #![forbid(unsafe_code)]
 
 mod check;
@@ -38,14 +40,14 @@ pub const AUTHORIZER: &str = "kubernetes.authorization.Authorizer";
 /// The type of the variable `authorizer.requestResource`.
 pub const RESOURCE_CHECK: &str = "kubernetes.authorization.ResourceCheck";
 
-/// Most that one run may cost: about a tenth of a second (`PerCallLimit`).
+/// The maximum cost of one run, about a tenth of a second (`PerCallLimit`).
 pub const RUN_COST_MAX: u64 = 1_000_000;
-/// Most that all rules of an object or a policy may cost together: about a second (`RuntimeCELCostBudget`).
+/// The maximum total cost of all rules of an object or policy, about one second (`RuntimeCELCostBudget`).
 pub const BUDGET: u64 = 10_000_000;
-/// The same for the conditions of a webhook or a policy (`RuntimeCELCostBudgetMatchConditions`).
+/// The maximum total cost of the match conditions of a webhook or policy (`RuntimeCELCostBudgetMatchConditions`).
 pub const BUDGET_OF_CONDITIONS: u64 = 2_500_000;
 
-/// What an expression may name.
+/// The variables that an expression may use.
 #[derive(Clone, Debug, Default)]
 pub struct Declared {
     variables: Vec<Variable>,
@@ -57,31 +59,31 @@ pub struct Declared {
 struct Variable {
     name: String,
     of: Type,
-    /// How deep values lie within each other there; JSON counts as flat, and has a limit of its own.
+    /// The nesting depth of the variable's value. JSON counts as flat, because it has its own limit.
     nesting: usize,
 }
 
 impl Declared {
-    /// With one more variable. Its name may have several parts, such as `authorizer.requestResource`.
+    /// Declares a variable. Its name may be qualified, such as `authorizer.requestResource`.
     #[must_use]
     pub fn with(self, name: &str, of: Type) -> Self {
         self.and(Variable { name: name.to_owned(), of, nesting: 0 })
     }
 
-    /// With one more variable, whose value another expression makes.
+    /// Declares a variable whose value is the result of another expression.
     #[must_use]
     pub fn with_made(self, name: &str, by: &Program) -> Self {
         self.and(Variable { name: name.to_owned(), of: by.returns.clone(), nesting: by.nesting })
     }
 
-    /// The first of a name counts.
+    /// If a name is declared twice, the first declaration wins.
     fn and(mut self, variable: Variable) -> Self {
         self.by_name.entry(variable.name.clone()).or_insert(self.variables.len());
         self.variables.push(variable);
         self
     }
 
-    /// With the words for changes of objects: `Object{...}` and `JSONPatch{...}`.
+    /// Enables the mutation literals `Object{...}` and `JSONPatch{...}`.
     #[must_use]
     pub fn with_changes(mut self) -> Self {
         self.changes = true;
@@ -92,37 +94,37 @@ impl Declared {
 /// A variable's value.
 #[derive(Clone, Debug)]
 pub enum Input<'a> {
-    /// Looked at through the type that was declared.
+    /// JSON, interpreted through the variable's declared type.
     Json(&'a Json),
-    /// Made before, such as what another program gave.
+    /// An existing value, such as the result of another program.
     Value(Value<'a>),
 }
 
-/// What is left for the rules of one object.
+/// The remaining cost budget for the rules of one object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget(u64);
 
 impl Budget {
-    /// So much; see [`BUDGET`].
+    /// Creates a budget of `cost` units; see [`BUDGET`].
     pub fn new(cost: u64) -> Self {
         Self(cost)
     }
 
-    /// What may still be used.
+    /// The remaining budget.
     pub fn left(self) -> u64 {
         self.0
     }
 }
 
-/// Faults of one expression that people are told, as many as in `cel-go`.
+/// The maximum number of errors reported for one expression, as in `cel-go`.
 const FAULTS_MAX: usize = 100;
-/// How much of an expression is shown beside them.
+/// The maximum amount of source text shown with the errors.
 const SHOWN_BYTES_MAX: usize = 64 << 10;
 
-/// Something wrong with an expression, and where.
+/// One error in an expression.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Fault {
-    /// In bytes from the beginning.
+    /// The byte offset of the error.
     at: usize,
     why: String,
 }
@@ -133,7 +135,7 @@ impl Fault {
     }
 }
 
-/// Why an expression makes no sense, as `cel-go` says it: each fault with its line and a mark below it.
+/// The errors of an expression that does not compile, formatted as in `cel-go`: each with its source line and a marker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompileError {
     text: String,
@@ -164,32 +166,32 @@ impl fmt::Display for CompileError {
 
 impl std::error::Error for CompileError {}
 
-/// Why a run came to nothing.
+/// An evaluation error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RunError {
-    /// In the words of `cel-go`, such as `no such key: a`.
+    /// An error with the message of `cel-go`, such as `no such key: a`.
     #[error("{0}")]
     Failed(String),
-    /// It would use more than it may.
+    /// The run exceeded its cost or memory limit.
     #[error("operation cancelled: actual cost limit exceeded")]
     TooCostly,
 }
 
-/// An expression that makes sense. It can be run at the same time from everywhere.
+/// A compiled expression. It can be run concurrently from many threads.
 #[derive(Debug)]
 pub struct Program {
     plan: check::Node,
     returns: Type,
-    /// The variables that it names, by their numbers in the plan.
+    /// The variables that it uses, by their index in the plan.
     used: Vec<Variable>,
     nesting: usize,
 }
 
 impl Program {
-    /// Reads an expression and checks it against what it may name.
+    /// Parses an expression and type-checks it against the declared variables.
     ///
     /// # Errors
-    /// [`CompileError`], with all that is wrong.
+    /// A [`CompileError`] with all errors found.
     pub fn compile(text: &str, declared: &Declared) -> Result<Self, CompileError> {
         let wrong = |faults: Vec<Fault>| CompileError { text: text.to_owned(), faults };
         let expr = parse::parse(text).map_err(|fault| wrong(vec![fault]))?;
@@ -202,37 +204,37 @@ impl Program {
         let used: Vec<Variable> = checker.used.iter().map(|number| declared.variables[*number].clone()).collect();
         let nesting = nesting::Nesting { variables: &used, locals: vec![] }.of(&plan);
         if nesting > nesting::NESTING_MAX {
-            let why = format!("values lie deeper within each other than {}", nesting::NESTING_MAX);
+            let why = format!("values are nested deeper than {}", nesting::NESTING_MAX);
             return Err(wrong(vec![Fault::new(0, why)]));
         }
         Ok(Self { plan, returns, used, nesting })
     }
 
-    /// The type of what it gives.
+    /// The result type.
     pub fn returns(&self) -> &Type {
         &self.returns
     }
 
-    /// The variables that it names.
+    /// The names of the variables that the expression uses.
     pub fn variables(&self) -> impl Iterator<Item = &str> {
         self.used.iter().map(|known| known.name.as_str())
     }
 
-    /// Whether it names a variable: a rule with `oldSelf` is about changes alone.
+    /// Whether the expression uses a variable. For example, a rule that uses `oldSelf` applies only to updates.
     pub fn names(&self, variable: &str) -> bool {
         self.used.iter().any(|known| known.name == variable)
     }
 
-    /// What it can cost at least, on values that are as large as they may be. `most`: how many items or entries the value at a path has then; a path
-    /// begins with a variable's name, and [`ANY`] in it is any item.
+    /// A lower bound on the cost for inputs of maximum size. `most` returns the maximum number of items or entries at a
+    /// path. A path starts with a variable name, and [`ANY`] stands for any item.
     pub fn cost(&self, most: &dyn Fn(&[String]) -> u64) -> u64 {
         estimate::Estimate::new(&self.used, most).cost(&self.plan)
     }
 
-    /// Runs it. What it costs is taken from the budget, also when it fails.
+    /// Evaluates the expression. Its cost is deducted from the budget, even if it fails.
     ///
     /// # Errors
-    /// [`RunError`].
+    /// A [`RunError`] if evaluation fails or exceeds a limit.
     pub fn run<'a>(&'a self, variables: &[(&str, Input<'a>)], budget: &mut Budget) -> Result<Value<'a>, RunError> {
         let given = |known: &'a Variable| {
             let found = variables.iter().find(|(name, _)| *name == known.name);
@@ -249,7 +251,7 @@ impl Program {
     }
 }
 
-/// Words that no field may be called by.
+/// Reserved words, which must be escaped in field names.
 const RESERVED: [&str; 21] = [
     "true",
     "false",
@@ -275,7 +277,7 @@ const RESERVED: [&str; 21] = [
 ];
 const ESCAPES: [(&str, &str); 4] = [("__", "__underscores__"), (".", "__dot__"), ("-", "__dash__"), ("/", "__slash__")];
 
-/// The name that a field of an object has in expressions. `None`: no expression can name it.
+/// Escapes a field name for use in expressions. Returns `None` if it cannot be expressed.
 pub fn escape(name: &str) -> Option<String> {
     if name.is_empty() || name.starts_with(|c: char| c.is_ascii_digit()) {
         return None;
@@ -300,7 +302,7 @@ pub fn escape(name: &str) -> Option<String> {
     Some(out)
 }
 
-/// The name of a field by what expressions call it. `None`: nothing is called so.
+/// Reverses [`escape`]. Returns `None` if `name` is not a valid escaped name.
 pub fn unescape(name: &str) -> Option<String> {
     if let Some(word) = name.strip_prefix("__").and_then(|rest| rest.strip_suffix("__"))
         && RESERVED.contains(&word)

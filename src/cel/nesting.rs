@@ -1,14 +1,14 @@
-//! How deep values lie within each other that an expression makes.
+//! Computes the maximum nesting depth of the values that an expression can build.
 //!
-//! Whoever compares, shows or forgets a value goes down into it on a stack, and a chain of words can wrap a value much deeper than the tree of the
-//! expression is high. Pure. Called by the crate's root.
+//! Comparing, formatting and dropping a value all recurse on the stack, and a chain of calls can nest a value much more
+//! deeply than the height of the expression's tree. Pure. Called by the crate root.
 
 use super::Variable;
 use super::check::{LoopKind, Node};
 
-/// Most values within each other.
+/// The maximum nesting depth of a value.
 pub(super) const NESTING_MAX: usize = 128;
-/// What functions make of a text: an optional list of lists, at most.
+/// The deepest value that a function builds from a string: an optional list of lists.
 const OF_TEXT: usize = 3;
 
 pub(super) struct Nesting<'a> {
@@ -17,7 +17,7 @@ pub(super) struct Nesting<'a> {
 }
 
 impl Nesting<'_> {
-    /// Of the deepest value on the way, which may be another one than that which is given in the end.
+    /// The depth of the deepest intermediate value, which need not be the result.
     pub fn of(&mut self, node: &Node) -> usize {
         match node {
             Node::Const(_) => 0,

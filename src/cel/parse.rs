@@ -1,20 +1,20 @@
-//! An expression as a tree (CEL's language definition, grammar).
+//! Parses an expression into a syntax tree (the grammar in CEL's language definition).
 //!
-//! This is code of our own, since the parsers that there are go as deep as a text says, and a stack has an end: here a tree has a greatest height,
-//! whatever makes it high. Pure. Called by `check`.
+//! This is a custom parser because existing ones recurse as deeply as the input asks, which can overflow the stack.
+//! Here the tree's height is limited, whichever construct adds to it. Pure. Called by `check`.
 
 use super::Fault;
 use super::lex::{Word, words};
 
-/// How high a tree may be: whoever walks through it needs a stack for that.
+/// The maximum height of a tree, which bounds the stack needed to traverse it.
 pub(super) const HEIGHT_MAX: u16 = 128;
-/// Most bytes of an expression; as many letters as `cel-go` takes.
+/// The maximum size of an expression in bytes. `cel-go` allows this many characters.
 const TEXT_BYTES_MAX: usize = 100_000;
 
-/// A part of an expression.
+/// A node of the syntax tree.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Expr {
-    /// Where it is in the text, in bytes: an operator's own place.
+    /// The byte offset in the source. For an operation, that of its operator.
     pub at: usize,
     height: u16,
     pub kind: Kind,
@@ -44,9 +44,9 @@ pub(super) enum Kind {
     },
     And(Vec<Expr>),
     Or(Vec<Expr>),
-    /// Condition, and what it is if that holds and if not.
+    /// The condition, the value if it is true, and the value if it is false.
     If(Box<[Expr; 3]>),
-    /// Each with whether it may be missing, `?`.
+    /// The items, each with whether it is marked as optional with `?`.
     List(Vec<(Expr, bool)>),
     Map(Vec<(Expr, Expr, bool)>),
     Object {
@@ -66,7 +66,7 @@ pub(super) enum Literal {
     Bytes(Vec<u8>),
 }
 
-/// Names that are no variable's.
+/// Reserved words, which cannot be variable names.
 const RESERVED: [&str; 17] = [
     "as",
     "break",
@@ -87,7 +87,7 @@ const RESERVED: [&str; 17] = [
     "while",
 ];
 
-/// Operators between two operands, from the loosest on; all group to the left.
+/// Binary operators, from the lowest precedence. All are left-associative.
 const BINARY: [(&str, u8); 12] = [
     ("==", 1),
     ("!=", 1),
@@ -103,7 +103,7 @@ const BINARY: [(&str, u8); 12] = [
     ("%", 3),
 ];
 
-/// Reads an expression.
+/// Parses an expression.
 pub(super) fn parse(text: &str) -> Result<Expr, Fault> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(Fault::new(0, format!("expression size exceeds limit: {TEXT_BYTES_MAX} bytes")));
@@ -130,7 +130,7 @@ fn highest<'a>(exprs: impl IntoIterator<Item = &'a Expr>) -> u16 {
     exprs.into_iter().map(|expr| expr.height).max().unwrap_or(0)
 }
 
-/// A node whose parts are so high.
+/// Builds a node whose children have the height `below`.
 fn above(at: usize, below: u16, kind: Kind) -> Result<Expr, Fault> {
     if below < HEIGHT_MAX { Ok(Expr { at, height: below + 1, kind }) } else { Err(too_high(at)) }
 }
@@ -144,7 +144,7 @@ impl Parser {
         self.words[self.next].0
     }
 
-    /// The next word; the end stays.
+    /// Consumes the next token. The end token is never consumed.
     fn take(&mut self) -> Word {
         let word = self.peek().clone();
         if word != Word::End {
@@ -202,7 +202,7 @@ impl Parser {
         Ok(expr)
     }
 
-    /// Terms of `||`, of which each has terms of `&&`.
+    /// Parses `||` terms, each of which consists of `&&` terms.
     fn either(&mut self) -> Result<Expr, Fault> {
         let mut terms = vec![self.both()?];
         let at = self.at();
@@ -257,10 +257,10 @@ impl Parser {
         while self.has(sign) {
             count += 1;
         }
-        // Two of them are none.
+        // Two negations cancel out.
         let is_odd = count % 2 == 1;
         if sign == "-" && is_odd {
-            // The smallest number is written with its sign.
+            // Parse the sign with the number, so that the minimum integer is accepted.
             let number = match self.peek() {
                 Word::Int(number) => Some(Literal::Int(
                     i64::try_from(-i128::from(*number)).map_err(|_| Fault::new(at, "invalid int literal"))?,
@@ -286,7 +286,7 @@ impl Parser {
         self.after(primary)
     }
 
-    /// What follows an operand: fields, indexes and calls.
+    /// Parses the suffixes of an operand: field selections, indexes and calls.
     fn after(&mut self, mut of: Expr) -> Result<Expr, Fault> {
         loop {
             let at = self.at();
@@ -322,7 +322,7 @@ impl Parser {
         }
     }
 
-    /// Up to the closing bracket.
+    /// Parses arguments up to the closing parenthesis.
     fn args(&mut self) -> Result<Vec<Expr>, Fault> {
         let mut args = vec![];
         while !self.has(")") {
@@ -368,7 +368,7 @@ impl Parser {
             }
             Word::Sign("[") => return self.list(at),
             Word::Sign("{") => return self.map(at),
-            // A name from the root, of which there is one alone.
+            // A leading dot names the root scope, which is the only one.
             Word::Sign(".") if matches!(self.peek(), Word::Name(_)) => return self.primary(),
             word => {
                 self.next -= usize::from(word != Word::End);
@@ -432,7 +432,7 @@ impl Parser {
     }
 }
 
-/// The name that an expression spells, `a.b.c`.
+/// The qualified name that an expression spells, such as `a.b.c`.
 pub(super) fn qualified(expr: &Expr) -> Option<String> {
     match &expr.kind {
         Kind::Name(name) => Some(name.clone()),

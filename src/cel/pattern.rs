@@ -1,27 +1,28 @@
-//! Regular expressions as Go reads them.
+//! Regular expressions in Go's syntax.
 //!
-//! Both engines come from RE2 and agree on nearly everything. What differs is rewritten: classes such as `\d` are ASCII in Go, a brace that
-//! repeats nothing is itself, and sets cannot be nested. Pure. Called by `library`, and by who checks the patterns of schemas.
+//! Go's engine and the `regex` crate both derive from RE2 and agree on almost everything. The differences are
+//! rewritten: in Go, classes such as `\d` are ASCII, a brace that is not a repetition is literal, and sets cannot be
+//! nested. Pure. Used by `library` and by schema validation.
 
 use regex::{Regex, RegexBuilder};
 
-/// Most groups within each other.
+/// The maximum nesting depth of groups.
 const NESTING_MAX: u32 = 100;
 
-/// Reads a pattern. `size_max`: most bytes of memory that it may take then; Go limits repetitions to 1,000 instead.
+/// Compiles a pattern. `size_max` limits its compiled size in bytes, where Go limits repetitions to 1,000 instead.
 ///
 /// # Errors
-/// Why it is none, in one line.
+/// A one-line description of why the pattern is invalid.
 pub fn pattern(text: &str, size_max: usize) -> Result<Regex, String> {
     let read = RegexBuilder::new(&translate(text)).size_limit(size_max).nest_limit(NESTING_MAX).build();
     read.map_err(|error| match error {
         regex::Error::CompiledTooBig(_) => "expression is too large".to_owned(),
-        // Its last line says what, those before it show where.
+        // The last line has the error, and the earlier ones show its position.
         other => other.to_string().lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned(),
     })
 }
 
-/// The same expression in the other engine's words.
+/// Translates a Go pattern to the syntax of the `regex` crate.
 fn translate(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 8);
     let mut rest = text;
@@ -51,7 +52,7 @@ fn translate(text: &str) -> String {
                     'D' if !in_set => out.push_str("[^0-9]"),
                     'W' if !in_set => out.push_str("[^0-9A-Za-z_]"),
                     'S' if !in_set => out.push_str("[^\\t\\n\\f\\r ]"),
-                    // `\p{Greek}`, `\x{10FFFF}`: the braces belong to it.
+                    // In `\p{Greek}` and `\x{10FFFF}`, the braces are part of the escape.
                     'p' | 'P' | 'x' if rest.starts_with('{') => {
                         let end = rest.find('}').map_or(rest.len(), |at| at + 1);
                         out.extend(['\\', escaped]);
@@ -70,7 +71,7 @@ fn translate(text: &str) -> String {
                     out.push('^');
                     rest = behind;
                 }
-                // The first one is a member and not the end.
+                // A leading `]` is a member of the set, not its end.
                 if let Some(behind) = rest.strip_prefix(']') {
                     out.push_str("\\]");
                     rest = behind;
@@ -90,7 +91,7 @@ fn translate(text: &str) -> String {
                 out.push(']');
             }
             '&' | '~' if in_set => out.extend(['\\', next]),
-            // Two of them would take one set from another.
+            // `--` would mean set difference.
             '-' if in_set && after.starts_with('-') => out.push_str("\\-"),
             '{' if !in_set && !repeats(after) => out.push_str("\\{"),
             other => out.push(other),
@@ -100,7 +101,7 @@ fn translate(text: &str) -> String {
     out
 }
 
-/// Whether a brace before this begins a repetition: `{3}`, `{3,}`, `{3,5}`.
+/// Whether the text after a brace forms a repetition: `{3}`, `{3,}`, `{3,5}`.
 fn repeats(after: &str) -> bool {
     let Some((count, _)) = after.split_once('}') else { return false };
     let (least, most) = count.split_once(',').unwrap_or((count, ""));

@@ -25,7 +25,7 @@ fn object() -> Json {
         "set": ["a", "b"], "items": [{"name": "x", "size": 1}, {"name": "y", "size": 2}]}})
 }
 
-/// What an expression gives, or why it gives nothing.
+/// The result of an expression, or its error.
 fn run(text: &str) -> Result<Json, String> {
     let (own, mut old) = (object(), object());
     old["spec"]["set"] = json!(["b", "a"]);
@@ -244,7 +244,7 @@ fn no_expression_takes_more_than_its_budget() {
     assert!(program.names("self") && !program.names("oldSelf"));
 }
 
-/// What is made on the way may hold the same thing very often, and very deep.
+/// Intermediate values can share one part many times and be deeply nested.
 #[test]
 fn no_value_or_type_is_larger_than_what_can_be_looked_through() {
     let shared =
@@ -259,7 +259,7 @@ fn no_value_or_type_is_larger_than_what_can_be_looked_through() {
     assert_eq!(made.to_json(), Err(RunError::TooCostly));
     let wrapped = format!(".optMap(x, dyn({}x{}))", "[".repeat(20), "]".repeat(20)).repeat(20);
     for (text, why) in [
-        (format!("optional.of(1){wrapped}.hasValue()"), "values lie deeper within each other than 128"),
+        (format!("optional.of(1){wrapped}.hasValue()"), "values are nested deeper than 128"),
         (format!("[1]{}.size() > 0", ".map(x, {x: x})".repeat(60)), "the types of this expression are too large"),
     ] {
         assert!(run(&text).is_err_and(|said| said.contains(why)), "{text}: {:?}", run(&text));
@@ -268,7 +268,7 @@ fn no_value_or_type_is_larger_than_what_can_be_looked_through() {
     assert_eq!(run(&long), Ok(json!(true)));
 }
 
-/// The highest tree that is read is planned, run and forgotten on the stack that a thread has.
+/// The highest tree that parses can be planned, run and dropped on an ordinary thread's stack.
 #[test]
 fn the_highest_tree_has_room() {
     let high = usize::from(parse::HEIGHT_MAX) - 8;
@@ -300,7 +300,7 @@ fn fields_have_names_that_expressions_can_say() {
     assert_eq!(unescape("a__what__b"), None);
 }
 
-/// Those that are words of the language itself have no name but the escaped one.
+/// CEL's own keywords can be used only in escaped form.
 #[test]
 fn reserved_words_are_names_of_fields_escaped_or_not() {
     let own: Json = RESERVED.iter().map(|word| (*word, json!(word))).collect();
@@ -321,7 +321,7 @@ fn reserved_words_are_names_of_fields_escaped_or_not() {
 proptest::proptest! {
     #![proptest_config(proptest::prelude::ProptestConfig { failure_persistence: None, ..proptest::prelude::ProptestConfig::with_cases(2_000) })]
 
-    /// Whatever somebody writes, there is an answer, soon and without a panic.
+    /// Any input produces a result or an error quickly, without a panic.
     #[test]
     fn words_in_any_order_do_no_harm(words in proptest::collection::vec(proptest::sample::select(&[
         "self", ".", "spec", "(", ")", "[", "]", "{", "}", ",", ":", "?", "1", "-", "+", "*", "/", "%", "'a'", "1.5", "2u", "==", "<", "&&", "||",

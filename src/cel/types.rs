@@ -1,7 +1,7 @@
-//! What an expression may be of, and how two types become one.
+//! The type system and type unification.
 //!
-//! A type of an object comes from its schema, as Kubernetes sees it: fields by their names in expressions, dates as moments, lists with keys as what
-//! they are. Pure. Called by `check`, and by whoever declares variables.
+//! An object's type comes from its schema, as in Kubernetes: fields have their escaped names, dates are timestamps, and
+//! lists keep their list type. Pure. Used by `check` and by callers that declare variables.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -15,39 +15,39 @@ use super::{RESERVED, escape};
 /// The type of a value.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Type {
-    /// Whatever it turns out to be.
+    /// A type that is known only at run time.
     Dyn,
     /// `null`.
     Null,
     /// `true` and `false`.
     Bool,
-    /// 64 bits, with a sign.
+    /// A signed 64-bit integer.
     Int,
-    /// 64 bits, without one.
+    /// An unsigned 64-bit integer.
     Uint,
-    /// A number with a fraction.
+    /// A 64-bit floating-point number.
     Double,
-    /// Text.
+    /// A Unicode string.
     String,
     /// Bytes; base64 in JSON.
     Bytes,
-    /// A moment.
+    /// A point in time.
     Timestamp,
-    /// A time between moments.
+    /// A length of time.
     Duration,
-    /// Of types themselves: `type(1) == int`.
+    /// The type of types: `type(1) == int`.
     Type,
-    /// Values in a row.
+    /// A list.
     List(Arc<List>),
-    /// Values by keys.
+    /// A map, with its key and value types.
     Map(Arc<[Type; 2]>),
-    /// A value, or none.
+    /// An optional value.
     Optional(Arc<Type>),
-    /// Known fields.
+    /// An object with known fields.
     Object(Arc<Object>),
-    /// What only functions look into, by its name.
+    /// A named type that only library functions can inspect.
     Opaque(&'static str),
-    /// Found out while an expression is checked.
+    /// A type parameter that is inferred during checking.
     #[doc(hidden)]
     Param(usize),
 }
@@ -55,34 +55,35 @@ pub enum Type {
 /// The type of a list.
 #[derive(Clone, Debug, PartialEq)]
 pub struct List {
-    /// Of each of its items.
+    /// The item type.
     pub items: Type,
-    /// What makes two of them equal.
+    /// Determines when two lists are equal.
     pub kind: ListKind,
 }
 
 /// `x-kubernetes-list-type`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ListKind {
-    /// One thing, in its order.
+    /// The order of the items matters.
     #[default]
     Atomic,
-    /// Each once, in any order.
+    /// The items are unique, and their order does not matter.
     Set,
-    /// By the fields that identify an item, in any order.
+    /// The items are identified by these fields, and their order does not matter.
     Map(Vec<String>),
 }
 
 /// The type of an object.
 #[derive(Clone, Debug, Default)]
 pub struct Object {
-    /// What people are told it is.
+    /// The name in error messages.
     pub name: String,
-    /// By their names in expressions.
+    /// The fields, by their escaped names.
     pub fields: BTreeMap<String, Field>,
 }
 
-/// Two are the same if they have the same fields. What these are turns out when an expression runs: a schema may be large, and is compared often.
+/// Two object types are equal if they have the same field names. Field types are checked at run time, because schemas
+/// can be large and are compared often.
 impl PartialEq for Object {
     fn eq(&self, other: &Self) -> bool {
         self.fields.len() == other.fields.len() && self.fields.keys().eq(other.fields.keys())
@@ -90,8 +91,8 @@ impl PartialEq for Object {
 }
 
 impl Object {
-    /// What an expression calls so. A reserved word is a name here, too, as in Kubernetes since 1.31: `request.namespace`, beside
-    /// `request.__namespace__`.
+    /// Looks up a field by its name in an expression. As in Kubernetes since 1.31, reserved words also work unescaped:
+    /// `request.namespace` as well as `request.__namespace__`.
     pub(super) fn field(&self, name: &str) -> Option<&Field> {
         let escaped = || escape(name).filter(|_| RESERVED.contains(&name));
         self.fields.get(name).or_else(|| self.fields.get(&escaped()?))
@@ -101,31 +102,32 @@ impl Object {
 /// A field of an object.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Field {
-    /// Its name in JSON.
+    /// The field's name in JSON.
     pub name: String,
-    /// Its type.
+    /// The field's type.
     pub of: Type,
 }
 
 impl Type {
-    /// A list of these.
+    /// A list type with these items.
     pub fn list(items: Type) -> Self {
         Type::List(Arc::new(List { items, kind: ListKind::Atomic }))
     }
 
-    /// A map from these to those.
+    /// A map type with these keys and values.
     pub fn map(keys: Type, values: Type) -> Self {
         Type::Map(Arc::new([keys, values]))
     }
 
-    /// An object with these fields, by their names in JSON. What no expression can name is not in it.
+    /// An object type with these fields, given by their JSON names. Fields whose names cannot be escaped are omitted.
     pub fn object(name: &str, fields: impl IntoIterator<Item = (String, Type)>) -> Self {
         let known = fields.into_iter().filter_map(|(name, of)| Some((escape(&name)?, Field { name, of })));
         Type::Object(Arc::new(Object { name: name.to_owned(), fields: known.collect() }))
     }
 
-    /// What a structural schema (OpenAPI v3) describes. `None`: something that expressions do not see, such as fields that are kept though nobody
-    /// knows them. `is_resource`: it has `apiVersion`, `kind` and a name, whatever the schema says.
+    /// The type that a structural OpenAPI v3 schema describes. Returns `None` for values that expressions cannot
+    /// access, such as preserved unknown fields. `is_resource` adds `apiVersion`, `kind` and the name, regardless of
+    /// the schema.
     pub fn of_schema(schema: &Json, is_resource: bool) -> Option<Self> {
         let of = |schema: &Json| Self::of_schema(schema, schema["x-kubernetes-embedded-resource"] == true);
         if schema["x-kubernetes-int-or-string"] == true {
@@ -181,7 +183,7 @@ impl Type {
         })
     }
 
-    /// Whether `null` may stand for it where an expression is checked.
+    /// Whether the checker accepts `null` for this type.
     fn is_nullable(&self) -> bool {
         matches!(
             self,
@@ -189,7 +191,7 @@ impl Type {
         )
     }
 
-    /// Whether it says no more than another.
+    /// Whether this type is no more specific than `other`.
     fn is_less_specific(&self, other: &Type) -> bool {
         match (self, other) {
             (Type::Dyn | Type::Param(_), _) => true,
@@ -202,7 +204,7 @@ impl Type {
     }
 }
 
-/// As `cel-go` writes types in its messages.
+/// Formats the type as in the messages of `cel-go`.
 impl fmt::Display for Type {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -227,24 +229,24 @@ impl fmt::Display for Type {
     }
 }
 
-/// Steps through types that checking an expression may take, and more of them for each of its bytes: a few words can describe a type that is larger
-/// than any memory, such as a map of maps of maps.
+/// The number of type traversal steps allowed for checking an expression: a base, plus more for each byte. A short
+/// expression can describe an enormous type, such as a map of maps of maps.
 const STEPS: usize = 10_000;
 const STEPS_PER_BYTE: usize = 50;
-/// How deep types are looked into.
+/// The maximum depth to which types are traversed.
 const DEPTH_MAX: u16 = 200;
 
-/// What is known by now of types that were not given.
+/// The current bindings of type parameters.
 #[derive(Debug)]
 pub(super) struct Params {
     known: Vec<Option<Type>>,
-    /// What was known of which before, in the order in which that changed.
+    /// The undo log: each changed parameter with its previous binding.
     changes: Vec<(usize, Option<Type>)>,
     steps: Cell<usize>,
     depth: Cell<u16>,
 }
 
-/// A moment that can be gone back to.
+/// A position in the undo log.
 #[derive(Clone, Copy)]
 pub(super) struct Mark {
     known: usize,
@@ -252,18 +254,18 @@ pub(super) struct Mark {
 }
 
 impl Params {
-    /// For an expression of so many bytes.
+    /// Creates the state for an expression of this length in bytes.
     pub(super) fn new(bytes: usize) -> Self {
         let steps = Cell::new(STEPS + STEPS_PER_BYTE * bytes);
         Self { known: vec![], changes: vec![], steps, depth: Cell::new(0) }
     }
 
-    /// Whether types were too large to be looked at. Then no answer is worth anything.
+    /// Whether a traversal limit was exceeded, which makes all results meaningless.
     pub(super) fn is_spent(&self) -> bool {
         self.steps.get() == 0
     }
 
-    /// Begins to look at a type, which [`Params::leave`] ends. `false`: there is no way to.
+    /// Starts visiting a type, until [`Params::leave`]. Returns `false` if a limit is exceeded.
     fn enter(&self) -> bool {
         if self.depth.get() == DEPTH_MAX {
             self.steps.set(0);
@@ -284,7 +286,7 @@ impl Params {
         Mark { known: self.known.len(), changes: self.changes.len() }
     }
 
-    /// Forgets what was found out since.
+    /// Undoes all bindings made since `mark`.
     pub(super) fn undo(&mut self, mark: Mark) {
         for (param, before) in self.changes.drain(mark.changes..).rev() {
             self.known[param] = before;
@@ -297,20 +299,20 @@ impl Params {
         self.changes.push((param, before));
     }
 
-    /// One of which nothing is known.
+    /// Creates an unbound type parameter.
     pub(super) fn new_type(&mut self) -> Type {
         self.known.push(None);
         Type::Param(self.known.len() - 1)
     }
 
-    /// So many of them at once. Gives the number of the first.
+    /// Creates `count` type parameters and returns the index of the first.
     pub(super) fn add(&mut self, count: usize) -> usize {
         let first = self.known.len();
         self.known.resize(first + count, None);
         first
     }
 
-    /// Whether one may stand where the other is wanted. What that says of unknown types is known from then on, if it is so.
+    /// Unifies two types and returns whether they are compatible. On success, the inferred bindings are kept.
     pub(super) fn agree(&mut self, a: &Type, b: &Type) -> bool {
         let before = self.mark();
         let do_agree = self.unify(a, b);
@@ -380,12 +382,12 @@ impl Params {
         is_in
     }
 
-    /// A type with all that is known by now.
+    /// Substitutes the current bindings into a type.
     pub(super) fn known(&self, of: &Type) -> Type {
         self.filled(of, false)
     }
 
-    /// The same, where nothing more will be known.
+    /// Like `known`, but for the final type, after inference has finished.
     pub(super) fn settled(&self, of: &Type) -> Type {
         self.filled(of, true)
     }

@@ -1,7 +1,7 @@
-//! What expressions work on: JSON as it lies there, seen through its type, and what is made of it on the way.
+//! Run-time values: borrowed JSON, interpreted through its type, and values that an expression builds.
 //!
-//! Nothing that is given is copied: a list or an object is a look at somebody else's, and a field is read when it is asked for. Pure. Called by
-//! `eval` and `library`.
+//! Inputs are never copied. A list or object is a view of the caller's JSON, and a field is read on access. Pure. Used
+//! by `eval` and `library`.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -30,29 +30,29 @@ pub enum Value<'a> {
     Null,
     /// `true` or `false`.
     Bool(bool),
-    /// With a sign.
+    /// A signed integer.
     Int(i64),
-    /// Without one.
+    /// An unsigned integer.
     Uint(u64),
-    /// With a fraction.
+    /// A floating-point number.
     Double(f64),
-    /// Text.
+    /// A string.
     String(Text<'a>),
-    /// Bytes.
+    /// A byte string.
     Bytes(Arc<[u8]>),
-    /// A moment.
+    /// A point in time.
     Timestamp(Moment),
-    /// A time between moments.
+    /// A length of time.
     Duration(SignedDuration),
     /// A type, by its name.
     Type(&'static str),
-    /// Values in a row.
+    /// A list.
     List(Items<'a>),
-    /// Values by keys, and objects.
+    /// A map or an object.
     Map(Entries<'a>),
-    /// A value, or none.
+    /// An optional value.
     Optional(Option<Arc<Value<'a>>>),
-    /// What only functions look into.
+    /// A value that only library functions can inspect.
     #[doc(hidden)]
     Opaque(Opaque<'a>),
 }
@@ -71,12 +71,12 @@ pub enum Opaque<'a> {
     Decision(Arc<Decision>),
 }
 
-/// Text that is somebody else's, or was made on the way.
+/// A string that is borrowed from the input or built during evaluation.
 #[derive(Clone)]
 pub enum Text<'a> {
-    /// In what was given.
+    /// Borrowed from the input.
     Given(&'a str),
-    /// Made on the way.
+    /// Built during evaluation.
     Made(Arc<str>),
 }
 
@@ -106,33 +106,33 @@ impl From<String> for Text<'_> {
 /// The items of a list.
 #[derive(Clone, Debug)]
 pub enum Items<'a> {
-    /// In what was given.
+    /// Borrowed from the input.
     Given(&'a [Json], &'a List),
-    /// Made on the way.
+    /// Built during evaluation.
     Made(Arc<Vec<Value<'a>>>),
 }
 
 /// The entries of a map, or the fields of an object.
 #[derive(Clone, Debug)]
 pub enum Entries<'a> {
-    /// An object in what was given.
+    /// An object borrowed from the input.
     Object(&'a Map<String, Json>, &'a Object),
-    /// A map in what was given, with the type of its values.
+    /// A map borrowed from the input, with the type of its values.
     Given(&'a Map<String, Json>, &'a Type),
-    /// Made on the way.
+    /// Built during evaluation.
     Made(Arc<BTreeMap<Key<'a>, Value<'a>>>),
 }
 
-/// What an entry is found by. Numbers are the same whatever their type is.
+/// A map key. Numbers compare by value, regardless of their type.
 #[derive(Clone, Debug)]
 pub enum Key<'a> {
     /// `true` or `false`.
     Bool(bool),
-    /// With a sign.
+    /// A signed integer.
     Int(i64),
-    /// Without one.
+    /// An unsigned integer.
     Uint(u64),
-    /// Text.
+    /// A string.
     String(Text<'a>),
 }
 
@@ -178,10 +178,10 @@ impl<'a> From<Key<'a>> for Value<'a> {
     }
 }
 
-/// Most parts of one value that becomes JSON: one that was made on the way may hold the same again and again.
+/// The maximum number of parts in a value that is converted to JSON. A built value can share one part many times.
 const PARTS_MAX: usize = 1 << 20;
 
-/// Of JSON that nobody has described.
+/// The type of JSON without a schema.
 static ANY: Type = Type::Dyn;
 static ANY_LIST: LazyLock<List> = LazyLock::new(|| List { items: Type::Dyn, kind: ListKind::Atomic });
 
@@ -190,15 +190,15 @@ fn failed(why: impl Into<String>) -> RunError {
 }
 
 impl<'a> Value<'a> {
-    /// JSON of any kind.
+    /// Wraps untyped JSON.
     pub fn any(json: &'a Json) -> Result<Self, RunError> {
         Self::given(json, &ANY)
     }
 
-    /// JSON of a type.
+    /// Wraps JSON of a known type.
     ///
     /// # Errors
-    /// It is of another one.
+    /// The JSON does not match the type.
     pub fn given(json: &'a Json, of: &'a Type) -> Result<Self, RunError> {
         let expected = |what: &str| Err(failed(format!("invalid data, expected {what}")));
         let text = || json.as_str().ok_or_else(|| failed("invalid data, expected string"));
@@ -230,7 +230,7 @@ impl<'a> Value<'a> {
                 let time = time::duration(text()?);
                 Value::Duration(time.ok_or_else(|| failed(format!("Invalid duration {json}")))?)
             }
-            // Anything else is what JSON says.
+            // For all other types, use the JSON value's own type.
             (_, Json::Bool(value)) => Value::Bool(*value),
             (_, Json::Number(number)) => match number.as_i64() {
                 Some(number) => Value::Int(number),
@@ -242,23 +242,23 @@ impl<'a> Value<'a> {
         })
     }
 
-    /// An object of values that were worked out before.
+    /// Builds an object from values that have already been evaluated.
     pub fn fields(fields: impl IntoIterator<Item = (String, Value<'a>)>) -> Self {
         let entries = fields.into_iter().map(|(name, value)| (Key::String(name.into()), value));
         Value::Map(Entries::Made(Arc::new(entries.collect())))
     }
 
-    /// What `quantity(text)` gives. `None`: the text is none.
+    /// The result of `quantity(text)`, or `None` if the text is not a quantity.
     pub fn quantity(text: &str) -> Option<Self> {
         Quantity::parse(text).ok().map(|quantity| Value::Opaque(Opaque::Quantity(quantity)))
     }
 
-    /// What `semver(text)` gives. `None`: the text is none.
+    /// The result of `semver(text)`, or `None` if the text is not a version.
     pub fn version(text: &str) -> Option<Self> {
         semver::Version::parse(text).ok().map(|version| Value::Opaque(Opaque::Semver(Arc::new(version))))
     }
 
-    /// A list that was made on the way.
+    /// Builds a list.
     pub(super) fn list(items: Vec<Value<'a>>) -> Self {
         Value::List(Items::Made(Arc::new(items)))
     }
@@ -267,7 +267,7 @@ impl<'a> Value<'a> {
         Value::Optional(Some(Arc::new(value)))
     }
 
-    /// Whether it is `true`. `None`: it is neither `true` nor `false`.
+    /// The value as a boolean, if it is one.
     pub fn as_bool(&self) -> Option<bool> {
         match self {
             Value::Bool(value) => Some(*value),
@@ -275,7 +275,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Its text, if it is one.
+    /// The value as a string, if it is one.
     pub fn as_str(&self) -> Option<&str> {
         match self {
             Value::String(text) => Some(text),
@@ -283,7 +283,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// How many bytes there are to read in it itself.
+    /// The number of bytes in the value itself, excluding its children.
     pub(super) fn bytes(&self) -> usize {
         match self {
             Value::String(text) => text.len(),
@@ -292,7 +292,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// What `type` gives.
+    /// The result of `type(value)`.
     pub(super) fn type_name(&self) -> &'static str {
         match self {
             Value::Null => "null_type",
@@ -322,7 +322,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// How much of it there is: letters, bytes, items or entries. All else counts as one.
+    /// The number of characters, bytes, items or entries. Any other value has size one.
     pub(super) fn size(&self) -> u64 {
         let size = match self {
             Value::String(text) => text.chars().count(),
@@ -342,16 +342,16 @@ impl<'a> Value<'a> {
         size as u64
     }
 
-    /// The value as JSON, for whoever asked.
+    /// Converts the value to JSON.
     ///
     /// # Errors
-    /// It is something that JSON has no form for, or too large.
+    /// The value cannot be represented as JSON, or is too large.
     pub fn to_json(&self) -> Result<Json, RunError> {
         let mut room = PARTS_MAX;
         self.json(&mut room)
     }
 
-    /// `room`: how many parts may follow.
+    /// `room` is the remaining number of parts allowed.
     fn json(&self, room: &mut usize) -> Result<Json, RunError> {
         take(room, self.bytes())?;
         Ok(match self {
@@ -375,17 +375,17 @@ impl<'a> Value<'a> {
             Value::Map(Entries::Made(entries)) => {
                 let field = |(key, value): (&Key<'_>, &Value<'_>)| match key {
                     Key::String(name) => Ok((name.to_string(), value.json(room)?)),
-                    _ => Err(failed("only maps with keys of type string have a form in JSON")),
+                    _ => Err(failed("only maps with string keys can be converted to JSON")),
                 };
                 Json::Object(entries.iter().map(field).collect::<Result<_, _>>()?)
             }
             Value::Type(_) | Value::Opaque(_) => {
-                return Err(failed(format!("a value of type {} has no form in JSON", self.type_name())));
+                return Err(failed(format!("a value of type {} cannot be converted to JSON", self.type_name())));
             }
         })
     }
 
-    /// Whether two values are the same. Those of different types are not, but numbers are by what they count.
+    /// Whether two values are equal. Values of different types are not, except that numbers compare by value.
     pub(super) fn equals(&self, other: &Value<'a>, meter: &mut Meter) -> Result<bool, RunError> {
         meter.look(1)?;
         meter.read(self.bytes().max(other.bytes()))?;
@@ -423,7 +423,7 @@ impl<'a> Value<'a> {
         })
     }
 
-    /// Which of two values comes first. `None`: they have no order, such as lists, or not with each other.
+    /// Orders two values. Returns `None` if they are not comparable, such as lists.
     pub(super) fn order(&self, other: &Value<'_>) -> Option<Ordering> {
         match (self, other) {
             (Value::Bool(a), Value::Bool(b)) => Some(a.cmp(b)),
@@ -445,7 +445,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// The key that finds the entry of this.
+    /// This value as a map key.
     pub(super) fn key(&self) -> Option<Key<'a>> {
         match self {
             Value::Bool(value) => Some(Key::Bool(*value)),
@@ -458,16 +458,16 @@ impl<'a> Value<'a> {
     }
 }
 
-/// Whether each of them has a place beside each other. It is enough that neighbours have: what has an order has it with all of its kind.
+/// Whether all values are mutually comparable. Checking neighbors is enough, because comparability is transitive.
 pub(super) fn are_ordered<'v, 'a: 'v>(all: impl IntoIterator<Item = &'v Value<'a>>) -> bool {
     let mut before: Option<&Value<'a>> = None;
     all.into_iter()
         .all(|value| before.replace(value).unwrap_or(value).order(value).is_some() && value.order(value).is_some())
 }
 
-/// A number without a fraction, if a number is one.
+/// The number as an integer, if it has no fraction.
 fn whole(number: f64) -> Option<i64> {
-    // The largest number of 64 bits is none of these.
+    // The upper bound is exclusive, because `i64::MAX` is not exactly representable.
     (number.fract() == 0.0 && number >= i64::MIN as f64 && number < i64::MAX as f64).then_some(number as i64)
 }
 
@@ -476,7 +476,7 @@ fn order_of_double(a: f64, b: &Value<'_>) -> Option<Ordering> {
         Value::Double(b) => a.partial_cmp(b),
         _ => {
             let b = b.whole_number()?;
-            // Where numbers are so large, no fraction is left.
+            // Floats this large have no fraction.
             match a {
                 a if a.is_nan() => None,
                 a if a >= 2f64.powi(64) => Some(Ordering::Greater),
@@ -506,7 +506,7 @@ impl<'a> Items<'a> {
         }
     }
 
-    /// All of them, one after the other.
+    /// Iterates over the items.
     pub(super) fn iter(&self) -> impl Iterator<Item = Result<Value<'a>, RunError>> + '_ {
         (0..self.len()).filter_map(|index| self.get(index).transpose())
     }
@@ -527,7 +527,7 @@ impl<'a> Items<'a> {
         Ok(false)
     }
 
-    /// All of them by what identifies them, with their places. `None`: not all have that.
+    /// Maps each item's identity to its index. Returns `None` if an item has no identity.
     fn by_identity(&self, kind: &ListKind) -> Result<Option<BTreeMap<Identity<'a>, usize>>, RunError> {
         let mut all = BTreeMap::new();
         for (n, item) in self.iter().enumerate() {
@@ -549,7 +549,7 @@ impl<'a> Items<'a> {
             }
             return Ok(true);
         }
-        // In any order. Items of such lists are unique.
+        // The order does not matter, and the items of such lists are unique.
         meter.look(other.len())?;
         let places = other.by_identity(self.kind())?;
         for item in self.iter() {
@@ -568,7 +568,8 @@ impl<'a> Items<'a> {
         Ok(true)
     }
 
-    /// Both, one after the other; where items are unique, those of the second take the place of the same in the first.
+    /// Concatenates two lists. In a set or map list, items of the second replace those of the first with the same
+    /// identity.
     pub(super) fn plus(&self, other: &Items<'a>, meter: &mut Meter) -> Result<Vec<Value<'a>>, RunError> {
         let mut all: Vec<Value<'a>> = self.iter().collect::<Result<_, _>>()?;
         if *self.kind() == ListKind::Atomic {
@@ -602,10 +603,10 @@ impl<'a> Items<'a> {
     }
 }
 
-/// What tells an item of a list apart from all others: itself, or some of its fields.
+/// The identity of a list item: its own value, or some of its fields.
 type Identity<'a> = Vec<Option<Key<'a>>>;
 
-/// `None`: it has nothing that could be looked up.
+/// Returns `None` if the item has no identity that can be used as a key.
 fn identity<'a>(kind: &ListKind, item: &Value<'a>) -> Result<Option<Identity<'a>>, RunError> {
     let (keys, fields) = match (kind, item) {
         (ListKind::Map(keys), Value::Map(fields)) => (keys, fields),
@@ -625,7 +626,7 @@ fn identity<'a>(kind: &ListKind, item: &Value<'a>) -> Result<Option<Identity<'a>
     Ok(Some(all))
 }
 
-/// Takes a part with so many bytes from what may still follow.
+/// Charges one part of this many bytes to the remaining allowance.
 fn take(room: &mut usize, bytes: usize) -> Result<(), RunError> {
     *room = room.checked_sub(1 + bytes / 64).ok_or(RunError::TooCostly)?;
     Ok(())
@@ -657,7 +658,7 @@ impl<'a> Entries<'a> {
         match (self, key) {
             (Entries::Made(entries), key) => Ok(entries.get(key).cloned()),
             (Entries::Object(fields, of), Key::String(name)) => {
-                // Most fields have the same name in both.
+                // Most fields have the same name in JSON and in expressions.
                 let known = of.fields.get(&**name).filter(|field| field.name == **name);
                 let known = known.or_else(|| of.fields.get(&escape(name)?));
                 let known = known.map_or(&ANY, |field| &field.of);

@@ -1,12 +1,15 @@
 //! Diagnoses a cluster object: what is wrong, how to fix it, and the evidence.
 //!
 //! ```text
-//!   Api ──gather──▶ Facts (the object, its pods, events, nodes, policies, log tails, history) ──explain──▶ Told ──▶
-//!   lines, JSON
-//!                                                          │
-//!          pod: placement, container      workload, daemonset, schedule, autoscaler   service, ingress, webhook
-//!          storage, node, limits, disk_space, ending
+//!   Api ──gather──▶ Facts ──explain──▶ Told ──▶ lines, JSON
+//!                              │
+//!                              ├── pod, placement, container
+//!                              ├── workload, daemonset, schedule, autoscaler
+//!                              ├── service, ingress, webhook
+//!                              └── storage, node, limits, disk_space, ending
 //! ```
+//! [`Facts`] holds the object with its pods, events, nodes, policies, log tails and history. A [`Told`] is one finding.
+//!
 //! Everything except `gather` is pure: it makes no requests and reads no clock. `phalanx why` gathers over HTTPS, and
 //! the gateway gathers in process for the console. Both use the caller's permissions. This crate must never modify
 //! anything, and never report something as missing only because the caller could not read it.

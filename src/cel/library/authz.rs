@@ -1,4 +1,4 @@
-//! Questions about permissions: an expression says who wants to do what, and somebody else answers.
+//! The authorizer library: an expression builds a permission check, and the caller's `Authorizer` answers it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,49 +7,49 @@ use super::super::eval::{failed, no_overload};
 use super::super::value::{Opaque, Value};
 use super::Done;
 
-/// Who may do what.
+/// Answers permission checks from expressions.
 pub trait Authorizer: Sync {
-    /// Answers a question. It may be asked twice by each expression.
+    /// Checks one permission. The cost limit allows two calls for each expression.
     fn check(&self, question: &Question) -> Decision;
 }
 
-/// What somebody wants to do. What is empty was not said.
+/// A permission check. Empty fields were not specified.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Question {
-    /// Namespace and name of a service account. `None`: whoever sent the request.
+    /// The namespace and name of a service account, or `None` for the requesting user.
     pub service_account: Option<(String, String)>,
-    /// A path of the API that is no resource's.
+    /// A non-resource URL path.
     pub path: Option<String>,
     /// The API group of a resource.
     pub group: String,
-    /// Its plural name.
+    /// The plural resource name.
     pub resource: String,
-    /// A part of it.
+    /// The subresource.
     pub subresource: String,
-    /// Where it is.
+    /// The namespace.
     pub namespace: String,
-    /// Its own name.
+    /// The object name.
     pub name: String,
-    /// Which of them, by their fields.
+    /// A field selector that narrows the request.
     pub field_selector: String,
-    /// Which of them, by their labels.
+    /// A label selector that narrows the request.
     pub label_selector: String,
     /// Such as `create`.
     pub verb: String,
 }
 
-/// An answer.
+/// The result of a permission check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decision {
-    /// Whether he may.
+    /// Whether the action is allowed.
     pub allowed: bool,
-    /// Why, or why not.
+    /// The reason for the decision.
     pub reason: String,
-    /// What went wrong instead of an answer.
+    /// Set if the check could not be evaluated.
     pub error: Option<String>,
 }
 
-/// A question that is not complete yet, and who answers it.
+/// A permission check under construction, with its authorizer.
 #[derive(Clone)]
 pub struct Asking<'a> {
     by: &'a dyn Authorizer,
@@ -68,7 +68,7 @@ impl<'a> Value<'a> {
         Self::asking(by, Question::default())
     }
 
-    /// The variable `authorizer.requestResource`, and whatever else has begun a question.
+    /// A partly built check, such as the variable `authorizer.requestResource`.
     pub fn asking(by: &'a dyn Authorizer, question: Question) -> Self {
         Value::Opaque(Opaque::Asking(Asking { by, question: Arc::new(question) }))
     }

@@ -1,4 +1,4 @@
-//! Operators, conversions and optional values: what CEL has of its own.
+//! CEL's built-in operators, conversions and optional values.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -89,7 +89,7 @@ pub(super) fn call<'a>(name: &str, args: &[Value<'a>], meter: &mut Meter) -> Opt
 fn ordered<'a>(a: &Value<'a>, b: &Value<'a>, holds: fn(Ordering) -> bool) -> Done<'a> {
     match (a.order(b), a, b) {
         (Some(order), _, _) => Ok(Value::Bool(holds(order))),
-        // What is no number is neither less nor more.
+        // NaN is neither less nor greater than anything.
         (None, Value::Double(_), Value::Double(_) | Value::Int(_) | Value::Uint(_))
         | (None, Value::Int(_) | Value::Uint(_), Value::Double(_)) => Ok(Value::Bool(false)),
         _ => no_overload(),
@@ -217,7 +217,7 @@ fn convert<'a>(to: &str, value: &Value<'a>) -> Done<'a> {
     }
 }
 
-/// What `string` makes of a value. `None`: nothing.
+/// The result of `string(value)`, or `None` if the type has no conversion.
 pub(super) fn written(value: &Value<'_>) -> Option<String> {
     Some(match value {
         Value::String(text) => text.to_string(),
@@ -235,7 +235,7 @@ pub(super) fn written(value: &Value<'_>) -> Option<String> {
     })
 }
 
-/// As Go writes it: the shortest form, with an exponent where the number is far from one.
+/// Formats a double as Go does: the shortest form, with an exponent for very large and very small numbers.
 pub(super) fn double(number: f64) -> String {
     match number {
         number if number.is_nan() => "NaN".to_owned(),

@@ -1,4 +1,4 @@
-//! Formats that Kubernetes has names for, and what is wrong with a text that does not have one (`pkg/cel/library/format.go`).
+//! Kubernetes' named string formats and their validation messages (`pkg/cel/library/format.go`).
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -8,7 +8,7 @@ use super::super::value::{Opaque, Value};
 use super::urls::Url;
 use super::{Done, time};
 
-/// Each with how long its pattern is, for what a check costs.
+/// Each format with the length of its pattern, which determines the cost of a check.
 const FORMATS: [(&str, usize); 13] = [
     ("dns1123Label", 30),
     ("dns1123Subdomain", 60),
@@ -50,7 +50,7 @@ pub(super) fn call<'a>(name: &str, args: &[Value<'a>]) -> Option<Done<'a>> {
 fn faults(format: &str, text: &str) -> Vec<String> {
     let is_lower = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let (format, text) = match format.strip_suffix("Prefix") {
-        // What is made from it ends with something else.
+        // A name prefix gets a suffix later, so it may end with a dash.
         Some(format) => {
             (format, text.strip_suffix('-').map(|text| format!("{text}a")).unwrap_or_else(|| text.to_owned()))
         }
@@ -113,7 +113,7 @@ fn is_name(text: &str) -> bool {
     text.starts_with(is_end) && text.ends_with(is_end) && text.chars().all(|c| is_end(c) || "-_.".contains(c))
 }
 
-/// `prefix/name`, of which the prefix may be missing.
+/// Validates `prefix/name`, where the prefix is optional.
 fn qualified_name(text: &str) -> Vec<String> {
     const FORM: &str = "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
     let mut found = vec![];

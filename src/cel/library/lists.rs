@@ -8,7 +8,7 @@ use super::super::eval::{Meter, failed, no_overload};
 use super::super::value::{Items, Value, are_ordered};
 use super::{Done, basics};
 
-/// How deep lists within lists are made flat.
+/// The maximum depth that `flatten` descends.
 const DEPTH_MAX: i64 = 64;
 
 pub(super) fn call<'a>(name: &str, args: &[Value<'a>], meter: &mut Meter) -> Option<Done<'a>> {
@@ -88,7 +88,7 @@ fn all<'a>(items: &Items<'a>) -> Result<Vec<Value<'a>>, RunError> {
     items.iter().collect()
 }
 
-/// The same items, changed.
+/// Copies the items into a new list and applies `change` to it.
 fn made<'a>(items: &Items<'a>, meter: &mut Meter, change: impl FnOnce(&mut Vec<Value<'a>>)) -> Done<'a> {
     meter.make_items(items.len())?;
     let mut all = all(items)?;
@@ -134,7 +134,7 @@ fn extreme<'a>(items: &Items<'a>, name: &str, wanted: Ordering) -> Done<'a> {
     found.map_or_else(|| failed(format!("{name} called on empty list")), Ok)
 }
 
-/// Each once, the first of those that are the same. What it compares, it pays for.
+/// Removes duplicates, keeping the first occurrence. Each comparison is charged.
 fn distinct<'a>(items: &Items<'a>, meter: &mut Meter) -> Done<'a> {
     let mut found: Vec<Value<'a>> = vec![];
     for item in items.iter() {
@@ -175,7 +175,7 @@ fn flat<'a>(items: &Items<'a>, depth: i64, meter: &mut Meter) -> Done<'a> {
     Ok(Value::list(all))
 }
 
-/// Whether each of `part` is among `items`.
+/// Whether `items` contains every item of `part`.
 fn contains<'a>(items: &Items<'a>, part: &Items<'a>, meter: &mut Meter) -> Result<bool, RunError> {
     for item in part.iter() {
         if !items.has(&item?, meter)? {

@@ -1,7 +1,7 @@
-//! What functions and operators do, and what that costs (`pkg/cel/library/cost.go`).
+//! The implementations of functions and operators, and their costs (`pkg/cel/library/cost.go`).
 //!
-//! Pure, but for questions about permissions, which somebody else answers. Called by `eval`, with arguments of the types that `check` has found, or of
-//! any, where those are known only when it runs.
+//! Pure, except for permission checks, which the caller's authorizer answers. Called by `eval`. The arguments have the
+//! types that `check` inferred, or any type where that was `dyn`.
 
 pub(super) mod authz;
 mod basics;
@@ -20,13 +20,13 @@ use super::{RUN_COST_MAX, RunError};
 
 type Done<'a> = Result<Value<'a>, RunError>;
 
-/// What reading a text costs for each letter, and a pattern.
+/// The cost for each character of a string, and of a pattern.
 const LETTER: f64 = 0.1;
 const PATTERN: f64 = 0.25;
 
-/// Carries out a function or an operator.
+/// Calls a function or an operator.
 pub(super) fn call<'a>(name: &str, args: &[Value<'a>], meter: &mut Meter) -> Done<'a> {
-    // In the order in which they are likely.
+    // Ordered by how often they are used.
     let found = basics::call(name, args, meter)
         .or_else(|| strings::call(name, args, meter))
         .or_else(|| lists::call(name, args, meter))
@@ -44,12 +44,12 @@ fn letters(count: u64, factor: f64) -> u64 {
     (count as f64 * factor * LETTER).ceil() as u64
 }
 
-/// What a call costs, before it is made.
+/// The cost of a call, computed before it runs.
 pub(super) fn cost(name: &str, args: &[Value<'_>]) -> u64 {
     let size = |n: usize| args.get(n).map_or(0, Value::size);
     let is_text = |n: usize| matches!(args.get(n), Some(Value::String(_) | Value::Bytes(_)));
     match name {
-        // Two of them are what one expression may ask.
+        // The per-run limit allows two checks.
         "check" => 350_000,
         "fieldSelector" | "labelSelector" => 10 + letters(size(1), 1.0) + (size(1) as f64 * 0.5 * 50.0).ceil() as u64,
         "isSorted" | "sum" | "max" | "min" | "indexOf" | "lastIndexOf" | "includes" => {
@@ -105,7 +105,7 @@ pub(super) fn cost(name: &str, args: &[Value<'_>]) -> u64 {
     }
 }
 
-/// Adds what it costs to look at all of a value. Nobody needs to know by how much it is too much.
+/// Adds the cost of traversing a value. Stops early once the cost exceeds the limit.
 fn walk(value: &Value<'_>, cost: &mut u64) {
     if *cost > RUN_COST_MAX {
         return;

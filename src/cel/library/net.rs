@@ -1,4 +1,4 @@
-//! Addresses and networks of IP, as Kubernetes reads them.
+//! IP addresses and CIDRs, parsed as Kubernetes does.
 
 use std::net::IpAddr;
 
@@ -77,7 +77,7 @@ fn of_network<'a>(name: &str, own: IpAddr, length: u8, rest: &[Value<'a>]) -> Op
     })
 }
 
-/// The address of the network that an address is in.
+/// The network address for an address and a prefix length.
 fn masked(address: IpAddr, length: u8) -> IpAddr {
     match address {
         IpAddr::V4(address) => {

@@ -1,16 +1,16 @@
-//! Kubernetes' quantities (`1.5Gi`, `200k`, `2e3`), as far as expressions reckon with them.
+//! Kubernetes quantities (`1.5Gi`, `200k`, `2e3`) in expressions.
 //!
-//! Held exactly in billionths, as `api::quantity` holds them for objects; that layer lies below this one.
+//! They are stored exactly in nano units, as in `phalanx_api::quantity`, which this crate cannot depend on.
 
 use super::super::eval::{failed, no_overload};
 use super::super::value::{Opaque, Value};
 use super::Done;
 
-/// Billionths of one.
+/// Nano units in one whole unit.
 const NANO: i128 = 1_000_000_000;
-/// Larger ones are read as this, and are no integers then.
+/// Larger quantities are capped to this, and then do not count as integers.
 const MAX: i128 = i64::MAX as i128 * NANO;
-/// As far as sums grow.
+/// Sums saturate at this value.
 const SUM_MAX: i128 = i128::MAX / 4;
 
 const BINARY: [&str; 7] = ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
@@ -52,11 +52,11 @@ impl Quantity {
     }
 }
 
-/// `whole.fraction` times a power of ten and a factor, in billionths, rounded up.
+/// `whole.fraction` times a power of ten and a factor, in nano units, rounded up.
 fn scaled(whole: &str, fraction: &str, power: i32, factor: i128) -> i128 {
     let digits = format!("{whole}{fraction}");
     let digits = digits.trim_start_matches('0');
-    // What the digits are to be multiplied with, as a power of ten.
+    // The power of ten to multiply the digits by.
     let shift = power.saturating_add(9).saturating_sub(i32::try_from(fraction.len()).unwrap_or(i32::MAX));
     if digits.is_empty() {
         return 0;
@@ -65,7 +65,7 @@ fn scaled(whole: &str, fraction: &str, power: i32, factor: i128) -> i128 {
     if length.saturating_add(shift) > 30 {
         return MAX;
     }
-    // As many as leave room for the largest factor; all others count only as something more.
+    // Keep as many digits as cannot overflow with the largest factor. The rest only affect rounding.
     let kept = digits.len().min(20);
     let dropped = i32::try_from(digits.len() - kept).unwrap_or(i32::MAX);
     let mut value: i128 = digits[..kept].parse().unwrap_or(MAX);

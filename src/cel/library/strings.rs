@@ -1,6 +1,6 @@
-//! Text: CEL's own functions, its library of strings (version 2), and searches for patterns.
+//! String functions: CEL's own, its strings library (version 2), and regular expressions.
 //!
-//! Letters count, not bytes. Patterns are read within a bound, and search in a time that grows with the text alone.
+//! Indexes count characters, not bytes. Patterns compile within a size limit, and match in time linear in the text.
 
 use regex::Regex;
 
@@ -10,19 +10,19 @@ use super::super::value::{Entries, Items, Opaque, Text, Value};
 use super::basics::{double, written};
 use super::{Done, LETTER, PATTERN, time};
 
-/// Most bytes that a pattern may need when it is read.
+/// The maximum size of a compiled pattern, in bytes.
 pub(crate) const PATTERN_BYTES_MAX: usize = 1 << 20;
-/// What a value counts as that `format` writes, beside its own bytes.
+/// The bytes charged for each value that `format` writes, in addition to its own size.
 const SHOWN_BYTES: usize = 32;
-/// Most digits after the point that `format` writes.
+/// The maximum number of fractional digits that `format` writes.
 const PRECISION_MAX: usize = 100;
 
-/// A pattern, in the syntax of RE2.
+/// Compiles a pattern in RE2 syntax.
 pub(crate) fn regex(pattern: &str) -> Result<Regex, String> {
     super::super::pattern(pattern, PATTERN_BYTES_MAX)
 }
 
-/// What it costs to search a text of so many letters for a pattern of so many.
+/// The cost of a search, given the lengths of the text and the pattern in characters.
 pub(crate) fn search_cost(text: usize, pattern: usize) -> u64 {
     let text = ((1.0 + text as f64) * LETTER).ceil() as u64;
     text.saturating_mul((pattern as f64 * PATTERN).ceil() as u64)
@@ -143,7 +143,7 @@ fn substring<'a>(own: &Text<'a>, from: i64, to: i64) -> Done<'a> {
     text(own.chars().skip(from as usize).take((to - from) as usize).collect())
 }
 
-/// In letters.
+/// The first match at or after `from`, as a character index.
 fn index_of<'a>(own: &str, part: &str, from: i64) -> Done<'a> {
     let Ok(skip) = usize::try_from(from) else { return out_of_range(from) };
     let count = own.chars().count();
@@ -155,7 +155,7 @@ fn index_of<'a>(own: &str, part: &str, from: i64) -> Done<'a> {
     Ok(Value::Int(found.unwrap_or(-1)))
 }
 
-/// The last that begins no later than there.
+/// The last match that starts at or before `from`.
 fn last_index_of<'a>(own: &str, part: &str, from: i64) -> Done<'a> {
     let Ok(last) = usize::try_from(from) else { return out_of_range(from) };
     let count = own.chars().count();
@@ -166,7 +166,7 @@ fn last_index_of<'a>(own: &str, part: &str, from: i64) -> Done<'a> {
         return Ok(Value::Int(-1));
     }
     let end = own.char_indices().nth(last).map_or(own.len(), |(at, _)| at + part.len()).min(own.len());
-    // Where that is within a letter, the part does not begin there.
+    // Round down to a character boundary, because a match cannot end inside a character.
     let end = (0..=end).rev().find(|end| own.is_char_boundary(*end)).unwrap_or(0);
     let found = own[..end].rfind(part).map(|at| own[..at].chars().count() as i64);
     Ok(Value::Int(found.unwrap_or(-1)))
@@ -182,7 +182,7 @@ fn replace<'a>(own: &Text<'a>, old: &str, new: &str, most: i64, meter: &mut Mete
 fn split<'a>(own: &str, at: &str, most: i64, meter: &mut Meter) -> Done<'a> {
     let all: Vec<&str> = match (most, at.is_empty()) {
         (0, _) => vec![],
-        // Between all letters, but not before the first and after the last.
+        // An empty separator splits between characters, but not at the ends.
         (most, true) => {
             let most = usize::try_from(most).unwrap_or(usize::MAX);
             let begins = own.char_indices().map(|(at, _)| at).take(most).collect::<Vec<_>>();
@@ -197,7 +197,7 @@ fn split<'a>(own: &str, at: &str, most: i64, meter: &mut Meter) -> Done<'a> {
     Ok(Value::list(all.into_iter().map(|part| Value::String(part.to_owned().into())).collect()))
 }
 
-/// As a literal of an expression.
+/// Quotes a string as a CEL literal.
 fn quoted(own: &str) -> String {
     let mut out = String::from('"');
     for c in own.chars() {
@@ -264,7 +264,7 @@ fn clause_of(clause: char, precision: usize, value: &Value<'_>, meter: &mut Mete
         ('e', Value::Double(number)) => {
             let written = format!("{number:.precision$e}");
             let (digits, exponent) = written.split_once('e').unwrap_or((&written, "0"));
-            // As Kubernetes' language has it: 3.14×10⁰⁰.
+            // Kubernetes' CEL formats exponents as 3.14×10⁰⁰.
             let raised = |c: char| match c.to_digit(10) {
                 Some(digit) => ['⁰', '¹', '²', '³', '⁴', '⁵', '⁶', '⁷', '⁸', '⁹'][digit as usize],
                 None => '⁻',
@@ -287,9 +287,9 @@ fn clause_of(clause: char, precision: usize, value: &Value<'_>, meter: &mut Mete
     }))
 }
 
-/// A value as `%s` shows it; `within`: in a list or a map, where text has quotes.
+/// Formats a value for `%s`. `within` means inside a list or map, where strings are quoted.
 fn shown(value: &Value<'_>, within: bool, meter: &mut Meter) -> Result<String, RunError> {
-    // The same may be in it again and again.
+    // Charge for each visit, because a value can contain the same part many times.
     meter.look(1)?;
     meter.make(SHOWN_BYTES + value.bytes())?;
     Ok(match value {

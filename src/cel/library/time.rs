@@ -1,4 +1,4 @@
-//! Moments and times between them, as JSON and people write them (RFC 3339; Go's `time.ParseDuration`).
+//! Timestamps (RFC 3339) and durations (Go's `time.ParseDuration`).
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use super::super::eval::{failed, no_overload};
 use super::super::value::Value;
 use super::Done;
 
-/// Units of a duration, in nanoseconds. The longer of two that begin alike come first.
+/// Duration units in nanoseconds. A unit comes before any shorter one that is its prefix.
 const UNITS: [(&str, f64); 8] = [
     ("ns", 1.0),
     ("us", 1e3),
@@ -22,10 +22,10 @@ const UNITS: [(&str, f64); 8] = [
     ("h", 3.6e12),
 ];
 
-/// Longest text that is a moment or a time between two. They are read whenever somebody looks at them.
+/// The maximum length of a timestamp or duration string. They are parsed on every access.
 const TEXT_BYTES_MAX: usize = 256;
 
-/// A moment, and how far from UTC the clock was by which it was written.
+/// A timestamp, with the UTC offset that it was written in.
 #[derive(Clone, Copy, Debug)]
 pub struct Moment {
     pub at: Timestamp,
@@ -44,9 +44,9 @@ impl fmt::Display for Moment {
     }
 }
 
-/// Such as `2024-01-02T03:04:05Z`.
+/// Parses a timestamp such as `2024-01-02T03:04:05Z`.
 pub(crate) fn timestamp(text: &str) -> Option<Moment> {
-    // Other forms that are read elsewhere are none here.
+    // Reject the other formats that the parser would accept.
     let is_usual = (20..=TEXT_BYTES_MAX).contains(&text.len()) && text.as_bytes()[10].eq_ignore_ascii_case(&b'T');
     if !is_usual {
         return None;
@@ -54,7 +54,7 @@ pub(crate) fn timestamp(text: &str) -> Option<Moment> {
     Some(Moment { offset: offset(text)?, at: text.parse().ok()? })
 }
 
-/// What stands behind the seconds: `Z`, or a distance from UTC such as `-08:00`.
+/// Parses the suffix after the seconds: `Z`, or a UTC offset such as `-08:00`.
 fn offset(text: &str) -> Option<Offset> {
     if text.ends_with(['Z', 'z']) {
         return Some(Offset::UTC);
@@ -70,13 +70,13 @@ fn offset(text: &str) -> Option<Offset> {
     Offset::from_seconds(sign * (hours * 3_600 + minutes * 60)).ok()
 }
 
-/// Such as `2024-01-02`: its first moment.
+/// Parses a date such as `2024-01-02` as the start of that day.
 pub(crate) fn date(text: &str) -> Option<Moment> {
     let date: Date = Some(text).filter(|text| text.len() == 10)?.parse().ok()?;
     Some(date.to_zoned(TimeZone::UTC).ok()?.timestamp().into())
 }
 
-/// Such as `1h30m`, `-1.5s` and `0`.
+/// Parses a duration such as `1h30m`, `-1.5s` or `0`.
 pub(crate) fn duration(text: &str) -> Option<SignedDuration> {
     let (negative, mut rest) = match text.strip_prefix('-') {
         Some(rest) => (true, rest),
@@ -107,7 +107,7 @@ pub(crate) fn duration(text: &str) -> Option<SignedDuration> {
     Some(SignedDuration::from_nanos(sum))
 }
 
-/// In seconds, such as `90s` and `0.5s`.
+/// Formats a duration in seconds, such as `90s` or `0.5s`.
 pub(crate) fn written(duration: SignedDuration) -> String {
     let (seconds, nanoseconds) = (duration.as_secs().unsigned_abs(), duration.subsec_nanos().unsigned_abs());
     let sign = if duration.is_negative() { "-" } else { "" };
@@ -124,7 +124,7 @@ pub(super) fn call<'a>(name: &str, args: &[Value<'a>]) -> Option<Done<'a>> {
             of_duration(part, *duration).map_or_else(no_overload, |found| Ok(Value::Int(found)))
         }
         [Value::Timestamp(moment)] => {
-            // In UTC, however it was written (`DefaultUTCTimeZone`).
+            // Use UTC, regardless of the original offset (`DefaultUTCTimeZone`).
             let zoned = moment.at.to_zoned(TimeZone::UTC);
             of_moment(part, &zoned).map_or_else(no_overload, |found| Ok(Value::Int(found)))
         }
@@ -151,7 +151,7 @@ fn of_duration(part: &str, duration: SignedDuration) -> Option<i64> {
 fn of_moment(part: &str, at: &Zoned) -> Option<i64> {
     Some(match part {
         "FullYear" => at.year().into(),
-        // From 0 on, but for the date.
+        // These are zero-based, except for `getDate`.
         "Month" => i64::from(at.month()) - 1,
         "DayOfYear" => i64::from(at.day_of_year()) - 1,
         "DayOfMonth" => i64::from(at.day()) - 1,
@@ -165,10 +165,10 @@ fn of_moment(part: &str, at: &Zoned) -> Option<i64> {
     })
 }
 
-/// By its name, or by its distance from UTC: `-08:00`.
+/// Looks up a time zone by name, or by a UTC offset such as `-08:00`.
 fn time_zone(name: &str) -> Option<TimeZone> {
     let Some((hours, minutes)) = name.split_once(':') else {
-        // That one needs no data, which a machine may lack.
+        // UTC needs no time zone data, which the machine may lack.
         return if name == "UTC" { Some(TimeZone::UTC) } else { TimeZone::get(name).ok() };
     };
     let (sign, hours) = match hours.strip_prefix('-') {

@@ -1,4 +1,4 @@
-//! URLs as Go reads them: in their parts, as they are written.
+//! URLs, split into their parts as Go does, without normalization.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use super::Done;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Url {
     scheme: String,
-    /// With its port.
+    /// Includes the port.
     host: String,
     path: String,
     query: String,
@@ -104,14 +104,14 @@ pub(super) fn call<'a>(name: &str, args: &[Value<'a>]) -> Option<Done<'a>> {
     }
 }
 
-/// With what no path may have as it is written with `%`.
+/// Percent-encodes the characters that are not allowed in a path.
 fn escaped(path: &str) -> String {
     let is_usual = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~$&+,/:;=@%!'()*".contains(&byte);
     let one = |byte: u8| if is_usual(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") };
     path.bytes().map(one).collect()
 }
 
-/// What a part of a query says.
+/// Decodes one component of a query.
 fn plain(text: &str) -> String {
     let (mut out, mut rest) = (vec![], text.as_bytes());
     while let [first, after @ ..] = rest {
@@ -127,7 +127,7 @@ fn plain(text: &str) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
-/// All values of each name.
+/// Parses a query into a map from each name to all its values.
 fn query<'a>(written: &str) -> Value<'a> {
     let mut all: BTreeMap<String, Vec<Value<'a>>> = BTreeMap::new();
     for pair in written.split('&').filter(|pair| !pair.is_empty()) {

@@ -18,7 +18,7 @@ pub(super) fn call<'a>(name: &str, args: &[Value<'a>]) -> Option<Done<'a>> {
             return Some(match (name, read(text, normal)) {
                 ("isSemver", found) => Ok(Value::Bool(found.is_some())),
                 (_, Some(found)) => Ok(Value::Opaque(Opaque::Semver(Arc::new(found)))),
-                (_, None) => failed(format!("{:?} is no semantic version", &**text)),
+                (_, None) => failed(format!("{:?} is not a semantic version", &**text)),
             });
         }
         (_, [Value::Opaque(Opaque::Semver(own)), rest @ ..]) => (own, rest),
@@ -39,7 +39,7 @@ pub(super) fn call<'a>(name: &str, args: &[Value<'a>]) -> Option<Done<'a>> {
     })
 }
 
-/// Without `v` and leading zeros, with all three numbers.
+/// Normalizes a version: no `v`, no leading zeros, and all three numbers.
 fn normalized(text: &str) -> Option<String> {
     let text = text.strip_prefix('v').unwrap_or(text);
     let mut parts: Vec<String> = text
