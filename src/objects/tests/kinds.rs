@@ -530,3 +530,24 @@ async fn deleting_a_collection_stops_at_the_limit() {
     assert_eq!(names(&cluster.registry.list(&pods, None, &ListOptions::default()).await.unwrap()), "d");
     cluster.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pod_is_resized_within_its_qos_class() {
+    let cluster = Cluster::start().await;
+    let mut small = pod("p");
+    small["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "100m"}});
+    cluster.create(small).await.unwrap();
+    let kind = cluster.kind("pods");
+    let resize = async |resources: Value| {
+        let patch = Patch::Strategic(json!({"spec": {"containers": [{"name": "c", "resources": resources}]}}));
+        cluster.registry.patch(&kind, Some("default"), "p", Some("resize"), &patch, &WriteOptions::default()).await
+    };
+    let grown = resize(json!({"requests": {"cpu": "200m"}})).await.unwrap();
+    assert_eq!(grown["spec"]["containers"][0]["resources"]["requests"]["cpu"], "200m");
+    assert_eq!(meta::generation(&grown), 2);
+    let refused = resize(json!({"requests": {"cpu": null}})).await.unwrap_err();
+    assert!(refused.message.contains("Pod QOS Class may not change"), "{refused}");
+    let refused = resize(json!({"requests": {"example.com/gpu": "1"}})).await.unwrap_err();
+    assert!(refused.message.contains("only cpu and memory resources are mutable"), "{refused}");
+    cluster.end().await;
+}
