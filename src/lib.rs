@@ -7,6 +7,7 @@
 
 // What a program may build on: `Cluster` and what its functions name, the traits of `runtime`, and what is exported below without a mark. All else is public for
 // the binary, the tests and the benchmarks: it keeps its paths and may change inside.
+#[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod cli;
 mod compat;

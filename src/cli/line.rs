@@ -130,13 +130,37 @@ fn short(letters: &str, value: &str) -> Option<Option<String>> {
     Some((!meant.is_empty()).then(|| format!("-{meant}")))
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "kubectl"))]
 mod tests {
     use super::*;
     use crate::cli::Command;
 
     fn read(line: &str) -> Result<Command, clap::Error> {
         parse(line.split(' ').map(OsString::from).collect()).map(|cli| cli.command)
+    }
+
+    #[test]
+    fn every_verb_takes_them_and_those_that_have_such_a_flag_keep_their_own() {
+        command().debug_assert();
+        let read = |text: &str| parse(text.split(' ').map(Into::into).collect());
+        for text in [
+            "phalanx -s h:1 get pods",
+            "phalanx get pods -s=h:1",
+            "phalanx -s x rollout status a -s h:1",
+            "phalanx create token robot -s h:1",
+            "phalanx set image deploy/web web=nginx -s h:1",
+        ] {
+            assert_eq!(read(text).expect(text).global.reach.words().collect::<Vec<_>>(), ["--server=h:1"], "{text}");
+        }
+        let own = read("phalanx --user k create rolebinding r --role r --user eve").expect("understood");
+        assert_eq!(own.global.reach.words().collect::<Vec<_>>(), ["--user=k"]);
+        for text in ["phalanx up --token x", "phalanx --server x up", "phalanx get pods --request-timeout soon"] {
+            assert_eq!(read(text).expect_err(text).exit_code(), 2, "{text}");
+        }
+        let form = read("phalanx run a --image i --template {{.kind}}").expect("understood").global.output();
+        assert!(matches!(form, Output::Template(_)));
+        let listed = reach::options();
+        assert!(listed.contains("-s, --server <URL>") && listed.contains("--context <NAME>"), "{listed}");
     }
 
     #[test]

@@ -5,118 +5,39 @@
 //! client does, the commands that run a cluster call `cluster`. Must never panic on what a user, a file or a server
 //! says. Called by `main`; a failure becomes one line on standard error ([`error::report`]).
 
-pub mod addresses;
-pub mod agent;
-pub mod api_resources;
-pub mod api_versions;
-pub mod apply;
-pub mod auth;
-pub mod authority;
-pub mod autoscale;
-pub mod backup;
-pub mod bench;
-pub mod certificate;
-pub mod chaos;
-pub mod client;
-pub mod cluster_info;
-pub mod columns;
-pub mod config;
-#[cfg(unix)]
-pub mod console;
-pub mod cordon;
-#[cfg(unix)]
-pub mod cp;
-pub mod create;
-#[cfg(unix)]
-pub mod debug;
-pub mod delete;
-pub mod demo;
-pub mod demo_server;
-pub mod describe;
-pub mod diff;
-pub mod discovery;
-pub mod down;
-pub mod drain;
-pub mod edit;
-pub mod encryption;
-pub mod error;
-pub mod events;
-#[cfg(unix)]
-pub mod exec;
-pub mod explain;
-pub mod expose;
-pub mod failover;
-mod fetch;
-pub mod get;
-pub mod global;
-pub mod history;
-#[cfg(target_os = "linux")]
-pub mod image;
-pub mod kubeconfig;
-pub mod kustomize;
-pub mod label;
-pub mod last_applied;
 mod line;
-pub mod logs;
-pub mod manifest;
-pub mod node;
-pub mod order;
-pub mod outcome;
-pub mod own;
-pub mod past;
-pub mod patch;
-pub mod pod;
-#[cfg(unix)]
-pub mod port_forward;
-pub mod progress;
-#[cfg(unix)]
-pub mod proxy;
-pub mod prune;
-mod raw;
-pub mod reach;
-pub mod reconcile;
-pub mod refusal;
-pub mod replace;
-pub mod rollback;
-pub mod rollout;
-pub mod run;
-pub mod scale;
-pub mod server;
-#[cfg(unix)]
-pub mod session;
-pub mod set;
-pub mod shutdown;
-pub mod simulate;
-pub mod status;
-pub mod taint;
-pub mod takeover;
-pub mod template;
-pub mod text;
-pub mod token;
-pub mod top;
-mod traces;
-pub mod tree;
-pub mod up;
-pub mod version;
-pub mod votes;
-pub mod wait;
-#[cfg(unix)]
-pub mod watch;
-pub mod why;
 
 #[cfg(target_os = "linux")]
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+pub use phalanx_cli_base::{
+    CliError, Global, Output, client, columns, error, global, own, past, progress, reach, template, text,
+};
+#[cfg(target_os = "linux")]
+pub use phalanx_cli_cluster::image;
+use phalanx_cli_cluster::traces;
+pub use phalanx_cli_cluster::{
+    addresses, agent, authority, backup, chaos, down, encryption, kubeconfig, node, server, shutdown, simulate, status,
+    token, tree, up, votes,
+};
+#[cfg(feature = "demo")]
+pub use phalanx_cli_demo::{bench, demo, demo_server};
+#[cfg(feature = "kubectl")]
+pub use phalanx_cli_kubectl::{
+    api_resources, api_versions, apply, auth, autoscale, certificate, cluster_info, config, cordon, cp, create, debug,
+    delete, describe, diff, discovery, drain, edit, events, exec, explain, expose, get, history, kustomize, label,
+    last_applied, logs, manifest, order, outcome, patch, pod, port_forward, proxy, prune, reconcile, refusal, replace,
+    rollback, rollout, run, scale, session, set, taint, takeover, top, version, wait, why,
+};
+#[cfg(feature = "ui")]
+pub use phalanx_cli_ui::{console, failover, watch};
+use phalanx_cluster::layout::NodeDir;
+use phalanx_cluster::member::containers::DefaultRuntime;
 use tracing_subscriber::Layer as _;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
-
-pub use error::CliError;
-pub use global::{Global, Output};
-use phalanx_cluster::layout::NodeDir;
-use phalanx_cluster::member::containers::DefaultRuntime;
 
 /// Kubernetes on the outside, Erlang/OTP on the inside, one binary.
 #[derive(Parser, Debug)]
@@ -152,6 +73,7 @@ pub struct Cli {
 #[allow(clippy::large_enum_variant, reason = "a process has one")]
 pub enum Command {
     /// Shows a cluster that heals itself: starts five nodes, kills one, kills the leader, measures
+    #[cfg(feature = "demo")]
     Demo(demo::DemoArgs),
     /// Starts a whole cluster of separate processes on this machine
     Up(up::UpArgs),
@@ -162,10 +84,10 @@ pub enum Command {
     /// Shows the live supervision tree of the whole cluster
     Tree(tree::TreeArgs),
     /// Shows the cluster in the browser: machines, pods, logs, objects, and how fast it heals
-    #[cfg(unix)]
+    #[cfg(feature = "ui")]
     Console(console::ConsoleArgs),
     /// Shows the same in the terminal, with the keys of k9s
-    #[cfg(unix)]
+    #[cfg(feature = "ui")]
     Watch(watch::WatchArgs),
     /// Does harm on purpose: kills, stops, cuts off or slows down nodes, crashes pods; and mends it
     Chaos(chaos::ChaosArgs),
@@ -196,101 +118,139 @@ pub enum Command {
     Image(image::ImageArgs),
 
     /// Lists objects, or one
+    #[cfg(feature = "kubectl")]
     Get(get::GetArgs),
     /// Tells all about objects, with their events
+    #[cfg(feature = "kubectl")]
     Describe(describe::DescribeArgs),
     /// Says what stands in the way of an object, and what would help
+    #[cfg(feature = "kubectl")]
     Why(why::WhyArgs),
     /// Creates what a manifest says, or changes what is there to match it
+    #[cfg(feature = "kubectl")]
     Apply(apply::ApplyArgs),
     /// Creates what a manifest says, or an object from flags; fails where it exists
+    #[cfg(feature = "kubectl")]
     Create(create::CreateArgs),
     /// Runs an image in a pod
+    #[cfg(feature = "kubectl")]
     Run(run::RunArgs),
     /// Makes a Service for a workload, a pod, or another Service
+    #[cfg(feature = "kubectl")]
     Expose(expose::ExposeArgs),
     /// Changes fields of objects by a patch
+    #[cfg(feature = "kubectl")]
     Patch(patch::PatchArgs),
     /// Replaces objects by what a manifest says, whole
+    #[cfg(feature = "kubectl")]
     Replace(replace::ReplaceArgs),
     /// Opens objects in an editor, and applies what was changed
+    #[cfg(feature = "kubectl")]
     Edit(edit::EditArgs),
     /// Changes image, environment or resources of a workload's containers
+    #[cfg(feature = "kubectl")]
     Set(set::SetArgs),
     /// Shows what `apply` would change, or what has changed since a revision or a time
+    #[cfg(feature = "kubectl")]
     Diff(diff::DiffArgs),
     /// Prints the objects that a kustomization makes
+    #[cfg(feature = "kubectl")]
     Kustomize(kustomize::KustomizeArgs),
     /// Shows which versions of an object the cluster keeps
+    #[cfg(feature = "kubectl")]
     History(history::HistoryArgs),
     /// Brings objects back to what they were at a revision or a time, also deleted ones
+    #[cfg(feature = "kubectl")]
     Rollback(rollback::RollbackArgs),
     /// Waits until objects are as wanted
+    #[cfg(feature = "kubectl")]
     Wait(wait::WaitArgs),
     /// Deletes objects and waits until they are gone
+    #[cfg(feature = "kubectl")]
     Delete(delete::DeleteArgs),
     /// Sets how many replicas a workload has
+    #[cfg(feature = "kubectl")]
     Scale(scale::ScaleArgs),
     /// Makes an autoscaler for a workload
+    #[cfg(feature = "kubectl")]
     Autoscale(autoscale::AutoscaleArgs),
     /// Shows and steers the rollouts of Deployments, DaemonSets and StatefulSets
+    #[cfg(feature = "kubectl")]
     Rollout(rollout::RolloutArgs),
     /// Prints what containers say
+    #[cfg(feature = "kubectl")]
     Logs(logs::LogsArgs),
     /// Runs a command in a container
-    #[cfg(unix)]
+    #[cfg(feature = "kubectl")]
     Exec(exec::ExecArgs),
     /// Connects to the main process of a container
-    #[cfg(unix)]
+    #[cfg(feature = "kubectl")]
     Attach(exec::AttachArgs),
     /// Looks into a pod, a copy of it, or a node, with an image of its own
-    #[cfg(unix)]
+    #[cfg(feature = "kubectl")]
     Debug(debug::DebugArgs),
     /// Forwards local ports to a pod
-    #[cfg(unix)]
+    #[cfg(feature = "kubectl")]
     PortForward(port_forward::PortForwardArgs),
     /// Serves the API of the cluster on this machine, without certificates
-    #[cfg(unix)]
+    #[cfg(feature = "kubectl")]
     Proxy(proxy::ProxyArgs),
     /// Copies files to and from containers
-    #[cfg(unix)]
+    #[cfg(feature = "kubectl")]
     Cp(cp::CpArgs),
     /// Shows what nodes and pods use
+    #[cfg(feature = "kubectl")]
     Top(top::TopArgs),
     /// Lists events, newest last
+    #[cfg(feature = "kubectl")]
     Events(events::EventsArgs),
     /// Sets and removes labels
+    #[cfg(feature = "kubectl")]
     Label(label::LabelArgs),
     /// Sets and removes annotations
+    #[cfg(feature = "kubectl")]
     Annotate(label::AnnotateArgs),
     /// Keeps new pods away from nodes
+    #[cfg(feature = "kubectl")]
     Cordon(cordon::CordonArgs),
     /// Lets new pods onto nodes again
+    #[cfg(feature = "kubectl")]
     Uncordon(cordon::CordonArgs),
     /// Takes a node's pods off it, before it is worked on
+    #[cfg(feature = "kubectl")]
     Drain(drain::DrainArgs),
     /// Sets and removes taints of nodes
+    #[cfg(feature = "kubectl")]
     Taint(taint::TaintArgs),
     /// Tells who this user is to the server, and what they may do; brings roles up to date
+    #[cfg(feature = "kubectl")]
     Auth(auth::AuthArgs),
     /// Tells where the control plane and the cluster's own services answer; `dump` prints all that helps to find a fault
+    #[cfg(feature = "kubectl")]
     ClusterInfo(cluster_info::ClusterInfoArgs),
     /// Shows and changes a kubeconfig: contexts, clusters and users
+    #[cfg(feature = "kubectl")]
     Config(config::ConfigArgs),
     /// Approves and denies requests for certificates
+    #[cfg(feature = "kubectl")]
     Certificate(certificate::CertificateArgs),
     /// Lists the kinds of objects that the server serves
+    #[cfg(feature = "kubectl")]
     ApiResources(api_resources::ApiResourcesArgs),
     /// Lists the versions of the API that the server serves
+    #[cfg(feature = "kubectl")]
     ApiVersions(api_versions::ApiVersionsArgs),
     /// Tells what the fields of a kind mean
+    #[cfg(feature = "kubectl")]
     Explain(explain::ExplainArgs),
     /// Prints the versions of this program and of the server
+    #[cfg(feature = "kubectl")]
     Version(version::VersionArgs),
     /// Lists the flags that all verbs take: which server, as whom, how long
     Options,
 
     /// Measures how fast a cluster recovers, and what its API and its scheduler can do
+    #[cfg(feature = "demo")]
     Bench(bench::BenchArgs),
     /// Adds nodes that only say that they run their pods, until Ctrl-C
     Simulate(simulate::SimulateArgs),
@@ -307,6 +267,7 @@ pub enum Command {
         shell: clap_complete::Shell,
     },
     /// Serves HTTP: the small service of the demo
+    #[cfg(feature = "demo")]
     DemoServer(demo_server::DemoServerArgs),
 }
 
@@ -317,6 +278,7 @@ enum Setting {
     /// Threads; quiet unless asked.
     Client,
     /// As small as can be.
+    #[cfg_attr(not(feature = "demo"), allow(dead_code))]
     Small,
 }
 
@@ -324,6 +286,7 @@ impl Command {
     fn setting(&self) -> Setting {
         match self {
             Self::Server(server::ServerArgs { command: None, .. }) | Self::Agent(_) => Setting::Member,
+            #[cfg(feature = "demo")]
             Self::DemoServer(_) => Setting::Small,
             _ => Setting::Client,
         }
@@ -331,8 +294,12 @@ impl Command {
 
     /// Whether what it starts may go on for longer than who started it: nodes, and pods.
     fn starts_others(&self) -> bool {
-        matches!(self.setting(), Setting::Member)
-            || matches!(self, Self::Up(_) | Self::Chaos(_) | Self::Demo(_) | Self::Bench(_))
+        match self {
+            Self::Up(_) | Self::Chaos(_) => true,
+            #[cfg(feature = "demo")]
+            Self::Demo(_) | Self::Bench(_) => true,
+            _ => matches!(self.setting(), Setting::Member),
+        }
     }
 }
 
@@ -436,20 +403,22 @@ pub fn main() -> ExitCode {
 async fn dispatch(cli: Cli) -> Result<(), CliError> {
     let global = &cli.global;
     // Before anything is done that could not be shown then.
-    if let Output::Template(template) = global.output()
-        && !matches!(&cli.command, Command::Get(args) if args.template.is_some())
-    {
-        template.check()?;
+    match (&cli.command, global.output()) {
+        #[cfg(feature = "kubectl")]
+        (Command::Get(args), _) if args.template.is_some() => {}
+        (_, Output::Template(template)) => template.check()?,
+        _ => {}
     }
     match cli.command {
+        #[cfg(feature = "demo")]
         Command::Demo(args) => demo::run(args, global).await,
         Command::Up(args) => up::run(args, global).await,
         Command::Down(args) => down::run(args, global).await,
         Command::Status(args) => status::run(args, global).await,
         Command::Tree(args) => tree::run(args, global).await,
-        #[cfg(unix)]
+        #[cfg(feature = "ui")]
         Command::Console(args) => console::run(args, global).await,
-        #[cfg(unix)]
+        #[cfg(feature = "ui")]
         Command::Watch(args) => watch::run(args, global).await,
         Command::Chaos(args) => chaos::run(args, global).await,
         Command::Kubeconfig(args) => kubeconfig::run(args, global).await,
@@ -465,56 +434,94 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Shutdown(args) => shutdown::run(args, global).await,
         #[cfg(target_os = "linux")]
         Command::Image(args) => image::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Get(args) => get::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Describe(args) => describe::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Why(args) => why::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Apply(args) => apply::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Create(args) => create::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Run(args) => run::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Expose(args) => expose::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Patch(args) => patch::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Replace(args) => replace::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Edit(args) => edit::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Set(args) => set::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Diff(args) => diff::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Kustomize(args) => kustomize::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::History(args) => history::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Rollback(args) => rollback::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Wait(args) => wait::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Autoscale(args) => autoscale::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Drain(args) => drain::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Taint(args) => taint::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Explain(args) => explain::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Delete(args) => delete::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Scale(args) => scale::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Rollout(args) => rollout::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Logs(args) => logs::run(args, global).await,
-        #[cfg(unix)]
+        #[cfg(feature = "kubectl")]
         Command::Exec(args) => exec::run(args, global).await,
-        #[cfg(unix)]
+        #[cfg(feature = "kubectl")]
         Command::Attach(args) => exec::attach(args, global).await,
-        #[cfg(unix)]
+        #[cfg(feature = "kubectl")]
         Command::Debug(args) => debug::run(args, global).await,
-        #[cfg(unix)]
+        #[cfg(feature = "kubectl")]
         Command::PortForward(args) => port_forward::run(args, global).await,
-        #[cfg(unix)]
+        #[cfg(feature = "kubectl")]
         Command::Proxy(args) => proxy::run(args, global).await,
-        #[cfg(unix)]
+        #[cfg(feature = "kubectl")]
         Command::Cp(args) => cp::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Top(args) => top::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Events(args) => events::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Label(args) => label::run_label(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Annotate(args) => label::run_annotate(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Cordon(args) => cordon::run(args, true, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Uncordon(args) => cordon::run(args, false, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Auth(args) => auth::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Certificate(args) => certificate::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::ApiResources(args) => api_resources::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::ApiVersions(args) => api_versions::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Config(args) => config::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::ClusterInfo(args) => cluster_info::run(args, global).await,
+        #[cfg(feature = "kubectl")]
         Command::Version(args) => version::run(args, global).await,
         Command::Options => error::print(&reach::options()),
+        #[cfg(feature = "demo")]
         Command::Bench(args) => bench::run(args, global).await,
         Command::Simulate(args) => simulate::run(args, global).await,
         Command::Completions { shell } => {
@@ -522,6 +529,7 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
             clap_complete::generate(shell, &mut line::command(), "phalanx", &mut script);
             error::print(&String::from_utf8_lossy(&script))
         }
+        #[cfg(feature = "demo")]
         Command::DemoServer(args) => demo_server::run(args).await,
     }
 }
@@ -566,7 +574,7 @@ fn trace(setting: &Setting, verbose: u8, recorder: Option<traces::Recorder>) {
     };
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "kubectl"))]
 mod tests {
     use clap::CommandFactory;
 

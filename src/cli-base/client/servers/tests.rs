@@ -1,0 +1,247 @@
+//! Two servers in memory, the first of which is lost in one way or another.
+
+use std::io;
+
+use axum::Router;
+use axum::http::Method;
+use axum::response::IntoResponse;
+use phalanx_security::join::MemberRecord;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::client::{ApiClient, JSON};
+
+type Asked = Arc<parking_lot::Mutex<Vec<String>>>;
+
+/// A client of this server, which is asked first, and of one that has this object alone and does what it is asked. Also what that one was asked.
+fn two(first: Router, has: Option<Value>) -> (ApiClient, Asked) {
+    two_at(1, first, has)
+}
+
+/// The same, where an answer takes so long.
+fn two_at(took_ms: u64, first: Router, has: Option<Value>) -> (ApiClient, Asked) {
+    let asked = Asked::default();
+    let heard = Arc::clone(&asked);
+    let second = Router::new().fallback(move |request: axum::extract::Request| {
+        let reads = request.method() == Method::GET;
+        if request.uri().path() != PROBE_PATH {
+            heard.lock().push(format!("{} {}", request.method(), request.uri()));
+        }
+        std::future::ready(match &has {
+            Some(has) if reads => (StatusCode::OK, format!("{has}\n")),
+            None if reads => (StatusCode::NOT_FOUND, "{}".to_owned()),
+            _ => (StatusCode::OK, "{}".to_owned()),
+        })
+    });
+    let server = |router: Router| {
+        let server = Server::new("memory".to_owned(), kube::Client::new(router, "default"));
+        server.took_ms.store(took_ms, Ordering::Relaxed);
+        Arc::new(server)
+    };
+    let servers = Servers::of(vec![server(first), server(second)], GO_ON);
+    servers.has_served.store(true, Ordering::Relaxed);
+    let servers = Arc::new(servers);
+    let (server, namespace, root) = ("memory".to_owned(), "default".to_owned(), String::new());
+    let (timeout, warnings) = (None, None);
+    (ApiClient { servers, server, namespace, root, alone: None, timeout, warnings }, asked)
+}
+
+/// Says to everything that somebody may ask again, with this code.
+fn says(code: StatusCode) -> Router {
+    Router::new().fallback(move || std::future::ready((code, [(header::RETRY_AFTER, "1")], "{}")))
+}
+
+#[tokio::test]
+async fn what_a_lost_server_may_have_done_is_looked_at_and_not_done_twice() {
+    let list = "/api/v1/namespaces/default/configmaps";
+    let (looked, made) = (format!("GET {list}/a"), format!("POST {list}"));
+    let (named, unnamed) = (json!({"metadata": {"name": "a"}}), json!({"metadata": {"generateName": "a-"}}));
+    let unknown = || says(StatusCode::GATEWAY_TIMEOUT);
+
+    let there = json!({"metadata": {"name": "a", "uid": "1"}});
+    let (client, asked) = two(unknown(), Some(there.clone()));
+    assert_eq!(client.post(list, &named).await.expect("it was made"), there);
+    assert_eq!(*asked.lock(), [looked.as_str()]);
+
+    let (client, asked) = two(unknown(), None);
+    client.post(list, &named).await.expect("it is made now");
+    assert_eq!(*asked.lock(), [looked.as_str(), made.as_str()]);
+
+    let (client, asked) = two(unknown(), None);
+    client.delete(&format!("{list}/a"), &json!({})).await.expect("it is gone");
+    assert_eq!(*asked.lock(), [looked.as_str()]);
+
+    let (client, asked) = two(unknown(), None);
+    let said = client.post(list, &unnamed).await.expect_err("nobody knows").to_string();
+    assert!(said.contains("may have been done") && asked.lock().is_empty(), "{said}");
+
+    let (client, asked) = two(says(StatusCode::SERVICE_UNAVAILABLE), None);
+    client.post(list, &unnamed).await.expect("the first did nothing");
+    assert_eq!(*asked.lock(), [made.as_str()]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nobody_waits_for_longer_than_a_second_for_a_server_that_is_frozen() {
+    let frozen = Router::new().fallback(std::future::pending::<String>);
+    let (client, _) = two(frozen, Some(json!({})));
+    let begun = Instant::now();
+    client.get("/api/v1/nodes").await.expect("the other one answers");
+    assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn who_waits_since_nobody_leads_is_told_so_once_and_within_two_seconds() {
+    let silent = || -> Router { Router::new().fallback(std::future::pending::<String>) };
+    let alone = silent().route(LIFE_PATH, axum::routing::get(|| std::future::ready("ok")));
+    let all = [alone, silent(), silent()].map(|router| ("memory".to_owned(), kube::Client::new(router, "default")));
+    let (heard, begun) = (Arc::new(parking_lot::Mutex::new(Vec::new())), Instant::now());
+    let told = Arc::clone(&heard);
+    let voice: Voice = Arc::new(move |remark: &str| told.lock().push((begun.elapsed(), remark.to_owned())));
+    let servers = Servers::several(all.into(), Some(voice)).await;
+    let request = Request::get("/api/v1/nodes").body(Bytes::new()).expect("a request");
+    let asked = tokio::time::timeout(Duration::from_secs(9), servers.ask(&request, true)).await;
+    assert!(asked.is_err(), "it goes on waiting");
+    let heard = heard.lock();
+    let [(after, remark)] = heard.as_slice() else { panic!("{heard:?}") };
+    assert!(remark.starts_with("no server leads: 1 of 3 servers answers;"), "{remark}");
+    assert!(*after <= Duration::from_secs(2), "{after:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn who_is_refused_at_once_since_nobody_leads_goes_on_for_as_long_as_others() {
+    let lives = axum::routing::get(|| std::future::ready("ok"));
+    let alone = says(StatusCode::SERVICE_UNAVAILABLE).route(LIFE_PATH, lives);
+    let silent = || -> Router { Router::new().fallback(std::future::pending::<String>) };
+    let all = [alone, silent(), silent()].map(|router| ("memory".to_owned(), kube::Client::new(router, "default")));
+    let (servers, begun) = (Servers::several(all.into(), None).await, Instant::now());
+    let request = Request::get("/api/v1/nodes").body(Bytes::new()).expect("a request");
+    let lost = servers.ask(&request, true).await.expect_err("nobody leads");
+    assert!(matches!(lost.error, CliError::Server { code: 503, .. }), "{}", lost.error);
+    assert!((LOOKS_FOR_LEADER + GO_ON..2 * GO_ON).contains(&begun.elapsed()), "{:?}", begun.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_is_far_away_is_not_taken_for_a_frozen_one() {
+    let far = Router::new().fallback(|request: axum::extract::Request| async move {
+        let takes_ms = if request.uri().path() == LIFE_PATH { 450 } else { 3_000 };
+        tokio::time::sleep(Duration::from_millis(takes_ms)).await;
+        r#"{"from": "afar"}"#
+    });
+    let (client, asked) = two_at(150, far, None);
+    assert_eq!(client.get("/api/v1/nodes").await.expect("an answer"), json!({"from": "afar"}));
+    assert!(asked.lock().is_empty(), "nobody else was asked");
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_servers_refuse_that_serve_is_told_soon() {
+    let probed = axum::routing::get(|| std::future::ready("{}"));
+    let router = says(StatusCode::SERVICE_UNAVAILABLE).route(PROBE_PATH, probed);
+    let server = Server::new("memory".to_owned(), kube::Client::new(router, "default"));
+    let servers = Servers::of(vec![Arc::new(server)], GO_ON);
+    servers.has_served.store(true, Ordering::Relaxed);
+    let (begun, log) = (Instant::now(), "/api/v1/namespaces/default/pods/of-a-dead-node/log");
+    let request = Request::get(log).body(Bytes::new()).expect("a request");
+    let lost = servers.ask(&request, true).await.expect_err("refused");
+    assert!(matches!(lost.error, CliError::Server { code: 503, .. }), "{}", lost.error);
+    assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_goes_on_at_the_next_server_behind_its_last_event() {
+    let event = |version: &str| json!({"type": "ADDED", "object": {"metadata": {"resourceVersion": version}}});
+    let (begun, words) = (Arc::new(AtomicBool::new(false)), format!("{}\n{{\"type\":", event("7")));
+    let killed = Router::new().fallback(move || {
+        let pieces = futures::stream::iter([Ok(words.clone()), Err(io::Error::other("killed"))]);
+        std::future::ready(match begun.swap(true, Ordering::Relaxed) {
+            false => axum::body::Body::from_stream(pieces).into_response(),
+            true => (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], "{}").into_response(),
+        })
+    });
+    let (client, asked) = two(killed, Some(event("8")));
+    let mut watch = client.watch("/api/v1/pods?watch=1&resourceVersion=5", JSON).await.expect("a watch");
+    for version in ["7", "8"] {
+        let (_, object) = watch.next().await.expect("an event").expect("no error");
+        assert_eq!(object["metadata"]["resourceVersion"], version);
+    }
+    assert_eq!(*asked.lock(), ["GET /api/v1/pods?watch=1&resourceVersion=7"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_goes_on_for_ever_ends_when_a_request_may_take_no_longer() {
+    let words = format!("{}\n", json!({"type": "ADDED", "object": {}}));
+    let endless = Router::new().route(LIFE_PATH, axum::routing::get(|| std::future::ready("ok"))).fallback(move || {
+        let begins = futures::stream::iter([Ok::<_, io::Error>(words.clone())]);
+        std::future::ready(axum::body::Body::from_stream(begins.chain(futures::stream::pending())))
+    });
+    let (mut client, _) = two(endless, None);
+    client.timeout = Some(Duration::from_secs(1));
+    let begun = Instant::now();
+    let mut watch = client.watch("/api/v1/pods?watch=1&resourceVersion=5", JSON).await.expect("a watch");
+    assert!(watch.next().await.is_some_and(|event| event.is_ok()) && !watch.is_over());
+    assert!(watch.next().await.is_none() && watch.is_over());
+    let mut log = client.stream_in_time("/api/v1/namespaces/a/pods/b/log", "*/*").await.expect("a log");
+    assert!(log.next().await.is_some_and(|piece| piece.is_ok()));
+    let late = log.next().await.expect("an end").expect_err("it would go on").to_string();
+    assert!(late.ends_with("did not end within 1s (--request-timeout)") && log.next().await.is_none(), "{late}");
+    assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
+}
+
+// In virtual time: a runtime that only waits is at its next deadline at once.
+#[tokio::test(start_paused = true)]
+async fn of_several_servers_one_that_is_frozen_costs_a_moment_and_one_that_serves_is_preferred() {
+    let ask = |(name, takes_ms, answer): (&'static str, u64, Answer)| async move {
+        tokio::time::sleep(Duration::from_millis(takes_ms)).await;
+        (name, answer)
+    };
+    let frozen = ("frozen", 2_000, Answer::Silent);
+    for (servers, chosen, after_ms) in [
+        (vec![frozen, ("b", 3, Answer::Serves)], Some("b"), 253),
+        (vec![("gone", 0, Answer::Silent), ("b", 3, Answer::Serves), frozen], Some("b"), 3),
+        (vec![("cut off", 5, Answer::Lives), frozen, ("c", 5, Answer::Serves)], Some("c"), 260),
+        (vec![("cut off", 5, Answer::Lives), frozen], Some("cut off"), 2_005),
+        (vec![frozen, frozen], None, 2_250),
+    ] {
+        let begun = Instant::now();
+        let found = first_serving(servers, ask).await;
+        let took_ms = begun.elapsed().as_millis();
+        // The clock's own steps.
+        assert!(found == chosen && (after_ms..after_ms + 5).contains(&took_ms), "{found:?} after {took_ms} ms");
+    }
+}
+
+#[test]
+fn a_cluster_tells_where_its_servers_are_and_so_does_the_directory_of_one() {
+    let slice = json!({"ports": [{"name": "https", "port": 6443}],
+        "endpoints": [{"addresses": ["10.0.0.1"]}, {"addresses": ["fd00::2"]}]});
+    let urls = |all: Vec<Uri>| all.iter().map(|url| url.to_string()).collect::<Vec<_>>();
+    assert_eq!(urls(told(&json!({ "items": [slice] }))), ["https://10.0.0.1:6443/", "https://[fd00::2]:6443/"]);
+    assert!(told(&json!({})).is_empty());
+
+    let dir = tempfile::tempdir().expect("a directory");
+    let member = |index: u32, server_id: Option<u64>| MemberRecord {
+        name: format!("n{index}"),
+        index,
+        server_id,
+        agent: true,
+        transport: format!("10.0.0.{index}:7443"),
+        api: Some("0.0.0.0:6443".to_owned()),
+        ..MemberRecord::default()
+    };
+    let all = [member(1, Some(1)), member(2, Some(2)), member(3, None)];
+    NodeDir(dir.path().to_owned()).save_members(&all).expect("written");
+    let named = ["https://10.0.0.1:6443".parse().expect("a URL")];
+    let found = urls(neighbours(&dir.path().join("kubeconfig"), &named));
+    assert_eq!(found, ["https://10.0.0.1:6443/", "https://10.0.0.2:6443/"]);
+    assert!(neighbours(&dir.path().join("other.yaml"), &named).is_empty());
+}
+
+#[test]
+fn other_servers_of_the_same_authority_are_tried_after_the_current_one() {
+    let text = r#"{"current-context":"c","contexts":[{"name":"c","context":{"cluster":"b","user":"u"}}],"clusters":[
+        {"name":"a","cluster":{"server":"https://h:1","certificate-authority-data":"QQ=="}},
+        {"name":"b","cluster":{"server":"https://h:2","certificate-authority-data":"QQ=="}},
+        {"name":"x","cluster":{"server":"https://h:3","certificate-authority-data":"WA=="}}]}"#;
+    let kubeconfig = Kubeconfig::from_yaml(text).expect("kubeconfig");
+    let ports: Vec<_> = named(&kubeconfig).iter().filter_map(Uri::port_u16).collect();
+    assert_eq!(ports, [2, 1]);
+}

@@ -1,0 +1,334 @@
+//! The flags that every command takes, and what they mean: which cluster, as whom, in which form to answer.
+//!
+//! **Which directory?** `--dir`; else `$PHALANX_DIR`; else the one of a cluster, or of a member, in which the kubeconfig lies that is named; else
+//! `.phalanx` in the current directory if it exists; else `~/.phalanx/default`. What begins something goes by fewer of them: see
+//! [`Global::directory_of_up`] and [`Global::directory_of_member`].
+//!
+//! **Which kubeconfig?** `--kubeconfig`; else `kubeconfig` in the directory given by `--dir`; else all that `$KUBECONFIG` lists, as one; else
+//! `kubeconfig` in the directory as above, which `phalanx up` wrote.
+
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+
+use clap::builder::{EnumValueParser, NonEmptyStringValueParser, PossibleValue, TypedValueParser};
+use clap::error::{ContextKind, ContextValue};
+use clap::{Args, ValueEnum};
+use phalanx_cluster::layout::{ClusterDir, NodeDir};
+
+use crate::reach::Reach;
+use crate::template::{FORMATS, Template};
+
+/// The form of an answer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum Output {
+    /// For people.
+    #[default]
+    Text,
+    /// JSON.
+    Json,
+    /// YAML.
+    Yaml,
+    /// For people, with more columns.
+    Wide,
+    /// Only kind/name, one a line.
+    Name,
+    /// What the user wrote: `jsonpath=...`, `custom-columns=...`, `go-template=...`.
+    #[value(skip)]
+    Template(Template),
+}
+
+/// Reads what follows `-o`: a word, or a template.
+#[derive(Clone, Copy, Debug)]
+struct OutputParser;
+
+impl TypedValueParser for OutputParser {
+    type Value = Output;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        arg: Option<&clap::Arg>,
+        value: &OsStr,
+    ) -> Result<Output, clap::Error> {
+        match value.to_str().and_then(Template::of) {
+            Some(template) => Ok(Output::Template(template)),
+            None => EnumValueParser::<Output>::new().parse_ref(command, arg, value).map_err(|mut error| {
+                let words = self.possible_values().into_iter().flatten().map(|word| word.get_name().to_owned());
+                let all = words.chain(FORMATS.map(str::to_owned)).collect();
+                error.insert(ContextKind::ValidValue, ContextValue::Strings(all));
+                error
+            }),
+        }
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        Some(Box::new(Output::value_variants().iter().filter_map(ValueEnum::to_possible_value)))
+    }
+}
+
+/// Flags of every command.
+#[derive(Args, Clone, Debug, Default)]
+pub struct Global {
+    /// Directory of the cluster [env: PHALANX_DIR] [default: that of $KUBECONFIG if it lies in one, else ./.phalanx if it exists, else
+    /// ~/.phalanx/default]
+    #[arg(long, global = true, value_name = "DIR", help_heading = "Global options")]
+    pub dir: Option<PathBuf>,
+
+    /// How to print the answer [default: text]; also jsonpath=TEMPLATE, custom-columns=SPEC, go-template=TEMPLATE
+    #[arg(short, long, global = true, value_parser = OutputParser, hide_possible_values = false, help_heading = "Global options")]
+    pub output: Option<Output>,
+
+    /// How to reach the cluster [default: DIR/kubeconfig with --dir, else $KUBECONFIG, else DIR/kubeconfig]
+    #[arg(long, global = true, value_name = "FILE", help_heading = "Global options")]
+    pub kubeconfig: Option<PathBuf>,
+
+    /// Which context of the kubeconfig [default: its current one]
+    #[arg(long, global = true, value_name = "NAME", help_heading = "Global options")]
+    pub context: Option<String>,
+
+    /// Namespace of the objects [default: that of the kubeconfig]
+    #[arg(short, long, global = true, value_name = "NAME", value_parser = NonEmptyStringValueParser::new(), help_heading = "Global options")]
+    pub namespace: Option<String>,
+
+    /// Ask as this user, such as system:serviceaccount:shop:robot; needs the right to impersonate
+    #[arg(long = "as", global = true, value_name = "USER", help_heading = "Global options")]
+    pub impersonate: Option<String>,
+
+    /// Ask as a member of this group; only with --as; may be given several times
+    #[arg(long = "as-group", global = true, value_name = "GROUP", help_heading = "Global options")]
+    pub impersonate_groups: Vec<String>,
+
+    /// Say more of what is done; twice for much more. PHALANX_LOG (such as `info,phalanx_store=debug`) says it exactly
+    #[arg(short, long, global = true, action = clap::ArgAction::Count, help_heading = "Global options")]
+    pub verbose: u8,
+
+    /// What kubectl's other flags say of the way to the server.
+    #[arg(skip)]
+    pub reach: Reach,
+}
+
+impl Global {
+    /// The form asked for.
+    pub fn output(&self) -> Output {
+        self.output.unwrap_or_default()
+    }
+
+    /// Whether a program reads the answer, as JSON.
+    pub fn json(&self) -> bool {
+        self.output() == Output::Json
+    }
+
+    /// The directory of the cluster.
+    pub fn directory(&self) -> PathBuf {
+        self.directory_or(self.around_kubeconfig())
+    }
+
+    /// The same for `up`, which resumes the cluster whose kubeconfig is named. Where that is not one of `up`, it begins its own elsewhere.
+    pub fn directory_of_up(&self) -> PathBuf {
+        self.directory_or(self.around_kubeconfig().filter(|dir| ClusterDir(dir.clone()).cluster_file().exists()))
+    }
+
+    /// The same for who starts a member, or makes one: a new one has no place in the directory of the cluster that people ask.
+    pub fn directory_of_member(&self) -> PathBuf {
+        self.directory_or(None)
+    }
+
+    fn directory_or(&self, around_kubeconfig: Option<PathBuf>) -> PathBuf {
+        choose_directory(
+            self.dir.clone(),
+            std::env::var_os("PHALANX_DIR").filter(|d| !d.is_empty()).map(PathBuf::from),
+            around_kubeconfig,
+            has_own(Path::new(".phalanx"), std::env::home_dir().as_deref()),
+            std::env::home_dir(),
+        )
+    }
+
+    fn around_kubeconfig(&self) -> Option<PathBuf> {
+        match &self.kubeconfig {
+            Some(file) => around(std::slice::from_ref(file)),
+            None => around(&listed(&std::env::var_os("KUBECONFIG").unwrap_or_default())),
+        }
+    }
+
+    /// What says which kubeconfig is meant.
+    pub fn namer(&self) -> &'static str {
+        if self.kubeconfig.is_some() { "--kubeconfig" } else { "$KUBECONFIG" }
+    }
+
+    /// Whether a flag says that the cluster of the directory is not meant, but that of a kubeconfig elsewhere, or of a server.
+    pub fn names_another(&self) -> bool {
+        let is_named = self.kubeconfig.is_some() || self.context.is_some();
+        let is_elsewhere = || around(&self.kubeconfigs()).is_none_or(|dir| !is_same(&dir, &self.directory()));
+        self.reach.names_server() || (is_named && is_elsewhere())
+    }
+
+    /// What a command that goes by the directory alone says before it begins, where most others would ask another cluster: `$PHALANX_DIR` names
+    /// another directory than the kubeconfig lies in, or a flag names what lies in none.
+    pub fn disagreement(&self) -> Option<String> {
+        if self.dir.is_some() {
+            return None;
+        }
+        let meant = self.directory();
+        let Some(asked) = self.around_kubeconfig() else {
+            let meant = meant.display();
+            let line = || format!("this is for the cluster in {meant}; only --dir DIR means another one here");
+            return self.names_another().then(line);
+        };
+        let is_asked = is_same(&meant, &asked);
+        let (meant, asked, namer) = (meant.display(), asked.display(), self.namer());
+        (!is_asked)
+            .then(|| format!("this is for the cluster in {meant} ($PHALANX_DIR), not for that in {asked} ({namer})"))
+    }
+
+    /// The kubeconfig files in the order in which they count, whether they exist or not. There is at least one.
+    pub fn kubeconfigs(&self) -> Vec<PathBuf> {
+        if let Some(file) = &self.kubeconfig {
+            return vec![file.clone()];
+        }
+        if let Some(dir) = &self.dir {
+            return vec![dir.join("kubeconfig")];
+        }
+        let listed = listed(&std::env::var_os("KUBECONFIG").unwrap_or_default());
+        if listed.is_empty() { vec![self.directory().join("kubeconfig")] } else { listed }
+    }
+
+    /// The one of them that takes what is new.
+    pub fn kubeconfig(&self) -> PathBuf {
+        takes_new(self.kubeconfigs(), |file| file.exists())
+    }
+}
+
+fn is_same(one: &Path, other: &Path) -> bool {
+    one.canonicalize().ok() == other.canonicalize().ok()
+}
+
+fn listed(list: &OsStr) -> Vec<PathBuf> {
+    std::env::split_paths(list).filter(|file| !file.as_os_str().is_empty()).collect()
+}
+
+/// kubectl's rule: the first that exists, else the last.
+fn takes_new(mut files: Vec<PathBuf>, exists: impl Fn(&Path) -> bool) -> PathBuf {
+    let first = files.iter().position(|file| exists(file));
+    files.swap_remove(first.unwrap_or(files.len() - 1))
+}
+
+/// Whether `here` is the place of one cluster. The `.phalanx` of a home directory is the place of all, `default` among them, unless there is one in
+/// itself.
+fn has_own(here: &Path, home: Option<&Path>) -> bool {
+    let is_of_home = || home.is_some_and(|home| home.join(".phalanx").canonicalize().ok() == here.canonicalize().ok());
+    here.is_dir() && (ClusterDir(here.to_path_buf()).cluster_file().exists() || !is_of_home())
+}
+
+/// The directory of a cluster, or of a member, in which the only one of these kubeconfigs lies, or would.
+fn around(files: &[PathBuf]) -> Option<PathBuf> {
+    let [file] = files else { return None };
+    let dir = file.parent().map(|dir| if dir.as_os_str().is_empty() { Path::new(".") } else { dir })?;
+    let known = [ClusterDir(dir.into()).cluster_file(), NodeDir(dir.into()).node_file()];
+    known.iter().any(|file| file.exists()).then(|| dir.to_owned())
+}
+
+fn choose_directory(
+    flag: Option<PathBuf>,
+    env: Option<PathBuf>,
+    around_kubeconfig: Option<PathBuf>,
+    here: bool,
+    home: Option<PathBuf>,
+) -> PathBuf {
+    if let Some(dir) = flag.or(env).or(around_kubeconfig) {
+        return dir;
+    }
+    match home {
+        Some(home) if !here => home.join(".phalanx").join("default"),
+        _ => PathBuf::from(".phalanx"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_asks_for_no_format_is_told_all_that_there_are() {
+        let command = Global::augment_args(clap::Command::new("phalanx"));
+        let said = command.try_get_matches_from(["phalanx", "-o", "jason"]).expect_err("no format").to_string();
+        for format in ["yaml", "wide", "name"].into_iter().chain(FORMATS) {
+            assert!(said.contains(format), "{format}: {said}");
+        }
+        assert!(FORMATS.iter().all(|format| Template::of(&format!("{format}=x")).is_some()));
+    }
+
+    #[test]
+    fn the_directory_is_the_flags_then_the_environments_then_the_kubeconfigs_then_the_nearest() {
+        let p = |s: &str| Some(PathBuf::from(s));
+        assert_eq!(choose_directory(p("/f"), p("/e"), p("/k"), true, p("/h")), PathBuf::from("/f"));
+        assert_eq!(choose_directory(None, p("/e"), p("/k"), true, p("/h")), PathBuf::from("/e"));
+        assert_eq!(choose_directory(None, None, p("/k"), true, p("/h")), PathBuf::from("/k"));
+        assert_eq!(choose_directory(None, None, None, true, p("/h")), PathBuf::from(".phalanx"));
+        assert_eq!(choose_directory(None, None, None, false, p("/h")), PathBuf::from("/h/.phalanx/default"));
+        assert_eq!(choose_directory(None, None, None, false, None), PathBuf::from(".phalanx"));
+    }
+
+    #[test]
+    fn only_one_kubeconfig_in_the_directory_of_a_cluster_or_a_member_names_that() {
+        let place = tempfile::tempdir().expect("a directory");
+        let [cluster, member, other] = ["c", "m", "o"].map(|name| place.path().join(name));
+        for (dir, file) in [(&cluster, "cluster.json"), (&member, "node.json"), (&other, "kubeconfig")] {
+            std::fs::create_dir(dir).expect("made");
+            std::fs::write(dir.join(file), "{}").expect("written");
+        }
+        let file = |dir: &Path| dir.join("kubeconfig");
+        assert_eq!(around(&[file(&cluster)]), Some(cluster.clone()));
+        assert_eq!(around(&[file(&member)]), Some(member.clone()));
+        assert_eq!(around(&[file(&other)]), None, "people keep theirs anywhere");
+        assert_eq!(around(&[file(&cluster), file(&member)]), None, "as one they are of no cluster");
+        assert_eq!(around(&[]), None);
+
+        let named = |dir: &Path| Global { kubeconfig: Some(file(dir)), ..Global::default() };
+        assert_eq!(named(&cluster).directory_of_up(), named(&cluster).directory());
+        assert_ne!(named(&cluster).directory_of_member(), cluster);
+        assert_ne!(named(&member).directory_of_up(), member);
+    }
+
+    #[test]
+    fn a_flag_means_another_cluster_unless_its_kubeconfig_lies_in_the_directory() {
+        let place = tempfile::tempdir().expect("a directory");
+        let dir = place.path().to_owned();
+        std::fs::write(dir.join("cluster.json"), "{}").expect("written");
+        let names_another = |kubeconfig: Option<PathBuf>, context: Option<&str>| {
+            let (dir, context) = (Some(dir.clone()), context.map(str::to_owned));
+            Global { dir, kubeconfig, context, ..Global::default() }.names_another()
+        };
+        assert!(!names_another(None, None) && !names_another(None, Some("phalanx@n2")));
+        assert!(!names_another(Some(dir.join("kubeconfig")), None));
+        assert!(names_another(Some("/elsewhere/kubeconfig".into()), None));
+    }
+
+    #[test]
+    fn who_works_at_home_finds_the_default_cluster_again() {
+        let (home, project) = (tempfile::tempdir().expect("a home"), tempfile::tempdir().expect("a project"));
+        let [own, other] = [&home, &project].map(|dir| dir.path().join(".phalanx"));
+        assert!(!has_own(&own, Some(home.path())), "nothing is there");
+        std::fs::create_dir_all(own.join("default")).expect("made");
+        std::fs::create_dir(&other).expect("made");
+        assert!(!has_own(&own, Some(home.path())) && has_own(&other, Some(home.path())) && has_own(&own, None));
+        std::fs::write(own.join("cluster.json"), "{}").expect("written");
+        assert!(has_own(&own, Some(home.path())), "a cluster lies in it");
+    }
+
+    #[test]
+    fn an_explicit_directory_beats_the_environment_for_the_kubeconfig() {
+        let global = Global { dir: Some("/d".into()), ..Global::default() };
+        assert_eq!(global.kubeconfig(), PathBuf::from("/d/kubeconfig"));
+        let global = Global { dir: Some("/d".into()), kubeconfig: Some("/k".into()), ..Global::default() };
+        assert_eq!(global.kubeconfig(), PathBuf::from("/k"));
+    }
+
+    #[test]
+    fn of_a_list_of_kubeconfigs_the_first_that_exists_takes_what_is_new_or_else_the_last() {
+        let files = listed(OsStr::new("a::b:c"));
+        assert_eq!(files, ["a", "b", "c"].map(PathBuf::from));
+        assert_eq!(takes_new(files.clone(), |file| file != Path::new("a")), PathBuf::from("b"));
+        assert_eq!(takes_new(files, |_| false), PathBuf::from("c"));
+        assert_eq!(listed(OsStr::new("")), Vec::<PathBuf>::new());
+    }
+}

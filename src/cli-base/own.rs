@@ -1,0 +1,45 @@
+//! This program itself, called once more for the same cluster and as the same user: the console and `watch` can do what its commands do, and no more.
+
+use std::io;
+use std::process::Command;
+
+use crate::Global;
+
+/// The call of a command, from its words.
+///
+/// # Errors
+/// When the system does not say where this program is.
+pub fn call<S: AsRef<std::ffi::OsStr>>(words: &[S], global: &Global) -> io::Result<Command> {
+    let mut command = Command::new(std::env::current_exe()?);
+    if let Some(dir) = &global.dir {
+        command.arg("--dir").arg(dir);
+    }
+    if let Some(file) = &global.kubeconfig {
+        command.arg("--kubeconfig").arg(file);
+    }
+    if let Some(context) = &global.context {
+        command.arg("--context").arg(context);
+    }
+    if let Some(user) = &global.impersonate {
+        command.arg("--as").arg(user);
+    }
+    for group in &global.impersonate_groups {
+        command.arg("--as-group").arg(group);
+    }
+    command.args(global.reach.words()).args(words);
+    Ok(command)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_is_for_the_same_cluster_and_user() {
+        let (kubeconfig, context, impersonate) = (Some("/k".into()), Some("c".into()), Some("jane".into()));
+        let global = Global { kubeconfig, context, impersonate, ..Global::default() };
+        let command = call(&["get", "pods"], &global).expect("a command");
+        let words: Vec<_> = command.get_args().map(|word| word.to_string_lossy()).collect();
+        assert_eq!(words, ["--kubeconfig", "/k", "--context", "c", "--as", "jane", "get", "pods"]);
+    }
+}

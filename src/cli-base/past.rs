@@ -1,0 +1,379 @@
+//! What `history`, `get --at`, `diff --from` and `rollback` have in common: how people say a moment, where the server answers for the past, and
+//! which fields of an object count as its own.
+
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
+use phalanx_api::service::{BALANCED, BALANCED_BY, is_headless};
+use phalanx_controllers::autoscaler::COMPONENT as AUTOSCALER;
+use phalanx_controllers::serviceaccounts::SECRET_TYPE;
+use phalanx_scheduler::volumes::MADE;
+use phalanx_sys::percent;
+use serde_json::{Map, Value, json};
+
+use crate::{CliError, text};
+
+const AT: &str = "/phalanx/v1/at/";
+const HISTORY: &str = "/phalanx/v1/history";
+/// What of an object's metadata the server counts and notes.
+const NOTED: [&str; 3] = ["managedFields", "generation", "resourceVersion"];
+
+/// Reads a moment as people say it: a revision, a time, or how long ago. Gives it as the server takes it.
+///
+/// # Errors
+/// A line for people.
+pub fn moment(text: &str) -> Result<String, String> {
+    if text.parse::<u64>().is_ok() {
+        return Ok(text.to_owned());
+    }
+    if let Ok(time) = text.parse::<Timestamp>() {
+        return Ok(time.to_string());
+    }
+    if let Ok(local) = text.parse::<jiff::civil::DateTime>() {
+        return local.to_zoned(TimeZone::system()).map(|time| time.timestamp().to_string()).map_err(|e| e.to_string());
+    }
+    let expected =
+        || "expected a revision such as 1234, a time such as 2026-01-31T12:00:00Z, or a span such as 10m".to_owned();
+    let ago_s = text::span_s(text).ok().and_then(|span_s| i64::try_from(span_s).ok()).ok_or_else(expected)?;
+    let time = Timestamp::now().checked_sub(SignedDuration::from_secs(ago_s)).map_err(|_| expected())?;
+    Ok(time.to_string())
+}
+
+/// What stands before the paths of the API as it was at a moment.
+pub fn root(moment: &str) -> String {
+    format!("{AT}{}", percent::encode(moment))
+}
+
+/// The versions of the object that has this path.
+pub fn history_path(path: &str) -> String {
+    format!("{HISTORY}{path}")
+}
+
+/// A server that keeps no versions does not know these paths at all.
+pub fn explained(path: &str, error: CliError) -> CliError {
+    let is_past = path.starts_with(AT) || path.starts_with(HISTORY);
+    let is_unknown = matches!(&error, CliError::Server { code: 404, reason, .. } if reason.starts_with("HTTP "));
+    match is_past && is_unknown {
+        true => CliError::new("the server keeps no earlier versions of objects: it is older than this program"),
+        false => error,
+    }
+}
+
+/// An object without its status and what the server counts: what somebody has wanted of it.
+pub fn wanted(mut object: Value) -> Value {
+    if let Some(fields) = object.as_object_mut() {
+        fields.remove("status");
+    }
+    if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
+        NOTED.iter().for_each(|field| drop(metadata.remove(*field)));
+    }
+    object
+}
+
+/// The fields that differ, as paths. Of a part that is new or gone only the part is named.
+pub fn changes(before: &Value, after: &Value) -> Vec<String> {
+    let mut found = Vec::new();
+    compare("", before, after, &mut found);
+    found
+}
+
+fn compare(path: &str, before: &Value, after: &Value, found: &mut Vec<String>) {
+    match (before, after) {
+        (Value::Object(old), Value::Object(new)) => {
+            for (name, value) in old {
+                compare(&below(path, name), value, new.get(name).unwrap_or(&Value::Null), found);
+            }
+            for (name, value) in new.iter().filter(|(name, _)| !old.contains_key(*name)) {
+                compare(&below(path, name), &Value::Null, value, found);
+            }
+        }
+        (Value::Array(old), Value::Array(new)) if old.len() == new.len() => {
+            for (at, (old, new)) in old.iter().zip(new).enumerate() {
+                compare(&format!("{path}[{at}]"), old, new, found);
+            }
+        }
+        _ if before == after => {}
+        _ => found.push(path.to_owned()),
+    }
+}
+
+fn below(path: &str, name: &str) -> String {
+    if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
+}
+
+/// Annotations by which controllers note what they did: they belong to the object as it is, not to a version.
+fn is_noted(annotation: &str) -> bool {
+    ["deployment.kubernetes.io/", "pv.kubernetes.io/", "volume.kubernetes.io/", "volume.beta.kubernetes.io/", MADE]
+        .iter()
+        .any(|prefix| annotation.starts_with(prefix))
+}
+
+/// Claims and volumes that are bound name each other.
+const BONDS: [&str; 2] = ["volumeName", "claimRef"];
+
+/// What the cluster gives one Service alone, beside its node ports.
+const GIVEN: [&str; 3] = ["clusterIP", "clusterIPs", "healthCheckNodePort"];
+
+fn is_service(object: &Value) -> bool {
+    object["apiVersion"] == "v1" && object["kind"] == "Service"
+}
+
+/// Has a Service keep the addresses and ports that it was given: those of then may be another's by now, and some never change.
+fn keep_given(now: &Value, spec: &mut Value) {
+    // The server says that no Service loses its address, or gets one.
+    if is_headless(spec) || is_headless(&now["spec"]) {
+        return;
+    }
+    for field in GIVEN {
+        if let (Some(then), Some(now)) = (spec.get_mut(field), now["spec"].get(field)) {
+            then.clone_from(now);
+        }
+    }
+    for port in spec.get_mut("ports").and_then(Value::as_array_mut).into_iter().flatten() {
+        let mut present = text::list_at(now, "/spec/ports").iter();
+        let given = present.find(|one| one["name"] == port["name"]).filter(|one| !is_chosen(now, one));
+        if let (Some(then), Some(now)) = (port.get_mut("nodePort"), given.and_then(|one| one.get("nodePort"))) {
+            then.clone_from(now);
+        }
+    }
+}
+
+/// Whether somebody has named the node port: what the cluster gives has no owner.
+fn is_chosen(service: &Value, port: &Value) -> bool {
+    let key = format!("k:{}", json!({"port": port["port"], "protocol": port["protocol"]}));
+    let mut entries = text::list_at(service, "/metadata/managedFields").iter();
+    entries.any(|entry| entry["fieldsV1"]["f:spec"]["f:ports"][&key]["f:nodePort"].is_object())
+}
+
+/// What says whose token a Secret has, and which account that was among all that had the name.
+const ACCOUNT: &str = "kubernetes.io/service-account.name";
+const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
+
+fn annotation<'a>(object: &'a Value, name: &str) -> &'a str {
+    object["metadata"]["annotations"][name].as_str().unwrap_or_default()
+}
+
+/// The name of the service account whose token a Secret has.
+pub fn account_of(object: &Value) -> Option<&str> {
+    let has_token = object["apiVersion"] == "v1" && object["kind"] == "Secret" && object["type"] == SECRET_TYPE;
+    has_token.then(|| annotation(object, ACCOUNT)).filter(|name| !name.is_empty())
+}
+
+/// Has such a Secret belong to the account that has the name now: with a former one's uid it would be removed. It keeps the token that this account has
+/// in it, and else gets one.
+pub fn give_to(uid: &str, now: Option<&Value>, then: &mut Value) {
+    if annotation(then, ACCOUNT_UID) == uid {
+        return;
+    }
+    then["metadata"]["annotations"][ACCOUNT_UID] = uid.into();
+    if let Some(data) = then.get_mut("data").and_then(Value::as_object_mut) {
+        data.remove("token");
+        let present = now.filter(|now| annotation(now, ACCOUNT_UID) == uid).and_then(|now| now["data"].get("token"));
+        data.extend(present.map(|token| ("token".to_owned(), token.clone())));
+    }
+}
+
+/// Whether an autoscaler has set how many pods there are.
+fn is_autoscaled(object: &Value) -> bool {
+    let sets_number = |entry: &Value| entry["fieldsV1"]["f:spec"]["f:replicas"].is_object();
+    let mut entries = text::list_at(object, "/metadata/managedFields").iter();
+    entries.any(|entry| entry["manager"] == AUTOSCALER && sets_number(entry))
+}
+
+/// The object that is there, made what it was: what the cluster has noted of it since stays.
+pub fn back(now: &Value, mut then: Value) -> Value {
+    let map = |value: &Value| value.as_object().cloned().unwrap_or_default();
+    let is_service = is_service(now);
+    let stays = |name: &str| is_noted(name) || is_service && [BALANCED, BALANCED_BY].contains(&name);
+    let mut metadata = map(&now["metadata"]);
+    metadata.remove("managedFields");
+    for part in ["labels", "annotations"] {
+        let mut entries = map(&then["metadata"][part]);
+        entries.retain(|name, _| !stays(name));
+        entries.extend(map(&now["metadata"][part]).into_iter().filter(|(name, _)| stays(name)));
+        metadata.remove(part);
+        if !entries.is_empty() {
+            metadata.insert(part.to_owned(), entries.into());
+        }
+    }
+    if is_service {
+        keep_given(now, &mut then["spec"]);
+    }
+    if let Some(spec) = then.get_mut("spec").and_then(Value::as_object_mut) {
+        for bond in BONDS {
+            spec.remove(bond);
+            spec.extend(now["spec"].get(bond).map(|value| (bond.to_owned(), value.clone())));
+        }
+        // So many are needed now, whatever it was then. What was switched off is switched off again.
+        if is_autoscaled(now)
+            && let Some(replicas) = spec.get_mut("replicas").filter(|replicas| **replicas != 0)
+        {
+            replicas.clone_from(&now["spec"]["replicas"]);
+        }
+    }
+    if let Some(fields) = then.as_object_mut() {
+        fields.insert("metadata".to_owned(), metadata.into());
+        // Versions have none, and to some of a user's own kinds it is a field like any other.
+        fields.extend(now.get("status").map(|status| ("status".to_owned(), status.clone())));
+    }
+    then
+}
+
+/// A new object that is what a former one was, without what bound that one to others.
+pub fn anew(then: Value) -> Value {
+    let uid = text::str_at(&then, "/metadata/uid").to_owned();
+    let mut new = wanted(then);
+    if let Some(metadata) = new.get_mut("metadata").and_then(Value::as_object_mut) {
+        for field in ["uid", "creationTimestamp", "ownerReferences", "finalizers"] {
+            metadata.remove(field);
+        }
+        if let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut) {
+            annotations.retain(|name, _| !is_noted(name));
+        }
+    }
+    if let Some(spec) = new.get_mut("spec").and_then(Value::as_object_mut) {
+        BONDS.iter().for_each(|bond| drop(spec.remove(*bond)));
+    }
+    if !uid.is_empty() {
+        forget(&mut new, &uid);
+    }
+    new
+}
+
+/// Takes out what names the former object by its uid, such as labels of a Job's pods, and maps that are empty then.
+fn forget(value: &mut Value, uid: &str) {
+    let is_empty = |value: &Value| value.as_object().is_some_and(Map::is_empty);
+    match value {
+        Value::Object(fields) => fields.retain(|_, field| {
+            let was_empty = is_empty(field);
+            forget(field, uid);
+            field.as_str() != Some(uid) && (was_empty || !is_empty(field))
+        }),
+        Value::Array(items) => items.iter_mut().for_each(|item| forget(item, uid)),
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_moment_is_a_revision_a_time_or_a_span() {
+        assert_eq!(moment("1234"), Ok("1234".to_owned()));
+        assert_eq!(moment("2026-01-31T13:00:00+01:00"), Ok("2026-01-31T12:00:00Z".to_owned()));
+        let before = Timestamp::now();
+        let ago: Timestamp = moment("10m").expect("a span").parse().expect("a time");
+        assert!((600..660).contains(&(Timestamp::now().as_second() - ago.as_second())) && ago < before);
+        assert!(moment("2026-01-31 12:00").expect("a local time").ends_with('Z'));
+        for wrong in ["", "noon", "-5", "10x"] {
+            assert!(moment(wrong).is_err(), "{wrong:?}");
+        }
+    }
+
+    #[test]
+    fn changes_are_named_by_their_paths() {
+        let before =
+            json!({"spec": {"replicas": 1, "c": [{"image": "a"}, {"image": "b"}], "gone": {"x": 1}, "same": {}}});
+        let after = json!({"spec": {"replicas": 2, "c": [{"image": "a"}, {"image": "c"}], "same": {}, "new": [1]}});
+        let mut found = changes(&before, &after);
+        found.sort();
+        assert_eq!(found, ["spec.c[1].image", "spec.gone", "spec.new", "spec.replicas"]);
+        assert!(changes(&after, &after).is_empty());
+    }
+
+    #[test]
+    fn an_object_goes_back_and_keeps_what_the_cluster_knows_of_it() {
+        let now = json!({
+            "metadata": {"name": "a", "uid": "u", "resourceVersion": "9", "managedFields": [], "labels": {"new": "1"},
+                "annotations": {"deployment.kubernetes.io/revision": "3", "mine": "2", MADE: "true"}},
+            "spec": {"volumeName": "v", "size": 2}, "status": {"phase": "Bound"},
+        });
+        let then = json!({
+            "metadata": {"name": "a", "uid": "u", "resourceVersion": "4",
+                "annotations": {"deployment.kubernetes.io/revision": "1", "mine": "1"}},
+            "spec": {"size": 1},
+        });
+        let expected = json!({
+            "metadata": {"name": "a", "uid": "u", "resourceVersion": "9",
+                "annotations": {"deployment.kubernetes.io/revision": "3", "mine": "1", MADE: "true"}},
+            "spec": {"volumeName": "v", "size": 1}, "status": {"phase": "Bound"},
+        });
+        assert_eq!(back(&now, then), expected);
+        assert_eq!(wanted(back(&now, wanted(now.clone()))), wanted(now), "what is so already");
+    }
+
+    #[test]
+    fn a_service_keeps_the_addresses_and_ports_that_it_was_given() {
+        let service = |address: &str, given: u16, chosen: u16| {
+            let ports = json!([
+                {"name": "a", "port": 80, "protocol": "TCP", "nodePort": given},
+                {"name": "b", "port": 81, "protocol": "TCP", "nodePort": chosen},
+            ]);
+            json!({
+                "apiVersion": "v1", "kind": "Service",
+                "metadata": {"name": "web", "annotations": {BALANCED: address}},
+                "spec": {"clusterIP": address, "clusterIPs": [address], "healthCheckNodePort": given + 1, "ports": ports},
+            })
+        };
+        let then = service("10.96.0.5", 30_001, 30_100);
+        let mut now = service("10.96.0.9", 30_011, 30_200);
+        let chosen = json!({"k:{\"port\":81,\"protocol\":\"TCP\"}": {"f:nodePort": {}}});
+        now["metadata"]["managedFields"] = json!([{"fieldsV1": {"f:spec": {"f:ports": chosen}}}]);
+        assert_eq!(back(&now, then.clone()), service("10.96.0.9", 30_011, 30_100));
+        let mut headless = then;
+        headless["spec"] = json!({"clusterIP": "None", "clusterIPs": ["None"]});
+        assert_eq!(back(&now, headless.clone())["spec"], headless["spec"], "the server says that this cannot be");
+    }
+
+    #[test]
+    fn a_secret_has_the_token_of_the_account_that_is_there_now() {
+        let secret = |uid: &str, data: Value| {
+            let metadata = json!({"name": "a", "annotations": {ACCOUNT: "robot", ACCOUNT_UID: uid}});
+            json!({"apiVersion": "v1", "kind": "Secret", "type": SECRET_TYPE, "metadata": metadata, "data": data})
+        };
+        let then = secret("old", json!({"token": "b2xk", "own": "YQ=="}));
+        let now = secret("new", json!({"token": "bmV3"}));
+        assert_eq!(account_of(&then), Some("robot"));
+        let given = |uid: &str, now: Option<&Value>| {
+            let mut then = then.clone();
+            give_to(uid, now, &mut then);
+            then
+        };
+        assert_eq!(given("old", None), then, "its account is still there");
+        assert_eq!(given("new", None), secret("new", json!({"own": "YQ=="})));
+        assert_eq!(given("new", Some(&now)), secret("new", json!({"token": "bmV3", "own": "YQ=="})));
+        assert_eq!(given("newest", Some(&now)), secret("newest", json!({"own": "YQ=="})));
+    }
+
+    #[test]
+    fn as_many_pods_stay_as_an_autoscaler_has_asked_for() {
+        let now = |manager: &str| {
+            let entries = json!([
+                {"manager": "kubectl", "fieldsV1": {"f:spec": {"f:template": {}}}},
+                {"manager": manager, "subresource": "scale", "fieldsV1": {"f:spec": {"f:replicas": {}}}},
+            ]);
+            json!({"metadata": {"name": "a", "managedFields": entries}, "spec": {"replicas": 30, "template": "b"}})
+        };
+        for (manager, then, expected) in [(AUTOSCALER, 5, 30), ("kubectl", 5, 5), (AUTOSCALER, 0, 0)] {
+            let spec = |replicas: u32| json!({"replicas": replicas, "template": "a"});
+            let next = back(&now(manager), json!({"metadata": {"name": "a"}, "spec": spec(then)}));
+            assert_eq!(next["spec"], spec(expected), "{manager}: {then}");
+        }
+    }
+
+    #[test]
+    fn what_is_made_anew_is_not_bound_to_what_its_former_self_was() {
+        let then = json!({
+            "kind": "Job",
+            "metadata": {"name": "a", "uid": "u1", "resourceVersion": "4", "finalizers": ["orphan"], "labels": {"a": "b"}},
+            "spec": {"selector": {"matchLabels": {"uid": "u1"}}, "template": {"metadata": {"labels": {"uid": "u1", "a": "b"}},
+                "spec": {"volumes": [{"name": "tmp", "emptyDir": {}}]}}},
+        });
+        let expected = json!({
+            "kind": "Job",
+            "metadata": {"name": "a", "labels": {"a": "b"}},
+            "spec": {"template": {"metadata": {"labels": {"a": "b"}}, "spec": {"volumes": [{"name": "tmp", "emptyDir": {}}]}}},
+        });
+        assert_eq!(anew(then), expected);
+    }
+}

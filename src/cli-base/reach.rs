@@ -1,0 +1,451 @@
+//! How to reach an API server, and as whom, where the command line says it and not the kubeconfig: kubectl's flags, which all verbs take.
+//!
+//! They are no flags of [`Global`]: of those no command can have its own, and `create rolebinding --user` and `config set-cluster --server` say
+//! something else. There the command's own flag counts, as with kubectl. No command's help has them, for it would be as long again: `phalanx options`
+//! lists them. Pure but for the warnings and logins, which belong to one command line, and a look at whether its files are there.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::Uri;
+use clap::{Arg, ArgAction, ArgMatches, Args, Command};
+use kube::config::{AuthInfo, Cluster, Config, Kubeconfig, NamedAuthInfo, NamedCluster, NamedContext};
+use parking_lot::Mutex;
+use serde_json::{Map, Value};
+
+use crate::client::Logins;
+use crate::template::Template;
+use crate::{CliError, Global, text};
+
+const AUTHORITY: &str = "--certificate-authority";
+const CLUSTER: &str = "--cluster";
+const EXTRA: &str = "--as-user-extra";
+const INSECURE: &str = "--insecure-skip-tls-verify";
+const SERVER: &str = "--server";
+const SERVER_NAME: &str = "--tls-server-name";
+const STRICT: &str = "--warnings-as-errors";
+const TEMPLATE: &str = "--template";
+const TIMEOUT: &str = "--request-timeout";
+const UID: &str = "--as-uid";
+const USER: &str = "--user";
+/// Who somebody is. A kubeconfig has fields by the same names.
+const IDENTITY: [&str; 3] = ["--token", "--client-certificate", "--client-key"];
+/// What a kubeconfig calls the cluster, the user and the context that the command line describes. No file has this name.
+const OWN: &str = "(command line)";
+
+/// Commands that ask no API server, or that of a directory's cluster alone.
+const WITHOUT: [&str; 18] = [
+    "agent",
+    "backup",
+    "chaos",
+    "completions",
+    "demo",
+    "demo-server",
+    "down",
+    "encryption",
+    "image",
+    "kubeconfig",
+    "kustomize",
+    "options",
+    "recover",
+    "restore",
+    "server",
+    "shutdown",
+    "token",
+    "up",
+];
+
+/// Commands that show by themselves which servers answer.
+const SHOWING: [&str; 4] = ["console", "status", "tree", "watch"];
+
+fn flags() -> Vec<Arg> {
+    // What begins with two dashes is no name of another argument.
+    let text = |id: &'static str, value: &'static str, help: &'static str| {
+        Arg::new(id).long(id.trim_start_matches('-')).value_name(value).help(help).action(ArgAction::Append)
+    };
+    let switch = |id: &'static str, help: &'static str| {
+        let arg = text(id, "true|false", help).num_args(0..=1).require_equals(true);
+        arg.default_missing_value("true").value_parser(["true", "false"])
+    };
+    let all = vec![
+        text(SERVER, "URL", "Address of the API server [default: that of the kubeconfig]").short('s'),
+        text(CLUSTER, "NAME", "Which cluster of the kubeconfig [default: that of the context]"),
+        text(USER, "NAME", "Which user of the kubeconfig [default: that of the context]"),
+        text(IDENTITY[0], "TOKEN", "Ask as whoever has this token"),
+        text(IDENTITY[1], "FILE", "Ask as whoever has this certificate; with --client-key"),
+        text(IDENTITY[2], "FILE", "The key of the certificate"),
+        text(AUTHORITY, "FILE", "Certificate of the authority that has signed the server's"),
+        switch(INSECURE, "Believe whoever answers, whatever their certificate"),
+        text(SERVER_NAME, "NAME", "The name that the server's certificate has [default: the host of its address]"),
+        text(TIMEOUT, "SPAN", "How long a request may take, also a log or a watch, such as 5s; 0 is for ever")
+            .value_parser(span),
+        text(UID, "UID", "With --as: ask as the user with this uid"),
+        text(
+            EXTRA,
+            "NAME=VALUE",
+            "With --as: ask with this among what else is known of the user; may be given several times",
+        ),
+        switch(STRICT, "Fail where a server has warned"),
+        text(TEMPLATE, "TEMPLATE", "The same as -o go-template=TEMPLATE"),
+    ];
+    all.into_iter().map(|arg| arg.hide(true).help_heading("How to reach the API server")).collect()
+}
+
+fn span(text: &str) -> Result<String, String> {
+    text::span(text).map(|_| text.to_owned())
+}
+
+/// The scheme of a URL with a host, if that is one that API servers speak.
+fn scheme(url: &str) -> Option<&'static str> {
+    let url = url.parse::<Uri>().ok().filter(|url| url.host().is_some_and(|host| !host.is_empty()))?;
+    ["http", "https"].into_iter().find(|known| url.scheme_str() == Some(*known))
+}
+
+/// The program with these flags, and all its commands but those that ask no API server.
+pub fn known_to(program: Command) -> Command {
+    let asks = |command: &Command| !WITHOUT.contains(&command.get_name());
+    let program = program.mut_subcommands(|command| if asks(&command) { with_all(command) } else { command });
+    with_flags(program)
+}
+
+/// A command and all below it, whatever they are called: `create token` asks a server, `token` does not. Only those that a line names get the flags:
+/// all together have thousands.
+fn with_all(command: Command) -> Command {
+    command.defer(with_flags).mut_subcommands(with_all)
+}
+
+/// A command with these flags, but for those that it has as its own.
+fn with_flags(command: Command) -> Command {
+    let is_new = |flag: &Arg| command.get_arguments().all(|own| own.get_long() != flag.get_long());
+    let new: Vec<Arg> = flags().into_iter().filter(is_new).collect();
+    command.args(new)
+}
+
+/// What `phalanx options` prints: the flags that all verbs take.
+pub fn options() -> String {
+    let command = Command::new("phalanx").disable_help_flag(true).disable_version_flag(true).max_term_width(110);
+    let command = Global::augment_args(command).args(flags()).mut_args(|arg| arg.hide(false));
+    let all = command.help_template("{all-args}").render_help();
+    format!("All verbs take these:\n\n{}\n", all.to_string().trim_end())
+}
+
+/// What servers have warned of. As with kubectl a text is told once, however many answers come with it.
+#[derive(Clone, Debug, Default)]
+pub struct Warnings(Arc<Mutex<HashSet<String>>>);
+
+impl Warnings {
+    /// Whether this is to be told: nobody has heard it yet.
+    pub fn is_new(&self, text: &str) -> bool {
+        self.0.lock().insert(text.to_owned())
+    }
+}
+
+/// What the command line says of it.
+#[derive(Clone, Debug, Default)]
+pub struct Reach {
+    /// The values of each flag that was given.
+    said: BTreeMap<String, Vec<String>>,
+    warnings: Warnings,
+    logins: Logins,
+    explains: bool,
+}
+
+impl Reach {
+    /// Of a command line. Who gives a flag twice means the one that stands further behind.
+    ///
+    /// # Errors
+    /// A line for people: the command asks nobody.
+    pub fn of(matches: &ArgMatches) -> Result<Self, String> {
+        let levels: Vec<&ArgMatches> =
+            std::iter::successors(Some(matches), |above| above.subcommand().map(|(_, below)| below)).collect();
+        let mut said = BTreeMap::new();
+        for flag in flags() {
+            let name = flag.get_id().as_str();
+            // A level that does not know the flag has none.
+            let values = levels.iter().rev().find_map(|level| level.try_get_many::<String>(name).ok().flatten());
+            if let Some(values) = values {
+                said.insert(name.to_owned(), values.cloned().collect());
+            }
+        }
+        let command = matches.subcommand_name().unwrap_or_default();
+        match said.keys().next().cloned().filter(|_| WITHOUT.contains(&command)) {
+            Some(flag) => Err(format!("{flag} is for commands that ask an API server; {command} asks none")),
+            None => Ok(Self { said, explains: !SHOWING.contains(&command), ..Self::default() }),
+        }
+    }
+
+    fn get(&self, flag: &str) -> Option<&str> {
+        self.said.get(flag)?.last().map(String::as_str)
+    }
+
+    fn is_on(&self, switch: &str) -> Option<bool> {
+        self.get(switch).map(|said| said == "true")
+    }
+
+    /// The same for another command line, whose answer somebody else reads.
+    pub fn words(&self) -> impl Iterator<Item = String> {
+        let said = self.said.iter().filter(|(flag, _)| *flag != TEMPLATE);
+        said.flat_map(|(flag, values)| values.iter().map(move |value| format!("{flag}={value}")))
+    }
+
+    /// The form of the answer, if a template says it.
+    pub fn template(&self) -> Option<Template> {
+        Template::of(&format!("go-template={}", self.get(TEMPLATE)?))
+    }
+
+    /// Whether one server is meant, wherever else the cluster has some.
+    pub fn names_server(&self) -> bool {
+        self.said.contains_key(SERVER)
+    }
+
+    /// How long a request may take.
+    pub fn timeout(&self) -> Option<Duration> {
+        text::span(self.get(TIMEOUT)?).ok().filter(|span| !span.is_zero())
+    }
+
+    /// Whether standard error is the place to tell people why they wait for the cluster. For programs that use this crate it is not.
+    pub fn explains(&self) -> bool {
+        self.explains
+    }
+
+    /// What servers have warned of since the command began.
+    pub fn warnings(&self) -> Warnings {
+        self.warnings.clone()
+    }
+
+    /// What a plugin has said of who asks since the command began.
+    pub(crate) fn logins(&self) -> Logins {
+        self.logins.clone()
+    }
+
+    /// What a command has come to, if warnings count as errors.
+    pub fn judged(&self, result: Result<(), CliError>) -> Result<(), CliError> {
+        let warnings = self.warnings.0.lock().len();
+        match warnings {
+            0 => result,
+            _ if self.is_on(STRICT) != Some(true) => result,
+            // kubectl's words.
+            1 => result.and(Err(CliError::new("1 warning received"))),
+            _ => result.and(Err(CliError::new(format!("{warnings} warnings received")))),
+        }
+    }
+
+    /// A kubeconfig, read from `file`, with what the command line says in the place of what it says.
+    ///
+    /// # Errors
+    /// The file does not have what is named, or flags exclude each other.
+    pub fn over(&self, mut config: Kubeconfig, file: &Path) -> Result<Kubeconfig, CliError> {
+        let named = |flag: &str, known: Vec<&String>| match self.get(flag) {
+            Some(name) if !known.iter().any(|known| *known == name) => {
+                let known = known.into_iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+                let what = flag.trim_start_matches('-');
+                Err(CliError::new(format!("{} has no {what} {name:?}; it has {known}", file.display())))
+            }
+            name => Ok(name.map(str::to_owned)),
+        };
+        let cluster = named(CLUSTER, config.clusters.iter().map(|known| &known.name).collect())?;
+        let user = named(USER, config.auth_infos.iter().map(|known| &known.name).collect())?;
+        let is_about_cluster = [SERVER, AUTHORITY, INSECURE, SERVER_NAME].iter().any(|flag| self.get(flag).is_some());
+        let field = |flag: &&str| Some((flag.trim_start_matches('-').to_owned(), Value::from(self.get(flag)?)));
+        let identity: Map<String, Value> = IDENTITY.iter().filter_map(field).collect();
+        if cluster.is_none() && user.is_none() && identity.is_empty() && !is_about_cluster {
+            return Ok(config);
+        }
+        let now = config.contexts.iter().find(|known| Some(&known.name) == config.current_context.as_ref());
+        let mut context = now.and_then(|known| known.context.clone()).unwrap_or_default();
+        context.cluster = cluster.unwrap_or(context.cluster);
+        context.user = user.or(context.user);
+        if is_about_cluster {
+            let known = config.clusters.iter().find(|known| known.name == context.cluster);
+            let cluster = self.cluster(known.and_then(|known| known.cluster.clone()).unwrap_or_default())?;
+            if self.names_server() && cluster.server.as_deref().and_then(scheme) == Some("http") {
+                if !identity.is_empty() {
+                    let why = "over http:// others can read who you are, and be it; use https://, or ask as nobody";
+                    return Err(CliError::new(why));
+                }
+                context.user = None;
+            }
+            config.clusters.push(NamedCluster { name: OWN.into(), cluster: Some(cluster), ..NamedCluster::default() });
+            context.cluster = OWN.into();
+        }
+        if !identity.is_empty() {
+            let [_, certificate, key] = IDENTITY;
+            if self.get(certificate).is_some() != self.get(key).is_some() {
+                return Err(CliError::new(format!("{certificate} and {key} are of use only together")));
+            }
+            // Instead of who the file says: of two identities a server would take one, and mostly the other.
+            let identity: AuthInfo = phalanx_yaml::of_value(identity.into())?;
+            let user = NamedAuthInfo { name: OWN.into(), auth_info: Some(identity), ..NamedAuthInfo::default() };
+            config.auth_infos.push(user);
+            context.user = Some(OWN.into());
+        }
+        config.contexts.push(NamedContext { name: OWN.into(), context: Some(context), ..NamedContext::default() });
+        config.current_context = Some(OWN.into());
+        Ok(config)
+    }
+
+    /// Whether the files that flags name can be read: of a missing one the library says only that, and not which.
+    ///
+    /// # Errors
+    /// One cannot.
+    pub fn look_for_files(&self) -> Result<(), CliError> {
+        for flag in [AUTHORITY, IDENTITY[1], IDENTITY[2]] {
+            if let Some(file) = self.get(flag) {
+                std::fs::File::open(file).map_err(|error| CliError::new(format!("{flag} {file}: {error}")))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A cluster of the kubeconfig as the flags have it.
+    fn cluster(&self, mut cluster: Cluster) -> Result<Cluster, CliError> {
+        let (authority, believes_all) = (self.get(AUTHORITY), self.is_on(INSECURE));
+        if authority.is_some() && believes_all == Some(true) {
+            return Err(CliError::new(format!(
+                "{AUTHORITY} says whom to believe, and {INSECURE} to believe everybody"
+            )));
+        }
+        if authority.is_some() || believes_all == Some(true) {
+            // No client takes both.
+            cluster.certificate_authority_data = None;
+            cluster.certificate_authority = authority.map(str::to_owned);
+            cluster.insecure_skip_tls_verify = None;
+        }
+        cluster.insecure_skip_tls_verify = believes_all.or(cluster.insecure_skip_tls_verify);
+        if let Some(server) = self.get(SERVER) {
+            let is_checked = cluster.certificate_authority.is_some() || cluster.certificate_authority_data.is_some();
+            let begin = match server.contains("://") {
+                true => "",
+                false if is_checked || cluster.insecure_skip_tls_verify == Some(true) => "https://",
+                false => "http://",
+            };
+            let url = format!("{begin}{server}");
+            if scheme(&url).is_none() {
+                return Err(CliError::new(format!(
+                    "{SERVER} {server}: expected an address such as https://192.0.2.1:6443"
+                )));
+            }
+            cluster.server = Some(url);
+            // That was the name of another one.
+            cluster.tls_server_name = None;
+        }
+        cluster.tls_server_name = self.get(SERVER_NAME).map(str::to_owned).or(cluster.tls_server_name);
+        Ok(cluster)
+    }
+
+    /// Has a client ask as somebody else.
+    ///
+    /// # Errors
+    /// More is said of a user than who it is.
+    pub fn impersonate(&self, config: &mut Config, user: Option<&str>, groups: &[String]) -> Result<(), CliError> {
+        let extra = self.said.get(EXTRA).map(Vec::as_slice).unwrap_or_default();
+        let Some(user) = user else {
+            let without =
+                [("--as-group", groups.is_empty()), (UID, self.get(UID).is_none()), (EXTRA, extra.is_empty())];
+            return match without.iter().find(|(_, is_absent)| !is_absent) {
+                Some((flag, _)) => Err(CliError::new(format!("{flag} needs a user, too: --as USER"))),
+                None => Ok(()),
+            };
+        };
+        let mut known: HashMap<String, Vec<String>> = HashMap::new();
+        for pair in extra {
+            let (name, value) = pair
+                .split_once('=')
+                .filter(|(name, _)| !name.is_empty())
+                .ok_or_else(|| CliError::new(format!("{EXTRA} {pair}: expected NAME=VALUE, such as scopes=view")))?;
+            known.entry(name.to_owned()).or_default().push(value.to_owned());
+        }
+        config.auth_info.impersonate = Some(user.to_owned());
+        config.auth_info.impersonate_groups = Some(groups.to_vec());
+        config.auth_info.impersonate_uid = self.get(UID).map(str::to_owned);
+        config.auth_info.impersonate_user_extra = Some(known);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use phalanx_cluster::kubeconfig;
+
+    const FILE: &str = "
+current-context: mine
+clusters:
+- {name: a, cluster: {server: 'https://a:1', certificate-authority-data: eA==, tls-server-name: a}}
+- {name: b, cluster: {server: 'https://b:1'}}
+users:
+- {name: me, user: {client-certificate: me.crt, client-key: me.key}}
+- {name: other, user: {token: t}}
+contexts:
+- {name: mine, context: {cluster: a, user: me, namespace: shop}}
+";
+
+    fn reach(flags: &str) -> Reach {
+        let words = ["phalanx", "get"].into_iter().chain(flags.split_whitespace());
+        let command = known_to(Command::new("phalanx").subcommand(Command::new("get")));
+        Reach::of(&command.try_get_matches_from(words).expect(flags)).expect(flags)
+    }
+
+    /// The cluster and the user that these flags lead to.
+    fn over(flags: &str) -> Result<(Value, Value), String> {
+        let config = kubeconfig::parse(FILE).expect("a kubeconfig");
+        let config = reach(flags).over(config, Path::new("file")).map_err(|error| error.to_string())?;
+        let context = config.contexts.iter().find(|known| Some(&known.name) == config.current_context.as_ref());
+        let context = context.and_then(|known| known.context.clone()).expect("a context");
+        assert_eq!(context.namespace.as_deref(), Some("shop"));
+        let cluster = config.clusters.iter().find(|known| known.name == context.cluster).expect("a cluster");
+        let user = config.auth_infos.iter().find(|known| Some(&known.name) == context.user.as_ref());
+        let json = |value: serde_json::Result<Value>| value.expect("JSON");
+        Ok((
+            json(serde_json::to_value(&cluster.cluster)),
+            json(serde_json::to_value(user.and_then(|known| known.auth_info.as_ref()))),
+        ))
+    }
+
+    #[test]
+    fn a_server_is_checked_as_the_file_says_unless_told_otherwise() {
+        let cluster = |flags: &str| over(flags).expect(flags).0;
+        let data = "eA==";
+        assert_eq!(cluster("-s h:2"), serde_json::json!({"server": "https://h:2", "certificate-authority-data": data}));
+        assert_eq!(cluster("--cluster b")["server"], "https://b:1");
+        assert_eq!(cluster("--cluster b -s h:2")["server"], "http://h:2");
+        let all = cluster("--insecure-skip-tls-verify --tls-server-name n");
+        let expected =
+            serde_json::json!({"server": "https://a:1", "insecure-skip-tls-verify": true, "tls-server-name": "n"});
+        assert_eq!(all, expected);
+        assert_eq!(cluster("--certificate-authority ca")["certificate-authority-data"], Value::Null);
+        assert!(over("--certificate-authority ca --insecure-skip-tls-verify").is_err());
+        assert_eq!(over("--cluster c"), Err("file has no cluster \"c\"; it has a, b".to_owned()));
+    }
+
+    #[test]
+    fn who_shows_a_token_is_nobody_else() {
+        let user = |flags: &str| over(flags).expect(flags).1;
+        assert_eq!(user("--token new"), serde_json::json!({"token": "new"}));
+        assert_eq!(user("--user other"), serde_json::json!({"token": "t"}));
+        assert_eq!(user("-s http://h:2"), Value::Null, "others could read it");
+        for flags in ["-s HTTP://h:2 --token new", "--user nobody", "--client-key k", "-s ftp://h:2", "-s https://"] {
+            assert!(over(flags).is_err(), "{flags}");
+        }
+        let missing =
+            reach("--certificate-authority /nowhere/at/all").look_for_files().expect_err("missing").to_string();
+        assert!(missing.starts_with("--certificate-authority /nowhere/at/all: "), "{missing}");
+    }
+
+    #[test]
+    fn warnings_are_errors_for_who_wants_that() {
+        let (strict, other) = (reach("--warnings-as-errors"), reach("--request-timeout 1m"));
+        assert!(strict.judged(Ok(())).is_ok());
+        for reach in [&strict, &other] {
+            let warnings = reach.warnings();
+            assert!(warnings.is_new("soon gone") && !warnings.is_new("soon gone"), "told once, and counted once");
+        }
+        assert_eq!(strict.judged(Ok(())).expect_err("warned").to_string(), "1 warning received");
+        assert!(other.judged(Ok(())).is_ok());
+        assert_eq!((other.timeout(), strict.timeout()), (Some(Duration::from_secs(60)), None));
+        assert_eq!(reach("--request-timeout 1ns").timeout(), Some(Duration::from_nanos(1)));
+        assert_eq!(reach("--request-timeout 0s").timeout(), None);
+    }
+}

@@ -1,0 +1,235 @@
+//! Values as people read them, worded as kubectl words them: ages, times, label maps, JSON and YAML.
+//!
+//! Pure: the time is handed in.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use phalanx_api::quantity;
+pub use phalanx_api::quantity::human_duration;
+pub use phalanx_why::text::{
+    NONE, counted, int_at, list_at, name, namespace, pairs, parse_time, query, scalar, str_at,
+};
+use serde_json::{Map, Value};
+
+use crate::CliError;
+
+/// What kubectl prints for what is not known.
+pub const UNKNOWN: &str = "<unknown>";
+
+/// The age of an RFC 3339 time.
+pub fn age(time: &Value, now: Timestamp) -> String {
+    quantity::age(parse_time(time), now)
+}
+
+/// Whole seconds of a [`span`]. What is more than nothing is at least one.
+///
+/// # Errors
+/// As of [`span`].
+pub fn span_s(text: &str) -> Result<u64, String> {
+    let span = span(text)?;
+    let rounded_s = span.as_secs() + u64::from(span.subsec_millis() >= 500);
+    Ok(rounded_s.max(u64::from(!span.is_zero())))
+}
+
+/// A span as kubectl takes it (Go's `time.ParseDuration`), such as `30s`, `1h30m`, `1.5h`; a number alone is seconds, and `d` is a day.
+///
+/// # Errors
+/// A line for people.
+pub fn span(text: &str) -> Result<Duration, String> {
+    let expected = || "expected a span such as 30s, 5m or 1h30m".to_owned();
+    if let Ok(seconds) = text.parse() {
+        return Ok(Duration::from_secs(seconds));
+    }
+    let (mut rest, mut sum_s) = (text, 0.0);
+    while !rest.is_empty() {
+        let number = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.').len();
+        let unit = rest[number..].find(|c: char| c.is_ascii_digit()).map_or(rest.len(), |at| number + at);
+        let unit_s = match &rest[number..unit] {
+            "ns" => 1e-9,
+            "us" | "µs" => 1e-6,
+            "ms" => 1e-3,
+            "s" => 1.0,
+            "m" => 60.0,
+            "h" => 3600.0,
+            "d" => 86_400.0,
+            _ => return Err(expected()),
+        };
+        sum_s += rest[..number].parse::<f64>().map_err(|_| expected())? * unit_s;
+        rest = &rest[unit..];
+    }
+    // A thousand years, in seconds.
+    match sum_s {
+        0.0 if !text.is_empty() => Ok(Duration::ZERO),
+        s if s > 0.0 && s < 3.2e10 => Ok(Duration::from_secs_f64(s).max(Duration::from_nanos(1))),
+        _ => Err(expected()),
+    }
+}
+
+/// A time as `describe` prints it (RFC 1123 with a numeric zone), in UTC.
+pub fn long_time(time: &Value) -> String {
+    match parse_time(time) {
+        Some(t) => jiff::tz::TimeZone::UTC.to_datetime(t).strftime("%a, %d %b %Y %H:%M:%S +0000").to_string(),
+        None => "<unset>".into(),
+    }
+}
+
+/// `a=b,c=d`, or `<none>`.
+pub fn labels(map: &Value) -> String {
+    let pairs = pairs(map, "=");
+    if pairs.is_empty() { NONE.into() } else { pairs.join(",") }
+}
+
+/// A program and its arguments, as `$KUBECTL_EXTERNAL_DIFF` names them: cut at blanks that stand in no quotes. No shell reads them.
+pub fn words(command: &str) -> Vec<String> {
+    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    for letter in command.chars() {
+        match (quote, letter) {
+            (Some(open), _) if open == letter => quote = None,
+            (None, '"' | '\'') => {
+                quote = Some(letter);
+                word.get_or_insert_with(String::new);
+            }
+            (None, _) if letter.is_whitespace() => words.extend(word.take()),
+            _ => word.get_or_insert_with(String::new).push(letter),
+        }
+    }
+    words.extend(word);
+    words
+}
+
+/// Text of others for a terminal, which would take what follows an escape for a command, and write over a line that a carriage return
+/// begins anew (kubectl's way to show both).
+pub fn harmless(text: &str) -> Cow<'_, str> {
+    match text.contains(['\u{1b}', '\r']) {
+        true => text.replace('\u{1b}', "^[").replace('\r', "\\r").into(),
+        false => text.into(),
+    }
+}
+
+/// Drops what only field managers read, as kubectl does.
+pub fn without_managed_fields(mut object: Value) -> Value {
+    if let Some(items) = object.get_mut("items").and_then(Value::as_array_mut) {
+        for item in items {
+            *item = without_managed_fields(item.take());
+        }
+    }
+    if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
+        metadata.remove("managedFields");
+    }
+    object
+}
+
+/// As JSON with four spaces and sorted keys, as kubectl prints it, with a line feed.
+pub fn json(value: &Value) -> Result<String, CliError> {
+    use serde::Serialize;
+    let mut out = Vec::new();
+    let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");
+    sorted(value).serialize(&mut serde_json::Serializer::with_formatter(&mut out, formatter))?;
+    out.push(b'\n');
+    String::from_utf8(out).map_err(CliError::new)
+}
+
+/// As YAML with sorted keys, as kubectl prints it.
+pub fn yaml(value: &Value) -> Result<String, CliError> {
+    let mut options = serde_saphyr::SerializerOptions::default();
+    options.compact_list_indent = true;
+    options.prefer_block_scalars = true;
+    options.folded_wrap_chars = usize::MAX;
+    options.min_fold_chars = usize::MAX;
+    let mut text = serde_saphyr::to_string_with_options(&sorted(value), options).map_err(CliError::new)?;
+    if !text.ends_with('\n') {
+        text.push('\n');
+    }
+    Ok(text)
+}
+
+fn sorted(value: &Value) -> Value {
+    match value {
+        Value::Object(map) => {
+            let mut entries: Vec<(&String, &Value)> = map.iter().collect();
+            entries.sort_by_key(|(key, _)| *key);
+            Value::Object(entries.into_iter().map(|(k, v)| (k.clone(), sorted(v))).collect::<Map<_, _>>())
+        }
+        Value::Array(items) => Value::Array(items.iter().map(sorted).collect()),
+        other => other.clone(),
+    }
+}
+
+/// `843 ms`, `1.204 s`.
+pub fn ms(span: Duration) -> String {
+    match span.as_millis() {
+        0..1000 => format!("{} ms", span.as_millis()),
+        _ => format!("{:.3} s", span.as_secs_f64()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn spans_are_gos() {
+        for (text, seconds) in [
+            ("0", 0),
+            ("0s", 0),
+            ("90", 90),
+            ("5m", 300),
+            ("1h30m", 5400),
+            ("1.5h", 5400),
+            ("100ms", 1),
+            ("1d", 86_400),
+        ] {
+            assert_eq!(span_s(text), Ok(seconds), "{text}");
+        }
+        for (text, span_ns) in [("1ns", 1), ("100ms", 100_000_000), ("0.1ns", 1), ("0s", 0)] {
+            assert_eq!(span(text), Ok(Duration::from_nanos(span_ns)), "{text}");
+        }
+        for text in ["", "5x", "m", "-5s", "1.2.3s", "5 m", "1e3", "99999999999999h", "5m3"] {
+            assert!(span_s(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn times_are_worded_as_describe_words_them() {
+        assert_eq!(long_time(&json!("2026-11-23T02:48:39Z")), "Mon, 23 Nov 2026 02:48:39 +0000");
+        assert_eq!(long_time(&Value::Null), "<unset>");
+    }
+
+    #[test]
+    fn json_has_four_spaces_and_sorted_keys() {
+        let text = json(&json!({"b": [1], "a": {}})).expect("json");
+        assert_eq!(text, "{\n    \"a\": {},\n    \"b\": [\n        1\n    ]\n}\n");
+    }
+
+    #[test]
+    fn yaml_looks_like_kubectls_and_reads_back_as_the_same_value() {
+        let value = json!({
+            "kind": "ConfigMap",
+            "data": {"port": "1", "t": "true", "lines": "a\nb\n", "empty": "", "long": "word ".repeat(60)},
+            "items": [{"name": "x", "ports": [1, 2]}], "none": {}, "no": null, "date": "2026-11-23T02:48:39Z",
+        });
+        let text = yaml(&value).expect("yaml");
+        assert!(text.contains("\nitems:\n- name: x\n  ports:\n  - 1\n  - 2\n"), "{text}");
+        assert!(text.contains("  port: \"1\"\n"), "{text}");
+        assert!(text.contains("lines: |\n    a\n    b\n"), "{text}");
+        let back: Value = serde_saphyr::from_str(&text).expect("reads back");
+        assert_eq!(back, value);
+    }
+
+    #[test]
+    fn a_program_may_have_blanks_in_its_name() {
+        assert_eq!(words("code --wait"), ["code", "--wait"]);
+        assert_eq!(words("  '/my editor/e' -c \"a 'b'\" '' x$(y)"), ["/my editor/e", "-c", "a 'b'", "", "x$(y)"]);
+        assert!(words(" ").is_empty());
+    }
+
+    #[test]
+    fn a_terminal_gets_no_commands_of_others() {
+        assert_eq!(harmless("a\u{1b}[2Jb\rc"), "a^[[2Jb\\rc");
+        assert!(matches!(harmless("a\tü\n"), Cow::Borrowed("a\tü\n")));
+    }
+}

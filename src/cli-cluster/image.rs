@@ -1,0 +1,267 @@
+//! `phalanx image`: images that are kept on this machine.
+
+mod scan;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use clap::{Args, Subcommand};
+use phalanx_cli_base::columns::align;
+use phalanx_cli_base::error::{draws, print};
+use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::{CliError, Global, Output, text};
+use phalanx_cluster::layout::images;
+use phalanx_image::{
+    Credentials, Image, ImageService, ImageStore, Meter, PullPolicy, PullRequest, Settings, full_name, layout, load,
+};
+use serde_json::{Value, json};
+
+/// Keeps images on this machine: pulls them from registries, loads them from files, shows and removes them.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "Examples:
+  phalanx image build-layout busybox            an image of a static busybox, without any registry
+  phalanx image load busybox                    an OCI layout, as a directory or a tar archive
+  docker save web:1 | gzip > web.tgz; phalanx image load web.tgz
+  phalanx image pull registry.example/team/web:1
+  phalanx image ls
+  phalanx image inspect busybox
+  phalanx image scan busybox --db osv --fail-on high
+
+Two files beside the images, if they are there, say more: `registries.yaml` which mirrors and certificates registries have, \
+in the form of k3s, and `policy.yaml` which images may run.")]
+pub struct ImageArgs {
+    /// Where images are kept; `images` in the cluster's directory unless given
+    #[arg(long, value_name = "DIR", global = true)]
+    pub store: Option<PathBuf>,
+    /// What to do
+    #[command(subcommand)]
+    pub command: ImageCommand,
+}
+
+/// What to do with images.
+#[derive(Subcommand, Clone, Debug)]
+pub enum ImageCommand {
+    /// Loads the images of an OCI layout, or of an archive of `docker save`
+    Load {
+        /// A directory or an archive, which may be packed with gzip or zstd
+        path: PathBuf,
+        /// What the only image in it is called
+        #[arg(long, value_name = "NAME")]
+        name: Option<String>,
+    },
+    /// Fetches images from their registries
+    Pull {
+        /// Names
+        #[arg(required = true, value_name = "IMAGE")]
+        images: Vec<String>,
+        /// What `docker login` has written [default: config.json in $DOCKER_CONFIG or ~/.docker]
+        #[arg(long, value_name = "FILE")]
+        docker_config: Option<PathBuf>,
+    },
+    /// Lists images
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Prints the manifest and the configuration of an image
+    Inspect {
+        /// Its name, its digest, or how that begins
+        image: String,
+    },
+    /// Lists the packages in an image, and what is known to be wrong with them
+    Scan(scan::ScanArgs),
+    /// Takes names away, and with an image's last name the image
+    Rm {
+        /// Names, digests, or how those begin
+        #[arg(required = true, value_name = "IMAGE")]
+        images: Vec<String>,
+    },
+    /// Makes an OCI layout with a small image of a static busybox
+    BuildLayout {
+        /// The directory to make
+        out: PathBuf,
+        /// The static busybox that goes into it
+        #[arg(long, value_name = "FILE", default_value = "/bin/busybox")]
+        busybox: PathBuf,
+        /// What the image is called
+        #[arg(long, value_name = "NAME", default_value = "busybox")]
+        name: String,
+    },
+}
+
+/// Runs the command.
+pub async fn run(args: ImageArgs, global: &Global) -> Result<(), CliError> {
+    let dir = args.store.unwrap_or_else(|| images(&global.directory()));
+    let form = global.output();
+    if let ImageCommand::Pull { images, docker_config } = args.command {
+        return pull(&dir, images, docker_config).await;
+    }
+    // It reads and writes files all the time.
+    let text = tokio::task::spawn_blocking(move || obey(args.command, &dir, form)).await.map_err(CliError::new)??;
+    print(&text)
+}
+
+/// Fetches one after the other, and says each when it is there.
+async fn pull(dir: &Path, images: Vec<String>, docker_config: Option<PathBuf>) -> Result<(), CliError> {
+    let service = ImageService::open(dir, Settings::default()).map_err(CliError::new)?;
+    let credentials = credentials(docker_config)?;
+    for image in images {
+        let name = full_name(&image).map_err(CliError::new)?;
+        let shown = Arc::new(Progress::start(format!("pulling {name}")));
+        // Only a terminal can take a line back.
+        let (bytes, on) = (draws(&io::stderr()), shown.clone());
+        let meter = Meter::new(move |now| {
+            if now.layers_total == 0 {
+                return;
+            }
+            let mut text = format!("pulling {name}: {} of {} layers", now.layers, now.layers_total);
+            if bytes {
+                text.push_str(&format!(", {} of {}", size(now.bytes), size(now.bytes_total)));
+            }
+            on.set(text);
+        });
+        let (policy, credentials) = (PullPolicy::Always, credentials.clone());
+        let ready = service.ensure(PullRequest { image, policy, credentials, meter }).await.map_err(CliError::new)?;
+        drop(shown);
+        print(&format!("{} pulled\n", ready.name))?;
+    }
+    Ok(())
+}
+
+/// Whom registries know the user of this machine as.
+fn credentials(file: Option<PathBuf>) -> Result<Vec<Credentials>, CliError> {
+    let usual = || {
+        let dir = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from);
+        let dir = dir.or_else(|| std::env::home_dir().map(|home| home.join(".docker")))?;
+        Some(dir.join("config.json")).filter(|file| file.exists())
+    };
+    let Some(file) = file.or_else(usual) else { return Ok(vec![]) };
+    let text = std::fs::read(&file).map_err(|error| CliError::new(format!("{}: {error}", file.display())))?;
+    Credentials::from_docker_config(&file.display().to_string(), &text).map_err(CliError::new)
+}
+
+/// Does it, and gives what there is to print.
+fn obey(command: ImageCommand, dir: &Path, form: Output) -> Result<String, CliError> {
+    if let ImageCommand::BuildLayout { out, busybox, name } = command {
+        let digest = layout::build(&out, &busybox, &name).map_err(CliError::new)?;
+        return Ok(format!("{digest}\n"));
+    }
+    let store = ImageStore::open(dir).map_err(CliError::new)?;
+    match command {
+        // Done elsewhere.
+        ImageCommand::BuildLayout { .. } | ImageCommand::Pull { .. } => Ok(String::new()),
+        ImageCommand::Scan(args) => {
+            let (said, failure) = scan::scan(&store, args, form)?;
+            match failure {
+                // What was found is worth as much as that it was.
+                Some(failure) => print(&said).and(Err(failure)),
+                None => Ok(said),
+            }
+        }
+        ImageCommand::Load { path, name } => {
+            let loaded = load::load(&store, &path, name.as_deref()).map_err(CliError::new)?;
+            for image in &loaded {
+                // The first pod need not wait for it.
+                let image = store.find(image.digest.as_ref()).map_err(CliError::new)?;
+                store.unpack(&image).map_err(CliError::new)?;
+            }
+            Ok(loaded.iter().flat_map(|image| &image.names).map(|name| format!("{name} loaded\n")).collect())
+        }
+        ImageCommand::Ls => {
+            let images = store.list().map_err(CliError::new)?;
+            let all: Vec<Value> = images.iter().map(|image| summary(&store, image)).collect();
+            match form {
+                Output::Json => text::json(&json!(all)),
+                Output::Yaml => text::yaml(&json!(all)),
+                Output::Name => Ok(images.iter().flat_map(|image| &image.names).map(|n| format!("{n}\n")).collect()),
+                Output::Text | Output::Wide | Output::Template(_) => Ok(table(&store, &images, form == Output::Wide)),
+            }
+        }
+        ImageCommand::Inspect { image } => {
+            let image = store.find(&image).map_err(CliError::new)?;
+            let mut all = summary(&store, &image);
+            all["manifest"] = serde_json::to_value(&image.manifest).map_err(CliError::new)?;
+            all["config"] = serde_json::to_value(&image.config).map_err(CliError::new)?;
+            match form {
+                Output::Yaml => text::yaml(&all),
+                _ => text::json(&all),
+            }
+        }
+        ImageCommand::Rm { images } => {
+            let locked = store.lock().map_err(CliError::new)?;
+            let mut said = String::new();
+            for image in images {
+                let (names, freed) = locked.remove(&image).map_err(CliError::new)?;
+                for name in names {
+                    said.push_str(&format!("{name} removed\n"));
+                }
+                if freed > 0 {
+                    said.push_str(&format!("{} free\n", size(freed)));
+                }
+            }
+            Ok(said)
+        }
+    }
+}
+
+fn summary(store: &ImageStore, image: &Image) -> Value {
+    json!({
+        "names": image.names,
+        "digest": image.digest.to_string(),
+        "indexes": image.indexes.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "bytes": image.bytes(),
+        "unpackedBytes": store.unpacked_bytes(image),
+        "platform": platform(image),
+        "created": image.config.created(),
+    })
+}
+
+fn platform(image: &Image) -> String {
+    format!("{}/{}", image.config.os(), image.config.architecture())
+}
+
+/// A name and a line each.
+fn table(store: &ImageStore, images: &[Image], wide: bool) -> String {
+    let mut rows = vec![["IMAGE", "DIGEST", "SIZE", "UNPACKED", "LAYERS", "PLATFORM"].map(str::to_owned).to_vec()];
+    for image in images {
+        let digits = image.digest.digest();
+        let digest = if wide { image.digest.to_string() } else { digits.get(..12).unwrap_or(digits).to_owned() };
+        for name in &image.names {
+            rows.push(vec![
+                name.clone(),
+                digest.clone(),
+                size(image.bytes()),
+                store.unpacked_bytes(image).map_or("-".to_owned(), size),
+                image.manifest.layers().len().to_string(),
+                platform(image),
+            ]);
+        }
+    }
+    align(&rows)
+}
+
+/// As `docker images` writes it: powers of ten, three digits.
+fn size(bytes: u64) -> String {
+    let mut value = bytes as f64;
+    for unit in ["B", "kB", "MB", "GB"] {
+        if value < 999.5 {
+            let digits = if unit == "B" || value >= 99.95 { 0 } else { 1 };
+            return format!("{value:.digits$} {unit}");
+        }
+        value /= 1_000.0;
+    }
+    format!("{value:.1} TB")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_are_read_at_a_glance() {
+        let all = [0, 999, 1_000, 99_949, 99_950, 999_499, 999_500, 4_400_000, 12_345_678_901, 5_000_000_000_000];
+        let read = all.map(size);
+        let expected =
+            ["0 B", "999 B", "1.0 kB", "99.9 kB", "100 kB", "999 kB", "1.0 MB", "4.4 MB", "12.3 GB", "5.0 TB"];
+        assert_eq!(read, expected);
+    }
+}

@@ -1,0 +1,26 @@
+//! The Phalanx commands that start, inspect and administer a cluster.
+//!
+//! Each command is a module with an argument struct and a `run` function. The commands only parse flags and print
+//! results: `phalanx-cluster` does the work.
+#![forbid(unsafe_code)]
+
+pub mod addresses;
+pub mod agent;
+pub mod authority;
+pub mod backup;
+pub mod chaos;
+pub mod down;
+pub mod encryption;
+#[cfg(target_os = "linux")]
+pub mod image;
+pub mod kubeconfig;
+pub mod node;
+pub mod server;
+pub mod shutdown;
+pub mod simulate;
+pub mod status;
+pub mod token;
+pub mod traces;
+pub mod tree;
+pub mod up;
+pub mod votes;

@@ -1,0 +1,347 @@
+//! `phalanx status`: the nodes of the cluster, its leader, their leases, from the nodes if they are on this machine, else
+//! as a server gathers it.
+
+use std::io::IsTerminal;
+
+use clap::Args;
+use comfy_table::{Table, presets};
+use phalanx_cli_base::error::{print, println};
+use phalanx_cli_base::{CliError, Global};
+use phalanx_cluster::admin::status::{advice, can_write, is_missed, silent};
+use phalanx_cluster::admin::{self, AdminError, AdminRequest};
+use phalanx_cluster::launcher::LocalCluster;
+use phalanx_cluster::layout::NodeDir;
+use phalanx_sys::AS_ITS_USER;
+use serde_json::Value;
+
+use crate::tree::Source;
+
+/// Shows the nodes of the cluster, its leader, and their leases. Fails when a node does not answer.
+#[derive(Args, Clone, Debug)]
+#[command(
+    after_help = "Lines below the table say what is wrong, and what to do. Exit code 1 if a node does not answer, or is another user's."
+)]
+pub struct StatusArgs {}
+
+/// Runs the command.
+pub async fn run(_: StatusArgs, global: &Global) -> Result<(), CliError> {
+    let (status, place) = match Source::find(global).await {
+        Ok(Source::Local(cluster)) => (cluster.status().await, format!("in {}", cluster.place().display())),
+        Ok(Source::Server(client)) => match client.get("/phalanx/v1/status").await {
+            Ok(status) => (status, format!("at {}", client.server)),
+            Err(error @ CliError::Server { .. }) => return Err(error),
+            Err(error) => return Err(down(global).await.map_or(error, CliError::new)),
+        },
+        // That of a single member: the error says where else to ask.
+        Err(error) if global.kubeconfig().exists() || NodeDir(global.directory()).known_alone().is_some() => {
+            return Err(error);
+        }
+        // Most likely the directory was meant.
+        Err(error) => return Err(LocalCluster::open(&global.directory()).map_or_else(CliError::new, |_| error)),
+    };
+    match global.json() {
+        true => print(&format!("{}\n", serde_json::to_string_pretty(&status)?))?,
+        false => println(&shown(&status, &place, std::io::stdout().is_terminal()))?,
+    }
+    match silent(&status).is_empty() && hidden(&status).is_empty() {
+        true => Ok(()),
+        false => Err(CliError::Reported),
+    }
+}
+
+/// What to do where nobody answers, and the server of the directory that is meant does not run, or hangs.
+async fn down(global: &Global) -> Option<String> {
+    let dir = global.directory();
+    if global.reach.names_server() || global.kubeconfig() != dir.join("kubeconfig") {
+        return None;
+    }
+    let dir = NodeDir(dir);
+    let member = dir.known().ok()??.member;
+    // A node of `up` is started by that.
+    if member.server_id.is_none() || dir.is_in_cluster() {
+        return None;
+    }
+    let (name, place) = (member.name, dir.0.display());
+    let start = format!("start it again as before, such as with `phalanx server --dir {place} --name {name}`");
+    match admin::call(&dir, &AdminRequest::Status).await {
+        Err(AdminError::NotRunning { .. }) => Some(format!("the server {name} in {place} does not run; {start}")),
+        Err(AdminError::NoAnswer { .. }) => {
+            let pid = dir.running().ok()??.pid;
+            Some(format!(
+                "the server {name} in {place} does not answer: its process {pid} is frozen, or hangs; end it with `kill -9 {pid}`, and {start}"
+            ))
+        }
+        _ => None,
+    }
+}
+
+/// The nodes that are another user's.
+fn hidden(status: &Value) -> Vec<&str> {
+    let nodes = status["nodes"].as_array().into_iter().flatten();
+    nodes.filter(|node| node["hidden"] == true).filter_map(|node| node["name"].as_str()).collect()
+}
+
+/// Why a node of this cluster is not there, and what to do about it, unless that is said with what comes of its absence.
+fn absence(status: &Value, node: &Value, name: &str) -> Option<String> {
+    // Only then can it be removed.
+    let can_go = can_write(status);
+    if node["castOut"] == true {
+        let free = if can_go { format!(". `phalanx node remove {name}` frees its name") } else { String::new() };
+        return Some(format!(
+            "{name} can never come back: the cluster was begun anew without it, or its removal is not complete{free}"
+        ));
+    }
+    // To an older copy of a server nobody speaks.
+    let is_apart = status["servers"].is_null()
+        && status["nodes"].as_array().into_iter().flatten().any(|node| node["keptOut"].is_string());
+    if is_apart {
+        return None;
+    }
+    if node["running"] == false {
+        // Where none runs, one command starts them all.
+        let is_told = is_missed(status, name) || status["start"].is_string();
+        return (!is_told).then(|| format!("{name} does not run: `phalanx chaos start {name}` starts it again"));
+    }
+    if node["answers"] != false {
+        return None;
+    }
+    let (why, remedy) = match node["pid"].as_i64() {
+        // It is known only where `up` has started it.
+        Some(pid) => (
+            format!("its process {pid} is frozen, or hangs"),
+            format!(". End it with `kill -9 {pid}`, then `phalanx chaos start {name}`"),
+        ),
+        None => {
+            let or = if can_go {
+                format!(", or `phalanx node remove {name}` if it is gone for good")
+            } else {
+                String::new()
+            };
+            ("it is off, out of reach, or frozen".to_owned(), format!(". Start it again{or}"))
+        }
+    };
+    let remedy = if is_missed(status, name) { "" } else { &remedy };
+    Some(format!("{name} does not answer: {why}{remedy}"))
+}
+
+/// People are told which cluster it is, by where it is: most have the same name. Scripts count the lines of the table.
+fn shown(status: &Value, place: &str, is_for_people: bool) -> String {
+    let (table, name) = (render(status), status["cluster"].as_str().unwrap_or_default());
+    if is_for_people { format!("The cluster {name} {place}\n{table}") } else { table }
+}
+
+fn render(status: &Value) -> String {
+    let mut table = Table::new();
+    let mut remarks = Vec::new();
+    table.load_style(presets::NOTHING);
+    table.set_header(["NAME", "ROLES", "LEADER", "STATE", "PODS", "LEASE AGE", "PID", "ADDRESS", "BOOT"]);
+    for node in [&status["nodes"], &status["elsewhere"]].into_iter().filter_map(Value::as_array).flatten() {
+        let text = |key: &str| match &node[key] {
+            Value::String(s) => s.clone(),
+            Value::Null => "-".into(),
+            other => other.to_string(),
+        };
+        let roles: Vec<&str> = node["roles"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+        let mut state = text("state");
+        let name = text("name");
+        if node["answers"] == false {
+            state.push_str(",NotAnswering");
+        }
+        remarks.extend(absence(status, node, &name));
+        if node["fenced"] == true {
+            state.push_str(",Fenced");
+        }
+        if node["shutDown"] == true {
+            state.push_str(",ShutDown");
+        }
+        if node["cutOff"] == true {
+            remarks.push(format!("{name} was cut off on purpose; `phalanx chaos heal {name}` ends that"));
+        }
+        if let Some(ms) = node["delayMs"].as_u64().filter(|ms| *ms > 0) {
+            remarks.push(format!(
+                "{name} was slowed down on purpose, by {ms} ms on all that it sends; `phalanx chaos heal {name}` ends that"
+            ));
+        }
+        if let Some(reason) = node["readOnly"].as_str() {
+            state.push_str(",ReadOnly");
+            remarks.push(format!("{name} is read-only: {reason}"));
+        }
+        if node["diskFilled"] == true {
+            remarks
+                .push(format!("the disk of {name} counts as full on purpose; `phalanx chaos heal {name}` ends that"));
+        }
+        let age = node["leaseAgeMs"].as_u64().map_or("-".into(), |ms| format!("{ms} ms"));
+        let leader = if node["leader"] == true { "yes".into() } else { String::new() };
+        table.add_row([
+            text("name"),
+            roles.join(","),
+            leader,
+            state,
+            text("pods"),
+            age,
+            text("pid"),
+            text("address"),
+            text("incarnation"),
+        ]);
+    }
+    let hidden = hidden(status);
+    if !hidden.is_empty() {
+        let names = hidden.join(", ");
+        remarks.push(format!("you may not ask {names}, which another user runs; {AS_ITS_USER}"));
+    }
+    remarks.extend(advice(status));
+    let mut lines: Vec<String> = table.lines().map(|line| line.trim().to_owned()).collect();
+    lines.append(&mut remarks);
+    lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use phalanx_cluster::layout::{FORMAT, NodeFile};
+    use phalanx_network::ClusterNetwork;
+    use phalanx_security::join::MemberRecord;
+    use serde_json::json;
+
+    #[test]
+    fn a_node_that_does_not_answer_is_shown_with_what_is_known() {
+        let text = render(&json!({"nodes": [
+            {"name": "n1", "roles": ["server", "agent"], "leader": true, "state": "Ready", "pods": 4, "leaseAgeMs": 12, "pid": 7,
+             "address": "127.0.0.1:1", "incarnation": 3, "fenced": false},
+            {"name": "n2", "roles": ["agent"], "leader": false, "state": "Lost", "leaseAgeMs": 9000, "pid": null},
+            {"name": "n4", "roles": ["agent"], "leader": false, "state": "Lost", "answers": false, "pid": null},
+            {"name": "n3", "roles": ["agent"], "leader": false, "state": "Lost", "answers": false, "pid": 9},
+        ]}));
+        let words: Vec<Vec<&str>> = text.lines().map(|l| l.split_whitespace().collect()).collect();
+        assert_eq!(words[1], ["n1", "server,agent", "yes", "Ready", "4", "12", "ms", "7", "127.0.0.1:1", "3"]);
+        assert_eq!(words[2], ["n2", "agent", "Lost", "-", "9000", "ms", "-", "-", "-"]);
+        assert_eq!(words[4], ["n3", "agent", "Lost,NotAnswering", "-", "-", "9", "-", "-"]);
+        assert!(
+            text.contains("\nn4 does not answer: it is off, ") && text.contains("`phalanx node remove n4`"),
+            "{text}"
+        );
+        let frozen = "\nn3 does not answer: its process 9 is frozen, or hangs. End it with `kill -9 9`, then `phalanx chaos start n3`";
+        assert!(text.ends_with(frozen), "{text}");
+    }
+
+    #[test]
+    fn people_see_which_cluster_it_is_and_scripts_begin_with_the_table() {
+        let status = json!({"cluster": "shop", "nodes": [{"name": "n1"}]});
+        let first = |is_for_people| shown(&status, "in /c", is_for_people).lines().next().map(str::to_owned);
+        assert_eq!(first(true).as_deref(), Some("The cluster shop in /c"));
+        assert!(first(false).is_some_and(|line| line.starts_with("NAME ")));
+    }
+
+    #[test]
+    fn of_a_node_of_up_that_does_not_run_it_is_said_once_what_starts_it() {
+        let node = |name: &str| json!({"name": name, "state": "Lost", "running": false, "answers": null});
+        let nodes = json!([node("n3"), node("n4")]);
+        let servers =
+            json!({"voters": ["n1", "n2", "n3"], "silent": ["n3"], "startable": true, "spare": 0, "led": true});
+        let text = render(&json!({"nodes": nodes, "servers": servers}));
+        let remarks: Vec<&str> = text.lines().skip(3).collect();
+        let next = "one more lost server, and nothing can be written: start n3 again with `phalanx chaos start n3`";
+        assert_eq!(remarks, ["n4 does not run: `phalanx chaos start n4` starts it again", next]);
+        let text = render(&json!({"nodes": nodes, "servers": null, "start": "phalanx up"}));
+        assert_eq!(text.lines().count(), 4, "one command starts both: {text}");
+    }
+
+    #[tokio::test]
+    async fn of_a_single_server_that_is_down_it_is_said_what_starts_it() {
+        let place = tempfile::tempdir().expect("a directory");
+        let global = Global { dir: Some(place.path().to_owned()), ..Global::default() };
+        assert_eq!(down(&global).await, None, "nobody knows what was there");
+        let save = |server_id: Option<u64>| {
+            let member = MemberRecord { name: "n1".to_owned(), server_id, ..MemberRecord::default() };
+            let (cluster_id, cluster, network) = ("id".to_owned(), "c".to_owned(), ClusterNetwork::default());
+            let file = NodeFile { format: FORMAT, cluster_id, cluster, network, member };
+            NodeDir(place.path().to_owned()).save(&file).expect("saved");
+        };
+        save(None);
+        assert_eq!(down(&global).await, None, "an agent answers nobody");
+        save(Some(1));
+        let said = down(&global).await.expect("it does not run");
+        let start = format!("`phalanx server --dir {} --name n1`", place.path().display());
+        assert!(said.contains("does not run") && said.ends_with(&start), "{said}");
+        let global = Global { kubeconfig: Some("elsewhere".into()), ..global };
+        assert_eq!(down(&global).await, None, "another cluster is meant");
+    }
+
+    #[test]
+    fn nobody_is_told_to_remove_a_node_while_that_cannot_be_done() {
+        let [off, gone] = [json!({"name": "n2", "answers": false}), json!({"name": "n3", "castOut": true})];
+        let removes = |servers: Value| {
+            let text = render(&json!({"nodes": [off, gone], "servers": servers}));
+            assert!(text.contains("Start it again") && text.contains("n3 can never come back"), "{text}");
+            text.matches("phalanx node remove n").count()
+        };
+        assert_eq!(removes(json!({"spare": 0, "led": true})), 2);
+        assert_eq!(removes(json!({"spare": 0, "led": false})), 0);
+        assert_eq!(removes(json!({"spare": -1, "led": true})), 0);
+    }
+
+    #[test]
+    fn how_to_have_a_server_back_is_said_once() {
+        let node = |name: &str, pid: Option<i64>| json!({"name": name, "answers": false, "pid": pid});
+        for spare in [-1, 0, 1] {
+            let (voters, silent) = (["n1", "n2", "n3"], ["n3"]);
+            let servers = json!({"voters": voters, "silent": silent, "frozen": [9], "spare": spare, "led": true});
+            let text = render(&json!({"nodes": [node("n3", Some(9)), node("a", None)], "servers": servers}));
+            assert!(text.contains("\nn3 does not answer: its process 9 is frozen, or hangs"), "{text}");
+            assert_eq!(text.matches("`kill -9 9`").count(), 1, "{text}");
+            assert!(text.contains("\na does not answer: it is off, out of reach, or frozen. Start it"), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_older_copy_of_a_server_sends_nobody_to_the_others() {
+        let copy = json!({"name": "n3", "answers": true, "keptOut": "an older copy"});
+        let text = render(&json!({"nodes": [{"name": "n1", "answers": false}, copy], "servers": null}));
+        assert!(text.ends_with("\nn3 is kept out of the cluster: an older copy"), "{text}");
+        assert!(!text.contains("does not answer"), "{text}");
+    }
+
+    #[test]
+    fn nobody_is_told_to_start_a_server_of_before_a_restore() {
+        let gone = json!({"name": "n2", "roles": ["agent"], "state": "Lost", "answers": false, "castOut": true});
+        let text = render(&json!({"nodes": [gone]}));
+        let remark = text.lines().last().expect("a remark");
+        assert!(remark.starts_with("n2 can never come back: ") && !text.contains("Start it"), "{text}");
+        assert!(remark.contains("`phalanx node remove n2`"), "{text}");
+    }
+
+    #[test]
+    fn a_node_that_was_shut_down_is_not_merely_ready() {
+        let node = |name: &str, shut_down: bool| json!({"name": name, "state": "Ready", "shutDown": shut_down});
+        let text = render(&json!({"nodes": [node("n1", false), node("n2", true), node("n3", true)]}));
+        let states: Vec<&str> =
+            text.lines().skip(1).take(3).filter_map(|line| line.split_whitespace().nth(1)).collect();
+        assert_eq!(states, ["Ready", "Ready,ShutDown", "Ready,ShutDown"]);
+        let remark = text.lines().last().expect("a remark");
+        assert!(remark.starts_with("no new pods go to n2, n3 since `phalanx shutdown`: "), "{text}");
+    }
+
+    #[test]
+    fn faults_on_purpose_are_told_with_what_ends_them() {
+        let text = render(&json!({"nodes": [
+            {"name": "n1", "state": "Ready", "cutOff": false, "delayMs": 0},
+            {"name": "n2", "state": "Lost", "cutOff": true, "delayMs": 0},
+            {"name": "n3", "state": "Ready", "cutOff": false, "delayMs": 20},
+            {"name": "n4", "state": "Ready", "diskFilled": true},
+        ]}));
+        let remarks: Vec<&str> = text.lines().skip(5).collect();
+        assert_eq!(remarks.len(), 3, "{text}");
+        assert_eq!(remarks[2], "the disk of n4 counts as full on purpose; `phalanx chaos heal n4` ends that");
+        assert_eq!(remarks[0], "n2 was cut off on purpose; `phalanx chaos heal n2` ends that");
+        assert!(remarks[1].starts_with("n3 was slowed down on purpose, by 20 ms"), "{text}");
+    }
+
+    #[test]
+    fn nodes_of_another_user_are_not_called_frozen() {
+        let node = |name: &str| json!({"name": name, "state": "Unknown", "answers": null, "hidden": true, "pid": 9});
+        let text = render(&json!({"nodes": [node("n1"), node("n2")]}));
+        assert!(!text.contains("frozen") && !text.contains("NotAnswering"), "{text}");
+        let remark = "you may not ask n1, n2, which another user runs; do it as that user, or as root";
+        assert_eq!(text.lines().last(), Some(remark));
+    }
+}

@@ -1,0 +1,291 @@
+//! Exports a node's spans to an OpenTelemetry collector (OTLP as JSON over HTTP).
+//!
+//! ```text
+//!   spans of `phalanx_actors` ──▶ Recorder ──▶ a bounded queue ──▶ Sender ──▶ POST URL/v1/traces
+//! ```
+//! Recording never blocks: spans are dropped when the queue is full or the collector fails. The SDK's batch processor
+//! is not used, because it starts a thread and a rootless node must be single-threaded until it has entered its user
+//! namespace.
+
+mod span;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use opentelemetry::KeyValue;
+use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
+use opentelemetry_otlp::{Protocol, RetryPolicy, WithExportConfig, WithHttpConfig};
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::trace::{SpanData, SpanExporter};
+use phalanx_actors::{MESSAGE_SPANS, STEP_SPANS};
+use phalanx_cli_base::CliError;
+use phalanx_image::redirects;
+use phalanx_sys::errors::in_one_line;
+use reqwest::Url;
+use reqwest::header::CONTENT_TYPE;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tracing::level_filters::LevelFilter;
+use tracing::span::{Attributes, Id, Record};
+use tracing::{Metadata, Subscriber};
+use tracing_subscriber::Layer;
+use tracing_subscriber::filter::filter_fn;
+use tracing_subscriber::layer::Context;
+use tracing_subscriber::registry::LookupSpan;
+
+use self::span::OpenSpan;
+
+/// Capacity of the queue. Further spans are dropped.
+const QUEUE_SPANS: usize = 8_192;
+/// Maximum number of spans in one request.
+const BATCH_SPANS: usize = 1_024;
+/// How long a partial batch waits for more spans.
+const BATCH_DELAY: Duration = Duration::from_secs(1);
+/// Timeout of one request to the collector.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long process exit waits for the last batch.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The OTLP path for traces, relative to the collector's URL.
+const PATH: &str = "v1/traces";
+
+/// Queues spans as they close.
+pub struct Recorder(mpsc::Sender<SpanData>);
+
+/// Exports the queued spans in batches.
+pub struct Sender {
+    spans: mpsc::Receiver<SpanData>,
+    to: Url,
+    node: String,
+}
+
+/// A running [`Sender`].
+pub struct Sending {
+    over: CancellationToken,
+    task: JoinHandle<()>,
+}
+
+/// Creates the recorder and the sender that export the spans of `node` to the collector at `url`.
+///
+/// # Errors
+/// `url` is not an HTTP or HTTPS URL.
+pub fn open(url: &str, node: &str) -> Result<(Recorder, Sender), CliError> {
+    let to = Url::parse(&format!("{}/{PATH}", url.trim_end_matches('/'))).ok();
+    let to = to.filter(|to| ["http", "https"].contains(&to.scheme())).ok_or_else(|| {
+        CliError::new(format!("cannot send traces to {url:?}: expected a URL such as http://127.0.0.1:4318"))
+    })?;
+    let (recorded, spans) = mpsc::channel(QUEUE_SPANS);
+    Ok((Recorder(recorded), Sender { spans, to, node: node.to_owned() }))
+}
+
+impl Recorder {
+    /// Returns the recorder as a subscriber layer. With `messages`, it also records messages between actors.
+    pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>(self, messages: bool) -> impl Layer<S> {
+        let is_wanted = move |of: &Metadata<'_>| {
+            of.is_span() && (of.target() == STEP_SPANS || messages && of.target() == MESSAGE_SPANS)
+        };
+        Layer::<S>::with_filter(self, filter_fn(is_wanted).with_max_level_hint(LevelFilter::DEBUG))
+    }
+}
+
+impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Recorder {
+    fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
+        let Some(of) = context.span(id) else { return };
+        let mut span = OpenSpan::start(attributes.metadata().name());
+        attributes.record(&mut span);
+        of.extensions_mut().insert(span);
+    }
+
+    fn on_record(&self, id: &Id, values: &Record<'_>, context: Context<'_, S>) {
+        let Some(of) = context.span(id) else { return };
+        if let Some(span) = of.extensions_mut().get_mut::<OpenSpan>() {
+            values.record(span);
+        }
+    }
+
+    fn on_close(&self, id: Id, context: Context<'_, S>) {
+        let Some(of) = context.span(&id) else { return };
+        let span = of.extensions_mut().remove::<OpenSpan>();
+        if let Some(span) = span.and_then(OpenSpan::end) {
+            // A full queue drops the span.
+            let _ = self.0.try_send(span);
+        }
+    }
+}
+
+impl Sender {
+    /// Starts exporting. Must be called within a Tokio runtime.
+    pub fn begin(self) -> Sending {
+        let over = CancellationToken::new();
+        Sending { task: tokio::spawn(self.run(over.clone())), over }
+    }
+
+    fn exporter(&self) -> Result<opentelemetry_otlp::SpanExporter, HttpError> {
+        let mut exporter = opentelemetry_otlp::SpanExporter::builder()
+            .with_http()
+            .with_protocol(Protocol::HttpJson)
+            .with_endpoint(self.to.as_str())
+            .with_http_client(Collector::new(self.to.clone())?)
+            .with_retry_policy(RetryPolicy::disabled())
+            .build()?;
+        let resource = Resource::builder_empty().with_service_name("phalanx").with_attributes([
+            KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
+            KeyValue::new("service.instance.id", self.node.clone()),
+        ]);
+        exporter.set_resource(&resource.build());
+        Ok(exporter)
+    }
+
+    async fn run(mut self, over: CancellationToken) {
+        let exporter = match self.exporter() {
+            Ok(exporter) => exporter,
+            Err(error) => return tracing::warn!(%error, "cannot export traces"),
+        };
+        let mut is_last = false;
+        while !is_last {
+            let mut spans = Vec::new();
+            is_last = tokio::select! {
+                biased;
+                () = over.cancelled() => true,
+                // Zero means that the recorder was dropped.
+                count = self.spans.recv_many(&mut spans, BATCH_SPANS) => count == 0,
+            };
+            if !is_last && spans.len() < BATCH_SPANS {
+                let _ = tokio::time::timeout(BATCH_DELAY, over.cancelled()).await;
+            }
+            while spans.len() < BATCH_SPANS
+                && let Ok(span) = self.spans.try_recv()
+            {
+                spans.push(span);
+            }
+            if !spans.is_empty() {
+                // `Collector` logs failures.
+                let _ = exporter.export(spans).await;
+            }
+        }
+    }
+}
+
+impl Sending {
+    /// Exports the last batch, waiting at most one second.
+    pub async fn finish(self) {
+        self.over.cancel();
+        let _ = tokio::time::timeout(FLUSH_TIMEOUT, self.task).await;
+    }
+}
+
+/// The exporter's HTTP client. Unlike the default one, it ignores proxies, sends a password in the URL as basic
+/// authentication, keeps that password from other origins on a redirect, and logs the cause of a failure.
+#[derive(Debug)]
+struct Collector {
+    client: reqwest::Client,
+    url: Url,
+    is_failing: AtomicBool,
+}
+
+impl Collector {
+    fn new(url: Url) -> Result<Self, String> {
+        // Plain HTTP needs no CA certificates, and a minimal host may have none.
+        let builder = match url.scheme() {
+            "http" => reqwest::Client::builder().tls_certs_only(Vec::<reqwest::Certificate>::new()),
+            _ => reqwest::Client::builder(),
+        };
+        let client = builder.timeout(EXPORT_TIMEOUT).no_proxy().redirect(reqwest::redirect::Policy::none()).build();
+        Ok(Self { client: client.map_err(|error| in_one_line(&error))?, url, is_failing: AtomicBool::new(false) })
+    }
+}
+
+#[async_trait::async_trait]
+impl HttpClient for Collector {
+    async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+        let post = self.client.post(self.url.clone()).header(CONTENT_TYPE, "application/json");
+        let sent = redirects::send(post.body(request.into_body()), redirects::anywhere).await;
+        let sent = sent.and_then(|response| Ok(response.error_for_status()?));
+        // Log once per outage.
+        if !self.is_failing.swap(sent.is_err(), Ordering::Relaxed)
+            && let Err(error) = &sent
+        {
+            tracing::warn!(error = %in_one_line(error), "cannot reach the trace collector; dropping spans");
+        }
+        sent?;
+        Ok(Response::default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_actors::{Step, Trace};
+    use serde_json::Value;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tracing_subscriber::layer::SubscriberExt;
+
+    use super::*;
+
+    const UID: &str = "4bf92f35-77b3-4da6-a3ce-929d0e0e4736";
+
+    #[test]
+    fn only_an_address_of_http_takes_traces() {
+        let to =
+            |url: &str| open(url, "n1").map(|(_, sender)| sender.to.to_string()).map_err(|error| error.to_string());
+        assert_eq!(to("http://127.0.0.1:4318/"), Ok("http://127.0.0.1:4318/v1/traces".to_owned()));
+        for url in ["", "127.0.0.1:4318", "grpc://collector:4317"] {
+            assert!(to(url).is_err_and(|why| why.contains("expected a URL such as http://")), "{url}");
+        }
+    }
+
+    /// Accepts one request and returns its head and body.
+    async fn collect(listener: tokio::net::TcpListener) -> (String, Value) {
+        let (mut stream, _) = listener.accept().await.expect("a connection");
+        let mut request = Vec::new();
+        loop {
+            assert_ne!(stream.read_buf(&mut request).await.expect("more"), 0, "it ended early");
+            let text = String::from_utf8_lossy(&request).into_owned();
+            let Some((head, body)) = text.split_once("\r\n\r\n") else { continue };
+            if let Ok(body) = serde_json::from_str(body) {
+                stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}").await.expect("answered");
+                return (head.to_lowercase(), body);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn what_becomes_of_a_pod_reaches_the_collector_as_one_trace() {
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let url = format!("http://user:secret@{}", listener.local_addr().expect("its address"));
+        let (recorder, sender) = open(&url, "n1").expect("an address");
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(recorder.layer(false)), || {
+            let pod = Trace::of_uuid(UID).expect("a UUID");
+            let made = Step::first(pod, "create", "pods shop/web", None).expect("wanted");
+            drop(Step::within(made.trace(), "store", ""));
+            drop(made);
+            // Another node knows only the pod's UID.
+            let started = Step::of_uuid(UID, "start container", "c").expect("wanted");
+            started.fail(&"no such file");
+        });
+        let sending = sender.begin();
+        let ((head, body), ()) = tokio::join!(collect(listener), sending.finish());
+        assert!(head.starts_with("post /v1/traces ") && head.contains("content-type: application/json"), "{head}");
+        assert!(head.contains("authorization: basic "), "{head}");
+        assert!(body["resourceSpans"][0]["resource"].to_string().contains(r#"{"stringValue":"n1"}"#), "{body}");
+        let spans = body["resourceSpans"][0]["scopeSpans"][0]["spans"].as_array().expect("spans");
+        let names: Vec<&Value> = spans.iter().map(|span| &span["name"]).collect();
+        assert_eq!(names, ["store", "create", "start container"]);
+        assert!(spans.iter().all(|span| span["traceId"] == "4bf92f3577b34da6a3ce929d0e0e4736"), "{body}");
+        let root = &spans[1]["spanId"];
+        assert!(
+            spans[1]["parentSpanId"].as_str().is_none_or(str::is_empty)
+                && [0, 2].iter().all(|at| spans[*at]["parentSpanId"] == *root)
+        );
+        assert_eq!(spans[2]["status"], serde_json::json!({"code": 2, "message": "no such file"}));
+    }
+
+    #[test]
+    fn a_full_queue_drops_spans_instead_of_blocking() {
+        let (recorder, sender) = open("http://127.0.0.1:0", "n1").expect("a URL");
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(recorder.layer(false)), || {
+            (0..=QUEUE_SPANS).for_each(|_| drop(Step::of_uuid(UID, "step", "")));
+        });
+        assert_eq!(sender.spans.len(), QUEUE_SPANS);
+    }
+}

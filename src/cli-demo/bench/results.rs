@@ -1,0 +1,63 @@
+//! What the benchmarks of the API and of the scheduler have in common: what a process has used, and how figures are written.
+
+use std::time::Duration;
+
+use phalanx_runtime::proc;
+
+/// What a process has used since it began.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Used {
+    pub cpu_s: f64,
+    pub memory_bytes: f64,
+}
+
+impl Used {
+    /// From Prometheus' text format.
+    pub fn parse(text: &str) -> Option<Used> {
+        let figure = |name: &str| {
+            let mut values = text.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+            values.next()?.split_whitespace().next()?.parse::<f64>().ok()
+        };
+        let (cpu_s, memory_bytes) = (figure("process_cpu_seconds_total")?, figure("process_resident_memory_bytes")?);
+        Some(Used { cpu_s, memory_bytes })
+    }
+
+    /// This process.
+    pub fn here() -> Used {
+        let pid = std::process::id().cast_signed();
+        let cpu_ns = proc::stat(pid).map_or(0, |stat| stat.cpu_ticks * proc::NS_PER_TICK);
+        Used { cpu_s: cpu_ns as f64 / 1e9, memory_bytes: proc::resident_bytes(pid) as f64 }
+    }
+}
+
+pub fn per_second(count: usize, took: Duration) -> f64 {
+    count as f64 / took.as_secs_f64().max(1e-9)
+}
+
+pub fn mib(bytes: f64) -> f64 {
+    bytes / 1_048_576.0
+}
+
+/// To three digits behind the point.
+pub fn rounded(number: f64) -> f64 {
+    (number * 1e3).round() / 1e3
+}
+
+/// A cell of a table.
+pub fn known(figure: Option<f64>, digits: usize) -> String {
+    figure.map_or("?".to_owned(), |of| format!("{of:.digits$}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_server_has_used_is_read_from_its_metrics() {
+        let text = "# TYPE process_cpu_seconds_total counter\nprocess_cpu_seconds_total 1.5\n\
+                    process_cpu_seconds_total_more 9\nprocess_resident_memory_bytes 2.5e+07 1700000000\n";
+        assert_eq!(Used::parse(text), Some(Used { cpu_s: 1.5, memory_bytes: 2.5e7 }));
+        assert_eq!(Used::parse("process_cpu_seconds_total 1.5\n"), None);
+        assert!(Used::here().memory_bytes > 0.0);
+    }
+}

@@ -1,0 +1,263 @@
+//! `phalanx bench takeover`: how soon a new leader is of use, with many objects stored.
+//!
+//! ```text
+//! cold    it has read nothing: scheduler and controllers begin from the store alone
+//! warm    it has followed another leader, and read ahead what they begin with
+//! ```
+//! Each begins where the last leader has left a pod without a node, and an application that lacks one of its pods. The time counts from when a server
+//! knows that it leads; how long an election takes is measured by `bench failover`. Store, registry, scheduler and all controllers are those of every
+//! cluster, in this process; nodes are objects alone. Must leave nothing behind: the store is in a temporary directory.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use k8s_openapi::api::apps::v1::ReplicaSet;
+use k8s_openapi::api::core::v1::Pod;
+use phalanx_actors::{Strategy, SupervisorSpec};
+use phalanx_api::typed_of;
+use phalanx_cli_base::columns::align;
+use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::{CliError, Global, text};
+use phalanx_controllers::control_children;
+use phalanx_controllers::watches::{Watches, read_ahead};
+use phalanx_objects::{DeleteOptions, ListOptions, ReadAhead, TypedEvent, TypedWatch, WatchOptions, WriteOptions};
+use serde_json::{Map, Value, json};
+
+use super::results::{Used, known, mib, rounded};
+use super::schedule::{Bed, ScheduleArgs, control_deps, node};
+
+const NAMESPACE: &str = "default";
+/// Pods of each application.
+const APPLICATION_PODS: u32 = 10;
+/// Pods of each node.
+const NODE_PODS: u32 = 100;
+/// Without an event for so long the new leader is stuck.
+const STALL: Duration = Duration::from_secs(120);
+/// How often it is looked whether a leader has done all that there was to do.
+const CALM_POLL: Duration = Duration::from_millis(50);
+
+/// How to measure.
+#[derive(Args, Clone, Copy, Debug)]
+pub struct TakeoverArgs {
+    /// How many objects are stored: pods, and the ReplicaSets that they are of
+    #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(22..=1_000_000))]
+    pub objects: u32,
+}
+
+/// Runs the command.
+pub async fn run(args: TakeoverArgs, global: &Global) -> Result<(), CliError> {
+    let measured = async |bed: &Bed, progress: &Progress| measure(bed, args, progress).await;
+    let show = |rows: Vec<Row>| if global.json() { text::json(&rows_json(&rows)) } else { Ok(rows_text(&rows, args)) };
+    Bed::lend(measured, show).await
+}
+
+/// One beginning.
+#[derive(Clone, Copy, Debug)]
+struct Row {
+    what: &'static str,
+    /// Until the pod that waited had a node, on disk.
+    bound: Duration,
+    /// Until the application had all its pods again, the last one with a node.
+    replaced: Duration,
+    /// Of the whole process, afterwards.
+    memory_bytes: f64,
+}
+
+async fn measure(bed: &Bed, args: TakeoverArgs, progress: &Progress) -> Result<Vec<Row>, CliError> {
+    progress.set(format!("Creating {}", text::counted(args.objects, "object")));
+    let applications = create(bed, args).await?;
+    progress.set("Beginning from the store");
+    let cold = begin(bed, "cold", ReadAhead::default(), &applications).await?;
+    progress.set("Reading ahead");
+    let ahead = read_ahead();
+    ahead.read(&bed.registry).await;
+    progress.set("Beginning with what was read");
+    let warm = begin(bed, "warm", ahead, &applications).await?;
+    Ok(vec![cold, warm])
+}
+
+/// Makes nodes, applications and their pods, which have their nodes. Returns the uids of the applications.
+async fn create(bed: &Bed, args: TakeoverArgs) -> Result<Arc<[String]>, CliError> {
+    let applications = args.objects / (APPLICATION_PODS + 1);
+    let pods = applications * APPLICATION_PODS;
+    let nodes = pods.div_ceil(NODE_PODS);
+    let room = ScheduleArgs { nodes, pods, affinity: false, spread: false, no_tokens: false };
+    bed.create(None, nodes, move |number| node(number, room)).await?;
+    bed.create(Some(NAMESPACE), applications, application).await?;
+    // In the order of their names, which is that of their numbers.
+    let stored = bed.registry.api::<ReplicaSet>().list(Some(NAMESPACE), &ListOptions::default()).await;
+    let uids = stored.map_err(CliError::new)?.into_iter().filter_map(|set| set.metadata.uid);
+    let uids: Arc<[String]> = uids.collect();
+    let owners = Arc::clone(&uids);
+    let make = move |number: u32| -> Result<Pod, CliError> {
+        let application = number / APPLICATION_PODS;
+        let name = application_name(application);
+        let uid = &owners[application as usize];
+        let owner =
+            json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": name, "uid": uid, "controller": true});
+        let mut pod = pod(&pod_name(number), &name);
+        pod["metadata"]["ownerReferences"] = json!([owner]);
+        pod["spec"]["nodeName"] = format!("node-{:06}", number % nodes).into();
+        Ok(typed_of(&pod)?)
+    };
+    bed.create(Some(NAMESPACE), pods, make).await?;
+    Ok(uids)
+}
+
+/// Lets scheduler and controllers begin, and waits until they have done what was left to do.
+async fn begin(bed: &Bed, what: &'static str, ahead: ReadAhead, applications: &[String]) -> Result<Row, CliError> {
+    let (pods, store) = (bed.registry.api::<Pod>(), bed.registry.store());
+    let waiting = typed_of(&pod(what, what))?;
+    pods.create(Some(NAMESPACE), &waiting, &WriteOptions::default()).await.map_err(CliError::new)?;
+    // Of the last application, which is looked at last where all take turns.
+    let lost = applications.len() as u32 * APPLICATION_PODS - if ahead.is_empty() { 1 } else { 2 };
+    let at_once = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
+    pods.delete(Some(NAMESPACE), &pod_name(lost), &at_once).await.map_err(CliError::new)?;
+    let since = WatchOptions { resource_version: store.revision().to_string(), ..WatchOptions::default() };
+    let mut events = pods.watch(Some(NAMESPACE), &since).await.map_err(CliError::new)?;
+
+    let deps = control_deps(bed.registry.clone().with_read_ahead(ahead));
+    let start = Instant::now();
+    let (children, watches) = control_children(&deps);
+    let control = children.into_iter().fold(SupervisorSpec::new(what, Strategy::RestForOne), SupervisorSpec::child);
+    let control = bed.system.start(control).await.map_err(CliError::new)?;
+    let (mut bound, mut replaced) = (None, None);
+    while bound.is_none() || replaced.is_none() {
+        let pod = next_bound(&mut events).await?;
+        let took = Some(start.elapsed());
+        let (name, mut owners) =
+            (pod.metadata.name.unwrap_or_default(), pod.metadata.owner_references.iter().flatten());
+        if name == what {
+            bound = bound.or(took);
+        } else if !name.starts_with("pod-") && owners.any(|owner| Some(&owner.uid) == applications.last()) {
+            replaced = replaced.or(took);
+        }
+    }
+    calm(&watches).await?;
+    let memory_bytes = Used::here().memory_bytes;
+    control.stop().await;
+    Ok(Row { what, bound: bound.unwrap_or_default(), replaced: replaced.unwrap_or_default(), memory_bytes })
+}
+
+/// The next pod that has got a node.
+async fn next_bound(events: &mut TypedWatch<Pod>) -> Result<Pod, CliError> {
+    loop {
+        let event = tokio::time::timeout(STALL, events.next()).await;
+        match event.map_err(|_| CliError::new("the new leader binds no pod"))? {
+            Some(TypedEvent::Added(pod) | TypedEvent::Modified(pod)) => {
+                if pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some()) {
+                    return Ok(pod);
+                }
+            }
+            Some(TypedEvent::Error(status)) => return Err(CliError::new(status)),
+            Some(_) => {}
+            None => return Err(CliError::new("the watch of pods has ended")),
+        }
+    }
+}
+
+/// Waits until every application has been looked at, so that the next leader finds them as they should be.
+async fn calm(watches: &Watches) -> Result<(), CliError> {
+    let (sets, whole) = (watches.replica_sets.informer(), APPLICATION_PODS.cast_signed());
+    let (mut left, mut since) = (usize::MAX, Instant::now());
+    loop {
+        let is_whole = |set: &ReplicaSet| set.status.as_ref().is_some_and(|status| status.replicas == whole);
+        let now = sets.objects().iter().filter(|set| !is_whole(set)).count();
+        if now == 0 {
+            return Ok(());
+        }
+        if now < left {
+            (left, since) = (now, Instant::now());
+        } else if since.elapsed() > STALL {
+            return Err(CliError::new(format!("nobody looks at {now} of the applications")));
+        }
+        tokio::time::sleep(CALM_POLL).await;
+    }
+}
+
+fn application_name(number: u32) -> String {
+    format!("app-{number:06}")
+}
+
+fn pod_name(number: u32) -> String {
+    format!("pod-{number:07}")
+}
+
+fn application(number: u32) -> Result<ReplicaSet, CliError> {
+    let name = application_name(number);
+    let mut template = pod("", &name);
+    template["metadata"] = json!({"labels": {"app": name}});
+    let spec = json!({"replicas": APPLICATION_PODS, "selector": {"matchLabels": {"app": name}}, "template": template});
+    Ok(typed_of(&json!({"metadata": {"name": name, "namespace": NAMESPACE}, "spec": spec}))?)
+}
+
+fn pod(name: &str, application: &str) -> Value {
+    let resources = json!({"requests": {"cpu": "100m", "memory": "128Mi"}});
+    json!({
+        "metadata": {"name": name, "namespace": NAMESPACE, "labels": {"app": application}},
+        "spec": {"containers": [{"name": "c", "image": "registry.k8s.io/pause:3.10", "resources": resources}]},
+    })
+}
+
+fn ms(took: Duration) -> f64 {
+    took.as_secs_f64() * 1e3
+}
+
+fn rows_json(rows: &[Row]) -> Value {
+    let row = |row: &Row| {
+        let figures = json!({
+            "bound_ms": rounded(ms(row.bound)),
+            "replaced_ms": rounded(ms(row.replaced)),
+            "memory_bytes": row.memory_bytes as u64,
+        });
+        (row.what.to_owned(), figures)
+    };
+    Value::Object(rows.iter().map(row).collect::<Map<_, _>>())
+}
+
+fn rows_text(rows: &[Row], args: TakeoverArgs) -> String {
+    let header = ["LEADER", "POD BOUND MS", "POD REPLACED MS", "MEMORY MIB"];
+    let mut table = vec![header.map(str::to_owned).to_vec()];
+    for row in rows {
+        let figures = [ms(row.bound), ms(row.replaced), mib(row.memory_bytes)];
+        table.push([row.what.to_owned()].into_iter().chain(figures.map(|of| known(Some(of), 0))).collect());
+    }
+    let cores = text::counted(std::thread::available_parallelism().map_or(0, usize::from), "core");
+    format!(
+        "{}{}; {cores}. From when a server knows that it leads until a pod that waited has a node, and until a missing one\n\
+         is replaced. `cold` has read nothing before; `warm` has followed another leader, as the servers of a cluster do.\n\
+         Memory is this process's, with the store.\n",
+        align(&table),
+        text::counted(args.objects, "object")
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_beginning_has_its_figures() {
+        let row = |what, ms| Row {
+            what,
+            bound: Duration::from_millis(ms),
+            replaced: Duration::from_millis(2 * ms),
+            memory_bytes: 3_145_728.0,
+        };
+        let rows = [row("cold", 900), row("warm", 40)];
+        let of = |ms: f64| json!({"bound_ms": ms, "replaced_ms": 2.0 * ms, "memory_bytes": 3_145_728});
+        assert_eq!(rows_json(&rows), json!({"cold": of(900.0), "warm": of(40.0)}));
+        let text = rows_text(&rows, TakeoverArgs { objects: 22 });
+        let cells: Vec<&str> = text.lines().nth(2).expect("a row").split_whitespace().collect();
+        assert_eq!(cells, ["warm", "40", "80", "3"]);
+    }
+
+    #[test]
+    fn the_pods_of_an_application_are_those_that_it_selects() {
+        let set = application(3).expect("a ReplicaSet").spec.expect("a spec");
+        let pod: Pod = serde_json::from_value(pod("a", &application_name(3))).expect("a pod");
+        assert_eq!(set.selector.match_labels, pod.metadata.labels);
+        assert_eq!(set.template.and_then(|template| template.metadata).and_then(|of| of.labels), pod.metadata.labels);
+    }
+}

@@ -1,0 +1,8 @@
+//! The Phalanx demo and benchmarks.
+//!
+//! These commands inject faults or generate load, and report what they measure.
+#![forbid(unsafe_code)]
+
+pub mod bench;
+pub mod demo;
+pub mod demo_server;

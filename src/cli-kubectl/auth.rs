@@ -1,0 +1,193 @@
+//! `phalanx auth`: whom the server takes this user for, and what they may do; `reconcile` adds rights.
+
+use clap::{Args, Subcommand};
+use phalanx_cli_base::client::ApiClient;
+use phalanx_cli_base::columns::align;
+use phalanx_cli_base::error::{print, println, warn};
+use phalanx_cli_base::text::{list_at, str_at};
+use phalanx_cli_base::{CliError, Global, Output, text};
+use serde_json::{Value, json};
+
+use crate::discovery::{Resource, Resources};
+use crate::reconcile;
+
+const ACCESS: &str = "/apis/authorization.k8s.io/v1";
+const AUTHENTICATION: &str = "/apis/authentication.k8s.io/v1";
+
+/// Tells who this user is to the server, and what they may do; brings roles up to date
+#[derive(Args, Clone, Debug)]
+pub struct AuthArgs {
+    /// What to tell
+    #[command(subcommand)]
+    pub command: AuthCommand,
+}
+
+/// What to tell of a user.
+#[derive(Subcommand, Clone, Debug)]
+pub enum AuthCommand {
+    /// Whether something is allowed: yes or no, and exit code 0 or 1
+    #[command(after_help = "Examples:
+  phalanx auth can-i create pods
+  phalanx auth can-i get secret/key -n shop
+  phalanx auth can-i '*' '*' -A               everything, everywhere?
+  phalanx auth can-i get /phalanx/v1/status
+  phalanx auth can-i --list                   all that is allowed in the namespace")]
+    CanI {
+        /// Such as get, list, create, delete
+        #[arg(value_name = "VERB", required_unless_present = "list")]
+        verb: Option<String>,
+        /// TYPE, TYPE/NAME, or a path that begins with /
+        #[arg(value_name = "WHAT", required_unless_present = "list")]
+        what: Option<String>,
+        /// A part of the object, such as log or scale
+        #[arg(long, value_name = "PART", default_value = "", hide_default_value = true)]
+        subresource: String,
+        /// In all namespaces
+        #[arg(short = 'A', long)]
+        all_namespaces: bool,
+        /// Print nothing: the exit code tells
+        #[arg(short, long)]
+        quiet: bool,
+        /// All that is allowed
+        #[arg(long, conflicts_with_all = ["verb", "what", "subresource", "all_namespaces"])]
+        list: bool,
+        /// With --list: print no header
+        #[arg(long, requires = "list")]
+        no_headers: bool,
+    },
+    /// The name and the groups of this user
+    Whoami,
+    /// Adds to roles and bindings what a manifest has and they lack; makes those that are not there
+    Reconcile(reconcile::ReconcileArgs),
+}
+
+/// Runs the command.
+pub async fn run(args: AuthArgs, global: &Global) -> Result<(), CliError> {
+    let client = ApiClient::connect(global).await?;
+    match args.command {
+        AuthCommand::Reconcile(args) => reconcile::run(&client, args, global).await,
+        AuthCommand::Whoami => {
+            let review = client.post(&format!("{AUTHENTICATION}/selfsubjectreviews"), &json!({})).await?;
+            show(&review, &whoami(&review["status"]["userInfo"]), global)
+        }
+        AuthCommand::CanI { list: true, no_headers, .. } => {
+            let spec = json!({"spec": {"namespace": client.namespace}});
+            let review = client.post(&format!("{ACCESS}/selfsubjectrulesreviews"), &spec).await?;
+            show(&review, &rules(&review["status"])[usize::from(no_headers)..], global)
+        }
+        AuthCommand::CanI { verb, what, subresource, all_namespaces, quiet, .. } => {
+            let (verb, what) = (verb.unwrap_or_default(), what.unwrap_or_default());
+            let spec = match what.starts_with('/') {
+                true => json!({"nonResourceAttributes": {"verb": verb, "path": what}}),
+                false => {
+                    let (kind, name) = what.split_once('/').unwrap_or((&what, ""));
+                    let resource = match kind {
+                        "*" => any(),
+                        _ => Resources::discover(&client).await?.resolve(kind).cloned().unwrap_or_else(|unknown| {
+                            // Roles may allow what the server does not have yet.
+                            warn(&format!("Warning: {unknown}"));
+                            let (plural, group) = kind.split_once('.').unwrap_or((kind, ""));
+                            let (plural, group) = (plural.to_owned(), group.to_owned());
+                            Resource { plural, group, namespaced: true, ..Resource::default() }
+                        }),
+                    };
+                    let everywhere = all_namespaces || !resource.namespaced;
+                    let namespace = if everywhere { "" } else { &client.namespace };
+                    json!({"resourceAttributes": {
+                        "verb": verb, "group": resource.group, "version": resource.version, "resource": resource.plural,
+                        "subresource": subresource, "name": name, "namespace": namespace,
+                    }})
+                }
+            };
+            let review = client.post(&format!("{ACCESS}/selfsubjectaccessreviews"), &json!({ "spec": spec })).await?;
+            let allowed = review["status"]["allowed"] == true;
+            if !quiet {
+                println(if allowed { "yes" } else { "no" })?;
+            }
+            if allowed { Ok(()) } else { Err(CliError::Exit(1)) }
+        }
+    }
+}
+
+/// All resources of all groups, as in `can-i '*' '*'`.
+fn any() -> Resource {
+    let star = || "*".to_owned();
+    Resource { group: star(), version: star(), plural: star(), namespaced: true, ..Resource::default() }
+}
+
+fn show(review: &Value, table: &[Vec<String>], global: &Global) -> Result<(), CliError> {
+    print(&match global.output() {
+        Output::Json => text::json(review)?,
+        Output::Yaml => text::yaml(review)?,
+        _ => align(table),
+    })
+}
+
+/// Several texts as kubectl shows them.
+fn listed(value: &Value, path: &str) -> String {
+    let texts: Vec<&str> = list_at(value, path).iter().filter_map(Value::as_str).collect();
+    format!("[{}]", texts.join(" "))
+}
+
+fn row(cells: [&str; 2]) -> Vec<String> {
+    cells.map(str::to_owned).into()
+}
+
+fn whoami(user: &Value) -> Vec<Vec<String>> {
+    let mut rows = vec![row(["ATTRIBUTE", "VALUE"]), row(["Username", str_at(user, "/username")])];
+    if !str_at(user, "/uid").is_empty() {
+        rows.push(row(["UID", str_at(user, "/uid")]));
+    }
+    rows.push(row(["Groups", &listed(user, "/groups")]));
+    for (key, values) in user["extra"].as_object().into_iter().flatten() {
+        rows.push(row([&format!("Extra: {key}"), &listed(values, "")]));
+    }
+    rows
+}
+
+fn rules(status: &Value) -> Vec<Vec<String>> {
+    let header = ["RESOURCES", "NON-RESOURCE URLS", "RESOURCE NAMES", "VERBS"];
+    let mut rows = Vec::new();
+    for rule in list_at(status, "/resourceRules") {
+        let groups = list_at(rule, "/apiGroups").iter().filter_map(Value::as_str);
+        for group in groups {
+            for resource in list_at(rule, "/resources").iter().filter_map(Value::as_str) {
+                let of = if group.is_empty() { String::new() } else { format!(".{group}") };
+                let name = format!("{resource}{of}");
+                rows.push(vec![name, "[]".to_owned(), listed(rule, "/resourceNames"), listed(rule, "/verbs")]);
+            }
+        }
+    }
+    for rule in list_at(status, "/nonResourceRules") {
+        for path in list_at(rule, "/nonResourceURLs").iter().filter_map(Value::as_str) {
+            rows.push(vec![String::new(), format!("[{path}]"), "[]".to_owned(), listed(rule, "/verbs")]);
+        }
+    }
+    rows.sort();
+    rows.dedup();
+    rows.insert(0, header.map(str::to_owned).into());
+    rows
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rules_are_shown_once_for_each_resource() {
+        let rule = json!({"apiGroups": ["", "apps"], "resources": ["a", "b"], "verbs": ["get", "list"]});
+        let path = json!({"nonResourceURLs": ["/api", "/api/*"], "verbs": ["get"]});
+        let rows = rules(&json!({"resourceRules": [rule, rule], "nonResourceRules": [path]}));
+        let cells: Vec<String> = rows.iter().skip(1).map(|row| row.join("|")).collect();
+        let expected = ["|[/api/*]|[]|[get]", "|[/api]|[]|[get]", "a|[]|[]|[get list]", "a.apps|[]|[]|[get list]"];
+        assert_eq!(cells[..4], expected);
+        assert_eq!(cells.len(), 6);
+    }
+
+    #[test]
+    fn a_user_is_shown_with_what_is_known_of_them() {
+        let rows = whoami(&json!({"username": "eve", "groups": ["devs"], "extra": {"a": ["b"]}}));
+        let cells: Vec<String> = rows.iter().map(|row| row.join("|")).collect();
+        assert_eq!(cells, ["ATTRIBUTE|VALUE", "Username|eve", "Groups|[devs]", "Extra: a|[b]"]);
+    }
+}

@@ -1,0 +1,130 @@
+//! `phalanx certificate`: approves and denies requests for certificates (CertificateSigningRequests).
+
+use clap::{Args, Subcommand};
+use jiff::Timestamp;
+use phalanx_cli_base::client::{ApiClient, JSON, Payload};
+use phalanx_cli_base::error::println;
+use phalanx_cli_base::text::{self, list_at};
+use phalanx_cli_base::{CliError, Global};
+use serde_json::{Value, json};
+
+use crate::discovery::{Resource, Resources, select_each};
+use crate::manifest::Filename;
+use crate::outcome::{Outcomes, Trial};
+
+const KIND: &str = "certificatesigningrequests";
+/// How often a request is looked at while others change it.
+const TRIES_MAX: usize = 5;
+
+/// Approves and denies requests for certificates.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "Examples:
+  phalanx get csr
+  phalanx certificate approve eve
+  phalanx get csr eve -o jsonpath={.status.certificate}     in base64")]
+pub struct CertificateArgs {
+    /// What to do
+    #[command(subcommand)]
+    pub command: CertificateCommand,
+}
+
+/// What to do with requests.
+#[derive(Subcommand, Clone, Debug)]
+pub enum CertificateCommand {
+    /// The signer may issue the certificate
+    Approve(Requests),
+    /// There will be no certificate
+    Deny(Requests),
+}
+
+/// Which requests.
+#[derive(Args, Clone, Debug)]
+pub struct Requests {
+    /// Names of CertificateSigningRequests, with or without csr/
+    #[arg(required_unless_present = "manifests", value_name = "NAME")]
+    pub names: Vec<String>,
+
+    #[command(flatten)]
+    pub files: Filename,
+}
+
+/// Runs the command.
+pub async fn run(args: CertificateArgs, global: &Global) -> Result<(), CliError> {
+    let (requests, condition, done) = match &args.command {
+        CertificateCommand::Approve(requests) => (requests, "Approved", "approved"),
+        CertificateCommand::Deny(requests) => (requests, "Denied", "denied"),
+    };
+    let mut client = ApiClient::connect(global).await?;
+    let resources = Resources::discover(&client).await?;
+    let mut words = Vec::new();
+    if !requests.names.is_empty() {
+        words.push(KIND.to_owned());
+        words.extend(requests.names.iter().map(|name| name.rsplit('/').next().unwrap_or_default().to_owned()));
+    }
+    let targets = requests.files.targets(&words, &resources, &mut client, global)?;
+    if let Some(other) = targets.iter().find(|target| target.resource.plural != KIND) {
+        return Err(CliError::new(format!("{} are no requests for certificates", other.resource.plural_group())));
+    }
+    let mut outcomes = Outcomes::new(Trial::default(), global.output());
+    for found in select_each(&client, None, &targets, "", "", false).await? {
+        let made = match found {
+            Ok((resource, request)) => one(&client, &resource, request, condition).await,
+            Err(error) => Err(error),
+        };
+        match made {
+            Ok(whose) => println(&format!("{whose} {done}"))?,
+            Err(error) => outcomes.failed(error)?,
+        }
+    }
+    outcomes.end()
+}
+
+/// Decides on one request; says which.
+async fn one(client: &ApiClient, resource: &Resource, mut request: Value, condition: &str) -> Result<String, CliError> {
+    let path = resource.path_of(&request);
+    let mut tries = 0;
+    while let Some(decided) = decided(&request, condition, Timestamp::now()) {
+        tries += 1;
+        let payload = Payload { media_type: JSON, body: serde_json::to_vec(&decided)? };
+        match client.request("PUT", &format!("{path}/approval"), JSON, payload).await {
+            Err(CliError::Server { code: 409, .. }) if tries < TRIES_MAX => request = client.get(&path).await?,
+            answer => {
+                answer?;
+                break;
+            }
+        }
+    }
+    Ok(resource.display(text::name(&request)))
+}
+
+/// The request with the decision; nothing if that has been made.
+fn decided(request: &Value, condition: &str, now: Timestamp) -> Option<Value> {
+    let mut conditions = list_at(request, "/status/conditions").to_vec();
+    if conditions.iter().any(|known| known["type"] == condition) {
+        return None;
+    }
+    conditions.push(json!({
+        "type": condition, "status": "True", "reason": format!("Phalanx{condition}"),
+        "message": "This was decided with phalanx certificate.",
+        "lastUpdateTime": now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string(),
+    }));
+    let mut decided = request.clone();
+    decided["status"]["conditions"] = conditions.into();
+    Some(decided)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_is_decided_once() {
+        let now: Timestamp = "2026-11-23T02:49:20.5Z".parse().expect("time");
+        let request = json!({"metadata": {"name": "eve"}, "status": {}});
+        let approved = decided(&request, "Approved", now).expect("not yet");
+        assert_eq!(approved["status"]["conditions"][0]["lastUpdateTime"], "2026-11-23T02:49:20Z");
+        assert_eq!(decided(&approved, "Approved", now), None);
+        // The server says that one excludes the other.
+        assert_eq!(decided(&approved, "Denied", now).expect("sent")["status"]["conditions"][1]["type"], "Denied");
+    }
+}

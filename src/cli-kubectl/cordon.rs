@@ -1,0 +1,57 @@
+//! `phalanx cordon` and `phalanx uncordon`: `spec.unschedulable` of nodes.
+
+use clap::Args;
+use phalanx_cli_base::client::{ApiClient, MERGE_PATCH};
+use phalanx_cli_base::error::println;
+use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::text;
+use phalanx_cli_base::{CliError, Global};
+use serde_json::json;
+
+use crate::discovery::{Resources, select};
+use crate::outcome::Trial;
+
+/// Which nodes.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "Examples:
+  phalanx cordon n1        no new pods on n1; those that run stay
+  phalanx uncordon n1")]
+pub struct CordonArgs {
+    /// Names of nodes, with or without node/
+    #[arg(value_name = "NODE", required_unless_present = "selector")]
+    pub nodes: Vec<String>,
+
+    /// All nodes with these labels
+    #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
+    pub selector: String,
+
+    #[command(flatten)]
+    pub trial: Trial,
+}
+
+/// Runs either command.
+pub async fn run(args: CordonArgs, on: bool, global: &Global) -> Result<(), CliError> {
+    let progress = Progress::start("Changing");
+    let client = ApiClient::connect(global).await?;
+    let mut words = vec!["nodes".to_owned()];
+    let name = |word: &String| match word.split_once('/') {
+        Some(("node" | "nodes" | "no", name)) => name.to_owned(),
+        _ => word.clone(),
+    };
+    words.extend(args.nodes.iter().map(name));
+    let targets = Resources::discover(&client).await?.targets(&words)?;
+    let done = if on { "cordoned" } else { "uncordoned" };
+    for (resource, node) in select(&client, &targets, &args.selector, "", false).await? {
+        let name = text::name(&node);
+        let line = if node["spec"]["unschedulable"].as_bool().unwrap_or(false) == on {
+            format!("node/{name} already {done}")
+        } else {
+            let wanted = if on { json!(true) } else { json!(null) };
+            let patch = json!({"spec": {"unschedulable": wanted}});
+            args.trial.patch(&client, &resource.path("", name), &node, (MERGE_PATCH, &patch), "cordon").await?;
+            format!("node/{name} {done}{}", args.trial.dry_run.remark())
+        };
+        progress.suspend(|| println(&line))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,334 @@
+//! `phalanx cp`: files between this machine and a container, as a tar archive through a command in it.
+//!
+//! The container is a stranger: what it sends is written below the destination and nowhere else, as plain files and directories. Links,
+//! devices and names with `..` are left out and named.
+
+use std::io::{self, Read, Write};
+use std::path::{Component, Path, PathBuf};
+
+use clap::Args;
+use phalanx_cli_base::client::ApiClient;
+use phalanx_cli_base::error::warn;
+use phalanx_cli_base::{CliError, Global};
+use phalanx_sys::percent;
+use tokio::io::{AsyncWrite, sink};
+use tokio::net::unix::pipe;
+use tokio_util::io::InspectWriter;
+
+use crate::exec::pod_name;
+use crate::pod;
+use crate::session::{self, Wanted};
+
+/// Most of what a container complains about that is shown, in bytes.
+const COMPLAINT_BYTES_MAX: usize = 2_000;
+/// What a file may be allowed: nothing that makes it run as somebody else.
+const MODE_MASK: u32 = 0o777;
+
+/// Copies files to and from containers.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "Examples:
+  phalanx cp notes.txt web-1:/srv/        into a directory of the container
+  phalanx cp web-1:/var/log/app logs      a directory out of it
+The container needs the program tar.")]
+pub struct CpArgs {
+    /// A file or directory: PATH here, POD:PATH or NAMESPACE/POD:PATH there
+    #[arg(value_name = "FROM")]
+    pub from: String,
+
+    /// Where to: PATH here, POD:PATH there
+    #[arg(value_name = "TO")]
+    pub to: String,
+
+    /// Container [default: the one that the pod's annotation names, or its first]
+    #[arg(short, long, value_name = "NAME", default_value = "")]
+    pub container: String,
+
+    /// What is copied into a container belongs to its user there, with that user's usual rights
+    #[arg(long)]
+    pub no_preserve: bool,
+
+    /// How often to go on where the connection broke off on the way out of a container, by sh and tail there; less than 0 is for ever
+    #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
+    pub retries: i64,
+}
+
+/// A place in a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Remote<'a> {
+    /// That of the command line, if it says none.
+    namespace: Option<&'a str>,
+    pod: &'a str,
+    path: &'a str,
+}
+
+/// `POD:PATH` or `NAMESPACE/POD:PATH`. What begins like a path, or with the name of a directory here, is a path of this machine.
+fn remote(text: &str) -> Option<Remote<'_>> {
+    let (pod, path) = text.split_once(':')?;
+    let pod = pod_name(pod);
+    let (namespace, pod) = pod.split_once('/').map_or((None, pod), |(namespace, pod)| (Some(namespace), pod));
+    let is_here = |part: &str| part.is_empty() || part.starts_with('.') || part.contains('/');
+    let is_local = is_here(pod) || namespace.is_some_and(|name| is_here(name) || Path::new(name).is_dir());
+    (!is_local).then_some(Remote { namespace, pod, path })
+}
+
+struct Place<'a> {
+    client: &'a ApiClient,
+    namespace: &'a str,
+    pod: &'a str,
+    container: &'a str,
+}
+
+impl Place<'_> {
+    async fn run(
+        &self,
+        command: &[&str],
+        stdin: Option<pipe::Receiver>,
+        stdout: &mut (dyn AsyncWrite + Send + Unpin),
+    ) -> Result<(), CliError> {
+        let command: Vec<String> = command.iter().map(|word| (*word).to_owned()).collect();
+        let wanted = Wanted { stdin: stdin.is_some(), tty: false };
+        let path = session::path(self.namespace, self.pod, self.container, Some(&command), &wanted);
+        let mut complaint = Vec::new();
+        let code = session::run(self.client, &path, stdin, stdout, &mut complaint, false).await?;
+        if code == 0 {
+            return Ok(());
+        }
+        complaint.truncate(COMPLAINT_BYTES_MAX);
+        let complaint = String::from_utf8_lossy(&complaint);
+        Err(CliError::new(format!("{} ended with exit code {code}: {}", command[0], complaint.trim())))
+    }
+}
+
+/// Whether it was the connection that ended, and nothing that it carried.
+fn is_broken(error: &CliError) -> bool {
+    error.to_string().contains(" broke off")
+}
+
+/// Runs the command.
+pub async fn run(args: CpArgs, global: &Global) -> Result<(), CliError> {
+    let client = ApiClient::connect(global).await?;
+    let (from, to) = (remote(&args.from), remote(&args.to));
+    let (Some(there), true) = (from.or(to), from.is_none() || to.is_none()) else {
+        return Err(CliError::new("one of the two must be POD:PATH, and the other a path of this machine"));
+    };
+    let namespace = there.namespace.unwrap_or(&client.namespace);
+    let mut pod = None;
+    if args.container.is_empty() {
+        let path = format!("/api/v1/namespaces/{}/pods/{}", percent::encode(namespace), percent::encode(there.pod));
+        // To who may not look at it, or if it is not there, the server says what comes of that.
+        pod = client.get(&path).await.ok();
+    }
+    let container = match &pod {
+        Some(pod) => pod::container(pod, "", false)?,
+        None => args.container.as_str(),
+    };
+    let place = Place { client: &client, namespace, pod: there.pod, container };
+    match from {
+        None => upload(&place, Path::new(&args.from), there.path, args.no_preserve).await,
+        Some(_) => download(&place, there.path, Path::new(&args.to), args.retries).await,
+    }
+}
+
+async fn upload(place: &Place<'_>, from: &Path, to: &str, is_plain: bool) -> Result<(), CliError> {
+    let from = from.canonicalize().map_err(|e| CliError::new(format!("{}: {e}", from.display())))?;
+    let name = from.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+    let to = if to.is_empty() { "." } else { to };
+    let is_directory = match place.run(&["test", "-d", to], None, &mut sink()).await {
+        Ok(()) => true,
+        // It ran, and said no.
+        Err(CliError::Message(_)) => false,
+        Err(other) => return Err(other),
+    };
+    let (directory, name) = match (is_directory, to.trim_end_matches('/').rsplit_once('/')) {
+        (true, _) => (to, name),
+        (false, Some(("", name))) => ("/", name.to_owned()),
+        (false, Some((directory, name))) => (directory, name.to_owned()),
+        (false, None) => (".", to.to_owned()),
+    };
+    let (archive, into) = io::pipe()?;
+    let packing = tokio::task::spawn_blocking(move || pack(&from, &name, into));
+    let archive = pipe::Receiver::from_owned_fd(archive.into())?;
+    let plain: &[&str] = if is_plain { &["--no-same-permissions", "--no-same-owner"] } else { &[] };
+    let command = [&["tar"][..], plain, &["-xmf", "-", "-C", directory][..]].concat();
+    let ran = place.run(&command, Some(archive), &mut sink()).await;
+    // What went wrong here explains what went wrong there.
+    match packing.await.map_err(CliError::new)? {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
+        _ => ran,
+    }
+}
+
+fn pack(from: &Path, name: &str, into: impl Write) -> io::Result<()> {
+    let mut archive = tar::Builder::new(into);
+    archive.follow_symlinks(false);
+    match from.is_dir() {
+        true => archive.append_dir_all(name, from)?,
+        false => archive.append_path_with_name(from, name)?,
+    }
+    archive.into_inner()?.flush()
+}
+
+/// Packs a path there, but for the bytes of the archive that are here already.
+fn pack_there(path: &str, here_bytes: usize) -> [String; 5] {
+    let rest = format!("tar -cf - -- \"$1\" | tail -c +{}", here_bytes + 1);
+    // A name that begins with a dash is no option.
+    let command = if here_bytes == 0 { ["tar", "-cf", "-", "--", path] } else { ["sh", "-c", &rest, "tar", path] };
+    command.map(str::to_owned)
+}
+
+async fn download(place: &Place<'_>, from: &str, to: &Path, mut tries_left: i64) -> Result<(), CliError> {
+    if from.trim_matches('/').is_empty() {
+        return Err(CliError::new("name a file or a directory of the container, not all of it"));
+    }
+    let from = from.trim_end_matches('/').to_owned();
+    let name = from.rsplit('/').next().unwrap_or_default().to_owned();
+    let to = if to.is_dir() { to.join(&name) } else { to.to_owned() };
+    let (archive, into) = io::pipe()?;
+    let prefix = PathBuf::from(from.trim_start_matches('/'));
+    let unpacking = tokio::task::spawn_blocking(move || unpack(archive, &prefix, &to));
+    let mut into = pipe::Sender::from_owned_fd(into.into())?;
+    let mut here_bytes = 0;
+    let ran = loop {
+        let command = pack_there(&from, here_bytes);
+        let mut counted = InspectWriter::new(&mut into, |bytes: &[u8]| here_bytes += bytes.len());
+        match place.run(&command.each_ref().map(String::as_str), None, &mut counted).await {
+            Err(error) if tries_left != 0 && is_broken(&error) => warn(&format!("warning: {error}; going on there")),
+            ended => break ended,
+        }
+        tries_left -= 1;
+    };
+    // The end of the archive, to who unpacks it.
+    drop(into);
+    let unpacked = unpacking.await.map_err(CliError::new)?;
+    match ran {
+        // We stopped reading, and know why.
+        Ok(()) | Err(CliError::BrokenPipe) => {}
+        Err(other) => return Err(other),
+    }
+    for left_out in unpacked? {
+        warn(&format!("warning: left out {left_out}"));
+    }
+    Ok(())
+}
+
+/// Writes the files below `prefix` in an archive to `to`. Returns what it left out, and why.
+fn unpack(archive: impl Read, prefix: &Path, to: &Path) -> io::Result<Vec<String>> {
+    let mut archive = tar::Archive::new(archive);
+    let mut left_out = Vec::new();
+    let mut any = false;
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        let path = entry.path()?.into_owned();
+        let Some(inside) = below(&path, prefix) else {
+            left_out.push(format!("{}: not below what was asked for", path.display()));
+            continue;
+        };
+        let target = if inside.as_os_str().is_empty() { to.to_owned() } else { to.join(inside) };
+        let kind = entry.header().entry_type();
+        if kind.is_dir() {
+            std::fs::create_dir_all(&target)?;
+        } else if kind.is_file() {
+            if let Some(directory) = target.parent().filter(|directory| !directory.as_os_str().is_empty()) {
+                std::fs::create_dir_all(directory)?;
+            }
+            let mut file = std::fs::File::create(&target)?;
+            io::copy(&mut entry, &mut file)?;
+            if let Ok(mode) = entry.header().mode() {
+                use std::os::unix::fs::PermissionsExt;
+                file.set_permissions(std::fs::Permissions::from_mode(mode & MODE_MASK))?;
+            }
+        } else {
+            left_out.push(format!("{}: neither a file nor a directory", path.display()));
+            continue;
+        }
+        any = true;
+    }
+    // Read to the end, so that its sender can finish.
+    io::copy(&mut archive.into_inner(), &mut io::sink())?;
+    match any || !left_out.is_empty() {
+        true => Ok(left_out),
+        false => Err(io::Error::new(io::ErrorKind::NotFound, "the container sent no files")),
+    }
+}
+
+/// The part of `path` below `prefix`; `None` for what leads anywhere else.
+fn below(path: &Path, prefix: &Path) -> Option<PathBuf> {
+    let plain = |path: &Path| -> Option<PathBuf> {
+        let mut plain = PathBuf::new();
+        for part in path.components() {
+            match part {
+                Component::Normal(name) => plain.push(name),
+                Component::CurDir | Component::RootDir => {}
+                Component::ParentDir | Component::Prefix(_) => return None,
+            }
+        }
+        Some(plain)
+    };
+    plain(path)?.strip_prefix(plain(prefix)?).ok().map(Path::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_place_in_a_container_has_a_pod_before_its_colon() {
+        let place = |namespace, pod, path| Some(Remote { namespace, pod, path });
+        assert_eq!(remote("web:/tmp/a:b"), place(None, "web", "/tmp/a:b"));
+        assert_eq!(remote("pod/web:a"), place(None, "web", "a"));
+        assert_eq!(remote("shop/web:a"), place(Some("shop"), "web", "a"));
+        assert_eq!((remote("./a:b"), remote("/a:b"), remote("a")), (None, None, None));
+    }
+
+    #[test]
+    fn only_what_breaks_off_goes_on_and_where_it_was() {
+        assert!(is_broken(&CliError::new(session::BROKE_OFF)));
+        assert!(!is_broken(&CliError::new("tar ended with exit code 2: a: No such file or directory")));
+
+        let dir = tempfile::tempdir().expect("tempdir");
+        std::fs::write(dir.path().join("-it's $1"), "notes").expect("written");
+        let packed = |here_bytes| {
+            let [program, args @ ..] = pack_there("-it's $1", here_bytes);
+            let ran = std::process::Command::new(program).args(args).current_dir(dir.path()).output().expect("run");
+            assert!(ran.status.success(), "{ran:?}");
+            ran.stdout
+        };
+        let whole = packed(0);
+        for here_bytes in [1, 700, whole.len()] {
+            assert_eq!(packed(here_bytes), whole[here_bytes..], "{here_bytes}");
+        }
+    }
+
+    #[test]
+    fn a_hostile_archive_writes_nothing_outside_of_the_destination() {
+        let dir = tempfile::tempdir().expect("tempdir");
+        let mut archive = tar::Builder::new(Vec::new());
+        let mut add = |path: &str, kind: tar::EntryType, link: &str, text: &str| {
+            let mut header = tar::Header::new_gnu();
+            header.set_entry_type(kind);
+            header.set_size(text.len() as u64);
+            header.set_mode(0o4755);
+            // As bytes: the library itself refuses to write such names.
+            header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
+            header.as_old_mut().linkname[..link.len()].copy_from_slice(link.as_bytes());
+            header.set_cksum();
+            archive.append(&header, text.as_bytes()).expect("added");
+        };
+        add("data/good", tar::EntryType::Regular, "", "fine");
+        add("data/../../evil", tar::EntryType::Regular, "", "bad");
+        add("/etc/evil", tar::EntryType::Regular, "", "bad");
+        add("data/link", tar::EntryType::Symlink, "..", "");
+        add("data/link/evil", tar::EntryType::Regular, "", "bad");
+        let archive = archive.into_inner().expect("whole");
+        let to = dir.path().join("in/here");
+        let left_out = unpack(&archive[..], Path::new("data"), &to).expect("unpacked");
+        assert_eq!(left_out.len(), 3, "{left_out:?}");
+        assert_eq!(std::fs::read_to_string(to.join("good")).expect("there"), "fine");
+        // The link was not made, so what claims to lie behind it is a plain file below the destination.
+        assert_eq!(std::fs::read_to_string(to.join("link/evil")).expect("there"), "bad");
+        use std::os::unix::fs::PermissionsExt;
+        assert_eq!(to.join("good").metadata().expect("there").permissions().mode() & 0o7777, 0o755);
+        let outside: Vec<_> = std::fs::read_dir(dir.path()).expect("listed").collect();
+        assert_eq!(outside.len(), 1);
+    }
+}

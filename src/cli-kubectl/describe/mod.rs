@@ -1,0 +1,168 @@
+//! `phalanx describe`: all that is known of an object, with its events.
+//!
+//! Pods, nodes, Deployments, ConfigMaps and Secrets have a page of their own, and [`kinds`] has lines for what else is looked at often; the rest is
+//! shown field by field. The pages are pure functions of what was fetched and of the time.
+
+mod kinds;
+mod node;
+mod page;
+mod pod;
+mod workload;
+
+use clap::Args;
+use jiff::Timestamp;
+use phalanx_api::kinds::in_group;
+use phalanx_api::service::SERVICE_NAME;
+use phalanx_cli_base::client::ApiClient;
+use phalanx_cli_base::error::{complain, print, remark, warn};
+use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::text::{self, query};
+use phalanx_cli_base::{CliError, Global};
+use phalanx_sys::percent;
+pub use pod::pod_template;
+use serde_json::Value;
+
+use crate::discovery::{Resource, Resources, selector, with_type};
+use crate::manifest::Filename;
+
+/// Tells all about objects, with their events.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "Examples:
+  phalanx describe pod web-1
+  phalanx describe node n1
+  phalanx describe deploy -l app=web")]
+pub struct DescribeArgs {
+    /// TYPE [NAME...], or TYPE/NAME...; of one name its beginning is enough
+    #[arg(value_name = "RESOURCE", required_unless_present = "manifests")]
+    pub what: Vec<String>,
+
+    #[command(flatten)]
+    pub files: Filename,
+
+    /// Objects of all namespaces
+    #[arg(short = 'A', long)]
+    pub all_namespaces: bool,
+
+    /// Only objects with these labels
+    #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
+    pub selector: String,
+
+    /// Without events
+    #[arg(long)]
+    pub no_events: bool,
+
+    /// With events; --show-events=false is --no-events
+    #[arg(long, default_value_t = true, action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub show_events: bool,
+}
+
+/// Runs the command.
+pub async fn run(args: DescribeArgs, global: &Global) -> Result<(), CliError> {
+    let progress = Progress::start("Asking the server");
+    let mut client = ApiClient::connect(global).await?;
+    let resources = Resources::discover(&client).await?;
+    let targets = args.files.targets(&args.what, &resources, &mut client, global)?;
+    let wanted = selector(&args.selector)?;
+    let mut pages = Vec::new();
+    let mut failed = false;
+    for target in &targets {
+        let resource = &target.resource;
+        let mut objects = Vec::new();
+        if target.names.is_empty() {
+            let namespace = (!args.all_namespaces).then_some(client.namespace.as_str());
+            let path = format!("{}{}", resource.list_path(namespace), query(&[("labelSelector", &args.selector)]));
+            let list = client.get(&path).await?;
+            objects.extend(text::list_at(&list, "/items").iter().map(|o| with_type(o.clone(), resource)));
+        }
+        for name in &target.names {
+            match client.get(&resource.path(&client.namespace, name)).await {
+                Ok(object) => objects.push(object),
+                Err(error) if error.is_not_found() && args.what.len() == 2 => {
+                    let list = client.get(&resource.list_path(Some(&client.namespace))).await?;
+                    let alike = text::list_at(&list, "/items").iter().filter(|o| text::name(o).starts_with(name));
+                    objects.extend(alike.map(|o| with_type(o.clone(), resource)));
+                    if objects.is_empty() {
+                        return Err(error);
+                    }
+                }
+                Err(error @ CliError::Server { .. }) => {
+                    progress.suspend(|| complain(&error));
+                    failed = true;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        objects.retain(|object| wanted.matches(object["metadata"]["labels"].as_object()));
+        for object in objects {
+            pages.push(one(&client, resource, &object, args.show_events && !args.no_events).await?);
+        }
+    }
+    drop(progress);
+    if pages.is_empty() && !failed {
+        warn("No resources found");
+    }
+    print(&text::harmless(&pages.join("\n\n")))?;
+    if failed { Err(CliError::Reported) } else { Ok(()) }
+}
+
+/// What else the page of an object tells of.
+async fn others(client: &ApiClient, kind: &str, object: &Value) -> Result<Vec<Vec<Value>>, CliError> {
+    let (namespace, mut labels) = (text::namespace(object), String::new());
+    let namespace = if kind == "Namespace" { text::name(object) } else { namespace };
+    if kind == "Service" {
+        labels = format!("{SERVICE_NAME}={}", text::name(object));
+    }
+    let mut others = Vec::new();
+    for (plural, group) in kinds::others(kind) {
+        let base = if group.is_empty() { "/api/v1".to_owned() } else { format!("/apis/{group}/v1") };
+        let within = format!("{base}/namespaces/{}/{plural}", percent::encode(namespace));
+        others.push(match client.get(&format!("{within}{}", query(&[("labelSelector", &labels)]))).await {
+            Ok(list) => text::list_at(&list, "/items").to_vec(),
+            // Who may not see them is told so, and sees the rest.
+            Err(error @ CliError::Server { .. }) => {
+                remark(&format!("Warning: {error}"));
+                Vec::new()
+            }
+            Err(error) => return Err(error),
+        });
+    }
+    Ok(others)
+}
+
+async fn one(client: &ApiClient, resource: &Resource, object: &Value, with_events: bool) -> Result<String, CliError> {
+    let now = Timestamp::now();
+    let kind = in_group(&resource.kind, &resource.group);
+    let others = others(client, &kind, object).await?;
+    let mut page = match kind.as_str() {
+        "Pod" => pod::page(object),
+        "Node" => {
+            let fields = format!("spec.nodeName={}", text::name(object));
+            let pods = client.get(&format!("/api/v1/pods{}", query(&[("fieldSelector", &fields)]))).await?;
+            let lease =
+                format!("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{}", text::name(object));
+            let lease = client.find(&lease).await?;
+            node::page(object, text::list_at(&pods, "/items"), lease.as_ref(), now)
+        }
+        "Deployment.apps" => workload::deployment(object, others.first().map_or(&[], Vec::as_slice)),
+        "ConfigMap" => page::config_map(object),
+        "Secret" => page::secret(object),
+        _ => kinds::page(&kind, object, &others, now).unwrap_or_else(|| page::generic(object)),
+    };
+    if with_events && resource.kind != "Event" {
+        let fields = format!(
+            "involvedObject.kind={},involvedObject.name={},involvedObject.uid={}",
+            resource.kind,
+            text::name(object),
+            // Events of a node carry its name as uid, or the uid, by who wrote them.
+            if resource.kind == "Node" { "" } else { text::str_at(object, "/metadata/uid") },
+        );
+        let fields = fields.trim_end_matches(",involvedObject.uid=");
+        let path = match text::namespace(object) {
+            "" => "/api/v1/events".to_owned(),
+            namespace => format!("/api/v1/namespaces/{}/events", percent::encode(namespace)),
+        };
+        let list = client.get(&format!("{path}{}", query(&[("fieldSelector", fields)]))).await?;
+        page.push_str(&page::events(text::list_at(&list, "/items"), now));
+    }
+    Ok(page)
+}

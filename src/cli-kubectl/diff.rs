@@ -1,0 +1,313 @@
+//! `phalanx diff`: what `apply` would change, or what has changed since a moment, as `diff -u` says it.
+//!
+//! The server says what each object would become (a server-side dry run). Exit code 0: nothing would change; 1: something would; more than 1: it failed.
+//! `$KUBECTL_EXTERNAL_DIFF` names another program than `diff -u -N`.
+
+use std::path::Path;
+
+use clap::Args;
+use phalanx_api::patch::three_way::LAST_APPLIED;
+use phalanx_cli_base::client::ApiClient;
+use phalanx_cli_base::error::{complain, warn};
+use phalanx_cli_base::{CliError, Global, past, text};
+use serde_json::Value;
+
+use crate::apply::{self, ApplyArgs};
+use crate::delete::Cascade;
+use crate::discovery::Resources;
+use crate::manifest::{Chosen, DryRun, Intent, Validation};
+use crate::outcome::{Outcomes, Trial};
+use crate::prune;
+use crate::replace::Removal;
+use crate::rollback::{Hidden, everything, objects};
+
+/// Exit code of a diff that failed; 1 says that something differs.
+const EXIT_FAILED: u8 = 2;
+
+/// Shows what `apply` would change, or with --from what has changed.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "Examples:
+  phalanx diff -f web.yaml
+  phalanx diff -f web.yaml || phalanx apply -f web.yaml
+  phalanx diff --from 1234 deploy/web         since a revision that `phalanx history` lists
+  phalanx diff --from 10m deploy/web cm/web   since ten minutes ago
+  phalanx diff --from 10m -l app=web          all kinds
+  KUBECTL_EXTERNAL_DIFF='diff -u --color' phalanx diff -f web.yaml")]
+pub struct DiffArgs {
+    #[command(flatten)]
+    pub manifests: Chosen,
+
+    /// With --from: TYPE/NAME..., or TYPE[,TYPE...] [NAME...]; all kinds with -l alone
+    #[arg(value_name = "RESOURCE", requires = "from")]
+    pub what: Vec<String>,
+
+    /// Compare with what it was at this revision or time, or so long ago: 1234, 2026-01-31T12:00:00Z, 10m
+    #[arg(long, value_name = "REV|TIME", value_parser = past::moment, group = "manifests", conflicts_with_all = ["filename", "kustomize", "recursive"])]
+    pub from: Option<String>,
+
+    /// As if applied with apply --server-side
+    #[arg(long)]
+    pub server_side: bool,
+
+    /// Take over fields that others own; only with --server-side
+    #[arg(long, requires = "server_side")]
+    pub force_conflicts: bool,
+
+    /// Who would own the fields
+    #[arg(long, value_name = "NAME")]
+    pub field_manager: Option<String>,
+
+    /// Also who owns which fields
+    #[arg(long, requires = "manifests", conflicts_with = "from")]
+    pub show_managed_fields: bool,
+
+    /// Also what apply --prune would delete
+    #[arg(long, requires = "manifests", conflicts_with = "from")]
+    pub prune: bool,
+
+    /// Show the values of Secrets, not only whether they change
+    #[arg(long, requires = "manifests", conflicts_with = "from")]
+    pub show_secrets: bool,
+}
+
+/// Runs the command.
+pub async fn run(args: DiffArgs, global: &Global) -> Result<(), CliError> {
+    let compared = match args.from.clone() {
+        Some(moment) => since(&moment, &args.what, &args.manifests.selector, global).await,
+        None => differ(args, global).await,
+    };
+    match compared {
+        Ok(false) => Ok(()),
+        Ok(true) => Err(CliError::Exit(1)),
+        Err(CliError::Reported) => Err(CliError::Exit(EXIT_FAILED)),
+        Err(error) => {
+            complain(&error);
+            Err(CliError::Exit(EXIT_FAILED))
+        }
+    }
+}
+
+async fn differ(args: DiffArgs, global: &Global) -> Result<bool, CliError> {
+    if args.manifests.files.is_empty() {
+        return Err(CliError::new("what to compare? Give a manifest with -f FILE, -f DIR, or -f - for standard input"));
+    }
+    let documents = args.manifests.documents()?;
+    let client = ApiClient::connect(global).await?;
+    let resources = Resources::discover(&client).await?;
+    let (live, merged) = (folder("LIVE-")?, folder("MERGED-")?);
+    let (shows_owners, shows_secrets) = (args.show_managed_fields, args.show_secrets);
+    let hidden = |now, then| if shows_secrets { (now, then) } else { masked(now, then) };
+    let own = |object: Value| if shows_owners { object } else { text::without_managed_fields(object) };
+    let applied = ApplyArgs {
+        command: None,
+        force: false,
+        removal: Removal { grace_period: None, timeout: 0, cascade: Cascade::Background },
+        subresource: None,
+        show_managed_fields: shows_owners,
+        all: args.manifests.selector.is_empty(),
+        manifests: args.manifests,
+        dry_run: DryRun::Server,
+        server_side: args.server_side,
+        force_conflicts: args.force_conflicts,
+        field_manager: args.field_manager,
+        prune: false,
+        prune_allowlist: Vec::new(),
+        wait: false,
+        validation: Validation::default(),
+    };
+    let mut outcomes = Outcomes::new(Trial { dry_run: DryRun::Server, ..Trial::default() }, global.output());
+    let mut kept = Vec::new();
+    for document in documents {
+        let compared = async {
+            let document = document.map_err(CliError::new)?;
+            let intent = Intent::of(&document, &resources, global.namespace.as_deref(), &client.namespace)?;
+            let now = client.find(&intent.path()).await?;
+            let (then, _) = apply::applied(&client, &intent, &document.place, &applied).await?;
+            kept.push(intent);
+            let name = file_name(&then);
+            let (now, then) = hidden(now.map(without_note), without_note(then));
+            if let Some(now) = now {
+                write(live.path(), &name, own(now))?;
+            }
+            write(merged.path(), &name, own(then))
+        };
+        if let Err(error) = compared.await {
+            outcomes.failed(error)?;
+        }
+    }
+    // What could not be compared may be what would else be missed.
+    if args.prune && outcomes.are_good() {
+        for (_, object) in prune::left_over(&client, &resources, &kept, &applied, global).await? {
+            write(live.path(), &file_name(&object), own(hidden(None, without_note(object)).1))?;
+        }
+    }
+    let differs = compare(live.path(), merged.path()).await?;
+    outcomes.end().map(|()| differs)
+}
+
+/// Shows what has changed since a moment.
+async fn since(moment: &str, what: &[String], selector: &str, global: &Global) -> Result<bool, CliError> {
+    if what.is_empty() && selector.is_empty() {
+        return Err(CliError::new("what to compare? Such as deploy/web, deployments -l app=web, or -l app=web"));
+    }
+    let client = ApiClient::connect(global).await?;
+    let resources = Resources::discover(&client).await?;
+    let past = client.at(moment);
+    let (before, after) = (folder("BEFORE-")?, folder("AFTER-")?);
+    let (mut outcomes, mut has_found) = (Outcomes::new(Trial::default(), global.output()), false);
+    let targets = if what.is_empty() { everything(&resources) } else { resources.targets(what)? };
+    let (mut hidden, kinds) = (Hidden::default(), targets.len());
+    for target in targets {
+        let names: Vec<String> = match selector {
+            "" if target.names.is_empty() => {
+                return Err(CliError::new(format!(
+                    "which {}? Give names, or a selector (-l)",
+                    target.resource.plural_group()
+                )));
+            }
+            "" => target.names,
+            _ => {
+                let found = objects(&past, &client, &target, selector, false).await;
+                if what.is_empty() && hidden.has(&client, &target, found.as_ref().err()).await {
+                    continue;
+                }
+                match found {
+                    Ok((then, later)) => {
+                        then.iter().map(|(_, object)| text::name(object).to_owned()).chain(later).collect()
+                    }
+                    // Of some kinds no versions are kept. Nobody has asked for those.
+                    Err(CliError::Server { code: 405, .. }) if what.is_empty() => continue,
+                    // All others would say the same.
+                    Err(error @ CliError::Server { code: 400, .. }) => return Err(error),
+                    Err(error) => {
+                        outcomes.failed(error)?;
+                        continue;
+                    }
+                }
+            }
+        };
+        has_found |= !names.is_empty();
+        for name in &names {
+            let path = target.resource.path(&client.namespace, name);
+            let own = |object: Value| without_note(past::wanted(object));
+            let then = match past.find(&path).await {
+                // One that has changed too often since must not hide the others.
+                Err(error @ CliError::Server { code: 410, .. }) => {
+                    outcomes.failed(error)?;
+                    continue;
+                }
+                then => then?.map(own),
+            };
+            let now = client.find(&path).await?.map(own);
+            let Some(file) = now.as_ref().or(then.as_ref()).map(file_name) else {
+                return Err(CliError::new(format!(
+                    "{} was not there then, nor is it now",
+                    target.resource.display(name)
+                )));
+            };
+            let (then, now) = match now {
+                Some(now) => {
+                    let (then, now) = masked(then, now);
+                    (then, Some(now))
+                }
+                None => (then.map(|then| masked(None, then).1), None),
+            };
+            for (folder, object) in [(&before, then), (&after, now)] {
+                if let Some(object) = object {
+                    write(folder.path(), &file, text::without_managed_fields(object))?;
+                }
+            }
+        }
+    }
+    hidden.tell(kinds)?;
+    if !has_found && outcomes.are_good() {
+        warn("No resources found to compare");
+    }
+    let differs = compare(before.path(), after.path()).await?;
+    outcomes.end().map(|()| differs)
+}
+
+fn folder(prefix: &str) -> Result<tempfile::TempDir, CliError> {
+    Ok(tempfile::Builder::new().prefix(prefix).tempdir()?)
+}
+
+/// `apps.v1.Deployment.default.web`: what a reader of the diff sees.
+fn file_name(object: &Value) -> String {
+    let of = |pointer: &str| text::str_at(object, pointer).replace('/', ".");
+    [of("/apiVersion"), of("/kind"), of("/metadata/namespace"), of("/metadata/name")].join(".")
+}
+
+fn write(folder: &Path, name: &str, object: Value) -> Result<(), CliError> {
+    Ok(std::fs::write(folder.join(name), text::yaml(&object)?)?)
+}
+
+/// Without the copy of what was applied last: it repeats each change, has secrets in clear text, and is no change of its own.
+pub fn without_note(mut object: Value) -> Value {
+    let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else { return object };
+    if let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut) {
+        annotations.remove(LAST_APPLIED);
+        if annotations.is_empty() {
+            metadata.remove("annotations");
+        }
+    }
+    object
+}
+
+/// Secrets are not for terminals and logs: of each value stands only that it is there, and whether it changes.
+fn masked(mut now: Option<Value>, mut then: Value) -> (Option<Value>, Value) {
+    if then["kind"] != "Secret" || then["apiVersion"] != "v1" {
+        return (now, then);
+    }
+    let before = now.as_ref().map_or(Value::Null, |now| now["data"].clone());
+    let after = then["data"].clone();
+    for (object, other, when) in [(now.as_mut(), &after, "before"), (Some(&mut then), &before, "after")] {
+        let Some(object) = object else { continue };
+        for (key, value) in object.get_mut("data").and_then(Value::as_object_mut).into_iter().flatten() {
+            let is_same = other[key.as_str()].is_null() || other[key.as_str()] == *value;
+            *value = if is_same { "***".into() } else { format!("*** ({when})").into() };
+        }
+    }
+    (now, then)
+}
+
+/// Prints how the folders differ; says whether they do.
+async fn compare(live: &Path, merged: &Path) -> Result<bool, CliError> {
+    let own = std::env::var("KUBECTL_EXTERNAL_DIFF").ok().filter(|program| !program.trim().is_empty());
+    let program = own.unwrap_or_else(|| "diff -u -N".to_owned());
+    let mut words = text::words(&program).into_iter();
+    let mut command = tokio::process::Command::new(words.next().unwrap_or_default());
+    let status = command.args(words).arg(live).arg(merged).status().await;
+    let status = status.map_err(|e| {
+        CliError::new(format!(
+            "cannot run \"{program}\": {e}; KUBECTL_EXTERNAL_DIFF names another program that compares two directories"
+        ))
+    })?;
+    match status.code() {
+        Some(0) => Ok(false),
+        Some(1) => Ok(true),
+        _ => Err(CliError::new(format!("\"{program}\" failed: {status}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_secret_is_not_shown_and_its_change_is() {
+        let secret = |a: &str| {
+            let metadata = json!({"name": "a", "annotations": {LAST_APPLIED: "c2VjcmV0"}});
+            json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": {"a": a, "b": "c2FtZQ=="}})
+        };
+        let (now, then) = masked(Some(without_note(secret("c2VjcmV0"))), without_note(secret("b3RoZXI=")));
+        let now = now.expect("was there");
+        assert_eq!(now["metadata"], json!({"name": "a"}));
+        assert_eq!(now["data"], json!({"a": "*** (before)", "b": "***"}));
+        assert_eq!(then["data"], json!({"a": "*** (after)", "b": "***"}));
+        assert!(!now.to_string().contains("c2VjcmV0"), "{now}");
+        assert_eq!(masked(None, secret("x")).1["data"]["a"], "***");
+        assert_eq!(file_name(&secret("x")), "v1.Secret..a");
+    }
+}

@@ -1,0 +1,258 @@
+//! `phalanx edit`: objects as YAML in an editor; what was changed there is sent as a patch.
+//!
+//! Which editor? `$KUBE_EDITOR`, else `$EDITOR`, else `vi`. It opens again for who wrote what is invalid, until they mend it or give up. What is refused
+//! in the end stays in its file, and the file is named, so that no work is lost.
+
+use std::path::Path;
+
+use clap::Args;
+use phalanx_api::patch::three_way;
+use phalanx_api::yaml;
+use phalanx_cli_base::client::{ApiClient, MERGE_PATCH, STRATEGIC_PATCH};
+use phalanx_cli_base::error::{complain, print, println, warn};
+use phalanx_cli_base::{CliError, Global, text};
+use serde_json::Value;
+
+use crate::discovery::{Resource, Resources, select};
+use crate::manifest::{self, Filename};
+use crate::outcome::{self, Trial};
+
+const HELP: &str = "# Please edit the object below. Lines beginning with a '#' will be ignored,
+# and an empty file will abort the edit. If it is invalid, it is opened again, with the reason.
+#
+";
+
+/// Opens objects in an editor, and applies what was changed.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "Examples:
+  phalanx edit deploy/web
+  phalanx edit deploy/web --subresource status
+  KUBE_EDITOR=nano phalanx edit svc/web")]
+pub struct EditArgs {
+    /// TYPE NAME..., or TYPE/NAME...
+    #[arg(value_name = "RESOURCE", required_unless_present = "manifests")]
+    pub what: Vec<String>,
+
+    #[command(flatten)]
+    pub files: Filename,
+
+    /// A part of the object, such as status or scale
+    #[arg(long, value_name = "PART")]
+    pub subresource: Option<String>,
+
+    /// Print the patch that is sent
+    #[arg(long)]
+    pub output_patch: bool,
+
+    /// Keep in the object what it is then, so that `apply` may go on with it
+    #[arg(long)]
+    pub save_config: bool,
+
+    /// Who owns the fields from now on [default: phalanx-edit]
+    #[arg(long, value_name = "NAME", value_parser = outcome::manager)]
+    pub field_manager: Option<&'static str>,
+}
+
+/// Runs the command.
+pub async fn run(args: EditArgs, global: &Global) -> Result<(), CliError> {
+    let mut client = ApiClient::connect(global).await?;
+    let resources = Resources::discover(&client).await?;
+    let targets = args.files.targets(&args.what, &resources, &mut client, global)?;
+    for (resource, mut object) in select(&client, &targets, "", "", false).await? {
+        let mut path = resource.path(&client.namespace, text::name(&object));
+        if let Some(part) = &args.subresource {
+            path = format!("{path}/{}", phalanx_sys::percent::encode(part));
+            object = client.get(&path).await?;
+        }
+        one(&client, &resource, &path, text::without_managed_fields(object), &args, global).await?;
+    }
+    Ok(())
+}
+
+async fn one(
+    client: &ApiClient,
+    resource: &Resource,
+    path: &str,
+    object: Value,
+    args: &EditArgs,
+    global: &Global,
+) -> Result<(), CliError> {
+    // Else a misspelt field would go, and all that it holds.
+    let trial = Trial { field_manager: args.field_manager, is_strict: true, ..Trial::default() };
+    let patch = async |media_type: &str, change: &Value| {
+        if args.output_patch {
+            println(&format!("Patch: {change}"))?;
+        }
+        trial.patch(client, path, &object, (media_type, change), "edit").await
+    };
+    let send = async |mut wanted: Value| {
+        if args.save_config {
+            wanted = three_way::with_last_applied(&wanted);
+        }
+        let sent = match three_way::strategic(Some(&object), &wanted, &object) {
+            Some(change) => patch(STRATEGIC_PATCH, &change).await,
+            None => Ok(object.clone()),
+        };
+        match (sent, three_way::merge(Some(&object), &wanted, &object)) {
+            // Custom resources have no merge keys (415 UnsupportedMediaType).
+            (Err(CliError::Server { code: 415, .. }), Some(change)) => patch(MERGE_PATCH, &change).await,
+            (sent, _) => sent,
+        }
+    };
+    match edited(&object, send).await? {
+        Some(after) => print(&trial.shown(resource, after, "edited", global.output())?),
+        None => Ok(()),
+    }
+}
+
+/// Has somebody change an object in an editor, and sends what has come of it. Gives nothing if nothing was changed.
+///
+/// # Errors
+/// Those of the editor, and of whoever is sent it. What is invalid comes back into the editor, unless nobody changes that.
+pub(crate) async fn edited(
+    object: &Value,
+    send: impl AsyncFn(Value) -> Result<Value, CliError>,
+) -> Result<Option<Value>, CliError> {
+    let before = format!("{HELP}{}", editable(object)?);
+    let file = tempfile::Builder::new().prefix("phalanx-edit-").suffix(".yaml").tempfile()?;
+    std::fs::write(file.path(), &before)?;
+    let mut invalid: Option<String> = None;
+    loop {
+        let after = match open(file.path()).await.and_then(|()| manifest::read(file.path())) {
+            Ok(after) => after,
+            Err(error) => return Err(kept(file, &before, error)),
+        };
+        let text = without_remarks(&after);
+        if invalid.as_ref() == Some(&text) {
+            return Err(kept(file, &before, CliError::new("edit cancelled, no valid changes were saved")));
+        }
+        let why = match changed(object, &before, &after) {
+            Ok(None) => return println("Edit cancelled, no changes made.").map(|()| None),
+            Ok(Some(wanted)) => match send(wanted).await {
+                Ok(after) => return Ok(Some(after)),
+                Err(error @ CliError::Server { code: 422, .. }) => error,
+                Err(error) => return Err(kept(file, &before, error)),
+            },
+            Err(error) => error,
+        };
+        complain(&why);
+        let why = why.to_string().replace('\n', "\n# ");
+        std::fs::write(file.path(), format!("{HELP}# {why}\n#\n{text}"))?;
+        invalid = Some(text);
+    }
+}
+
+fn without_remarks(text: &str) -> String {
+    text.lines().filter(|line| !line.starts_with('#')).map(|line| format!("{line}\n")).collect()
+}
+
+/// As YAML; as JSON, which is YAML too, if reading it back would give another object: what nobody touches stays as it is.
+fn editable(object: &Value) -> Result<String, CliError> {
+    let shown = text::yaml(object)?;
+    if yaml::value(&shown).is_ok_and(|back| back == *object) { Ok(shown) } else { text::json(object) }
+}
+
+/// What the object shall be; nothing if it is as before, or the file is empty.
+fn changed(object: &Value, before: &str, after: &str) -> Result<Option<Value>, CliError> {
+    // A text with carriage returns of its own is shown with escapes: these are the editor's.
+    let after = &after.replace("\r\n", "\n");
+    let has_text = after.lines().any(|line| !line.trim().is_empty() && !line.starts_with('#'));
+    if before == after || !has_text {
+        return Ok(None);
+    }
+    let wanted = yaml::value(after).map_err(CliError::new)?;
+    for pointer in ["/apiVersion", "/kind", "/metadata/name", "/metadata/namespace"] {
+        if wanted.pointer(pointer) != object.pointer(pointer) {
+            return Err(CliError::new(format!("{} cannot be changed by an edit", &pointer[1..].replace('/', "."))));
+        }
+    }
+    Ok((wanted != *object).then_some(wanted))
+}
+
+/// Leaves the file where it is, unless nothing was written into it.
+fn kept(file: tempfile::NamedTempFile, before: &str, error: CliError) -> CliError {
+    if std::fs::read(file.path()).is_ok_and(|now| now == before.as_bytes()) {
+        return error;
+    }
+    if let Ok((_, path)) = file.keep() {
+        warn(&format!("A copy of your changes has been stored to \"{}\"", path.display()));
+    }
+    error
+}
+
+/// An editor's program and arguments; the file stands behind them. As with kubectl, a shell reads what has blanks and also quotes or backslashes.
+fn words(editor: &str) -> Vec<String> {
+    let editor = editor.trim();
+    if editor.contains(' ') && editor.contains(['"', '\'', '\\']) {
+        // The name behind the command is that of the shell: what comes then are its arguments.
+        return vec!["sh".to_owned(), "-c".to_owned(), format!("{editor} \"$@\""), "sh".to_owned()];
+    }
+    editor.split(' ').filter(|word| !word.is_empty()).map(str::to_owned).collect()
+}
+
+/// Returns when the editor has ended.
+async fn open(file: &Path) -> Result<(), CliError> {
+    let mut chosen = ["KUBE_EDITOR", "EDITOR"].into_iter().filter_map(|name| std::env::var(name).ok());
+    let editor = chosen.find(|editor| !editor.trim().is_empty()).unwrap_or_else(|| "vi".to_owned());
+    // It may have arguments, such as `code --wait`.
+    let mut words = words(&editor).into_iter();
+    let program = words.next().unwrap_or_default();
+    let status = tokio::process::Command::new(program).args(words).arg(file).status().await;
+    let status = status.map_err(|e| {
+        CliError::new(format!("unable to launch the editor \"{editor}\": {e}; KUBE_EDITOR and EDITOR choose another"))
+    })?;
+    if status.success() { Ok(()) } else { Err(CliError::new(format!("the editor \"{editor}\" failed: {status}"))) }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_edit_is_what_differs_from_before() {
+        let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": {"k": "v"}});
+        let before = format!("{HELP}{}", text::yaml(&object).expect("yaml"));
+        assert_eq!(changed(&object, &before, &before).expect("same"), None);
+        assert_eq!(changed(&object, &before, "# only this\n\n").expect("empty"), None);
+        assert_eq!(changed(&object, &before, &format!("{before}# more\n")).expect("a remark"), None);
+        let after = changed(&object, &before, &before.replace("k: v", "k: w")).expect("read").expect("changed");
+        assert_eq!(after["data"]["k"], "w");
+        assert!(changed(&object, &before, &before.replace("name: a", "name: b")).is_err());
+        assert!(changed(&object, &before, "a: [").is_err());
+    }
+
+    #[test]
+    fn an_editor_that_ends_lines_in_its_own_way_changes_nothing() {
+        let data =
+            json!({"lines": "a\nb\n", "windows": "a\r\nb", "no": "no", "n": "010", "blank": " x \n\n", "t": "\ta"});
+        let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": data});
+        let before = format!("{HELP}{}", editable(&object).expect("text"));
+        assert_eq!(changed(&object, &before, &before.replace('\n', "\r\n")).expect("same"), None);
+        let after = changed(&object, &before, &before.replace("010", "011").replace('\n', "\r\n"));
+        assert_eq!(after.expect("read").expect("changed")["data"]["lines"], "a\nb\n");
+    }
+
+    #[test]
+    fn a_shell_reads_an_editor_with_quotes_or_backslashes() {
+        assert_eq!(words(" code  --wait"), ["code", "--wait"]);
+        assert_eq!(words(r"/my\editor"), [r"/my\editor"]);
+        for editor in [r"/my\ editor/e --wait", "'/my editor/e' -c \"a 'b'\""] {
+            assert_eq!(words(editor), ["sh", "-c", &format!("{editor} \"$@\""), "sh"]);
+        }
+    }
+
+    #[test]
+    fn what_was_typed_outlives_an_error() {
+        let file = || tempfile::NamedTempFile::new().expect("a file");
+        let (untouched, typed) = (file(), file());
+        std::fs::write(typed.path(), "work").expect("written");
+        let paths = [untouched.path().to_owned(), typed.path().to_owned()];
+        for file in [untouched, typed] {
+            assert_eq!(kept(file, "", CliError::new("why")).to_string(), "why");
+        }
+        assert!(!paths[0].exists() && paths[1].exists());
+        std::fs::remove_file(&paths[1]).expect("removed");
+    }
+}

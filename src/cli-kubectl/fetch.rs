@@ -1,0 +1,190 @@
+//! Manifests from the web: `-f https://…`. One GET, with limits for size, time and redirects.
+//!
+//! Whoever can change a manifest on its way can do what its user may. So it comes over HTTPS, and over plain HTTP from this machine alone.
+
+use std::time::Duration;
+
+use phalanx_cli_base::CliError;
+use phalanx_image::redirects::{self, SendError};
+use reqwest::Url;
+use reqwest::header::CONTENT_TYPE;
+use reqwest::redirect::Policy;
+
+use crate::manifest::INPUT_BYTES_MAX;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// For the whole answer.
+const ANSWER_MAX: Duration = Duration::from_secs(60);
+const USER_AGENT: &str = concat!("phalanx/", env!("CARGO_PKG_VERSION"));
+
+/// Whether a source is on the web.
+pub fn is_url(source: &str) -> bool {
+    ["https://", "http://"]
+        .iter()
+        .any(|start| source.get(..start.len()).is_some_and(|own| own.eq_ignore_ascii_case(start)))
+}
+
+/// What a URL answers with.
+///
+/// # Errors
+/// A line that names the URL.
+pub fn get(source: &str) -> Result<Vec<u8>, CliError> {
+    let failed = |what: String| CliError::new(format!("{source}: {what}"));
+    let url = Url::parse(source).map_err(|error| failed(format!("this is no URL: {error}")))?;
+    if !may_ask(&url) {
+        return Err(failed(
+            "over http others can change a manifest on its way; use https, or save it and give the file".to_owned(),
+        ));
+    }
+    // Manifests are read where nothing else is awaited, as files are. A runtime cannot wait within another one, so this one has its own thread.
+    let answer = std::thread::scope(|scope| {
+        let asking = scope.spawn(|| {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::new)?;
+            let answer = runtime.block_on(ask(url));
+            // The system's search for an address cannot be broken off, and need not be awaited.
+            runtime.shutdown_background();
+            answer
+        });
+        asking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    });
+    answer.map_err(|error| failed(error.to_string()))
+}
+
+/// Whether nobody can change what comes from there on its way.
+fn may_ask(url: &Url) -> bool {
+    url.scheme() == "https" || (url.scheme() == "http" && is_here(url))
+}
+
+fn is_here(url: &Url) -> bool {
+    let host = url.host_str().unwrap_or_default();
+    let address = host.trim_start_matches('[').trim_end_matches(']').parse::<std::net::IpAddr>();
+    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
+}
+
+/// Others must not lead to what only this machine can reach. What began here stays here: who asks over plain HTTP knows no certificates.
+fn may_follow(first: &Url, next: &Url) -> Result<(), String> {
+    if !may_ask(next) || is_here(next) != is_here(first) {
+        Err(format!("it leads to {next}, and manifests are not taken from there"))
+    } else {
+        Ok(())
+    }
+}
+
+async fn ask(url: Url) -> Result<Vec<u8>, CliError> {
+    // It takes the provider of the process; a program has one already.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let builder = match url.scheme() {
+        // Without TLS no certificates are needed, and a small machine may have none.
+        "http" => reqwest::Client::builder().tls_certs_only(Vec::<reqwest::Certificate>::new()).no_proxy(),
+        _ => reqwest::Client::builder(),
+    };
+    let client = builder
+        .connect_timeout(CONNECT_TIMEOUT)
+        .timeout(ANSWER_MAX)
+        .redirect(Policy::none())
+        .user_agent(USER_AGENT)
+        .build()
+        .map_err(CliError::new)?;
+    // The line names the URL already.
+    let plain = |error: reqwest::Error| CliError::new(error.without_url());
+    let mut answer = redirects::send(client.get(url), may_follow).await.map_err(|error| match error {
+        SendError::Http(error) => plain(error),
+        SendError::Redirect(why) => CliError::new(why),
+    })?;
+    if !answer.status().is_success() {
+        return Err(CliError::new(format!("the server answers {}", answer.status())));
+    }
+    let kind = answer.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
+    if kind.starts_with("text/html") {
+        return Err(CliError::new(
+            "this is a page for browsers; give the URL of the file itself, often called \"raw\"",
+        ));
+    }
+    let mut bytes = Vec::new();
+    while let Some(more) = answer.chunk().await.map_err(plain)? {
+        bytes.extend_from_slice(&more);
+        if bytes.len() as u64 > INPUT_BYTES_MAX {
+            return Err(CliError::new(format!(
+                "more than {} MiB, the most that is read at once",
+                INPUT_BYTES_MAX >> 20
+            )));
+        }
+    }
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::TcpListener;
+
+    use super::*;
+
+    /// Answers one request after the other on loopback, and gives its URL.
+    fn serve(answers: Vec<String>) -> (String, std::thread::JoinHandle<()>) {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let url = format!("http://{}/a.yaml", listener.local_addr().expect("bound"));
+        let serving = std::thread::spawn(move || {
+            for answer in answers {
+                let (mut stream, _) = listener.accept().expect("a request");
+                let request = BufReader::new(stream.try_clone().expect("a socket"));
+                let lines = request.lines().map_while(Result::ok).take_while(|line| !line.is_empty());
+                assert!(lines.count() > 0, "a request has a head");
+                stream.write_all(answer.as_bytes()).expect("sent");
+            }
+        });
+        (url, serving)
+    }
+
+    fn answer(status: &str, head: &str, body: &str) -> String {
+        format!("HTTP/1.1 {status}\r\n{head}Content-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len())
+    }
+
+    #[test]
+    fn a_manifest_is_fetched_also_behind_a_redirect() {
+        let (url, serving) =
+            serve(vec![answer("302 Found", "Location: /b.yaml\r\n", ""), answer("200 OK", "", "kind: A\n")]);
+        assert_eq!(get(&url).expect("fetched"), b"kind: A\n");
+        serving.join().expect("served");
+    }
+
+    #[test]
+    fn redirects_in_a_circle_end() {
+        let (url, serving) = serve(vec![answer("302 Found", "Location: /a.yaml\r\n", ""); 11]);
+        assert_eq!(get(&url).expect_err("a circle").to_string(), format!("{url}: more than 10 redirects"));
+        serving.join().expect("served");
+    }
+
+    #[test]
+    fn what_is_no_manifest_is_said_with_its_url() {
+        let page = answer("200 OK", "Content-Type: text/html; charset=utf-8\r\n", "<html>");
+        for (sent, says) in [
+            (answer("404 Not Found", "", "no"), "the server answers 404 Not Found"),
+            (page, "this is a page for browsers"),
+        ] {
+            let (url, serving) = serve(vec![sent]);
+            let error = get(&url).expect_err("no manifest").to_string();
+            assert!(error.starts_with(&format!("{url}: {says}")), "{error}");
+            serving.join().expect("served");
+        }
+    }
+
+    #[test]
+    fn manifests_come_over_https_or_from_here() {
+        let url = |url: &str| Url::parse(url).expect("a URL");
+        let may = |address: &str| may_ask(&url(address));
+        assert!(may("https://example.com/a.yaml") && may("http://localhost:1/a") && may("http://[::1]:1/a"));
+        assert!(!may("http://example.com/a.yaml") && !may("ftp://example.com/a"));
+        let led = |from: &str, to: &str| may_follow(&url(from), &url(to)).is_ok();
+        assert!(
+            led("https://example.com/a", "https://example.org/b")
+                && led("http://localhost:1/a", "http://localhost:1/b")
+        );
+        assert!(
+            !led("https://example.com/a", "http://example.com/a")
+                && !led("https://example.com/a", "http://localhost:1/")
+                && !led("http://localhost:1/a", "https://example.com/a")
+        );
+        assert!(is_url("HTTPS://example.com") && !is_url("https.yaml") && !is_url("é"));
+    }
+}

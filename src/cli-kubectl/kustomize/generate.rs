@@ -1,0 +1,292 @@
+//! ConfigMaps and Secrets made of literals and files, and the hash that their names end with: so pods that use them are replaced when their
+//! content changes.
+
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use phalanx_cli_base::CliError;
+use phalanx_cli_base::text::name;
+use serde_json::{Map, Value, json};
+
+use super::file::{Generator, Options, Texts};
+use super::files::{Folder, is_remote};
+use super::item::Item;
+use crate::manifest::{Document, Place};
+
+/// As many digits of the hash stand in a name.
+const DIGITS: usize = 10;
+
+/// Makes the object of a generator; it belongs among `items`, or changes one of them. `kind` is ConfigMap or Secret; `file` is the kustomization.
+///
+/// # Errors
+/// A source cannot be read, a key stands there twice, or what is to be changed is not there.
+pub fn generate(
+    items: &mut Vec<Item>,
+    generator: &Generator,
+    kind: &str,
+    global: &Options,
+    folder: &Folder<'_>,
+    file: &str,
+) -> Result<(), CliError> {
+    let failed = |what: String| CliError::new(format!("{file}: {kind} \"{}\": {what}", generator.name));
+    if generator.name.is_empty() {
+        return Err(failed("a generator needs a name".to_owned()));
+    }
+    let object = object(generator, kind, global, folder).map_err(|error| failed(error.to_string()))?;
+    let place = Place { file: file.to_owned(), document: 1, line: 1 };
+    let mut made = Item::new(Document { place, object });
+    made.is_hashed = !(global.disable_name_suffix_hash || generator.options.disable_name_suffix_hash);
+    let id = made.id();
+    let mut same = (0..items.len()).filter(|at| {
+        let item = &items[*at];
+        item.kind() == kind && item.group().is_empty() && item.ids().any(|other| other.is(&id))
+    });
+    let (found, another) = (same.next(), same.next());
+    match (found, generator.behavior.as_str()) {
+        (_, other) if !["", "create", "merge", "replace"].contains(&other) => {
+            Err(failed(format!("behavior is {other}, and may be create, merge or replace")))
+        }
+        (_, "merge" | "replace") if another.is_some() => {
+            Err(failed("several have this name; use the one that is theirs alone".to_owned()))
+        }
+        (Some(_), "" | "create") => {
+            Err(failed("there is one already; behavior must be merge or replace to change it".to_owned()))
+        }
+        (Some(at), behavior) => {
+            let old = &mut items[at];
+            old.object = changed(&old.object, made.object, behavior == "merge");
+            old.is_hashed |= made.is_hashed;
+            Ok(())
+        }
+        (None, "merge" | "replace") => Err(failed("there is none to merge with or to replace".to_owned())),
+        (None, _) => {
+            items.push(made);
+            Ok(())
+        }
+    }
+}
+
+/// The new object under the name of the old one, with the old one's labels, annotations and, if it is merged, data, where it has none itself.
+fn changed(old: &Value, mut new: Value, is_merged: bool) -> Value {
+    let mut metadata = old["metadata"].clone();
+    for field in ["labels", "annotations"] {
+        if let Some(own) = new["metadata"][field].as_object() {
+            join(&mut metadata, field, own.clone());
+        }
+    }
+    if is_merged {
+        for field in ["data", "binaryData"] {
+            let Some(before) = old[field].as_object() else { continue };
+            let mut all = before.clone();
+            all.extend(new[field].as_object().cloned().into_iter().flatten());
+            new[field] = Value::Object(all);
+        }
+    }
+    new["metadata"] = metadata;
+    new
+}
+
+fn join(object: &mut Value, field: &str, entries: Map<String, Value>) {
+    match object.get_mut(field).and_then(Value::as_object_mut) {
+        Some(own) => own.extend(entries),
+        None => object[field] = Value::Object(entries),
+    }
+}
+
+fn object(generator: &Generator, kind: &str, global: &Options, folder: &Folder<'_>) -> Result<Value, CliError> {
+    let (mut texts, mut bytes) = (Map::new(), Map::new());
+    for (key, value) in entries(generator, folder)? {
+        match String::from_utf8(value) {
+            Ok(text) if kind == "ConfigMap" => drop(texts.insert(key, text.into())),
+            Ok(text) => drop(texts.insert(key, STANDARD.encode(text).into())),
+            Err(raw) if kind == "ConfigMap" => drop(bytes.insert(key, STANDARD.encode(raw.as_bytes()).into())),
+            Err(raw) => drop(texts.insert(key, STANDARD.encode(raw.as_bytes()).into())),
+        }
+    }
+    let mut object = json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": generator.name}});
+    if !generator.namespace.is_empty() {
+        object["metadata"]["namespace"] = generator.namespace.as_str().into();
+    }
+    let own = &generator.options;
+    for (field, own, global) in
+        [("labels", &own.labels, &global.labels), ("annotations", &own.annotations, &global.annotations)]
+    {
+        // What a generator says itself counts.
+        let all: Texts = global.iter().chain(own).map(|(key, value)| (key.clone(), value.clone())).collect();
+        if !all.is_empty() {
+            object["metadata"][field] = json!(all);
+        }
+    }
+    for (field, entries) in [("data", texts), ("binaryData", bytes)] {
+        if !entries.is_empty() {
+            object[field] = Value::Object(entries);
+        }
+    }
+    if own.immutable || global.immutable {
+        object["immutable"] = true.into();
+    }
+    if kind == "Secret" {
+        let secret_type = if generator.secret_type.is_empty() { "Opaque" } else { generator.secret_type.as_str() };
+        object["type"] = secret_type.into();
+    }
+    Ok(object)
+}
+
+/// Keys and values, by key.
+fn entries(generator: &Generator, folder: &Folder<'_>) -> Result<BTreeMap<String, Vec<u8>>, CliError> {
+    let mut all = Vec::new();
+    for file in generator.envs.iter().chain([&generator.env]).filter(|file| !file.is_empty()) {
+        let text = folder.text(local(file)?)?;
+        for line in text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#')) {
+            // A name alone takes its value from this program's environment.
+            let (key, value) = match line.split_once('=') {
+                Some((key, value)) => (key, value.to_owned()),
+                None => (line, std::env::var(line).unwrap_or_default()),
+            };
+            all.push((key.to_owned(), value.into_bytes()));
+        }
+    }
+    for literal in &generator.literals {
+        let pair = literal.split_once('=').filter(|(key, _)| !key.is_empty());
+        let (key, value) =
+            pair.ok_or_else(|| CliError::new(format!("invalid literal {literal}, expected key=value")))?;
+        all.push((key.to_owned(), value.trim_matches(['"', '\'']).as_bytes().to_vec()));
+    }
+    for source in &generator.files {
+        let (key, file) = match source.split_once('=') {
+            Some((key, file)) => (key, file),
+            None => (source.rsplit('/').next().unwrap_or(source), source.as_str()),
+        };
+        if key.is_empty() || file.is_empty() {
+            return Err(CliError::new(format!("invalid file {source}, expected a path or key=path")));
+        }
+        all.push((key.to_owned(), folder.read(local(file)?)?));
+    }
+    let mut entries = BTreeMap::new();
+    for (key, value) in all {
+        if !key.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
+            return Err(CliError::new(format!("the key \"{key}\" may have letters, digits, -, _ and . alone")));
+        }
+        if entries.contains_key(&key) {
+            return Err(CliError::new(format!("the key {key} stands there twice")));
+        }
+        entries.insert(key, value);
+    }
+    Ok(entries)
+}
+
+fn local(file: &str) -> Result<&str, CliError> {
+    match is_remote(file) {
+        true => Err(CliError::new(format!(
+            "{file}: files from elsewhere are not fetched; save it beside the kustomization"
+        ))),
+        false => Ok(file),
+    }
+}
+
+/// Ends the names of generated objects with their hash.
+pub fn add_hashes(items: &mut [Item]) {
+    for item in items.iter_mut().filter(|item| item.is_hashed) {
+        let named = format!("{}-{}", name(&item.object), hash(&item.object));
+        item.change(|object| object["metadata"]["name"] = named.into());
+    }
+}
+
+/// What `kubectl create --append-hash` computes: the same of the name, too.
+pub fn appended(object: &Value) -> String {
+    let data = object.get("data").cloned().unwrap_or_else(|| json!({}));
+    let name = object["metadata"]["name"].clone();
+    let entries = [("data", data), ("kind", object["kind"].clone()), ("name", name)];
+    let mut content: BTreeMap<_, _> = entries.into_iter().collect();
+    for more in ["binaryData", "type"] {
+        content.extend(object.get(more).map(|value| (more, value.clone())));
+    }
+    digits(content)
+}
+
+/// As Kustomize computes it: of the content alone, without a name.
+pub fn hash(object: &Value) -> String {
+    let is_secret = object["kind"] == "Secret";
+    let text = |field: &str| object.get(field).cloned().unwrap_or_else(|| "".into());
+    let entries = [("data", text("data")), ("kind", text("kind")), ("name", "".into())];
+    let mut content: BTreeMap<_, _> = entries.into_iter().collect();
+    if is_secret {
+        content.insert("type", text("type"));
+    }
+    let more = if is_secret { "stringData" } else { "binaryData" };
+    if let Some(entries) = object.get(more).filter(|entries| entries.is_object()) {
+        content.insert(more, entries.clone());
+    }
+    digits(content)
+}
+
+/// A hash of what Go writes as JSON, with letters in the place of digits and vowels that could make a word.
+fn digits(content: BTreeMap<&str, Value>) -> String {
+    let sorted: BTreeMap<&str, Value> = content.into_iter().map(|(field, value)| (field, in_order(value))).collect();
+    // Go writes these so that the text may stand in HTML.
+    let text = json!(sorted)
+        .to_string()
+        .replace('<', "\\u003c")
+        .replace('>', "\\u003e")
+        .replace('&', "\\u0026")
+        .replace('\u{2028}', "\\u2028")
+        .replace('\u{2029}', "\\u2029");
+    let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
+    let digits: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    let letter = |digit: char| match digit {
+        '0' => 'g',
+        '1' => 'h',
+        '3' => 'k',
+        'a' => 'm',
+        'e' => 't',
+        other => other,
+    };
+    digits.chars().take(DIGITS).map(letter).collect()
+}
+
+/// A map with its keys in order.
+fn in_order(value: Value) -> Value {
+    match value {
+        Value::Object(fields) => {
+            let sorted: BTreeMap<String, Value> = fields.into_iter().collect();
+            Value::Object(sorted.into_iter().collect())
+        }
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hashes_are_those_of_kustomize() {
+        // From the tests of Kustomize, and the pages of Kubernetes.
+        for (data, hashed) in [
+            (json!({"FOO": "Bar"}), "42cfbf598f"),
+            (json!({"BAZ": "Qux", "FOO": "Bar"}), "892ghb99c8"),
+            (json!({"application.properties": "FOO=Bar\n"}), "g4hk9g2ff8"),
+            (json!({"foo": "bar"}), "798k5k7g9f"),
+            (json!({"hello": "world"}), "dc6fm46dhm"),
+        ] {
+            assert_eq!(hash(&json!({"kind": "ConfigMap", "metadata": {"name": "a"}, "data": data})), hashed, "{data}");
+        }
+        let data = json!({"two": 2, "one": "", "three": 3});
+        assert_eq!(hash(&json!({"kind": "ConfigMap", "data": data})), "7757f9kkct");
+        assert_eq!(hash(&json!({"kind": "ConfigMap"})), "6ct58987ht");
+        assert_eq!(hash(&json!({"kind": "ConfigMap", "binaryData": {"one": ""}})), "6mtk2m274t");
+        assert_eq!(hash(&json!({"kind": "Secret", "type": "my-type", "data": data})), "4gf75c7476");
+        let words = json!({"username": "YWRtaW4=", "password": "c2VjcmV0"});
+        assert_eq!(hash(&json!({"kind": "Secret", "type": "Opaque", "data": words})), "8c5228dkb9");
+    }
+
+    #[test]
+    fn appended_hashes_are_those_of_kubectl() {
+        let named = json!({"name": ""});
+        assert_eq!(appended(&json!({"kind": "ConfigMap", "metadata": named})), "42745tchd9");
+        assert_eq!(appended(&json!({"kind": "ConfigMap", "metadata": named, "data": {"one": ""}})), "9g67k2htb6");
+        let secret = json!({"kind": "Secret", "type": "my-type", "metadata": named, "data": {"one": ""}});
+        assert_eq!(appended(&secret), "74bd68bm66");
+    }
+}

@@ -1,0 +1,655 @@
+//! Manifests: files, directories, kustomizations, URLs, standard input; many documents in one, each an object.
+//!
+//! A document that cannot be read is an error of that document alone, with file, document, line and column: those before
+//! and after it are still objects.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, ValueEnum};
+use phalanx_api::yaml::{self, YamlError};
+use phalanx_cli_base::client::ApiClient;
+use phalanx_cli_base::input::limited;
+pub use phalanx_cli_base::input::{INPUT_BYTES_MAX, read};
+use phalanx_cli_base::text::{name, str_at};
+use phalanx_cli_base::{CliError, Global};
+use phalanx_sys::percent;
+use serde_json::{Value, json};
+
+use crate::discovery::{Resource, Resources, Target, selector};
+use crate::{fetch, kustomize, refusal};
+
+/// Files that a directory is searched for.
+const EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
+
+/// Where the objects come from.
+#[derive(Args, Clone, Debug, Default)]
+#[group(id = "manifests")]
+pub struct Filename {
+    /// Manifest: a file, a directory, an https:// URL, or - for standard input; may be given several times
+    #[arg(short, long = "filename", value_name = "FILE|DIR|URL|-")]
+    pub filename: Vec<String>,
+
+    /// What the kustomization.yaml in this directory makes
+    #[arg(short, long, value_name = "DIR", conflicts_with_all = ["filename", "recursive"])]
+    pub kustomize: Option<String>,
+
+    /// Search directories below directories, too
+    #[arg(short = 'R', long, requires = "filename")]
+    pub recursive: bool,
+}
+
+/// Manifests, and which of their objects a verb is about. Verbs that find objects of the cluster by labels, too, have a flag of their own.
+#[derive(Args, Clone, Debug, Default)]
+pub struct Chosen {
+    #[command(flatten)]
+    pub files: Filename,
+
+    /// Only what has these labels
+    #[arg(
+        short = 'l',
+        long,
+        value_name = "LABELS",
+        default_value = "",
+        hide_default_value = true,
+        requires = "manifests"
+    )]
+    pub selector: String,
+}
+
+impl Chosen {
+    /// As [`Filename::documents_with`].
+    pub fn documents(&self) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
+        self.files.documents_with(&self.selector)
+    }
+
+    /// The error of a command for which the manifests hold nothing.
+    pub fn empty(&self, verb: &str) -> CliError {
+        match self.selector.as_str() {
+            "" => self.files.empty(verb),
+            labels => self.files.empty(&format!("{verb} that has the labels {labels}")),
+        }
+    }
+}
+
+/// Whether anything is to change.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum DryRun {
+    /// It is.
+    #[default]
+    None,
+    /// The server checks and answers as if it were, and keeps nothing.
+    Server,
+    /// Nothing is sent.
+    Client,
+}
+
+impl DryRun {
+    /// The parameter `dryRun` of a request.
+    pub fn parameter(self) -> &'static str {
+        if self == Self::Server { "All" } else { "" }
+    }
+
+    /// What a line says behind `created` and its like.
+    pub fn remark(self) -> &'static str {
+        match self {
+            Self::None => "",
+            Self::Server => " (server dry run)",
+            Self::Client => " (dry run)",
+        }
+    }
+}
+
+/// What becomes of fields that a kind does not have.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum Validate {
+    /// The object is refused.
+    #[default]
+    #[value(alias = "true")]
+    Strict,
+    /// They are left out with a warning.
+    Warn,
+    /// They are left out.
+    #[value(alias = "false")]
+    Ignore,
+}
+
+/// How strictly a server reads manifests.
+#[derive(Args, Clone, Copy, Debug, Default)]
+pub struct Validation {
+    /// What becomes of fields that a kind does not have; `true` is strict, `false` is ignore
+    #[arg(long, global = true, value_enum, value_name = "HOW", default_value = "strict", num_args = 0..=1, require_equals = true, default_missing_value = "strict")]
+    pub validate: Validate,
+}
+
+impl Validation {
+    /// The parameter `fieldValidation` of a request.
+    pub fn parameter(self) -> &'static str {
+        match self.validate {
+            Validate::Strict => "Strict",
+            Validate::Warn => "Warn",
+            Validate::Ignore => "Ignore",
+        }
+    }
+}
+
+/// One document of a manifest.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Document {
+    /// Where it stands.
+    pub place: Place,
+    /// What it says.
+    pub object: Value,
+}
+
+/// Where a document stands.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Place {
+    /// The file as the user named it.
+    pub file: String,
+    /// 1-based; documents that hold nothing count.
+    pub document: usize,
+    /// Line of the file at which the document begins, 1-based.
+    pub line: usize,
+}
+
+impl std::fmt::Display for Place {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}: document {} (line {})", self.file, self.document, self.line)
+    }
+}
+
+/// A document that is none.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{file}: document {document}, line {line}, column {column}: {message}")]
+pub struct ManifestError {
+    pub file: String,
+    /// 1-based.
+    pub document: usize,
+    /// 1-based, in the file.
+    pub line: usize,
+    pub column: usize,
+    pub message: String,
+}
+
+impl Filename {
+    /// Whether none is named.
+    pub fn is_empty(&self) -> bool {
+        self.filename.is_empty() && self.kustomize.is_none()
+    }
+
+    /// All documents, in order. An unreadable file is an error of the whole; a bad document only of itself.
+    pub fn documents(&self) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
+        if let Some(directory) = &self.kustomize {
+            return Ok(kustomize::documents(directory)?.into_iter().map(Ok).collect());
+        }
+        let mut documents = Vec::new();
+        for source in self.filename.iter().flat_map(|source| named(source)) {
+            if source == "-" {
+                documents.extend(split(source, &limited(std::io::stdin().lock(), source)?));
+                continue;
+            }
+            if fetch::is_url(source) {
+                documents.extend(split(source, &limited(fetch::get(source)?.as_slice(), source)?));
+                continue;
+            }
+            let path = Path::new(source);
+            let files = if path.is_dir() { files_below(path, self.recursive)? } else { vec![path.to_owned()] };
+            if files.is_empty() {
+                return Err(CliError::new(format!(
+                    "{source}: there is no .yaml, .yml or .json file in this directory"
+                )));
+            }
+            for file in files {
+                let shown = file.display().to_string();
+                let reader = std::fs::File::open(&file).map_err(|e| match source.contains("://") {
+                    true => CliError::new(format!(
+                        "{source}: manifests are fetched over https:// alone; save it and give the file"
+                    )),
+                    false => CliError::new(format!("{shown}: {e}")),
+                })?;
+                documents.extend(split(&shown, &limited(reader, &shown)?));
+            }
+        }
+        Ok(documents)
+    }
+
+    /// The documents whose objects have the labels that `-l` names, in order. Those that cannot be read are among them: that has to be said.
+    ///
+    /// # Errors
+    /// As [`Filename::documents`], and when the labels cannot be read.
+    pub fn documents_with(&self, labels: &str) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
+        let wanted = selector(labels)?;
+        let mut documents = self.documents()?;
+        documents.retain(|document| match document {
+            Ok(document) => wanted.matches(document.object["metadata"]["labels"].as_object()),
+            Err(_) => true,
+        });
+        Ok(documents)
+    }
+
+    /// The objects that a verb is about: those that the manifests name, or `words`. The client asks in their namespace from then on, so there
+    /// may be one alone.
+    ///
+    /// # Errors
+    /// Neither or both are given, a manifest cannot be read or names nothing, or the words mean nothing.
+    pub fn targets(
+        &self,
+        words: &[String],
+        resources: &Resources,
+        client: &mut ApiClient,
+        global: &Global,
+    ) -> Result<Vec<Target>, CliError> {
+        if self.is_empty() {
+            return resources.targets(words);
+        }
+        if !words.is_empty() {
+            return Err(CliError::new("give names or manifests (-f), not both"));
+        }
+        let (mut targets, mut within) = (Vec::new(), None);
+        for document in self.documents()? {
+            let document = document.map_err(CliError::new)?;
+            let intent = Intent::of(&document, resources, global.namespace.as_deref(), &client.namespace)?;
+            if intent.name.is_empty() {
+                return Err(CliError::new(format!("{}: there is no metadata.name", document.place)));
+            }
+            if intent.resource.namespaced && *within.get_or_insert_with(|| intent.namespace.clone()) != intent.namespace
+            {
+                return Err(CliError::new(format!("{}: give objects of one namespace at a time", document.place)));
+            }
+            targets.push(Target { resource: intent.resource, names: vec![intent.name], in_manifest: true });
+        }
+        if targets.is_empty() {
+            return Err(self.empty("look for"));
+        }
+        if let Some(namespace) = within {
+            client.namespace = namespace;
+        }
+        Ok(targets)
+    }
+
+    /// The objects as the manifests have them, for who asks no server: `--local`.
+    ///
+    /// # Errors
+    /// None is given, or one cannot be read; one that holds nonsense fails alone.
+    pub fn local(&self, words: &[String]) -> Result<Vec<Local>, CliError> {
+        if self.is_empty() || !words.is_empty() {
+            return Err(CliError::new("--local asks no server, so it changes manifests alone: give one with -f FILE"));
+        }
+        let one = |document: Result<Document, ManifestError>| match document {
+            Ok(document) => Ok((Resource::of(&document.object), document.object)),
+            Err(error) => Err(CliError::new(error)),
+        };
+        Ok(self.documents()?.into_iter().map(one).collect())
+    }
+
+    /// The error of a command whose manifests hold nothing.
+    pub fn empty(&self, verb: &str) -> CliError {
+        let given: Vec<&str> = self.filename.iter().chain(&self.kustomize).map(String::as_str).collect();
+        CliError::new(format!("{}: there is no object in it to {verb}", given.join(", ")))
+    }
+}
+
+/// An object as its manifest has it.
+pub type Local = Result<(Resource, Value), CliError>;
+
+/// Several names may stand together with commas between. A file that is there is meant as it is called.
+fn named(source: &str) -> Vec<&str> {
+    match source.contains(',') && !Path::new(source).exists() {
+        true => source.split(',').filter(|name| !name.is_empty()).collect(),
+        false => vec![source],
+    }
+}
+
+fn files_below(dir: &Path, recursive: bool) -> Result<Vec<PathBuf>, CliError> {
+    let failed = |e: std::io::Error| CliError::new(format!("{}: {e}", dir.display()));
+    let mut entries: Vec<PathBuf> = std::fs::read_dir(dir)
+        .map_err(failed)?
+        .map(|e| e.map(|e| e.path()))
+        .collect::<Result<_, _>>()
+        .map_err(failed)?;
+    entries.sort();
+    let mut files = Vec::new();
+    for entry in entries {
+        if entry.is_dir() {
+            // A link to a directory could lead in circles.
+            if recursive && !entry.is_symlink() {
+                files.extend(files_below(&entry, true)?);
+            }
+        } else if entry.extension().and_then(|e| e.to_str()).is_some_and(|e| EXTENSIONS.contains(&e)) {
+            files.push(entry);
+        }
+    }
+    Ok(files)
+}
+
+/// The documents of a text; one that is broken does not hide the others.
+pub fn split(file: &str, text: &str) -> Vec<Result<Document, ManifestError>> {
+    let mut documents = Vec::new();
+    for (i, result) in yaml::documents_each(text).into_iter().enumerate() {
+        match result {
+            Ok((object, line)) => {
+                documents.extend(parse(object, &Place { file: file.to_owned(), document: i + 1, line }))
+            }
+            Err(YamlError { line, column, document, message }) => {
+                documents.push(Err(ManifestError { file: file.to_owned(), document, line, column, message }));
+            }
+        }
+    }
+    documents
+}
+
+/// One document; the items of a list are documents of their own.
+fn parse(object: Value, place: &Place) -> Vec<Result<Document, ManifestError>> {
+    let failed = |message: &str| {
+        let Place { file, document, line } = place.clone();
+        vec![Err(ManifestError { file, document, line, column: 1, message: message.to_owned() })]
+    };
+    if !object.is_object() {
+        return failed("not an object: expected fields such as apiVersion, kind and metadata");
+    }
+    for field in ["apiVersion", "kind"] {
+        if str_at(&object, &format!("/{field}")).is_empty() {
+            return failed(&format!("{field} not set"));
+        }
+    }
+    let (api_version, kind) = (object["apiVersion"].clone(), str_at(&object, "/kind").to_owned());
+    let items = match object.get("items") {
+        Some(Value::Array(items)) => Some(items.as_slice()),
+        // Nothing behind `items:`, as generators write it.
+        Some(Value::Null) => Some(&[][..]),
+        None if kind == "List" => Some(&[][..]),
+        _ => None,
+    };
+    if let (Some(of), Some(items)) = (kind.strip_suffix("List"), items) {
+        return items
+            .iter()
+            .flat_map(|item| {
+                let mut item = item.clone();
+                // What the API answers with says the kind of its items only once.
+                if !of.is_empty() && item.is_object() && item["kind"].is_null() && item["apiVersion"].is_null() {
+                    item["kind"] = of.into();
+                    item["apiVersion"] = api_version.clone();
+                }
+                parse(item, place)
+            })
+            .collect();
+    }
+    vec![Ok(Document { place: place.clone(), object })]
+}
+
+/// What a document means to this server: its resource, namespace and name.
+pub struct Intent {
+    pub resource: Resource,
+    pub namespace: String,
+    /// Empty when the server is to generate it, or keeps nothing.
+    pub name: String,
+    /// The object, with its namespace.
+    pub object: Value,
+}
+
+impl Intent {
+    /// Of a document. `flag` is what `-n` says; a document that says otherwise is an error.
+    pub fn of(document: &Document, resources: &Resources, flag: Option<&str>, default: &str) -> Result<Self, CliError> {
+        let object = &document.object;
+        let place = &document.place;
+        let (api_version, kind) = (str_at(object, "/apiVersion"), str_at(object, "/kind"));
+        let Some(resource) = resources.of_manifest(api_version, kind) else {
+            return Err(CliError::new(format!(
+                "{place}: no matches for kind \"{kind}\" in version \"{api_version}\"; `phalanx api-resources` lists what the server has"
+            )));
+        };
+        let mut object = object.clone();
+        let own = str_at(&object, "/metadata/namespace").to_owned();
+        let namespace = match (resource.namespaced, flag) {
+            (false, _) => String::new(),
+            (true, Some(flag)) if !own.is_empty() && own != flag => {
+                return Err(CliError::new(format!(
+                    "{place}: the namespace from the provided object \"{own}\" does not match the namespace \"{flag}\"; pass --namespace={own} or none"
+                )));
+            }
+            (true, Some(flag)) => flag.to_owned(),
+            (true, None) if own.is_empty() => default.to_owned(),
+            (true, None) => own,
+        };
+        // Reviews are answered at once: nobody can ask for one by its name.
+        let is_kept = resource.can("get");
+        if !is_kept && object["metadata"].is_null() {
+            object["metadata"] = json!({});
+        }
+        if !object["metadata"].is_object() {
+            return Err(CliError::new(format!("{place}: {kind} has no metadata: a name is needed")));
+        }
+        if resource.namespaced {
+            object["metadata"]["namespace"] = namespace.clone().into();
+        } else if let Some(metadata) = object["metadata"].as_object_mut() {
+            // Many manifests give one to everything, as generators do; there it means nothing.
+            metadata.remove("namespace");
+        }
+        let name = name(&object).to_owned();
+        if is_kept && name.is_empty() && str_at(&object, "/metadata/generateName").is_empty() {
+            return Err(CliError::new(format!("{place}: {kind} has no metadata.name")));
+        }
+        Ok(Self { resource: resource.clone(), namespace, name, object })
+    }
+
+    /// Path of the object.
+    pub fn path(&self) -> String {
+        self.resource.path(&self.namespace, &self.name)
+    }
+
+    /// Path of a part of the object, such as `status`, or of the object.
+    pub fn path_of(&self, part: Option<&str>) -> String {
+        match part {
+            Some(part) => format!("{}/{}", self.path(), percent::encode(part)),
+            None => self.path(),
+        }
+    }
+
+    /// Path to create it at.
+    pub fn list_path(&self) -> String {
+        self.resource.list_path(Some(&self.namespace))
+    }
+}
+
+/// A failure of one document, with its place and object, such as `Pod "web"`.
+pub fn at(place: &Place, what: &str, error: CliError) -> CliError {
+    match error {
+        CliError::Server { code, reason, message } => {
+            let said = refusal::of(what, &message);
+            // It begins with the object, as kubectl has it.
+            let message = if reason == "Invalid" { format!("{said}; see {place}") } else { format!("{place}: {said}") };
+            CliError::Server { code, reason, message }
+        }
+        CliError::Message(message) => CliError::Message(format!("{place}: {what}: {message}")),
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::apply::ApplyArgs;
+    use crate::create::CreateArgs;
+    use crate::diff::DiffArgs;
+    use crate::discovery::tests::some;
+    use crate::tests::{Cli, Command};
+
+    const POD: &str = "apiVersion: v1\nkind: Pod\nmetadata: {name: a}\n";
+
+    #[test]
+    fn documents_carry_their_number_and_line() {
+        let text = format!("# a comment\n---\n{POD}---\n\n# nothing\n---\n{POD}");
+        let documents = split("f.yaml", &text);
+        let places: Vec<_> =
+            documents.iter().map(|d| d.as_ref().expect("good")).map(|d| (d.place.document, d.place.line)).collect();
+        assert_eq!(places, [(1, 3), (2, 10)]);
+    }
+
+    #[test]
+    fn a_broken_document_is_named_with_line_and_column_and_hides_no_other() {
+        let text = format!("{POD}---\napiVersion: v1\nkind: [Pod\nmetadata: x\n---\n{POD}");
+        let documents = split("f.yaml", &text);
+        assert_eq!(documents.len(), 3);
+        assert!(documents[0].is_ok() && documents[2].is_ok());
+        let error = documents[1].as_ref().expect_err("broken");
+        assert_eq!((error.document, error.file.as_str()), (2, "f.yaml"));
+        assert!((5..=8).contains(&error.line) && error.column >= 1, "{error}");
+        assert!(!error.to_string().contains('\n'), "{error}");
+    }
+
+    #[test]
+    fn names_with_commas_between_are_several_unless_there_is_such_a_file() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let one = dir.path().join("a,b");
+        let one = one.to_str().expect("UTF-8");
+        assert_eq!(named(one).len(), 2);
+        std::fs::write(one, "").expect("written");
+        assert_eq!((named(one), named("a.yaml,b.yaml,"), named("-")), (vec![one], vec!["a.yaml", "b.yaml"], vec!["-"]));
+    }
+
+    #[test]
+    fn files_are_read_as_windows_writes_them() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let wide: Vec<u8> = "\u{feff}a: ü".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in ["a: ü".as_bytes(), "\u{feff}a: ü".as_bytes(), wide.as_slice()] {
+            std::fs::write(file.path(), bytes).expect("written");
+            assert_eq!(read(file.path()).expect("text"), "a: ü");
+        }
+        std::fs::write(file.path(), [b'a', 0xc3]).expect("written");
+        assert!(read(file.path()).expect_err("no text").to_string().contains("UTF-8"));
+    }
+
+    #[test]
+    fn a_list_without_items_is_empty() {
+        for text in [
+            "apiVersion: v1\nkind: List\nitems:\n",
+            "{apiVersion: v1, kind: List}",
+            "{apiVersion: v1, kind: PodList, items: []}",
+        ] {
+            assert!(split("f.yaml", text).is_empty(), "{text}");
+        }
+        assert_eq!(split("f.yaml", "{apiVersion: example.org/v1, kind: ShoppingList, metadata: {name: a}}").len(), 1);
+    }
+
+    #[test]
+    fn a_document_without_kind_says_so() {
+        let documents = split("f.yaml", "apiVersion: v1\nmetadata: {name: a}\n");
+        let error = documents[0].as_ref().expect_err("no kind").to_string();
+        assert_eq!(error, "f.yaml: document 1, line 1, column 1: kind not set");
+    }
+
+    #[test]
+    fn json_and_lists_are_documents() {
+        let text = r#"{"apiVersion": "v1", "kind": "List", "items": [
+            {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}}, {"apiVersion": "v1", "kind": "Pod"},
+            {"apiVersion": "v1", "kind": "ConfigMapList", "items": [{"metadata": {"name": "b"}}]}, {"kind": "Pod"}]}"#;
+        let documents = split("f.json", text);
+        assert_eq!(documents.len(), 4);
+        assert_eq!(documents[2].as_ref().expect("good").object["kind"], "ConfigMap");
+        assert!(documents[3].as_ref().is_err_and(|error| error.message == "apiVersion not set"));
+    }
+
+    #[test]
+    fn labels_choose_among_the_objects_of_manifests() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let text = format!("{POD}---\n{}---\nx: [", POD.replace("name: a", "name: b, labels: {app: web}"));
+        std::fs::write(file.path(), text).expect("written");
+        let files = Filename { filename: vec![file.path().display().to_string()], ..Filename::default() };
+        let cases: [(&str, &[&str]); 3] = [("", &["a", "b"]), ("app=web", &["b"]), ("!app", &["a"])];
+        for (labels, expected) in cases {
+            let documents = files.documents_with(labels).expect("read");
+            let names: Vec<&str> = documents.iter().flatten().map(|document| name(&document.object)).collect();
+            assert_eq!(names, expected, "{labels}");
+            assert!(documents.iter().any(Result::is_err), "{labels}: what is broken has to be said");
+        }
+        assert!(files.documents_with("app in (").is_err());
+    }
+
+    #[test]
+    fn verbs_that_take_manifests_alone_take_labels_with_them_alone() {
+        let parse = |line: &str| Cli::try_parse_from(line.split(' ')).map(|cli| cli.command);
+        for verb in ["apply", "create", "diff"] {
+            let parsed = parse(&format!("phalanx {verb} -f web.yaml -l app=web"));
+            let Ok(
+                Command::Apply(ApplyArgs { manifests, .. })
+                | Command::Create(CreateArgs { manifests, .. })
+                | Command::Diff(DiffArgs { manifests, .. }),
+            ) = &parsed
+            else {
+                panic!("{verb}: {parsed:?}")
+            };
+            assert_eq!(manifests.selector, "app=web", "{verb}");
+        }
+        for line in ["create -l app=web cm a", "diff -l app=web"] {
+            assert!(parse(&format!("phalanx {line}")).is_err(), "{line}: nothing would heed the labels");
+        }
+        assert!(parse("phalanx diff --from 10m -l app=web").is_ok(), "of what was");
+        for flag in ["-f web.yaml", "-k .", "-R", "--prune", "--show-secrets", "--show-managed-fields"] {
+            assert!(parse(&format!("phalanx diff --from 10m cm/a {flag}")).is_err(), "{flag} is for manifests");
+        }
+    }
+
+    #[test]
+    fn without_a_server_a_manifest_is_enough() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(file.path(), "apiVersion: apps/v1\nkind: Deployment\nmetadata: {name: web}\n---\nx: [")
+            .expect("written");
+        let files = Filename { filename: vec![file.path().display().to_string()], ..Filename::default() };
+        let found = files.local(&[]).expect("read");
+        let (resource, object) = found[0].as_ref().expect("an object");
+        assert_eq!(resource.display(name(object)), "deployment.apps/web");
+        assert!(found.len() == 2 && found[1].is_err(), "what is broken hides no other");
+        assert!(files.local(&["deploy/web".to_owned()]).is_err() && Filename::default().local(&[]).is_err());
+    }
+
+    #[test]
+    fn the_namespace_flag_may_not_contradict_the_document() {
+        let resources = some();
+        let text = "apiVersion: v1\nkind: Pod\nmetadata: {name: a, namespace: x}\n";
+        let document = split("f.yaml", text).remove(0).expect("good");
+        let intent = Intent::of(&document, &resources, None, "default").expect("its own");
+        assert_eq!(intent.path(), "/api/v1/namespaces/x/pods/a");
+        assert!(Intent::of(&document, &resources, Some("y"), "default").is_err());
+        let plain = split("f.yaml", POD).remove(0).expect("good");
+        assert_eq!(Intent::of(&plain, &resources, Some("y"), "default").expect("flag").namespace, "y");
+    }
+
+    #[test]
+    fn what_is_kept_nowhere_needs_no_name() {
+        let mut resources = some();
+        let review = |kind: &str, namespaced| Resource {
+            group: "authorization.k8s.io".to_owned(),
+            version: "v1".to_owned(),
+            kind: kind.to_owned(),
+            namespaced,
+            verbs: vec!["create".to_owned()],
+            ..Resource::default()
+        };
+        resources.0.extend([review("SelfSubjectAccessReview", false), review("LocalSubjectAccessReview", true)]);
+        let metadata = |api_version: &str, kind: &str, metadata: &str| {
+            let text = format!("{{apiVersion: {api_version}, kind: {kind}{metadata}}}");
+            let document = split("f.yaml", &text).remove(0).expect("good");
+            Intent::of(&document, &resources, None, "default").map(|intent| intent.object["metadata"].clone())
+        };
+        for given in ["", ", metadata: null", ", metadata: {}"] {
+            let of = |kind: &str| metadata("authorization.k8s.io/v1", kind, given).expect("no name is needed");
+            assert_eq!(of("SelfSubjectAccessReview"), json!({}), "{given:?}");
+            assert_eq!(of("LocalSubjectAccessReview"), json!({"namespace": "default"}), "{given:?}");
+            assert!(metadata("v1", "Pod", given).is_err(), "{given:?}: a pod has a name");
+        }
+        assert!(metadata("v1", "Pod", ", metadata: {generateName: a-}").is_ok());
+        assert!(metadata("authorization.k8s.io/v1", "SelfSubjectAccessReview", ", metadata: a").is_err());
+    }
+
+    #[test]
+    fn an_unknown_kind_is_named_with_its_document() {
+        let document = split("f.yaml", "apiVersion: v1\nkind: Pot\nmetadata: {name: a}\n").remove(0).expect("good");
+        let error = Intent::of(&document, &some(), None, "default").err().expect("unknown").to_string();
+        assert!(
+            error.starts_with("f.yaml: document 1 (line 1): no matches for kind \"Pot\" in version \"v1\""),
+            "{error}"
+        );
+    }
+}

@@ -1,0 +1,216 @@
+//! The pod that a person means: `web-1`, `pod/web-1`, or something that has pods, such as `deploy/web` and `svc/web`; and which of its containers.
+//!
+//! Used by `logs`, `exec`, `attach`, `cp`, `run`, `debug` and `port-forward`, so that each takes the names that the others take.
+
+use std::time::Duration;
+
+use phalanx_cli_base::client::ApiClient;
+use phalanx_cli_base::error::warn;
+use phalanx_cli_base::text::{self, query};
+use phalanx_cli_base::{CliError, Global};
+use phalanx_sys::percent;
+pub use phalanx_why::text::selector_text;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use crate::discovery::{Resources, Target, select};
+
+/// How often to look whether something has pods by now.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Annotation of a pod that names the container that people mean by it (kubectl's).
+const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
+/// Where a pod has containers, and what kubectl writes behind their names.
+const CONTAINERS: [(&str, &str); 3] =
+    [("/spec/containers", ""), ("/spec/ephemeralContainers", " (ephem)"), ("/spec/initContainers", " (init)")];
+/// Where a pod tells of them.
+const STATUSES: [&str; 3] =
+    ["/status/containerStatuses", "/status/ephemeralContainerStatuses", "/status/initContainerStatuses"];
+
+/// How to look for a pod.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Search {
+    /// How long to wait until there is one, in seconds.
+    pub patience_s: u64,
+    /// Whether nobody wants to know which of several it is.
+    pub is_quiet: bool,
+}
+
+/// A pod, and by what it was named.
+pub struct Chosen {
+    pub pod: Value,
+    /// The object that was named: the pod itself, a Deployment, a Service.
+    pub named: Value,
+}
+
+/// Connects, and finds the pod.
+pub async fn connect(global: &Global, what: &str, search: Search) -> Result<(ApiClient, Chosen), CliError> {
+    let client = ApiClient::connect(global).await?;
+    let chosen = choose(&client, what, search).await?;
+    Ok((client, chosen))
+}
+
+/// The pod that POD or TYPE/NAME means: of several, one that serves.
+pub async fn choose(client: &ApiClient, what: &str, search: Search) -> Result<Chosen, CliError> {
+    let begun = Instant::now();
+    let (pods, named) = loop {
+        let found = all(client, what).await?;
+        if !found.0.is_empty() || begun.elapsed().as_secs() >= search.patience_s {
+            break found;
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    };
+    if pods.len() > 1 && !search.is_quiet {
+        warn(&format!("Found {} pods, using pod/{}", pods.len(), text::name(&pods[0])));
+    }
+    let pod = pods.into_iter().next().ok_or_else(|| CliError::new(format!("{what} has no pods now")))?;
+    Ok(Chosen { pod, named })
+}
+
+/// All pods that POD or TYPE/NAME means, those that serve first, and the object that was named.
+pub async fn all(client: &ApiClient, what: &str) -> Result<(Vec<Value>, Value), CliError> {
+    if what.is_empty() || what.ends_with('/') {
+        return Err(CliError::new("resource name may not be empty"));
+    }
+    let pods_path = format!("/api/v1/namespaces/{}/pods", percent::encode(&client.namespace));
+    let Some((kind, name)) = what.split_once('/') else {
+        let pod = client.get(&format!("{pods_path}/{}", percent::encode(what))).await?;
+        return Ok((vec![pod.clone()], pod));
+    };
+    let resources = Resources::discover(client).await?;
+    let target = Target::new(resources.resolve(kind)?.clone(), vec![name.to_owned()]);
+    let mut found = select(client, std::slice::from_ref(&target), "", "", false).await?;
+    let Some((resource, named)) = found.pop() else { return Err(CliError::new(format!("{what} is not there"))) };
+    if resource.kind == "Pod" {
+        return Ok((vec![named.clone()], named));
+    }
+    let selector = selector_text(&named["spec"]["selector"])
+        .ok_or_else(|| CliError::new(format!("{what} is nothing that has pods")))?;
+    let list = client.get(&format!("{pods_path}{}", query(&[("labelSelector", &selector)]))).await?;
+    let mut pods = text::list_at(&list, "/items").to_vec();
+    pods.sort_by_key(usefulness);
+    Ok((pods, named))
+}
+
+/// The container that is meant. Where none is named, it is the one that the pod's annotation names, or its first, and people are told if there are
+/// others.
+///
+/// # Errors
+/// The pod has none of this name.
+pub fn container<'a>(pod: &'a Value, named: &'a str, is_quiet: bool) -> Result<&'a str, CliError> {
+    let of = |(list, mark): (&'static str, &'static str)| {
+        text::list_at(pod, list).iter().map(move |container| (text::str_at(container, "/name"), mark))
+    };
+    let all: Vec<(&str, &str)> = CONTAINERS.into_iter().flat_map(of).collect();
+    let has = |name: &str| all.iter().any(|(known, _)| *known == name);
+    let shown = || all.iter().map(|(name, mark)| format!("{name}{mark}")).collect::<Vec<_>>().join(", ");
+    let annotated = pod["metadata"]["annotations"][DEFAULT_CONTAINER].as_str().filter(|name| has(name));
+    match (annotated, all.first()) {
+        _ if has(named) => Ok(named),
+        (Some(annotated), _) if named.is_empty() => Ok(annotated),
+        (None, Some((first, _))) if named.is_empty() => {
+            if all.len() > 1 && !is_quiet {
+                warn(&format!("Defaulted container \"{first}\" out of: {}", shown()));
+            }
+            Ok(first)
+        }
+        _ => Err(CliError::new(format!("container {named} is not in pod {}; it has {}", text::name(pod), shown()))),
+    }
+}
+
+/// Ends this program as a command in a container did, and says so.
+///
+/// # Errors
+/// [`CliError::Exit`], unless the exit code is 0.
+pub fn ended(code: i64) -> Result<(), CliError> {
+    if code == 0 {
+        return Ok(());
+    }
+    warn(&format!("command terminated with exit code {code}"));
+    Err(CliError::Exit(u8::try_from(code).unwrap_or(u8::MAX)))
+}
+
+/// The exit code of a container that has ended since its pod was as `before`; of the first time, if it has been started again. Of a pod that is gone
+/// nobody tells it any more: it ended because it was to, which is a success, as for kubectl.
+pub fn exit_code(before: &Value, now: Option<&Value>, container: &str) -> Option<i64> {
+    // Another one may have its name by now.
+    let Some(now) = now.filter(|now| now["metadata"]["uid"] == before["metadata"]["uid"]) else { return Some(0) };
+    let is_new = |end: &&Value| ends(before, container).all(|known| known["containerID"] != end["containerID"]);
+    ends(now, container).find(is_new).map(|end| text::int_at(end, "/exitCode"))
+}
+
+/// What a pod tells of the last two ends of a container, the earlier one first.
+fn ends<'a>(pod: &'a Value, container: &str) -> impl Iterator<Item = &'a Value> {
+    let status = STATUSES.iter().flat_map(|list| text::list_at(pod, list)).find(|status| status["name"] == container);
+    ["/lastState/terminated", "/state/terminated"].into_iter().filter_map(move |end| status?.pointer(end))
+}
+
+/// Smaller is better: one that runs says more than one that does not, and one that is ready more than one that begins.
+fn usefulness(pod: &Value) -> (bool, bool, bool) {
+    let is_ready =
+        text::list_at(pod, "/status/conditions").iter().any(|c| c["type"] == "Ready" && c["status"] == "True");
+    (text::str_at(pod, "/status/phase") != "Running", !pod["metadata"]["deletionTimestamp"].is_null(), !is_ready)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_container_is_the_one_named_the_annotations_or_the_first() {
+        let mut pod = json!({"metadata": {"name": "p"}, "spec": {"initContainers": [{"name": "i"}],
+            "containers": [{"name": "a"}, {"name": "b"}], "ephemeralContainers": [{"name": "debugger"}]}});
+        let of = |pod: &Value, named: &str| container(pod, named, true).map(str::to_owned).map_err(|e| e.to_string());
+        assert_eq!(of(&pod, ""), Ok("a".to_owned()));
+        for named in ["b", "i", "debugger"] {
+            assert_eq!(of(&pod, named), Ok(named.to_owned()));
+        }
+        let missing = "container x is not in pod p; it has a, b, debugger (ephem), i (init)";
+        assert_eq!(of(&pod, "x"), Err(missing.to_owned()));
+        for (annotated, expected) in [("b", "b"), ("gone", "a")] {
+            pod["metadata"]["annotations"][DEFAULT_CONTAINER] = annotated.into();
+            assert_eq!(of(&pod, ""), Ok(expected.to_owned()), "{annotated}");
+        }
+    }
+
+    #[test]
+    fn an_exit_code_is_that_of_the_first_end_that_is_new() {
+        let pod = |last: Value, now: Value| {
+            let other = json!({"name": "b", "state": {"terminated": {"containerID": "9", "exitCode": 9}}});
+            json!({"status": {"containerStatuses": [other, {"name": "a", "lastState": last, "state": now}]}})
+        };
+        let ended = |run: &str, code: i64| json!({"terminated": {"containerID": run, "exitCode": code}});
+        let runs = || json!({"running": {}});
+        let before = pod(ended("1", 1), runs());
+        for (now, expected) in [
+            (before.clone(), None),
+            (pod(ended("1", 1), ended("2", 2)), Some(2)),
+            (pod(ended("2", 2), runs()), Some(2)),
+            (pod(ended("2", 2), ended("3", 3)), Some(2)),
+            (json!({}), None),
+        ] {
+            assert_eq!(exit_code(&before, Some(&now), "a"), expected, "{now}");
+        }
+        assert_eq!(exit_code(&pod(json!({}), runs()), Some(&pod(json!({}), ended("1", 0))), "a"), Some(0));
+        let mut another = before.clone();
+        another["metadata"]["uid"] = "2".into();
+        assert_eq!((exit_code(&before, None, "a"), exit_code(&before, Some(&another), "a")), (Some(0), Some(0)));
+    }
+
+    #[test]
+    fn of_several_pods_one_that_serves_is_chosen() {
+        let pod = |name: &str, phase: &str, ready: &str, leaves: Option<&str>| {
+            json!({"metadata": {"name": name, "deletionTimestamp": leaves},
+                "status": {"phase": phase, "conditions": [{"type": "Ready", "status": ready}]}})
+        };
+        let mut pods = [
+            pod("waits", "Pending", "False", None),
+            pod("leaves", "Running", "True", Some("2026-01-01T00:00:00Z")),
+            pod("begins", "Running", "False", None),
+            pod("serves", "Running", "True", None),
+        ];
+        pods.sort_by_key(usefulness);
+        assert_eq!(pods.map(|pod| text::name(&pod).to_owned()), ["serves", "begins", "leaves", "waits"]);
+    }
+}

@@ -1,0 +1,178 @@
+//! `phalanx proxy`: the API of the cluster on loopback, with the rights of the caller's kubeconfig and without certificates.
+//!
+//! For scripts and programs that speak plain HTTP alone. Whoever gets an answer has the caller's rights: so it must never listen elsewhere than on
+//! loopback, or at a socket of the caller's own, nor answer pages of other sites, nor let a page that comes through it do anything. The way to the
+//! cluster is the console's.
+
+pub mod forward;
+pub mod http;
+
+use std::io;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::{HeaderName, HeaderValue, header};
+use axum::response::Response;
+use axum::serve::Listener;
+use clap::Args;
+use nix::sys::stat::{Mode, umask};
+use phalanx_cli_base::error::println;
+use phalanx_cli_base::interrupts::Interrupts;
+use phalanx_cli_base::{CliError, Global};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio_util::either::Either;
+
+use self::forward::Way;
+use self::http::{refusal, refuse_others};
+
+/// What runs in pods has pages, too, and they can be asked for here. A browser shows them, and runs nothing of them.
+const INERT: [(HeaderName, &str); 2] =
+    [(header::CONTENT_SECURITY_POLICY, "sandbox"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
+
+/// Serves the API of the cluster on this machine, without certificates.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "Examples:
+  phalanx proxy                           then: curl localhost:8001/api/v1/nodes
+  phalanx proxy --port 0                  at a free port, which is printed
+  phalanx proxy -u api.sock               then: curl --unix-socket api.sock http://localhost/api
+
+Every program on this machine, whoever runs it, has your rights in the cluster through this port.
+A socket can only be opened by you.
+`phalanx port-forward` shows the pages of what runs in pods.")]
+pub struct ProxyArgs {
+    /// Port on loopback; 0 takes a free one
+    #[arg(short, long, value_name = "PORT", default_value_t = 8001)]
+    pub port: u16,
+
+    /// Which of the addresses that only this machine has
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1", value_parser = own)]
+    pub address: IpAddr,
+
+    /// Listen at a socket that is made at this path, and at no port
+    #[arg(short, long, value_name = "PATH", conflicts_with_all = ["port", "address"])]
+    pub unix_socket: Option<PathBuf>,
+}
+
+fn own(text: &str) -> Result<IpAddr, String> {
+    let own = text.parse().ok().filter(IpAddr::is_loopback);
+    own.ok_or_else(|| "expected 127.0.0.1 or ::1: whoever reaches another address would have your rights".to_owned())
+}
+
+struct Door {
+    way: Way,
+    /// What a program on this machine may call it.
+    hosts: [String; 2],
+}
+
+/// Runs the command, until it is interrupted.
+pub async fn run(args: ProxyArgs, global: &Global) -> Result<(), CliError> {
+    let way = Way::open(global).await?;
+    let (clients, place, hosts) = match &args.unix_socket {
+        Some(path) => {
+            let hosts = ["127.0.0.1", "localhost"].map(str::to_owned);
+            (Clients::Socket(socket(path)?), path.display().to_string(), hosts)
+        }
+        None => {
+            let listener = TcpListener::bind((args.address, args.port)).await;
+            let listener = listener.map_err(|e| CliError::new(format!("cannot listen on port {}: {e}", args.port)))?;
+            let address = listener.local_addr()?;
+            let hosts = [address.to_string(), format!("localhost:{}", address.port())];
+            (Clients::Port(listener), address.to_string(), hosts)
+        }
+    };
+    let mut interrupts = Interrupts::listen()?;
+    println(&format!("Starting to serve on {place}"))?;
+    let router = Router::new().fallback(answer).with_state(Arc::new(Door { way, hosts }));
+    let ended = tokio::select! {
+        ended = serve(clients, router) => ended.map_err(CliError::from),
+        () = interrupts.next() => Ok(()),
+    };
+    if let Some(path) = &args.unix_socket {
+        // Nobody answers there any more.
+        let _ = std::fs::remove_file(path);
+    }
+    ended
+}
+
+/// A socket that only this user can open.
+fn socket(path: &Path) -> Result<UnixListener, CliError> {
+    // Others could come in before its mode is changed.
+    let usual = umask(Mode::S_IRWXG | Mode::S_IRWXO);
+    let listener = UnixListener::bind(path);
+    umask(usual);
+    listener.map_err(|error| {
+        let left = if error.kind() == io::ErrorKind::AddrInUse { "; delete it if nobody answers there" } else { "" };
+        CliError::new(format!("cannot listen at {}: {error}{left}", path.display()))
+    })
+}
+
+/// Answers whoever comes, until it is dropped.
+pub async fn serve(clients: Clients, router: Router) -> io::Result<()> {
+    axum::serve(clients, router).await
+}
+
+/// Where clients come in. Their connections are what a server's are, too: what speaks HTTP with clients is compiled once.
+pub enum Clients {
+    Port(TcpListener),
+    Socket(UnixListener),
+}
+
+impl Listener for Clients {
+    type Io = Either<TcpStream, UnixStream>;
+    type Addr = ();
+
+    async fn accept(&mut self) -> (Self::Io, Self::Addr) {
+        let client = match self {
+            Self::Port(listener) => Either::Left(Listener::accept(listener).await.0),
+            Self::Socket(listener) => Either::Right(Listener::accept(listener).await.0),
+        };
+        (client, ())
+    }
+
+    fn local_addr(&self) -> io::Result<Self::Addr> {
+        Ok(())
+    }
+}
+
+async fn answer(State(door): State<Arc<Door>>, request: Request) -> Response {
+    let mut response = match refuse_others(request.headers(), &door.hosts, &[""]) {
+        Ok(()) => door.way.carry(request).await,
+        Err(status) => refusal(&status),
+    };
+    for (name, value) in INERT {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn only_addresses_of_this_machine_are_listened_at() {
+        assert!(own("127.0.0.1").is_ok() && own("::1").is_ok());
+        for text in ["0.0.0.0", "::", "192.0.2.1", "localhost"] {
+            assert!(own(text).is_err(), "{text}");
+        }
+    }
+
+    #[tokio::test]
+    async fn nobody_else_can_open_the_socket_and_no_file_goes_for_it() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (path, file) = (dir.path().join("api.sock"), dir.path().join("file"));
+        let _listener = socket(&path).expect("a socket");
+        assert_eq!(path.metadata().expect("there").permissions().mode() & 0o077, 0);
+        std::fs::write(&file, "kept").expect("written");
+        for taken in [&path, &file] {
+            let error = socket(taken).expect_err("taken").to_string();
+            assert!(error.ends_with("; delete it if nobody answers there"), "{error}");
+        }
+        assert_eq!(std::fs::read_to_string(&file).expect("there"), "kept");
+    }
+}

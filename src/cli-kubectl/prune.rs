@@ -1,0 +1,185 @@
+//! `phalanx apply --prune`: what was applied before and is in no manifest any more goes.
+//!
+//! As with kubectl: objects of [`KINDS`], in the namespaces of what was applied now, with the labels that `-l` names. Only what somebody has applied
+//! counts, so that nothing goes which controllers or `create` have made.
+
+use std::collections::{BTreeSet, HashSet};
+
+use phalanx_api::patch::three_way::LAST_APPLIED;
+use phalanx_cli_base::client::ApiClient;
+use phalanx_cli_base::error::println;
+use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::text;
+use phalanx_cli_base::{CliError, Global, Output};
+use serde_json::{Value, json};
+
+use crate::apply::ApplyArgs;
+use crate::discovery::{Resource, Resources, Target, select_in};
+use crate::manifest::{DryRun, Intent};
+use crate::outcome::Outcomes;
+use crate::wait::{Wanted, until};
+
+/// What may go, in this order.
+const KINDS: [&str; 16] = [
+    "configmaps",
+    "endpoints",
+    "persistentvolumeclaims",
+    "pods",
+    "replicationcontrollers",
+    "secrets",
+    "services",
+    "jobs.batch",
+    "cronjobs.batch",
+    "ingresses.networking.k8s.io",
+    "daemonsets.apps",
+    "deployments.apps",
+    "replicasets.apps",
+    "statefulsets.apps",
+    "persistentvolumes",
+    "namespaces",
+];
+/// Who applies through the server, if nobody else is named: this program and kubectl.
+const APPLIERS: [&str; 2] = ["phalanx", "kubectl"];
+
+/// Deletes what is left over of earlier applications.
+pub async fn run(
+    client: &ApiClient,
+    resources: &Resources,
+    applied: &[Intent],
+    args: &ApplyArgs,
+    global: &Global,
+    progress: &Progress,
+    outcomes: &mut Outcomes,
+) -> Result<(), CliError> {
+    let mut options = args.removal.options();
+    if args.dry_run == DryRun::Server {
+        options["dryRun"] = json!(["All"]);
+    }
+    for (resource, object) in left_over(client, resources, applied, args, global).await? {
+        let deleted = match args.dry_run {
+            DryRun::Client => Ok(Value::Null),
+            _ => client.delete(&resource.path_of(&object), &options).await,
+        };
+        match deleted {
+            Ok(_) => {
+                if args.wait && args.dry_run == DryRun::None {
+                    let (namespace, name) = (text::namespace(&object), text::name(&object));
+                    let uid = text::str_at(&object, "/metadata/uid");
+                    let wanted = Wanted::Delete;
+                    args.removal.wait(until(client, &resource, namespace, name, uid, &wanted)).await?;
+                }
+                let name = resource.display(text::name(&object));
+                let line = match global.output() {
+                    Output::Text | Output::Wide => format!("{name} pruned{}", args.dry_run.remark()),
+                    Output::Name => name,
+                    // What was applied is printed whole, and this is no more.
+                    _ => continue,
+                };
+                progress.suspend(|| println(&line))?;
+            }
+            Err(error) if error.is_not_found() => {}
+            Err(error) => progress.suspend(|| outcomes.failed(error))?,
+        }
+    }
+    Ok(())
+}
+
+/// What was applied once, and is not among what is applied now.
+///
+/// # Errors
+/// When not all can be looked through, or an allowed kind is none.
+pub async fn left_over(
+    client: &ApiClient,
+    resources: &Resources,
+    applied: &[Intent],
+    args: &ApplyArgs,
+    global: &Global,
+) -> Result<Vec<(Resource, Value)>, CliError> {
+    let kept: HashSet<String> = applied.iter().map(Intent::path).collect();
+    let of_namespaces = applied.iter().filter(|intent| intent.resource.namespaced);
+    let namespaces: BTreeSet<&str> = of_namespaces.map(|intent| intent.namespace.as_str()).collect();
+    // Who has not named the kinds cannot help it that one of them is deprecated.
+    let unwarned = client.unwarned();
+    let asker = if args.prune_allowlist.is_empty() { &unwarned } else { client };
+    let mut all = Vec::new();
+    for resource in allowed(resources, &args.prune_allowlist)? {
+        let target = Target::new(resource, Vec::new());
+        let places: Vec<Option<&str>> = match target.resource.namespaced {
+            true => namespaces.iter().copied().map(Some).collect(),
+            // Who names a namespace means nothing beside it.
+            false if global.namespace.is_some() => Vec::new(),
+            false => vec![None],
+        };
+        for place in places {
+            let mut found =
+                select_in(asker, place, std::slice::from_ref(&target), &args.manifests.selector, "", args.all).await?;
+            found.retain(|(resource, object)| {
+                !kept.contains(&resource.path_of(object)) && is_left_over(object, args.field_manager.as_deref())
+            });
+            all.extend(found);
+        }
+    }
+    Ok(all)
+}
+
+/// The kinds of which something may go: those that are named as GROUP/VERSION/KIND, or the usual ones.
+fn allowed(resources: &Resources, named: &[String]) -> Result<Vec<Resource>, CliError> {
+    if named.is_empty() {
+        return KINDS.iter().map(|kind| resources.resolve(kind).cloned()).collect();
+    }
+    let one = |name: &String| {
+        let (api_version, kind) = name.rsplit_once('/').unwrap_or_default();
+        let found = resources.of_manifest(api_version.trim_start_matches("core/"), kind);
+        found.cloned().ok_or_else(|| {
+            CliError::new(format!(
+                "--prune-allowlist {name}: the server has no such kind; expected core/v1/ConfigMap or the like"
+            ))
+        })
+    };
+    named.iter().map(one).collect()
+}
+
+/// Whether somebody has applied an object, and it is not going already.
+fn is_left_over(object: &Value, manager: Option<&str>) -> bool {
+    let metadata = &object["metadata"];
+    let mut managers = metadata["managedFields"].as_array().into_iter().flatten();
+    let has_applied = |entry: &Value| {
+        let name = entry["manager"].as_str().unwrap_or_default();
+        entry["operation"] == "Apply" && (APPLIERS.contains(&name) || manager == Some(name))
+    };
+    metadata["deletionTimestamp"].is_null()
+        && (metadata["annotations"][LAST_APPLIED].is_string() || managers.any(has_applied))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::discovery::tests::some;
+
+    #[test]
+    fn only_kinds_that_are_named_may_go() {
+        let plurals = |names: &[&str]| {
+            let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+            allowed(&some(), &names).map(|all| all.into_iter().map(|kind| kind.plural).collect::<Vec<_>>())
+        };
+        assert_eq!(plurals(&["core/v1/Pod", "apps/v1/Deployment"]).expect("known"), ["pods", "deployments"]);
+        assert!(plurals(&["Pod"]).is_err() && plurals(&["v2/Pod"]).is_err());
+    }
+
+    #[test]
+    fn only_what_somebody_has_applied_is_left_over() {
+        let by =
+            |manager: &str, operation: &str| json!({"managedFields": [{"manager": manager, "operation": operation}]});
+        for (metadata, expected) in [
+            (json!({}), false),
+            (json!({"annotations": {LAST_APPLIED: "{}"}}), true),
+            (json!({"annotations": {LAST_APPLIED: "{}"}, "deletionTimestamp": "2026-01-01T00:00:00Z"}), false),
+            (by("phalanx", "Apply"), true),
+            (by("phalanx", "Update"), false),
+            (by("helm", "Apply"), false),
+            (by("mine", "Apply"), true),
+        ] {
+            assert_eq!(is_left_over(&json!({ "metadata": metadata }), Some("mine")), expected, "{metadata}");
+        }
+    }
+}

@@ -1,0 +1,314 @@
+//! `phalanx rollback`: makes objects what they were, also those that are gone.
+//!
+//! It reads what the cluster has kept and writes it as the user who asks, so it does nothing that he may not do by hand. What did not exist then stays.
+
+use std::collections::HashSet;
+
+use clap::Args;
+use phalanx_cli_base::client::{ApiClient, JSON, Payload};
+use phalanx_cli_base::error::warn;
+use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::{CliError, Global, past, text};
+use serde_json::Value;
+
+use crate::discovery::{Resource, Resources, Target, select};
+use crate::manifest::DryRun;
+use crate::outcome::{Outcomes, Trial};
+
+/// How often an object is looked at while others write it.
+const TRIES_MAX: usize = 5;
+
+/// What others need to come back, in this order: a binding is refused where its role is missing, and the token of a missing account is removed.
+const FIRST: [&str; 4] = ["namespaces", "clusterroles", "roles", "serviceaccounts"];
+
+/// Makes objects what they were at a revision or a time, also those that were deleted since.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "Examples:
+  phalanx rollback deploy/web --to 1234              `phalanx history deploy/web` lists revisions
+  phalanx rollback cm/a secret/b --to 2026-01-31T12:00:00Z
+  phalanx rollback -l app=web --to 10m               all kinds, as ten minutes ago
+  phalanx rollback --all --to 10m --dry-run=server   what would happen to the whole namespace
+
+What did not exist then stays as it is. What a controller owns follows its owner.
+Jobs that are gone run again only if they or their type are named.")]
+pub struct RollbackArgs {
+    /// TYPE/NAME..., or TYPE[,TYPE...] [NAME...]; all kinds with -l or --all alone
+    #[arg(value_name = "RESOURCE")]
+    pub what: Vec<String>,
+
+    /// The revision, the time, or how long ago: 1234, 2026-01-31T12:00:00Z, 10m
+    #[arg(long, value_name = "REV|TIME", value_parser = past::moment)]
+    pub to: String,
+
+    /// All objects that had these labels
+    #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
+    pub selector: String,
+
+    /// All objects of the namespace
+    #[arg(long)]
+    pub all: bool,
+
+    #[command(flatten)]
+    pub trial: Trial,
+}
+
+/// Runs the command.
+pub async fn run(args: RollbackArgs, global: &Global) -> Result<(), CliError> {
+    let is_broad = args.all || !args.selector.is_empty();
+    if args.what.is_empty() && !is_broad {
+        return Err(CliError::new("what shall go back? Such as deploy/web, deployments -l app=web, or --all"));
+    }
+    let progress = Progress::start("Rolling back");
+    let client = ApiClient::connect(global).await?;
+    let resources = Resources::discover(&client).await?;
+    let mut targets = if args.what.is_empty() { everything(&resources) } else { resources.targets(&args.what)? };
+    let turn = |plural: &str| FIRST.iter().position(|first| *first == plural).unwrap_or(FIRST.len());
+    targets.sort_by_key(|target| turn(&target.resource.plural));
+    let past = client.at(&args.to);
+    let mut outcomes = Outcomes::new(args.trial, global.output());
+    let (mut has_found, mut hidden, kinds) = (false, Hidden::default(), targets.len());
+    for target in targets.into_iter().flat_map(one_by_one) {
+        let found = objects(&past, &client, &target, &args.selector, args.all).await;
+        if args.what.is_empty() && hidden.has(&client, &target, found.as_ref().err()).await {
+            continue;
+        }
+        let (then, later) = match found {
+            Ok(found) => found,
+            // Of some kinds no versions are kept. Nobody has asked for those.
+            Err(CliError::Server { code: 405, .. }) if args.what.is_empty() => continue,
+            // The moment is in the future, or the selector is none: all others would say the same.
+            Err(error @ CliError::Server { code: 400, .. }) => return Err(error),
+            Err(error) => {
+                has_found = true;
+                progress.suspend(|| outcomes.failed(error))?;
+                continue;
+            }
+        };
+        has_found |= !then.is_empty() || !later.is_empty();
+        for name in later {
+            let display = target.resource.display(&name);
+            // What was there and is kept no longer is not in the list either.
+            let was = past.find(&target.resource.path(&client.namespace, &name)).await;
+            progress.suspend(|| match was {
+                Ok(_) => {
+                    warn(&format!("{display} was not there then, and stays as it is"));
+                    Ok(())
+                }
+                Err(error) => outcomes.failed(error),
+            })?;
+        }
+        for (resource, object) in then {
+            let display = resource.display(text::name(&object));
+            let restored = restore(&client, &args, &resource, &object).await;
+            progress.suspend(|| match restored {
+                Ok(Some((after, done))) => outcomes.done(&resource, after, done),
+                Ok(None) => {
+                    warn(&format!("{display} of then is gone, and does not run again; name it if it is to"));
+                    Ok(())
+                }
+                Err(error) if error.ends_all() => Err(error),
+                // All others that were in it would say the same.
+                Err(error) if lacks_namespace(&error, &client.namespace) => Err(CliError::new(format!(
+                    "the namespace {0} is gone; `phalanx rollback ns/{0} --to {1}` brings it back, then repeat this with the same --to",
+                    client.namespace, args.to
+                ))),
+                Err(error) => outcomes.failed(CliError::Message(format!("{display}: {error}"))),
+            })?;
+        }
+    }
+    progress.suspend(|| hidden.tell(kinds))?;
+    if !has_found {
+        progress.suspend(|| warn("No resources found to roll back"));
+    }
+    outcomes.end()
+}
+
+/// All that a user writes in a namespace, each resource in one version.
+pub fn everything(resources: &Resources) -> Vec<Target> {
+    let mut seen = HashSet::new();
+    let own = resources.0.iter().filter(|resource| {
+        let is_written = resource.namespaced && resource.can("list") && resource.can("update");
+        is_written && seen.insert((&resource.group, &resource.plural))
+    });
+    own.map(|resource| Target::new(resource.clone(), Vec::new())).collect()
+}
+
+/// The kinds of a namespace that a user may not list. He has not asked for them by name, so they are no failure.
+#[derive(Default)]
+pub struct Hidden(Vec<String>);
+
+impl Hidden {
+    /// Whether a kind could not be read because it is one of them.
+    pub async fn has(&mut self, client: &ApiClient, target: &Target, error: Option<&CliError>) -> bool {
+        let Some(CliError::Server { code: 403, .. }) = error else { return false };
+        // Who may see what is there now, and not what was there then, has to know that.
+        let now = format!("{}?limit=1", target.resource.list_path(Some(&client.namespace)));
+        let is_hidden = matches!(client.get(&now).await, Err(CliError::Server { code: 403, .. }));
+        if is_hidden {
+            self.0.push(target.resource.plural_group());
+        }
+        is_hidden
+    }
+
+    /// Names them in one line. Who may list none of so many `kinds` has got nothing.
+    pub fn tell(&self, kinds: usize) -> Result<(), CliError> {
+        if self.0.is_empty() {
+            return Ok(());
+        }
+        if self.0.len() == kinds {
+            return Err(CliError::new("you may not list anything in this namespace; -n names another one"));
+        }
+        warn(&format!("left out, as you may not list them: {}", self.0.join(", ")));
+        Ok(())
+    }
+}
+
+/// One that is missing must not keep the others from going back.
+fn one_by_one(target: Target) -> Vec<Target> {
+    if target.names.is_empty() {
+        return vec![target];
+    }
+    let Target { resource, names, .. } = target;
+    names.into_iter().map(|name| Target::new(resource.clone(), vec![name])).collect()
+}
+
+/// The objects as they were, and the names of those that have come since.
+pub async fn objects(
+    past: &ApiClient,
+    client: &ApiClient,
+    target: &Target,
+    selector: &str,
+    all: bool,
+) -> Result<(Vec<(Resource, Value)>, Vec<String>), CliError> {
+    let targets = std::slice::from_ref(target);
+    let then = select(past, targets, selector, "", all).await?;
+    if !target.names.is_empty() {
+        return Ok((then, Vec::new()));
+    }
+    let now = select(client, targets, selector, "", all).await?;
+    let then: Vec<_> = then.into_iter().filter(|(_, object)| !is_owned(object)).collect();
+    let later = missing(&then, &now);
+    Ok((then, later))
+}
+
+/// The names of objects in `now` that are not in `then`.
+fn missing(then: &[(Resource, Value)], now: &[(Resource, Value)]) -> Vec<String> {
+    let known: HashSet<&str> = then.iter().map(|(_, object)| text::name(object)).collect();
+    let free = now.iter().map(|(_, object)| object).filter(|object| !is_owned(object)).map(text::name);
+    free.filter(|name| !known.contains(name)).map(str::to_owned).collect()
+}
+
+fn is_owned(object: &Value) -> bool {
+    text::list_at(object, "/metadata/ownerReferences").iter().any(|owner| owner["controller"] == true)
+}
+
+/// Whether this was a run that is over, or was ended. One that was made since under its name is another.
+fn is_past_run(resource: &Resource, then: &Value, now: Option<&Value>) -> bool {
+    let is_there = now.is_some_and(|now| now["metadata"]["uid"] == then["metadata"]["uid"]);
+    resource.group == "batch" && resource.kind == "Job" && !is_there
+}
+
+/// Whether a server made nothing because there is no such namespace.
+fn lacks_namespace(error: &CliError, namespace: &str) -> bool {
+    error.is_not_found() && error.to_string().ends_with(&format!("namespaces {namespace:?} not found"))
+}
+
+/// Makes an object what it was; answers with it, and with what was done. `None`: it would do its work a second time, and nobody has asked for that.
+async fn restore(
+    client: &ApiClient,
+    args: &RollbackArgs,
+    resource: &Resource,
+    then: &Value,
+) -> Result<Option<(Value, &'static str)>, CliError> {
+    let mut tries = 0;
+    loop {
+        tries += 1;
+        match write(client, args, resource, then.clone()).await {
+            // Controllers write status all the time, and make some objects of a new namespace themselves.
+            Err(CliError::Server { code: 409, .. }) if tries < TRIES_MAX => {}
+            written => return written,
+        }
+    }
+}
+
+/// As [`restore`], unless somebody else writes the object meanwhile.
+async fn write(
+    client: &ApiClient,
+    args: &RollbackArgs,
+    resource: &Resource,
+    mut then: Value,
+) -> Result<Option<(Value, &'static str)>, CliError> {
+    let (trial, path) = (args.trial, resource.path_of(&then));
+    let now = client.find(&path).await?;
+    if args.what.is_empty() && is_past_run(resource, &then, now.as_ref()) {
+        return Ok(None);
+    }
+    if let Some(name) = past::account_of(&then) {
+        let accounts = Resource { plural: "serviceaccounts".to_owned(), ..resource.clone() };
+        // Who may not see accounts writes the Secret as it was.
+        if let Ok(Some(account)) = client.find(&accounts.path(text::namespace(&then), name)).await {
+            past::give_to(text::str_at(&account, "/metadata/uid"), now.as_ref(), &mut then);
+        }
+    }
+    let Some(now) = now else {
+        let made = trial.create(client, resource, past::anew(then), "rollback").await?;
+        return Ok(Some((made, "created")));
+    };
+    // What is written to it now goes with it.
+    if !now["metadata"]["deletionTimestamp"].is_null() {
+        let why = format!("it is being deleted; once it is gone, repeat this with --to {}", args.to);
+        return Err(CliError::new(why));
+    }
+    let next = past::back(&now, then);
+    if past::wanted(next.clone()) == past::wanted(now.clone()) {
+        return Ok(Some((now, "unchanged")));
+    }
+    if trial.dry_run == DryRun::Client {
+        return Ok(Some((next, "rolled back")));
+    }
+    // With the resourceVersion that was just read: what somebody else writes meanwhile is not lost.
+    let payload = Payload { media_type: JSON, body: serde_json::to_vec(&next)? };
+    let after = client.request("PUT", &format!("{path}{}", trial.parameters("rollback")), JSON, payload).await?;
+    Ok(Some((after, "rolled back")))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use axum::http::{Method, StatusCode};
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn what_others_write_meanwhile_is_looked_at_again() {
+        let object = |version: &str, data: &str| {
+            let metadata = json!({"name": "a", "resourceVersion": version});
+            json!({"metadata": metadata, "data": data})
+        };
+        let is_written = Arc::new(AtomicBool::new(false));
+        let server = axum::Router::new().fallback(move |method: Method, body: String| {
+            // Somebody else is faster than the first write.
+            std::future::ready(if method == Method::GET {
+                let version = if is_written.load(Ordering::Relaxed) { "6" } else { "5" };
+                (StatusCode::OK, object(version, "new").to_string())
+            } else if is_written.swap(true, Ordering::Relaxed) {
+                (StatusCode::OK, body)
+            } else {
+                (StatusCode::CONFLICT, json!({"kind": "Status", "code": 409, "reason": "Conflict"}).to_string())
+            })
+        });
+        let resource = Resource { version: "v1".to_owned(), plural: "maps".to_owned(), ..Resource::default() };
+        let args = RollbackArgs {
+            what: vec!["maps/a".to_owned()],
+            to: "1".to_owned(),
+            selector: String::new(),
+            all: false,
+            trial: Trial::default(),
+        };
+        let restored = restore(&ApiClient::in_memory(server), &args, &resource, &object("1", "old")).await;
+        assert_eq!(restored.expect("written"), Some((object("6", "old"), "rolled back")));
+    }
+}

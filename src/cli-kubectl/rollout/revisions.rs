@@ -1,0 +1,200 @@
+//! The revisions of a workload: those that it has had, and the way back to one.
+//!
+//! A Deployment has them in its ReplicaSets, a DaemonSet and a StatefulSet in ControllerRevisions.
+
+use phalanx_cli_base::client::{ApiClient, JSON_PATCH};
+use phalanx_cli_base::columns::align;
+use phalanx_cli_base::text::{self, query};
+use phalanx_cli_base::{CliError, Global};
+use phalanx_sys::percent;
+use serde_json::{Map, Value, json};
+
+use super::MANAGER;
+use crate::describe::pod_template;
+use crate::discovery::Resource;
+use crate::outcome::Trial;
+use crate::pod::selector_text;
+
+/// Kubernetes' annotation of a ReplicaSet's and a Deployment's revision.
+pub const REVISION: &str = "deployment.kubernetes.io/revision";
+const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
+const TEMPLATE_HASH: &str = "pod-template-hash";
+/// Annotations that belong to one object and are not rolled back with a template (kubectl's list).
+const ANNOTATIONS_TO_SKIP: [&str; 6] = [
+    phalanx_api::patch::three_way::LAST_APPLIED,
+    REVISION,
+    "deployment.kubernetes.io/revision-history",
+    "deployment.kubernetes.io/desired-replicas",
+    "deployment.kubernetes.io/max-replicas",
+    "deprecated.deployment.rollback.to",
+];
+
+/// Whether changes of a Deployment start no rollout.
+pub fn paused(deployment: &Value) -> bool {
+    deployment["spec"]["paused"].as_bool().unwrap_or(false)
+}
+
+/// The revisions of a workload, oldest first.
+async fn revisions(client: &ApiClient, workload: &Value) -> Result<Vec<(u64, Value)>, CliError> {
+    let kept_in = if workload["kind"] == "Deployment" { "replicasets" } else { "controllerrevisions" };
+    let selector = selector_text(&workload["spec"]["selector"]).unwrap_or_default();
+    let path = format!(
+        "/apis/apps/v1/namespaces/{}/{kept_in}{}",
+        percent::encode(text::namespace(workload)),
+        query(&[("labelSelector", &selector)])
+    );
+    let list = client.get(&path).await?;
+    Ok(owned_revisions(text::list_at(&list, "/items"), text::str_at(workload, "/metadata/uid")))
+}
+
+fn owned_revisions(keepers: &[Value], uid: &str) -> Vec<(u64, Value)> {
+    let is_own = |keeper: &&Value| {
+        text::list_at(keeper, "/metadata/ownerReferences").iter().any(|owner| text::str_at(owner, "/uid") == uid)
+    };
+    let mut revisions: Vec<(u64, Value)> =
+        keepers.iter().filter(is_own).map(|keeper| (revision(keeper), keeper.clone())).collect();
+    revisions.sort_by_key(|(number, _)| *number);
+    revisions
+}
+
+/// The number of what a ReplicaSet or a ControllerRevision keeps.
+fn revision(keeper: &Value) -> u64 {
+    let noted = keeper["metadata"]["annotations"][REVISION].as_str().and_then(|number| number.parse().ok());
+    keeper["revision"].as_u64().or(noted).unwrap_or_default()
+}
+
+/// The revisions as text or JSON, or one of them whole.
+pub async fn history(
+    client: &ApiClient,
+    resource: &Resource,
+    workload: &Value,
+    wanted: Option<u64>,
+    global: &Global,
+) -> Result<String, CliError> {
+    let revisions = revisions(client, workload).await?;
+    let display = resource.display(text::name(workload));
+    if let Some(wanted) = wanted.filter(|number| *number > 0) {
+        let found = revisions.iter().find(|(number, _)| *number == wanted);
+        let (_, keeper) = found.ok_or_else(|| CliError::new(no_revision(&revisions, wanted)))?;
+        return Ok(format!("{display} with revision #{wanted}\n{}\n", pod_template(&template_of(keeper))));
+    }
+    let cause = |keeper: &Value| keeper["metadata"]["annotations"][CHANGE_CAUSE].clone();
+    if global.json() {
+        let field = if workload["kind"] == "Deployment" { "replicaSet" } else { "controllerRevision" };
+        let entry = |(number, keeper): &(u64, Value)| json!({"revision": number, field: text::name(keeper), "changeCause": cause(keeper)});
+        return text::json(&revisions.iter().map(entry).collect());
+    }
+    let mut rows = vec![vec!["REVISION".to_owned(), "CHANGE-CAUSE".to_owned()]];
+    rows.extend(revisions.iter().map(|(number, keeper)| vec![number.to_string(), text::scalar(&cause(keeper))]));
+    Ok(format!("{display} \n{}\n", align(&rows)))
+}
+
+/// Gives the workload the pods of an earlier revision; says what was done.
+pub async fn undo(
+    client: &ApiClient,
+    path: &str,
+    workload: &Value,
+    wanted: Option<u64>,
+    trial: Trial,
+) -> Result<String, CliError> {
+    if paused(workload) {
+        return Err(CliError::new(format!(
+            "deployment \"{}\" is paused; resume it first (phalanx rollout resume)",
+            text::name(workload)
+        )));
+    }
+    let revisions = revisions(client, workload).await?;
+    let keeper = revision_to_undo(&revisions, wanted).map_err(CliError::new)?;
+    let template = template_of(&keeper);
+    if template == template_of(workload) {
+        let number = revision(&keeper);
+        return Ok(format!("skipped rollback (current template already matches revision {number})"));
+    }
+    let mut patch = vec![json!({"op": "replace", "path": "/spec/template", "value": template})];
+    if workload["kind"] == "Deployment" {
+        let annotations = annotations_after(workload, &keeper);
+        patch.push(json!({"op": "add", "path": "/metadata/annotations", "value": annotations}));
+    }
+    trial.patch(client, path, workload, (JSON_PATCH, &patch.into()), MANAGER).await?;
+    Ok("rolled back".to_owned())
+}
+
+/// Those that belong to the Deployment alone, and those that the ReplicaSet had from it.
+fn annotations_after(deployment: &Value, set: &Value) -> Map<String, Value> {
+    let of = |object: &Value, is_skipped: bool| {
+        let all = object["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
+        all.into_iter().filter(move |(key, _)| ANNOTATIONS_TO_SKIP.contains(&key.as_str()) == is_skipped)
+    };
+    of(deployment, true).chain(of(set, false)).collect()
+}
+
+fn no_revision(revisions: &[(u64, Value)], wanted: u64) -> String {
+    let kept: Vec<String> = revisions.iter().map(|(n, _)| n.to_string()).collect();
+    format!("unable to find specified revision {wanted} in history; it has {}", kept.join(", "))
+}
+
+/// The revision asked for, else the one before the last.
+fn revision_to_undo(revisions: &[(u64, Value)], wanted: Option<u64>) -> Result<Value, String> {
+    let found = match wanted.filter(|n| *n > 0) {
+        Some(n) => revisions.iter().find(|(r, _)| *r == n).ok_or_else(|| no_revision(revisions, n))?,
+        None if revisions.len() < 2 => {
+            return Err("no rollout history found: there is no revision to go back to".into());
+        }
+        None => &revisions[revisions.len() - 2],
+    };
+    Ok(found.1.clone())
+}
+
+/// The pod template of a workload, or of what keeps one, without what its controller added.
+fn template_of(object: &Value) -> Value {
+    let kept = object.pointer("/data/spec/template").unwrap_or(&object["spec"]["template"]);
+    let mut template = kept.clone();
+    if let Some(labels) = template.pointer_mut("/metadata/labels").and_then(Value::as_object_mut) {
+        labels.remove(TEMPLATE_HASH);
+    }
+    if let Some(fields) = template.as_object_mut() {
+        // A ControllerRevision is a patch.
+        fields.remove("$patch");
+    }
+    template
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn set(n: u64, uid: &str) -> Value {
+        json!({"metadata": {"annotations": {REVISION: n.to_string()}, "ownerReferences": [{"uid": uid}]}})
+    }
+
+    #[test]
+    fn undo_takes_the_revision_before_the_last_of_its_own() {
+        let sets = [set(10, "u"), set(2, "u"), set(9, "u"), set(11, "other")];
+        let revisions = owned_revisions(&sets, "u");
+        assert_eq!(revisions.iter().map(|r| r.0).collect::<Vec<_>>(), [2, 9, 10]);
+        assert_eq!(revision(&revision_to_undo(&revisions, None).expect("before")), 9);
+        assert_eq!(revision(&revision_to_undo(&revisions, Some(2)).expect("that")), 2);
+        assert!(revision_to_undo(&revisions, Some(3)).is_err());
+        assert!(revision_to_undo(&revisions[..1], None).is_err());
+    }
+
+    #[test]
+    fn templates_are_compared_without_the_hash() {
+        let template =
+            |hash: &str| json!({"spec": {"template": {"metadata": {"labels": {"a": "b", TEMPLATE_HASH: hash}}}}});
+        assert_eq!(template_of(&template("x")), template_of(&template("y")));
+        let mut kept = template("x")["spec"].take();
+        kept["template"]["$patch"] = "replace".into();
+        let kept = json!({"kind": "ControllerRevision", "revision": 4, "data": {"spec": kept}});
+        assert_eq!((template_of(&kept), revision(&kept)), (template_of(&template("x")), 4));
+    }
+
+    #[test]
+    fn annotations_of_one_object_stay_with_it() {
+        let with = |annotations: Value| json!({"metadata": {"annotations": annotations}});
+        let deployment = with(json!({REVISION: "3", "note": "new"}));
+        let set = with(json!({REVISION: "1", "note": "old", CHANGE_CAUSE: "x"}));
+        let after = Value::Object(annotations_after(&deployment, &set));
+        assert_eq!(after, json!({REVISION: "3", "note": "old", CHANGE_CAUSE: "x"}));
+    }
+}

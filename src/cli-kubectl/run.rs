@@ -1,0 +1,433 @@
+//! `phalanx run`: an image in a pod, made from flags.
+
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use futures::StreamExt;
+use phalanx_api::patch::three_way;
+use phalanx_cli_base::client::ApiClient;
+use phalanx_cli_base::error::{print, println, warn};
+use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::{CliError, Global, text};
+use phalanx_sys::percent;
+use serde_json::{Value, json};
+
+use crate::discovery::Resources;
+use crate::manifest::DryRun;
+use crate::outcome::{self, Outcomes, Trial};
+
+/// What happens when a container ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[value(rename_all = "PascalCase")]
+pub enum Restart {
+    /// It is started again.
+    Always,
+    /// It is started again if it failed.
+    OnFailure,
+    /// Nothing.
+    Never,
+}
+
+/// Runs an image in a pod.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "Examples:
+  phalanx run web --image nginx --port 80 --expose
+  phalanx run job --image busybox --restart Never -- sh -c 'echo done'
+  phalanx run shell --rm -it --image busybox -- sh      a shell, gone when it ends
+  phalanx run web --image nginx --dry-run=client -o yaml")]
+pub struct RunArgs {
+    /// Name of the pod
+    pub name: String,
+
+    /// Image of its container
+    #[arg(long)]
+    pub image: String,
+
+    /// When the image is pulled: Always, IfNotPresent, Never
+    #[arg(long, value_name = "POLICY")]
+    pub image_pull_policy: Option<String>,
+
+    /// Port that it listens on
+    #[arg(long)]
+    pub port: Option<u16>,
+
+    /// Make a Service for the port, too
+    #[arg(long, requires = "port")]
+    pub expose: bool,
+
+    /// Environment, as NAME=VALUE; may be given several times
+    #[arg(long, value_name = "NAME=VALUE")]
+    pub env: Vec<String>,
+
+    /// Labels of the pod, as a=b,c=d [default: run=NAME]
+    #[arg(short = 'l', long, value_name = "LABELS", value_delimiter = ',')]
+    pub labels: Vec<String>,
+
+    /// Annotations of the pod, as a=b
+    #[arg(long, value_name = "NAME=VALUE")]
+    pub annotations: Vec<String>,
+
+    /// What happens when the container ends
+    #[arg(long, value_enum, default_value_t = Restart::Always)]
+    pub restart: Restart,
+
+    #[command(flatten)]
+    pub overrides: Option<outcome::Overrides>,
+
+    /// What stands behind -- is the command, not its arguments
+    #[arg(long)]
+    pub command: bool,
+
+    /// Let the container do all that root may on its node
+    #[arg(long)]
+    pub privileged: bool,
+
+    /// Connect standard input
+    #[arg(short = 'i', long)]
+    pub stdin: bool,
+
+    /// Give the container a terminal
+    #[arg(short, long)]
+    pub tty: bool,
+
+    /// Connect to the container once it runs [default: with -i]
+    #[arg(long)]
+    pub attach: bool,
+
+    /// How long to wait until it runs, such as 30s or 5m; only with -i or --attach
+    #[arg(long, value_name = "SPAN", default_value = "1m", value_parser = text::span_s)]
+    pub pod_running_timeout: u64,
+
+    /// Go on reading when who has connected first goes away
+    #[arg(long, requires = "stdin")]
+    pub leave_stdin_open: bool,
+
+    /// Keep in the pod what it was made of, so that `apply` may go on with it
+    #[arg(long)]
+    pub save_config: bool,
+
+    /// Delete the pod when the command ends; needs --attach or -i
+    #[arg(long)]
+    pub rm: bool,
+
+    /// With --rm: print only what the container says
+    #[arg(short, long)]
+    pub quiet: bool,
+
+    #[command(flatten)]
+    pub trial: Trial,
+
+    /// Arguments of the container, behind --
+    #[arg(value_name = "ARGUMENT", last = true)]
+    pub arguments: Vec<String>,
+}
+
+/// Runs the command.
+pub async fn run(args: RunArgs, global: &Global) -> Result<(), CliError> {
+    let attaches = (args.attach || args.stdin) && args.trial.dry_run == DryRun::None;
+    if args.rm && !(args.attach || args.stdin) {
+        return Err(CliError::new("--rm should only be used for attached containers: add -i or --attach"));
+    }
+    let client = ApiClient::connect(global).await?;
+    let resources = Resources::discover(&client).await?;
+    let pods = resources.resolve("pods")?;
+    let pod = pod(&args, global)?;
+    let created = args.trial.create(&client, pods, pod.clone(), "run").await?;
+    let mut outcomes = Outcomes::new(args.trial, global.output());
+    if args.expose {
+        let services = resources.resolve("services")?;
+        let service = args.trial.create(&client, services, service(&args, &pod), "run").await?;
+        outcomes.done(services, service, "created")?;
+    }
+    if !attaches {
+        outcomes.done(pods, created, "created")?;
+        return outcomes.end();
+    }
+    let ended = attached(&client, &args).await;
+    if args.rm {
+        client.delete(&pods.path(&client.namespace, &args.name), &json!({})).await?;
+        if !args.quiet {
+            println(&format!("pod \"{}\" deleted from {} namespace", args.name, client.namespace))?;
+        }
+    }
+    ended
+}
+
+/// Connects as soon as the container runs; of one that is over by then the output is printed.
+async fn attached(client: &ApiClient, args: &RunArgs) -> Result<(), CliError> {
+    let progress = Progress::start(format!("Waiting for pod {} to run", args.name));
+    let path = format!("/api/v1/namespaces/{}/pods", percent::encode(&client.namespace));
+    let begun = in_phase(client, &path, &args.name, &["Running", "Succeeded", "Failed"]);
+    let patience = Duration::from_secs(args.pod_running_timeout);
+    let pod = tokio::time::timeout(patience, begun).await.unwrap_or_else(|_| {
+        let (seconds, name) = (args.pod_running_timeout, &args.name);
+        Err(CliError::new(format!(
+            "pod {name} does not run after {seconds} s; `phalanx describe pod {name}` tells why"
+        )))
+    })?;
+    drop(progress);
+    // Others may have put more containers into it: webhooks, and --overrides.
+    let container = crate::pod::container(&pod, "", args.quiet)?;
+    #[cfg(unix)]
+    if text::str_at(&pod, "/status/phase") == "Running" {
+        use crate::session::{self, Wanted};
+        let wanted = Wanted { stdin: args.stdin, tty: session::terminal(args.tty, args.stdin) };
+        let way = session::path(&client.namespace, &args.name, container, None, &wanted);
+        match session::interactive(client, &way, &wanted).await {
+            // It may have ended in the meantime.
+            Err(CliError::Server { message, .. }) => {
+                warn(&format!("warning: couldn't attach to pod/{}, so this is its log: {message}", args.name));
+            }
+            ended => {
+                ended?;
+                return outcome_soon(client, &path, args, container).await;
+            }
+        }
+    }
+    logged(client, &path, args, container).await
+}
+
+/// Prints what the command says until it ends, and ends as it does.
+async fn logged(client: &ApiClient, pods: &str, args: &RunArgs, container: &str) -> Result<(), CliError> {
+    let which = text::query(&[("container", container), ("follow", "true")]);
+    print_log(client, &format!("{pods}/{}/log{which}", percent::encode(&args.name))).await?;
+    match args.restart {
+        // One that fails each time never comes to its end.
+        Restart::OnFailure => outcome_soon(client, pods, args, container).await,
+        Restart::Always | Restart::Never => outcome(client, pods, args, container).await,
+    }
+}
+
+/// Prints a log until it ends.
+pub async fn print_log(client: &ApiClient, path: &str) -> Result<(), CliError> {
+    let mut log = client.stream(path, "*/*").await?;
+    while let Some(bytes) = log.next().await {
+        match bytes {
+            Ok(bytes) => print(&String::from_utf8_lossy(&bytes))?,
+            // The command goes on without somebody who listens.
+            Err(error) => warn(&format!("warning: the rest of the log is left out: {error}")),
+        }
+    }
+    Ok(())
+}
+
+/// What the command made of it becomes this program's exit code. One that is always started again has none.
+async fn outcome(client: &ApiClient, pods: &str, args: &RunArgs, container: &str) -> Result<(), CliError> {
+    if args.restart == Restart::Always {
+        return Ok(());
+    }
+    let ended = once(client, pods, &args.name, |pod| exit_code(pod, container).is_some()).await?;
+    crate::pod::ended(exit_code(&ended, container).unwrap_or_default())
+}
+
+/// The same of a command that is over, or is started again: its pod tells that in a moment.
+async fn outcome_soon(client: &ApiClient, pods: &str, args: &RunArgs, container: &str) -> Result<(), CliError> {
+    let (seconds, name) = (args.pod_running_timeout, &args.name);
+    let told = tokio::time::timeout(Duration::from_secs(seconds), outcome(client, pods, args, container)).await;
+    told.unwrap_or_else(|_| Err(CliError::new(format!("pod {name} has not come to its end within {seconds} s"))))
+}
+
+/// The exit code of a container, once its pod tells it and does not start it again.
+fn exit_code(pod: &Value, container: &str) -> Option<i64> {
+    let statuses = text::list_at(pod, "/status/containerStatuses");
+    let own = statuses.iter().find(|status| status["name"] == container);
+    let code = own.and_then(|own| own.pointer("/state/terminated/exitCode")?.as_i64());
+    match text::str_at(pod, "/status/phase") {
+        "Succeeded" => Some(0),
+        // A pod may also fail without its container: evicted, or past its deadline.
+        "Failed" => Some(code.filter(|code| *code != 0).unwrap_or(1)),
+        // What others have put into the pod may run on.
+        _ => code.filter(|code| *code == 0 || text::str_at(pod, "/spec/restartPolicy") == "Never"),
+    }
+}
+
+/// The pod, as soon as it is in one of these phases.
+async fn in_phase(client: &ApiClient, pods: &str, name: &str, phases: &[&str]) -> Result<Value, CliError> {
+    once(client, pods, name, |pod| phases.contains(&text::str_at(pod, "/status/phase"))).await
+}
+
+/// The pod, as soon as this is true of it. `pods`: the path of those of its namespace.
+pub async fn once(
+    client: &ApiClient,
+    pods: &str,
+    name: &str,
+    is_there: impl Fn(&Value) -> bool,
+) -> Result<Value, CliError> {
+    let named = format!("metadata.name={name}");
+    loop {
+        let (pod, version) = client.listed(pods, name).await?;
+        let pod = pod.ok_or_else(|| CliError::new(format!("pod {name} was deleted in the meantime")))?;
+        if is_there(&pod) {
+            return Ok(pod);
+        }
+        let parameters = text::query(&[("watch", "1"), ("fieldSelector", &named), ("resourceVersion", &version)]);
+        let mut events = match client.watch(&format!("{pods}{parameters}"), phalanx_cli_base::client::JSON).await {
+            Ok(events) => events,
+            // Too old a version: look again.
+            Err(CliError::Server { code: 410, .. }) => continue,
+            Err(error) => return Err(error),
+        };
+        while let Some(Ok((kind, pod))) = events.next().await {
+            if kind == "DELETED" {
+                break;
+            }
+            if is_there(&pod) {
+                return Ok(pod);
+            }
+        }
+    }
+}
+
+/// `a=b` each.
+pub fn pairs(texts: &[String], what: &str) -> Result<Value, CliError> {
+    let pair = |text: &String| match text.split_once('=') {
+        Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), Value::from(value))),
+        _ => Err(CliError::new(format!("invalid {what}: {text}: expected NAME=VALUE"))),
+    };
+    Ok(Value::Object(texts.iter().map(pair).collect::<Result<_, _>>()?))
+}
+
+/// The environment of a container, from `NAME=VALUE` each.
+pub fn variables(texts: &[String]) -> Result<Value, CliError> {
+    let variables = pairs(texts, "env")?;
+    let variables = variables.as_object().into_iter().flatten();
+    Ok(variables.map(|(name, value)| json!({"name": name, "value": value})).collect())
+}
+
+fn pod(args: &RunArgs, global: &Global) -> Result<Value, CliError> {
+    let mut labels = pairs(&args.labels, "label")?;
+    if args.labels.is_empty() {
+        labels["run"] = args.name.as_str().into();
+    }
+    let mut container = json!({"name": args.name, "image": args.image});
+    if let Some(policy) = &args.image_pull_policy {
+        container["imagePullPolicy"] = policy.as_str().into();
+    }
+    if let Some(port) = args.port {
+        container["ports"] = json!([{"containerPort": port}]);
+    }
+    if !args.env.is_empty() {
+        container["env"] = variables(&args.env)?;
+    }
+    if !args.arguments.is_empty() {
+        container[if args.command { "command" } else { "args" }] = json!(args.arguments);
+    }
+    if args.privileged {
+        container["securityContext"] = json!({"privileged": true});
+    }
+    if args.stdin {
+        container["stdin"] = true.into();
+        // It ends with the one who came first.
+        container["stdinOnce"] = (!args.leave_stdin_open).into();
+    }
+    if args.tty {
+        container["tty"] = true.into();
+    }
+    let restart = match args.restart {
+        Restart::Always => "Always",
+        Restart::OnFailure => "OnFailure",
+        Restart::Never => "Never",
+    };
+    let mut pod = json!({
+        "apiVersion": "v1", "kind": "Pod",
+        "metadata": {"name": args.name, "labels": labels},
+        "spec": {"containers": [container], "restartPolicy": restart},
+    });
+    outcome::place(&mut pod, global);
+    if !args.annotations.is_empty() {
+        pod["metadata"]["annotations"] = pairs(&args.annotations, "annotation")?;
+    }
+    if let Some(overrides) = &args.overrides {
+        outcome::override_with(&mut pod, overrides)?;
+    }
+    if args.save_config {
+        pod = three_way::with_last_applied(&pod);
+    }
+    Ok(pod)
+}
+
+fn service(args: &RunArgs, pod: &Value) -> Value {
+    let mut service = json!({
+        "apiVersion": "v1", "kind": "Service",
+        "metadata": {"name": args.name},
+        "spec": {
+            "selector": pod["metadata"]["labels"],
+            "ports": [{"port": args.port, "protocol": "TCP", "targetPort": args.port}],
+        },
+    });
+    if let Some(namespace) = pod["metadata"].get("namespace") {
+        service["metadata"]["namespace"] = namespace.clone();
+    }
+    service
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::body::Body;
+    use clap::Parser;
+
+    use super::*;
+
+    fn args(line: &str) -> RunArgs {
+        match crate::tests::Cli::try_parse_from(line.split(' ')).expect("parsed").command {
+            crate::tests::Command::Run(args) => args,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn flags_make_a_pod() {
+        let args = args(
+            "phalanx run a --image i:1 --port 80 --env X=a=b --privileged --restart Never --overrides {\"spec\":{\"hostNetwork\":true}} -- sleep 1",
+        );
+        let made = pod(&args, &Global::default()).expect("a pod");
+        let container = &made["spec"]["containers"][0];
+        assert_eq!(container["args"], json!(["sleep", "1"]));
+        assert_eq!(container["env"], json!([{"name": "X", "value": "a=b"}]));
+        assert_eq!(container["securityContext"], json!({"privileged": true}));
+        assert_eq!(made["metadata"]["labels"], json!({"run": "a"}));
+        assert_eq!((&made["spec"]["restartPolicy"], &made["spec"]["hostNetwork"]), (&json!("Never"), &json!(true)));
+        assert_eq!(service(&args, &made)["spec"]["ports"][0]["targetPort"], 80);
+        assert!(made["metadata"]["namespace"].is_null(), "it may belong into any namespace");
+        let placed = pod(&args, &Global { namespace: Some("ns".to_owned()), ..Global::default() }).expect("a pod");
+        for object in [service(&args, &placed), placed] {
+            assert_eq!(text::namespace(&object), "ns");
+        }
+        assert!(pairs(&["x".to_owned()], "label").is_err() && pairs(&["=x".to_owned()], "label").is_err());
+    }
+
+    #[test]
+    fn the_exit_code_is_that_of_the_container_when_it_is_not_started_again() {
+        let of = |policy: &str, phase: &str, state: Value| {
+            let statuses = json!([{"name": "side", "state": {"running": {}}}, {"name": "a", "state": state}]);
+            let status = json!({"phase": phase, "containerStatuses": statuses});
+            exit_code(&json!({"spec": {"restartPolicy": policy}, "status": status}), "a")
+        };
+        let ended = |code: u32| json!({"terminated": {"exitCode": code}});
+        assert_eq!(of("Never", "Succeeded", ended(0)), Some(0));
+        assert_eq!((of("Never", "Failed", ended(3)), of("Never", "Failed", ended(0))), (Some(3), Some(1)));
+        assert_eq!((of("Never", "Running", ended(3)), of("Never", "Running", ended(0))), (Some(3), Some(0)));
+        assert_eq!((of("OnFailure", "Running", ended(3)), of("OnFailure", "Running", ended(0))), (None, Some(0)));
+        assert_eq!(of("Never", "Running", json!({"running": {}})), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_command_that_fails_each_time_is_not_waited_for_for_ever() {
+        let status = json!({"name": "a", "state": {"terminated": {"exitCode": 1}}});
+        let status = json!({"phase": "Running", "containerStatuses": [status]});
+        let pod = json!({"metadata": {"name": "a"}, "spec": {"restartPolicy": "OnFailure"}, "status": status});
+        let (pods, list) = ("/api/v1/namespaces/default/pods", json!({"items": [pod]}).to_string());
+        let listed = axum::routing::get(move |uri: axum::http::Uri| {
+            let is_watch = uri.query().is_some_and(|query| query.contains("watch=1"));
+            let no_event = futures::stream::pending::<Result<String, std::io::Error>>();
+            std::future::ready(if is_watch { Body::from_stream(no_event) } else { Body::from(list) })
+        });
+        let said = axum::routing::get(|| std::future::ready(""));
+        let server = axum::Router::new().route(pods, listed).route(&format!("{pods}/a/log"), said);
+        let (client, args) =
+            (ApiClient::in_memory(server), args("phalanx run a --image i --attach --restart OnFailure"));
+        let ended = tokio::time::timeout(Duration::from_secs(3600), logged(&client, pods, &args, "a")).await;
+        let why = ended.expect("an end").expect_err("it has failed").to_string();
+        assert!(why.contains("has not come to its end within 60 s"), "{why}");
+    }
+}

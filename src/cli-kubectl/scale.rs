@@ -1,0 +1,133 @@
+//! `phalanx scale`: sets how many replicas a workload has, through its `scale` subresource.
+
+use std::time::Duration;
+
+use clap::Args;
+use phalanx_cli_base::client::{ApiClient, MERGE_PATCH};
+use phalanx_cli_base::error::{println, warn};
+use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::text;
+use phalanx_cli_base::{CliError, Global};
+use serde_json::json;
+
+use crate::discovery::{Resource, Resources, select_each};
+use crate::manifest::{DryRun, Filename};
+use crate::outcome::{Outcomes, Trial};
+
+/// How often to look whether there are as many as wanted. The subresource cannot be watched.
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+
+/// Sets how many replicas a workload has.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "Examples:
+  phalanx scale deploy/web --replicas 5
+  phalanx scale deploy/web --replicas 5 --timeout 1m           wait until it has 5
+  phalanx scale deploy/web --current-replicas 5 --replicas 2   only if it has 5")]
+pub struct ScaleArgs {
+    /// TYPE NAME..., or TYPE/NAME...
+    #[arg(value_name = "RESOURCE", required_unless_present = "manifests")]
+    pub what: Vec<String>,
+
+    #[command(flatten)]
+    pub files: Filename,
+
+    /// How many there shall be
+    #[arg(long, value_name = "N")]
+    pub replicas: u32,
+
+    /// Only if there are as many now
+    #[arg(long, value_name = "N")]
+    pub current_replicas: Option<u32>,
+
+    /// Only if this is its version now
+    #[arg(long, value_name = "VERSION")]
+    pub resource_version: Option<String>,
+
+    /// How long to wait until there are as many, such as 30s or 5m; 0 does not wait
+    #[arg(long, value_name = "SPAN", default_value = "0", value_parser = text::span_s)]
+    pub timeout: u64,
+
+    /// All objects with these labels
+    #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
+    pub selector: String,
+
+    /// All objects of the type
+    #[arg(long)]
+    pub all: bool,
+
+    #[command(flatten)]
+    pub trial: Trial,
+}
+
+/// Runs the command.
+pub async fn run(args: ScaleArgs, global: &Global) -> Result<(), CliError> {
+    let progress = Progress::start("Scaling");
+    let mut client = ApiClient::connect(global).await?;
+    let resources = Resources::discover(&client).await?;
+    let targets = args.files.targets(&args.what, &resources, &mut client, global)?;
+    for target in &targets {
+        if !target.resource.subresources.iter().any(|s| s == "scale") {
+            return Err(CliError::new(format!(
+                "{} cannot be scaled: they have no replicas",
+                target.resource.plural_group()
+            )));
+        }
+    }
+    let found = select_each(&client, Some(&client.namespace), &targets, &args.selector, "", args.all).await?;
+    if found.is_empty() {
+        // For kubectl that is a failure. Scripts count on it that here it is none, as for `delete` and `rollback`.
+        progress.suspend(|| warn("No resources found to scale"));
+    }
+    let mut outcomes = Outcomes::new(args.trial, global.output());
+    for found in found {
+        let scaled = match found {
+            Ok((resource, object)) => one(&client, &resource, text::name(&object), &args).await,
+            Err(error) => Err(error),
+        };
+        progress.suspend(|| match scaled {
+            Ok(whom) => println(&format!("{whom} scaled{}", args.trial.dry_run.remark())),
+            Err(error) => outcomes.failed(error),
+        })?;
+    }
+    outcomes.end()
+}
+
+/// Scales one object; says which.
+async fn one(client: &ApiClient, resource: &Resource, name: &str, args: &ScaleArgs) -> Result<String, CliError> {
+    let whom = resource.display(name);
+    let path = format!("{}/scale", resource.path(&client.namespace, name));
+    let mut patch = json!({"spec": {"replicas": args.replicas}});
+    if let Some(version) = &args.resource_version {
+        patch["metadata"] = json!({"resourceVersion": version});
+    }
+    if let Some(expected) = args.current_replicas {
+        let scale = client.get(&path).await?;
+        let now = text::int_at(&scale, "/spec/replicas");
+        if now != i64::from(expected) {
+            return Err(CliError::new(format!("{whom}: expected replicas to be {expected}, was {now}")));
+        }
+        // Nobody may scale it between the look and the change.
+        if args.resource_version.is_none() {
+            patch["metadata"] = json!({"resourceVersion": scale["metadata"]["resourceVersion"]});
+        }
+    }
+    if args.trial.dry_run != DryRun::Client {
+        client.patch(&format!("{path}{}", args.trial.parameters("scale")), MERGE_PATCH, &patch).await?;
+    }
+    if args.timeout > 0 && args.trial.dry_run == DryRun::None {
+        let scaled = until_scaled(client, &path, args.replicas);
+        tokio::time::timeout(Duration::from_secs(args.timeout), scaled).await.unwrap_or_else(|_| {
+            let wanted = text::counted(args.replicas, "replica");
+            Err(CliError::new(format!("timed out after {} s waiting until {whom} has {wanted}", args.timeout)))
+        })?;
+    }
+    Ok(whom)
+}
+
+/// Returns when there are as many. `path` is that of the subresource, which every kind has that can be scaled.
+async fn until_scaled(client: &ApiClient, path: &str, replicas: u32) -> Result<(), CliError> {
+    while text::int_at(&client.get(path).await?, "/status/replicas") != i64::from(replicas) {
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+    Ok(())
+}

@@ -1,0 +1,207 @@
+//! The client's end of a command in a container: its streams over a WebSocket (`v5.channel.k8s.io`), and the local terminal.
+//!
+//! Must never leave a terminal in raw mode: [`RawTerminal`] gives it back however the command ends. Used by `exec`, `attach`, `cp`.
+use std::io::IsTerminal;
+
+use futures::{SinkExt, StreamExt};
+use phalanx_cli_base::client::ApiClient;
+use phalanx_cli_base::error::warn;
+use phalanx_cli_base::{CliError, text};
+use phalanx_runtime::attach::Channel;
+use phalanx_sys::percent;
+use serde_json::{Value, json};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::pod;
+
+/// What is read of stdin at once.
+const READ_BYTES: usize = 32 * 1024;
+/// A session is carried by one server, and cannot go on at another one.
+pub const BROKE_OFF: &str = "the connection to the container broke off";
+
+/// What a command is to be connected to, beside its output.
+#[derive(Clone, Debug, Default)]
+pub struct Wanted {
+    pub stdin: bool,
+    pub tty: bool,
+}
+
+/// The path of `pods/NAME/exec` for a command, or of `pods/NAME/attach`. An empty container is the server's choice.
+pub fn path(namespace: &str, pod: &str, container: &str, command: Option<&[String]>, wanted: &Wanted) -> String {
+    let on = |flag: bool| if flag { "true" } else { "" };
+    let what = if command.is_some() { "exec" } else { "attach" };
+    let mut parameters = vec![
+        ("container", container),
+        ("stdin", on(wanted.stdin)),
+        ("stdout", "true"),
+        ("stderr", on(!wanted.tty)),
+        ("tty", on(wanted.tty)),
+    ];
+    parameters.extend(command.into_iter().flatten().map(|word| ("command", word.as_str())));
+    let (namespace, pod) = (percent::encode(namespace), percent::encode(pod));
+    format!("/api/v1/namespaces/{namespace}/pods/{pod}/{what}{}", text::query(&parameters))
+}
+
+/// Runs a session to its end. Returns the exit code of its command; 0 for one of `attach`, where servers do not tell it.
+///
+/// # Errors
+/// When the server refuses it, or the connection breaks off.
+pub async fn run(
+    client: &ApiClient,
+    path: &str,
+    stdin: Option<impl AsyncRead + Unpin>,
+    mut stdout: impl AsyncWrite + Unpin,
+    mut stderr: impl AsyncWrite + Unpin,
+    tty: bool,
+) -> Result<i32, CliError> {
+    let connection = client.websocket(path).await?;
+    let (mut to, mut from) = connection.into_stream().split();
+    let mut resized = signal(SignalKind::window_change())?;
+    let up = async {
+        let mut message = vec![0; READ_BYTES + 1];
+        let mut stdin = stdin;
+        let mut next = if tty { window() } else { None };
+        loop {
+            // A server that takes no more is about to say why.
+            if let Some(message) = next.take()
+                && to.send(message.into()).await.is_err()
+            {
+                return std::future::pending().await;
+            }
+            let read = async {
+                match &mut stdin {
+                    Some(stdin) => stdin.read(&mut message[1..]).await,
+                    None => std::future::pending().await,
+                }
+            };
+            next = tokio::select! {
+                _ = resized.recv(), if tty => window(),
+                count = read => match count? {
+                    0 => {
+                        stdin = None;
+                        Some(vec![Channel::Close as u8, Channel::Stdin as u8])
+                    }
+                    count => Some(message[..=count].to_vec()),
+                },
+            };
+        }
+    };
+    let down = async {
+        while let Some(message) = from.next().await {
+            let message = message.map_err(|why| CliError::new(format!("{BROKE_OFF}: {why}")))?;
+            if !message.is_binary() {
+                continue;
+            }
+            let bytes = message.into_data();
+            let Some((channel, bytes)) = bytes.split_first() else { continue };
+            match Channel::of(*channel) {
+                Some(Channel::Stdout) => {
+                    stdout.write_all(bytes).await?;
+                    stdout.flush().await?;
+                }
+                Some(Channel::Stderr) => {
+                    stderr.write_all(bytes).await?;
+                    stderr.flush().await?;
+                }
+                Some(Channel::Status) => return exit_code(&serde_json::from_slice(bytes)?),
+                _ => {}
+            }
+        }
+        Err(CliError::new(BROKE_OFF))
+    };
+    let sending: Result<i32, CliError> = tokio::select! {
+        ended = down => return ended,
+        failed = up => failed,
+        silent = client.falls_silent() => Err(silent),
+    };
+    sending
+}
+
+fn exit_code(status: &Value) -> Result<i32, CliError> {
+    if status["status"] == "Success" {
+        return Ok(0);
+    }
+    let causes = text::list_at(status, "/details/causes");
+    let code = causes.iter().find(|cause| cause["reason"] == "ExitCode").map(|cause| text::str_at(cause, "/message"));
+    match code.and_then(|code| code.parse().ok()) {
+        Some(code) => Ok(code),
+        None => Err(CliError::from_answer(500, status.to_string().as_bytes())),
+    }
+}
+
+/// The message that tells the size of this terminal.
+fn window() -> Option<Vec<u8>> {
+    let (width, height) = crossterm::terminal::size().ok()?;
+    let size = json!({"Width": width, "Height": height}).to_string();
+    Some([&[Channel::Resize as u8], size.as_bytes()].concat())
+}
+
+/// Runs a session with this program's own streams, and ends as its command does.
+///
+/// # Errors
+/// As [`run`]; an exit code that is not 0 is [`CliError::Exit`].
+pub async fn interactive(client: &ApiClient, path: &str, wanted: &Wanted) -> Result<(), CliError> {
+    let stdin = wanted.stdin.then(tokio::io::stdin);
+    let terminal = if wanted.tty { Some(RawTerminal::begin()?) } else { None };
+    let (mut terminate, mut hang_up) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
+    let ended = tokio::select! {
+        ended = run(client, path, stdin, tokio::io::stdout(), tokio::io::stderr(), wanted.tty) => ended,
+        _ = terminate.recv() => Err(CliError::Exit(128 + 15)),
+        _ = hang_up.recv() => Err(CliError::Exit(128 + 1)),
+    };
+    drop(terminal);
+    pod::ended(ended?.into())
+}
+
+/// Whether a terminal can be had; says so when one was asked for in vain.
+pub fn terminal(asked: bool, stdin: bool) -> bool {
+    let there = std::io::stdin().is_terminal();
+    if asked && stdin && !there {
+        warn("Unable to use a TTY - input is not a terminal or the right kind of file");
+    }
+    asked && (there || !stdin)
+}
+
+/// The local terminal in raw mode, until this is dropped.
+struct RawTerminal;
+
+impl RawTerminal {
+    fn begin() -> Result<Option<Self>, CliError> {
+        if !std::io::stdin().is_terminal() {
+            return Ok(None);
+        }
+        crossterm::terminal::enable_raw_mode()?;
+        Ok(Some(Self))
+    }
+}
+
+impl Drop for RawTerminal {
+    fn drop(&mut self) {
+        // Nobody can be told but through this very terminal.
+        let _ = crossterm::terminal::disable_raw_mode();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_path_names_all_that_the_command_needs() {
+        let command = ["sh".to_owned(), "-c".to_owned(), "a b&c".to_owned()];
+        let path = path("ns", "web", "", Some(&command), &Wanted { stdin: true, tty: false });
+        let expected =
+            "/api/v1/namespaces/ns/pods/web/exec?stdin=true&stdout=true&stderr=true&command=sh&command=-c&command=a";
+        assert!(path.starts_with(expected) && !path.contains("b&c"), "{path}");
+    }
+
+    #[test]
+    fn the_end_of_a_command_is_its_exit_code_or_why_it_never_ran() {
+        use phalanx_api::Status;
+        let of = |status: Status| exit_code(&serde_json::to_value(status).expect("JSON"));
+        assert_eq!(of(Status::of_exit_code(0)).expect("ended"), 0);
+        assert_eq!(of(Status::of_exit_code(7)).expect("ended"), 7);
+        assert!(of(Status::internal("no such thing")).expect_err("refused").to_string().contains("no such thing"));
+    }
+}

@@ -1,0 +1,281 @@
+//! `phalanx wait`: waits until objects have a condition, a value, are there, or are gone.
+
+use std::time::Duration;
+
+use clap::Args;
+use phalanx_api::custom::JsonPath;
+use phalanx_cli_base::client::{ApiClient, JSON};
+use phalanx_cli_base::error::println;
+use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::template::field_path;
+use phalanx_cli_base::text::{self, list_at, query, str_at};
+use phalanx_cli_base::{CliError, Global};
+use serde_json::Value;
+
+use crate::discovery::{Resource, Resources, select_each};
+use crate::manifest::{Filename, Intent};
+use crate::outcome::{Outcomes, Trial};
+
+/// Waits until objects are as wanted.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "Examples:
+  phalanx wait pod/web-1 --for=condition=Ready
+  phalanx wait deploy --all --for condition=Available --timeout 2m
+  phalanx wait pod/web-1 --for=jsonpath='{.status.phase}'=Running
+  phalanx wait pods -l app=web --for=delete")]
+pub struct WaitArgs {
+    /// TYPE NAME..., or TYPE/NAME...
+    #[arg(value_name = "RESOURCE", required_unless_present = "manifests", conflicts_with = "manifests")]
+    pub what: Vec<String>,
+
+    #[command(flatten)]
+    pub files: Filename,
+
+    /// condition=NAME[=VALUE], jsonpath='{PATH}'[=VALUE], create, or delete
+    #[arg(long = "for", value_name = "WHAT", value_parser = parse_for)]
+    pub wanted: Wanted,
+
+    /// How long to wait for each, such as 30s or 5m; 0 looks once, less than 0 is a week
+    #[arg(long, value_name = "SPAN", default_value = "30s", value_parser = patience_s)]
+    pub timeout: u64,
+
+    /// All objects with these labels
+    #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
+    pub selector: String,
+
+    /// Only objects with these fields
+    #[arg(long, value_name = "FIELDS", default_value = "", hide_default_value = true, conflicts_with = "manifests")]
+    pub field_selector: String,
+
+    /// All objects of the type
+    #[arg(long)]
+    pub all: bool,
+
+    /// In all namespaces
+    #[arg(short = 'A', long, conflicts_with = "manifests")]
+    pub all_namespaces: bool,
+}
+
+/// Seconds; kubectl takes a negative span for a week.
+fn patience_s(text: &str) -> Result<u64, String> {
+    match text.strip_prefix('-') {
+        Some(span) => text::span_s(span).map(|_| 7 * 24 * 3600),
+        None => text::span_s(text),
+    }
+}
+
+/// What is waited for.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Wanted {
+    /// It exists.
+    Create,
+    /// It is gone, or another object has its name.
+    Delete,
+    /// A condition of its status, by type and status, in lower case.
+    Condition(String, String),
+    /// A field, with this value if there is one.
+    Field(JsonPath, Option<String>),
+}
+
+fn parse_for(text: &str) -> Result<Wanted, String> {
+    if let Some(condition) = text.strip_prefix("condition=") {
+        let (name, value) = condition.split_once('=').unwrap_or((condition, "true"));
+        return Ok(Wanted::Condition(name.to_lowercase(), value.to_lowercase()));
+    }
+    if let Some(field) = text.strip_prefix("jsonpath=") {
+        // An equals sign may also stand in a filter of the path.
+        let (path, value) = match field.rfind('}') {
+            Some(end) => (&field[..=end], field[end + 1..].strip_prefix('=')),
+            None => match field.split_once('=') {
+                Some((path, value)) => (path, Some(value)),
+                None => (field, None),
+            },
+        };
+        if value == Some("") {
+            return Err("jsonpath wait has to have a value behind =".to_owned());
+        }
+        return Ok(Wanted::Field(field_path(path)?, value.map(str::to_owned)));
+    }
+    match text {
+        "create" => Ok(Wanted::Create),
+        "delete" => Ok(Wanted::Delete),
+        _ => Err("expected condition=NAME[=VALUE], jsonpath='{PATH}'[=VALUE], create, or delete".to_owned()),
+    }
+}
+
+impl Wanted {
+    /// Whether the object, or that there is none, is what was waited for. `uid` is that of the object at the beginning.
+    fn is_met(&self, object: Option<&Value>, uid: &str) -> bool {
+        let Some(object) = object else { return *self == Self::Delete };
+        match self {
+            Self::Create => true,
+            Self::Delete => !uid.is_empty() && str_at(object, "/metadata/uid") != uid,
+            Self::Condition(name, value) => list_at(object, "/status/conditions").iter().any(|condition| {
+                // What was observed of an older specification says nothing of this one.
+                let observed =
+                    condition["observedGeneration"].as_i64().or(object["status"]["observedGeneration"].as_i64());
+                let is_old = observed.is_some_and(|seen| seen < text::int_at(object, "/metadata/generation"));
+                let is = |field: &str, wanted: &str| str_at(condition, field).to_lowercase() == wanted;
+                !is_old && is("/type", name) && is("/status", value)
+            }),
+            Self::Field(path, value) => {
+                let found = path.find(object);
+                match value {
+                    Some(value) => matches!(found.as_slice(), [one] if text::scalar(one) == *value),
+                    None => !found.is_empty(),
+                }
+            }
+        }
+    }
+}
+
+/// What is waited for: its kind, namespace, name, and the uid that it had at the beginning.
+type Awaited = (Resource, String, String, String);
+
+/// One that is named; nothing if it is to go, and is not there.
+async fn named(
+    client: &ApiClient,
+    resource: &Resource,
+    namespace: &str,
+    name: &str,
+    wanted: &Wanted,
+) -> Result<Option<Awaited>, CliError> {
+    let uid = match client.find(&resource.path(namespace, name)).await? {
+        Some(object) => str_at(&object, "/metadata/uid").to_owned(),
+        None if *wanted == Wanted::Create => String::new(),
+        None if *wanted == Wanted::Delete => return Ok(None),
+        None => {
+            let kind = resource.plural_group();
+            return Err(CliError::new(format!("{kind} \"{name}\" not found; --for=create waits for it")));
+        }
+    };
+    Ok(Some((resource.clone(), namespace.to_owned(), name.to_owned(), uid)))
+}
+
+/// Runs the command.
+pub async fn run(args: WaitArgs, global: &Global) -> Result<(), CliError> {
+    let progress = Progress::start("Waiting");
+    let client = ApiClient::connect(global).await?;
+    let resources = Resources::discover(&client).await?;
+    let mut outcomes = Outcomes::new(Trial::default(), global.output());
+    let mut waiting: Vec<Awaited> = Vec::new();
+    for document in args.files.documents_with(&args.selector)? {
+        let document = document.map_err(CliError::new)?;
+        let intent = Intent::of(&document, &resources, global.namespace.as_deref(), &client.namespace)?;
+        if intent.name.is_empty() {
+            return Err(CliError::new(format!("{}: metadata.name is needed to wait", document.place)));
+        }
+        let found = named(&client, &intent.resource, &intent.namespace, &intent.name, &args.wanted).await;
+        waiting.extend(progress.suspend(|| outcomes.had(found))?.flatten());
+    }
+    let targets = if args.what.is_empty() { Vec::new() } else { resources.targets(&args.what)? };
+    let selects = args.all || !args.selector.is_empty() || !args.field_selector.is_empty();
+    for target in &targets {
+        if !target.names.is_empty() && !selects && !args.all_namespaces {
+            for name in &target.names {
+                let found = named(&client, &target.resource, &client.namespace, name, &args.wanted).await;
+                waiting.extend(progress.suspend(|| outcomes.had(found))?.flatten());
+            }
+            continue;
+        }
+        let namespace = (!args.all_namespaces).then_some(client.namespace.as_str());
+        let (one, labels, fields) = (std::slice::from_ref(target), &args.selector, &args.field_selector);
+        for found in select_each(&client, namespace, one, labels, fields, args.all).await? {
+            let Some((resource, object)) = progress.suspend(|| outcomes.had(found))? else { continue };
+            let of = |pointer: &str| str_at(&object, pointer).to_owned();
+            waiting.push((resource, of("/metadata/namespace"), of("/metadata/name"), of("/metadata/uid")));
+        }
+    }
+    if waiting.is_empty() && outcomes.are_good() && args.wanted != Wanted::Delete {
+        return Err(CliError::new("no matching resources found"));
+    }
+    for (resource, namespace, name, uid) in waiting {
+        progress.set(format!("Waiting for {}", resource.display(&name)));
+        let met = until(&client, &resource, &namespace, &name, &uid, &args.wanted);
+        let outcome = match args.timeout {
+            0 => {
+                let now = client.find(&resource.path(&namespace, &name)).await;
+                now.map(|now| args.wanted.is_met(now.as_ref(), &uid))
+            }
+            seconds => match tokio::time::timeout(Duration::from_secs(seconds), met).await {
+                Ok(met) => met.map(|()| true),
+                Err(_) => Ok(false),
+            },
+        };
+        progress.suspend(|| match outcome {
+            Ok(true) => println(&format!("{} condition met", resource.display(&name))),
+            Ok(false) => {
+                let what = resource.plural_group();
+                outcomes.failed(CliError::new(format!("timed out waiting for the condition on {what}/{name}")))
+            }
+            Err(error) => outcomes.failed(error),
+        })?;
+    }
+    outcomes.end()
+}
+
+/// Returns when the object is as wanted.
+pub async fn until(
+    client: &ApiClient,
+    resource: &Resource,
+    namespace: &str,
+    name: &str,
+    uid: &str,
+    wanted: &Wanted,
+) -> Result<(), CliError> {
+    let (objects, named) = (resource.list_path(Some(namespace)), format!("metadata.name={name}"));
+    loop {
+        let (now, version) = client.listed(&objects, name).await?;
+        if wanted.is_met(now.as_ref(), uid) {
+            return Ok(());
+        }
+        let parameters = query(&[("watch", "1"), ("fieldSelector", &named), ("resourceVersion", &version)]);
+        let mut events = match client.watch(&format!("{objects}{parameters}"), JSON).await {
+            Ok(events) => events,
+            // Too old a version: look again.
+            Err(CliError::Server { code: 410, .. }) => continue,
+            Err(error) => return Err(error),
+        };
+        // Ends with the watch; then look again.
+        while let Some(Ok((kind, object))) = events.next().await {
+            let now = (kind != "DELETED").then_some(&object);
+            if kind != "BOOKMARK" && wanted.is_met(now, uid) {
+                return Ok(());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_object_is_as_wanted_or_not() {
+        let pod = json!({"metadata": {"uid": "1", "generation": 2}, "status": {"phase": "Running",
+            "conditions": [{"type": "Ready", "status": "True"}, {"type": "Old", "status": "True", "observedGeneration": 1}]}});
+        for (wanted, is_met) in [
+            ("condition=ready", true),
+            ("condition=Ready=false", false),
+            ("condition=Old", false),
+            ("jsonpath={.status.phase}=Running", true),
+            (r#"jsonpath={.status.conditions[?(@.type=="Ready")].status}=True"#, true),
+            ("jsonpath=.status.phase", true),
+            ("jsonpath={.status.podIP}", false),
+            ("create", true),
+            ("delete", false),
+        ] {
+            let parsed = parse_for(wanted).unwrap_or_else(|why| panic!("{wanted}: {why}"));
+            assert_eq!(parsed.is_met(Some(&pod), "1"), is_met, "{wanted}");
+        }
+        assert!(Wanted::Delete.is_met(None, "1") && Wanted::Delete.is_met(Some(&pod), "2"));
+        assert!(!Wanted::Create.is_met(None, ""));
+        assert_eq!((patience_s("0"), patience_s("5m"), patience_s("-1s")), (Ok(0), Ok(300), Ok(604_800)));
+        // A shell takes quotes away: if they come, they are part of the path.
+        for text in ["", "ready", "jsonpath={.a}=", "jsonpath='{.status.phase}'=Running"] {
+            assert!(parse_for(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! What goes on for a while, over WebSockets: commands in containers, watches, and logs that are followed.
+//!
+//! A browser has six connections to one address for all its tabs, and each answer that goes on would take one; of WebSockets it has hundreds.
+//! Browsers cannot set `Authorization` for a WebSocket, so the token comes as the name of a protocol, as Kubernetes' API servers take it, too.
+
+use std::sync::Arc;
+
+use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
+use axum::extract::{FromRequestParts, Request};
+use axum::http::{HeaderMap, header};
+use axum::response::Response;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use futures::{SinkExt, Stream, StreamExt};
+use phalanx_api::Status;
+use phalanx_cli_base::CliError;
+use phalanx_cli_base::client::{ACCEPT_TABLE, ApiClient};
+use phalanx_cli_kubectl::proxy::forward::{Server, Way};
+use phalanx_runtime::attach::Channel;
+use serde_json::{Value, json};
+
+use super::pass::Pass;
+
+/// A command in a container.
+const COMMAND: &str = "v5.channel.k8s.io";
+/// The answer to a GET, in binary messages as it comes. A refusal is a text: a `Status`.
+const ANSWER: &str = "answer.phalanx";
+const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
+
+/// Whether a request is one for a WebSocket.
+pub fn is_asked(headers: &HeaderMap) -> bool {
+    headers.get(header::UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"))
+}
+
+/// # Errors
+/// 401 without the token, 400 for what is no WebSocket after all.
+pub async fn serve(pass: &Pass, way: &Arc<Way>, request: Request) -> Result<Response, Status> {
+    let (mut head, _) = request.into_parts();
+    let may = token(&head.headers).is_some_and(|token| pass.admits(&format!("Bearer {token}")));
+    if !may {
+        return Err(Status::unauthorized());
+    }
+    let upgrade = WebSocketUpgrade::from_request_parts(&mut head, &()).await;
+    let upgrade = upgrade.map_err(|_| Status::bad_request("Upgrade request required"))?;
+    let upgrade = upgrade.protocols([COMMAND, ANSWER]);
+    let is_command = upgrade.selected_protocol().is_some_and(|chosen| chosen == COMMAND);
+    let path = head.uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
+    let way = Arc::clone(way);
+    Ok(upgrade.on_upgrade(move |mut browser| async move {
+        let carried = match is_command {
+            true => command(&way.now().await.client, &path, &mut browser).await,
+            false => answer(&way, &path, &mut browser).await,
+        };
+        if let Err(error) = carried {
+            let status = status(&error).to_string();
+            let message = match is_command {
+                // In the form in which a command's own end is told.
+                true => Message::Binary([&[Channel::Status as u8], status.as_bytes()].concat().into()),
+                false => Message::Text(status.into()),
+            };
+            // A browser that is gone wants no reason.
+            let _ = browser.send(message).await;
+        }
+        let _ = browser.send(Message::Close(None)).await;
+    }))
+}
+
+fn status(error: &CliError) -> Value {
+    match error {
+        CliError::Server { code, reason, message } => json!({"code": code, "reason": reason, "message": message}),
+        other => json!({"code": 503, "message": other.to_string()}),
+    }
+}
+
+fn token(headers: &HeaderMap) -> Option<String> {
+    let values = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|value| value.to_str().ok());
+    let encoded =
+        values.flat_map(|value| value.split(',')).find_map(|name| name.trim().strip_prefix(TOKEN_PROTOCOL))?;
+    String::from_utf8(URL_SAFE_NO_PAD.decode(encoded).ok()?).ok()
+}
+
+/// Whether a browser has gone, by what it says; else it has nothing to say.
+fn is_gone(message: Option<&Result<Message, axum::Error>>) -> bool {
+    matches!(message, None | Some(Ok(Message::Close(_)) | Err(_)))
+}
+
+/// The answer to a GET, unless its server is given up before it begins.
+async fn open(
+    server: &Server,
+    path: &str,
+    accept: &str,
+) -> Result<impl Stream<Item = Result<Bytes, CliError>> + Unpin + use<>, CliError> {
+    tokio::select! {
+        opened = server.client.stream(path, accept) => opened,
+        () = server.left.cancelled() => {
+            Err(CliError::Unreachable { server: server.client.server.clone(), why: "it does not serve any more".into() })
+        }
+    }
+}
+
+/// Carries the answer to a GET until it ends, its server is given up, or the browser goes.
+async fn answer(way: &Way, path: &str, browser: &mut WebSocket) -> Result<(), CliError> {
+    let accept = if path.contains("watch=1") { ACCEPT_TABLE } else { "*/*" };
+    let mut server = way.now().await;
+    let mut opened = open(&server, path, accept).await;
+    if matches!(opened, Err(CliError::Unreachable { .. })) {
+        server = way.another(&server).await?;
+        opened = open(&server, path, accept).await;
+    }
+    let mut pieces = opened?;
+    loop {
+        tokio::select! {
+            piece = pieces.next() => match piece {
+                Some(piece) => {
+                    if browser.send(Message::Binary(piece?)).await.is_err() {
+                        return Ok(());
+                    }
+                }
+                None => return Ok(()),
+            },
+            message = browser.next() => {
+                if is_gone(message.as_ref()) {
+                    return Ok(());
+                }
+            }
+            () = server.left.cancelled() => return Ok(()),
+        }
+    }
+}
+
+/// Carries the streams of a command until either side ends.
+async fn command(client: &ApiClient, path: &str, browser: &mut WebSocket) -> Result<(), CliError> {
+    let (mut to, mut from) = client.websocket(path).await?.into_stream().split();
+    loop {
+        tokio::select! {
+            message = browser.next() => match message {
+                Some(Ok(Message::Binary(bytes))) => to.send(bytes.to_vec().into()).await.map_err(CliError::new)?,
+                message if is_gone(message.as_ref()) => return Ok(()),
+                _ => {}
+            },
+            message = from.next() => match message {
+                Some(Ok(message)) if message.is_binary() => {
+                    if browser.send(Message::Binary(message.into_data())).await.is_err() {
+                        return Ok(());
+                    }
+                }
+                Some(Ok(_)) => {}
+                Some(Err(_)) | None => return Ok(()),
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_found_among_the_protocols() {
+        let mut headers = HeaderMap::new();
+        assert_eq!(token(&headers), None);
+        let value = format!("{COMMAND}, {TOKEN_PROTOCOL}{}", URL_SAFE_NO_PAD.encode("secret"));
+        headers.insert(header::SEC_WEBSOCKET_PROTOCOL, value.parse().expect("a header"));
+        assert_eq!(token(&headers).as_deref(), Some("secret"));
+        headers.insert(header::SEC_WEBSOCKET_PROTOCOL, format!("{TOKEN_PROTOCOL}!").parse().expect("a header"));
+        assert_eq!(token(&headers), None);
+    }
+}

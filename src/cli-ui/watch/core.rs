@@ -1,0 +1,423 @@
+//! What is on the screen, and what a key does to it. Pure: what is to be done outside comes back as wishes.
+//!
+//! Pages lie on each other: the wall below, then tables, then what a command says. The keys are those of k9s.
+
+use std::time::Duration;
+
+use ratatui::crossterm::event::KeyCode;
+
+use super::help::Reading;
+use super::keys::{call, column};
+use super::page::{Page, Source};
+use super::probe::Probe;
+use super::typed::Lines;
+use super::wall::Wall;
+
+/// Something that only the world outside can do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Wish {
+    Quit,
+    /// Fill the page on top.
+    Feed(Source),
+    /// Call this program, and lend it the terminal.
+    Take(Vec<String>),
+    /// Call this program, and tell what it says.
+    Do(Vec<String>),
+    /// Harm a machine, or mend it, as `phalanx chaos` does.
+    Harm {
+        machine: String,
+        fault: &'static str,
+    },
+    /// Ask the Service behind this path all the time, in place of the one before; `None`: no more.
+    Ask(Option<String>),
+    /// Put this into the clipboard.
+    Copy(String),
+}
+
+/// What is being typed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Typing {
+    Command,
+    Filter,
+    /// How many replicas the chosen object is to have.
+    Replicas,
+    /// Which image.
+    Image,
+    /// Which of its ports is to be reached here.
+    Ports,
+    /// What a job is to be called that does its work now.
+    Job,
+}
+
+/// All that is shown.
+#[derive(Clone, Debug)]
+pub struct Screen {
+    pub wall: Wall,
+    /// Never empty: the wall lies below all others.
+    pub pages: Vec<Page>,
+    pub typing: Option<(Typing, String)>,
+    /// What was typed behind `:`, and what may be.
+    pub lines: Lines,
+    /// A question, and what is done on `y`.
+    pub asked: Option<(String, Vec<Wish>)>,
+    pub said: String,
+    /// How far the help is read, while it is seen.
+    pub help: Option<Reading>,
+    /// `None`: all.
+    pub namespace: Option<String>,
+    /// Panels of the wall that stand side by side.
+    pub columns: usize,
+    /// The Service that is asked all the time.
+    pub probe: Option<Probe>,
+}
+
+impl Screen {
+    /// The wall, and above it a table of `resource`, if one is wanted.
+    pub fn new(namespace: Option<String>, resource: Option<&str>) -> (Self, Vec<Wish>) {
+        let mut screen = Self {
+            wall: Wall::default(),
+            pages: vec![Page::new("Wall", Source::Wall)],
+            typing: None,
+            lines: Lines::default(),
+            asked: None,
+            said: String::new(),
+            help: None,
+            namespace: None,
+            columns: 1,
+            probe: None,
+        };
+        screen.look_into(namespace);
+        let wishes = resource.map(|resource| screen.command(resource)).unwrap_or_default();
+        (screen, wishes)
+    }
+
+    /// The page that is seen.
+    pub fn top(&self) -> &Page {
+        // The wall is never taken away.
+        &self.pages[self.pages.len() - 1]
+    }
+
+    /// The same, to change it.
+    pub fn top_mut(&mut self) -> &mut Page {
+        let last = self.pages.len() - 1;
+        &mut self.pages[last]
+    }
+
+    /// The machine that is chosen on the wall.
+    pub fn machine(&self) -> Option<&str> {
+        self.wall.machines().get(self.pages[0].chosen).copied()
+    }
+
+    pub(super) fn open(&mut self, page: Page) -> Vec<Wish> {
+        let feed = Wish::Feed(page.source.clone());
+        self.pages.push(page);
+        vec![feed]
+    }
+
+    pub(super) fn table(&mut self, resource: &str, fields: &str, filter: &str) -> Vec<Wish> {
+        // What is on a machine, is there whatever its namespace.
+        let namespace = self.namespace.clone().filter(|_| fields.is_empty());
+        let title = match fields.split_once('=') {
+            Some((_, of)) => format!("{resource} of {of}"),
+            None => resource.to_owned(),
+        };
+        let (resource, fields) = (resource.to_owned(), fields.to_owned());
+        let source = Source::Table { resource, namespace, fields, labels: String::new(), wide: false };
+        let mut page = Page::new(title, source);
+        page.filter = filter.to_owned();
+        self.open(page)
+    }
+
+    pub(super) fn text(&mut self, title: String, words: Vec<String>) -> Vec<Wish> {
+        self.open(Page::new(title, Source::Text(words)))
+    }
+
+    fn back(&mut self) -> Vec<Wish> {
+        if self.pages.len() == 1 {
+            return Vec::new();
+        }
+        self.pages.pop();
+        vec![Wish::Feed(self.top().source.clone())]
+    }
+
+    /// What a key does.
+    pub fn key(&mut self, code: KeyCode, ctrl: bool, now: Duration) -> Vec<Wish> {
+        if ctrl && code == KeyCode::Char('c') {
+            return vec![Wish::Quit];
+        }
+        self.said.clear();
+        if let Some((_, wishes)) = self.asked.take() {
+            if code != KeyCode::Char('y') {
+                return Vec::new();
+            }
+            for wish in &wishes {
+                if let Wish::Harm { machine, fault: "kill" } = wish {
+                    self.wall.died(machine, "killed", now);
+                }
+            }
+            return wishes;
+        }
+        if self.typing.is_some() {
+            return self.typed(code);
+        }
+        if let Some(help) = &mut self.help {
+            if !help.key(code) {
+                self.help = None;
+            }
+            return Vec::new();
+        }
+        match code {
+            KeyCode::Char('?') => self.help = Some(Reading::default()),
+            KeyCode::Char(':') => self.typing = Some((Typing::Command, String::new())),
+            KeyCode::Char('/') => self.typing = Some((Typing::Filter, String::new())),
+            KeyCode::Esc if !self.top().filter.is_empty() => {
+                self.top_mut().filter.clear();
+                return self.select();
+            }
+            KeyCode::Char('a') if ctrl => return self.command("aliases"),
+            KeyCode::Char(key @ ('[' | ']' | '-')) => return self.again(key),
+            KeyCode::Esc => return self.back(),
+            KeyCode::Char('q') if self.pages.len() == 1 => return vec![Wish::Quit],
+            KeyCode::Char('q') => return self.back(),
+            _ if self.pages.len() == 1 => return self.on_wall(code, ctrl),
+            _ => return self.on_page(code, ctrl),
+        }
+        Vec::new()
+    }
+
+    fn typed(&mut self, code: KeyCode) -> Vec<Wish> {
+        let Some((typing, mut text)) = self.typing.take() else { return Vec::new() };
+        match code {
+            KeyCode::Esc => {
+                if typing == Typing::Filter {
+                    self.top_mut().filter.clear();
+                    return self.select();
+                }
+                return Vec::new();
+            }
+            KeyCode::Enter if typing == Typing::Command => return self.command(&text),
+            KeyCode::Enter if typing == Typing::Filter => return self.select(),
+            KeyCode::Tab | KeyCode::Right if typing == Typing::Command => {
+                let rest = self.lines.rest(&text).to_owned();
+                text.push_str(&rest);
+            }
+            KeyCode::Enter => return self.answered(typing, &text),
+            KeyCode::Backspace => {
+                text.pop();
+            }
+            KeyCode::Char(letter) => text.push(letter),
+            _ => {}
+        }
+        if typing == Typing::Filter {
+            self.top_mut().filter.clone_from(&text);
+            self.top_mut().go(0);
+        }
+        self.typing = Some((typing, text));
+        Vec::new()
+    }
+
+    /// Has the server select by labels where the filter says so.
+    fn select(&mut self) -> Vec<Wish> {
+        self.top_mut().select().map(Wish::Feed).into_iter().collect()
+    }
+
+    fn on_wall(&mut self, code: KeyCode, ctrl: bool) -> Vec<Wish> {
+        let (count, columns) = (self.wall.machines().len(), self.columns.max(1));
+        let chosen = self.pages[0].chosen;
+        let to = match code {
+            KeyCode::Left => chosen.saturating_sub(1),
+            KeyCode::Right => chosen + 1,
+            KeyCode::Up | KeyCode::Char('k') if !ctrl => chosen.checked_sub(columns).unwrap_or(chosen),
+            KeyCode::Down | KeyCode::Char('j') => chosen + columns,
+            _ => return self.on_machine(code, ctrl),
+        };
+        if to < count {
+            self.pages[0].chosen = to;
+        }
+        Vec::new()
+    }
+
+    fn on_machine(&mut self, code: KeyCode, ctrl: bool) -> Vec<Wish> {
+        let Some(machine) = self.machine().map(str::to_owned) else { return Vec::new() };
+        let (fault, question) = match code {
+            KeyCode::Enter => return self.table("pods", &format!("spec.nodeName={machine}"), ""),
+            KeyCode::Char('d') if ctrl => ("stop", format!("Stop {machine} in order?")),
+            KeyCode::Char('l') if ctrl && !self.wall.leader.is_empty() => {
+                let leader = self.wall.leader.clone();
+                let question = format!("Kill the leader {leader}, as a power cut does?");
+                self.asked = Some((question, vec![Wish::Harm { machine: leader, fault: "kill" }]));
+                return Vec::new();
+            }
+            KeyCode::Char('d') => {
+                let words = call(&["describe", &format!("nodes/{machine}")], "");
+                return self.text(machine, words);
+            }
+            KeyCode::Char('k') if ctrl => {
+                ("kill", format!("Kill {machine} and all that it runs, as a power cut does?"))
+            }
+            KeyCode::Char('x') => ("partition", format!("Cut {machine} off from all others?")),
+            KeyCode::Char('z') => return vec![Wish::Harm { machine, fault: "delay" }],
+            KeyCode::Char('h') => return vec![Wish::Harm { machine, fault: "heal" }],
+            KeyCode::Char('s') => return vec![Wish::Harm { machine, fault: "start" }],
+            _ => return Vec::new(),
+        };
+        self.asked = Some((question, vec![Wish::Harm { machine, fault }]));
+        Vec::new()
+    }
+
+    fn on_page(&mut self, code: KeyCode, ctrl: bool) -> Vec<Wish> {
+        let (chosen, jump) = (self.top().chosen, self.top().jump());
+        let to = match code {
+            KeyCode::Up => chosen.saturating_sub(1),
+            KeyCode::Char('k') if !ctrl => chosen.saturating_sub(1),
+            KeyCode::Down | KeyCode::Char('j') => chosen + 1,
+            KeyCode::PageUp => chosen.saturating_sub(jump),
+            KeyCode::PageDown => chosen + jump,
+            KeyCode::Char('b') if ctrl => chosen.saturating_sub(jump),
+            KeyCode::Char('f') if ctrl => chosen + jump,
+            KeyCode::Home | KeyCode::Char('g') => 0,
+            KeyCode::End | KeyCode::Char('G') => usize::MAX,
+            // Most texts would only be said once more.
+            _ if matches!(self.top().source, Source::Text(_)) => return self.on_text(code),
+            KeyCode::Char(digit @ '0'..='9') if !ctrl => return self.space(digit as usize - '0' as usize),
+            KeyCode::Char(' ') => {
+                match ctrl {
+                    true => self.top_mut().mark_range(),
+                    false => self.top_mut().mark(),
+                }
+                return Vec::new();
+            }
+            // Older terminals send the one for the other.
+            KeyCode::Char('\\' | '4') if ctrl => {
+                self.top_mut().unmark();
+                return Vec::new();
+            }
+            KeyCode::Char('w') if ctrl => {
+                if let Source::Table { wide, .. } = &mut self.top_mut().source {
+                    *wide = !*wide;
+                }
+                return vec![Wish::Feed(self.top().source.clone())];
+            }
+            KeyCode::Char('r') if ctrl => return vec![Wish::Feed(self.top().source.clone())],
+            KeyCode::Char('z') if ctrl => {
+                let page = self.top_mut();
+                page.troubled = !page.troubled;
+                0
+            }
+            _ => match column(code) {
+                Some(column) => {
+                    self.top_mut().sort_by(column);
+                    return Vec::new();
+                }
+                None => return self.on_object(code, ctrl),
+            },
+        };
+        self.top_mut().go(to);
+        Vec::new()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::page::{ROWS_MAX, Row};
+    use super::*;
+    use crate::failover::board::Change;
+
+    fn press(screen: &mut Screen, keys: &str) -> Vec<Wish> {
+        keys.chars().flat_map(|key| screen.key(KeyCode::Char(key), false, Duration::ZERO)).collect()
+    }
+
+    fn enter(screen: &mut Screen) -> Vec<Wish> {
+        screen.key(KeyCode::Enter, false, Duration::ZERO)
+    }
+
+    fn ctrl(screen: &mut Screen, key: char) -> Vec<Wish> {
+        screen.key(KeyCode::Char(key), true, Duration::ZERO)
+    }
+
+    fn row(name: &str) -> Row {
+        let cells = vec![name.into(), "Running".into()];
+        Row { namespace: "shop".into(), name: name.into(), cells, ..Row::default() }
+    }
+
+    fn words(line: &str) -> Vec<String> {
+        line.split(' ').map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn a_typed_resource_becomes_a_table_whose_choice_stays_with_its_object() {
+        let (mut screen, wishes) = Screen::new(Some("shop".into()), None);
+        assert!(wishes.is_empty());
+        assert!(press(&mut screen, ":pods").is_empty());
+        let (resource, namespace, fields, labels) = ("pods".into(), Some("shop".into()), String::new(), String::new());
+        let source = Source::Table { resource, namespace, fields, labels, wide: false };
+        assert_eq!(enter(&mut screen), [Wish::Feed(source)]);
+        screen.top_mut().kind = "pods".into();
+        screen.top_mut().fill(Vec::new(), vec![row("a"), row("c")]);
+        press(&mut screen, "j");
+        screen.top_mut().fill(Vec::new(), vec![row("a"), row("b"), row("c")]);
+        assert_eq!(screen.top().chosen, 2);
+        assert_eq!(press(&mut screen, "s"), [Wish::Take(words("exec -it c -n shop -- sh"))]);
+        assert!(press(&mut screen, "/B").is_empty());
+        assert!(enter(&mut screen).is_empty());
+        assert_eq!((screen.top().shown().len(), screen.top().chosen), (1, 0));
+        assert_eq!(press(&mut screen, "y"), [Wish::Feed(Source::Text(words("get pods/b -o yaml -n shop")))]);
+        assert!(matches!(press(&mut screen, "q")[..], [Wish::Feed(Source::Table { .. })]));
+        assert!(press(&mut screen, "?q").is_empty(), "any key ends the help");
+        screen.key(KeyCode::Esc, false, Duration::ZERO);
+        assert_eq!(screen.top().shown().len(), 3, "the filter goes first");
+        press(&mut screen, "q");
+        assert_eq!(press(&mut screen, "q"), [Wish::Quit]);
+    }
+
+    #[test]
+    fn a_workload_is_scaled_by_a_number_alone() {
+        let (mut screen, _) = Screen::new(None, Some("deploy"));
+        screen.top_mut().kind = "deployments.apps".into();
+        screen.top_mut().fill(Vec::new(), vec![row("web")]);
+        assert!(press(&mut screen, "s5").is_empty());
+        let wish = Wish::Do(words("scale deployments.apps/web --replicas 5 -n shop"));
+        assert_eq!(enter(&mut screen), [wish]);
+        assert!(press(&mut screen, "s-1").is_empty());
+        assert!(enter(&mut screen).is_empty() && screen.said.contains("nothing was done"));
+        assert!(press(&mut screen, "u").is_empty());
+        assert_eq!(press(&mut screen, "y"), [Wish::Do(words("rollout undo deployments.apps/web -n shop"))]);
+    }
+
+    #[test]
+    fn what_does_harm_is_asked_about() {
+        let (mut screen, _) = Screen::new(None, None);
+        for (name, version) in [("n1", 1), ("n2", 2)] {
+            screen.wall.change(Change::Node { name: name.into(), ready: true, version }, Duration::ZERO);
+        }
+        screen.key(KeyCode::Right, false, Duration::ZERO);
+        assert_eq!(screen.machine(), Some("n2"));
+        assert!(ctrl(&mut screen, 'k').is_empty());
+        assert!(press(&mut screen, "n").is_empty());
+        assert!(screen.wall.runs.is_empty());
+        ctrl(&mut screen, 'k');
+        assert_eq!(press(&mut screen, "y"), [Wish::Harm { machine: "n2".into(), fault: "kill" }]);
+        assert_eq!(screen.wall.runs[0].machine, "n2");
+        screen.wall.leader = "n1".into();
+        ctrl(&mut screen, 'l');
+        assert_eq!(press(&mut screen, "y"), [Wish::Harm { machine: "n1".into(), fault: "kill" }]);
+        assert_eq!(press(&mut screen, "z"), [Wish::Harm { machine: "n2".into(), fault: "delay" }]);
+        ctrl(&mut screen, 'd');
+        assert_eq!(press(&mut screen, "y"), [Wish::Harm { machine: "n2".into(), fault: "stop" }]);
+        assert_eq!(ctrl(&mut screen, 'c'), [Wish::Quit]);
+    }
+
+    #[test]
+    fn a_text_is_followed_until_somebody_reads_further_up() {
+        let (mut screen, _) = Screen::new(None, Some("pods"));
+        let page = screen.top_mut();
+        page.append(vec!["1".into(), "2".into()]);
+        assert_eq!(page.chosen, 1);
+        page.go(0);
+        page.append(vec!["3".into()]);
+        assert_eq!(page.chosen, 0);
+        page.go(usize::MAX);
+        page.append(vec!["x".into(); ROWS_MAX]);
+        assert_eq!((page.chosen, page.rows.len()), (ROWS_MAX - 1, ROWS_MAX));
+    }
+}

@@ -1,0 +1,492 @@
+//! One page of the screen: a table or a text, what of it is shown, and in which order. Pure.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeSet, VecDeque};
+
+use phalanx_cli_base::text::harmless;
+
+/// Rows that a page keeps; of more the oldest go.
+pub const ROWS_MAX: usize = 10_000;
+/// What a filter begins with that selects by labels.
+const BY_LABELS: &str = "-l";
+/// Commands whose newest lines are what one wants to see. Other texts are read from their beginning.
+const FOLLOWED: [&str; 2] = ["logs", "port-forward"];
+/// Columns of which people look for the most first.
+const MOST_FIRST: [&str; 3] = ["CPU", "MEM", "RESTARTS"];
+/// What a status begins with where all is well.
+const WELL: [&str; 8] = ["Running", "Completed", "Complete", "Succeeded", "Ready", "Active", "Bound", "Available"];
+
+/// Where the content of a page comes from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Source {
+    Wall,
+    /// Objects of a type, as a person calls it. Without a namespace: of all. `wide`: with the columns that are less needed.
+    Table {
+        resource: String,
+        namespace: Option<String>,
+        fields: String,
+        labels: String,
+        wide: bool,
+    },
+    /// The containers of a pod.
+    Containers {
+        namespace: String,
+        pod: String,
+    },
+    /// What this program says when it is called so.
+    Text(Vec<String>),
+}
+
+impl Source {
+    /// Whether what comes last is what one wants to see.
+    fn grows(&self) -> bool {
+        match self {
+            Self::Text(words) => words.first().is_none_or(|word| FOLLOWED.contains(&word.as_str())),
+            _ => true,
+        }
+    }
+}
+
+/// An object of a table, or a line of text.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Row {
+    pub namespace: String,
+    pub name: String,
+    pub cells: Vec<String>,
+    /// When the object was made, as the API writes it.
+    pub created: String,
+    /// Who controls it: its type, such as `replicaset.apps`, and its name.
+    pub owner: Option<(String, String)>,
+    /// The labels of the pods that it selects; empty where it does not say.
+    pub selector: String,
+}
+
+impl Row {
+    /// What it is called within its type.
+    fn key(&self) -> (String, String) {
+        (self.namespace.clone(), self.name.clone())
+    }
+}
+
+/// One page.
+#[derive(Clone, Debug)]
+pub struct Page {
+    pub title: String,
+    pub source: Source,
+    /// The type of its objects, as the server calls it: `deployments.apps`.
+    pub kind: String,
+    pub header: Vec<String>,
+    pub rows: Vec<Row>,
+    /// Among the rows that are shown; of a text, the last that is seen.
+    pub chosen: usize,
+    /// Whether the end of a text is shown as it grows.
+    follows: bool,
+    /// Letters of a line, and lines, that the terminal has room for; none before the first picture.
+    room: (usize, usize),
+    /// Only rows with this text are shown, or without it after a `!`. What begins with `-l` selects by labels instead, which the server does.
+    pub filter: String,
+    /// By which labels its objects were selected at first.
+    labels: String,
+    /// The objects that are marked, by their namespaces and names.
+    marked: BTreeSet<(String, String)>,
+    /// Whether long lines of a text go on in the next one.
+    pub wraps: bool,
+    /// Whether only what is in trouble is shown.
+    pub troubled: bool,
+    /// The column that a table is sorted by, and whether the last come first.
+    order: Option<(&'static str, bool)>,
+    /// Why there is nothing new.
+    pub trouble: String,
+}
+
+impl Page {
+    pub fn new(title: impl Into<String>, source: Source) -> Self {
+        let labels = match &source {
+            Source::Table { labels, .. } => labels.clone(),
+            _ => String::new(),
+        };
+        let follows = source.grows();
+        Self {
+            title: title.into(),
+            source,
+            labels,
+            marked: BTreeSet::new(),
+            wraps: false,
+            kind: String::new(),
+            header: Vec::new(),
+            rows: Vec::new(),
+            chosen: 0,
+            follows,
+            room: (0, 0),
+            filter: String::new(),
+            troubled: false,
+            order: None,
+            trouble: String::new(),
+        }
+    }
+
+    /// Rows that the filter lets through.
+    pub fn shown(&self) -> Vec<&Row> {
+        let filter = if self.filter.starts_with(BY_LABELS) { "" } else { self.filter.as_str() };
+        let (wanted, is_wanted) = match filter.strip_prefix('!') {
+            Some(unwanted) => (unwanted.to_lowercase(), false),
+            None => (filter.to_lowercase(), true),
+        };
+        let has = |text: &String| text.to_lowercase().contains(&wanted);
+        let fits = |row: &&Row| wanted.is_empty() || (has(&row.namespace) || row.cells.iter().any(has)) == is_wanted;
+        self.rows.iter().filter(|row| !self.troubled || self.is_troubled(row)).filter(fits).collect()
+    }
+
+    /// What the filter asks of the server; `None` where that is nothing new.
+    pub fn select(&mut self) -> Option<Source> {
+        let wanted = self.filter.strip_prefix(BY_LABELS).unwrap_or_default().trim();
+        let all: Vec<&str> = [&*self.labels, wanted].into_iter().filter(|labels| !labels.is_empty()).collect();
+        let all = all.join(",");
+        match &mut self.source {
+            Source::Table { labels, .. } if *labels != all => *labels = all,
+            _ => return None,
+        }
+        Some(self.source.clone())
+    }
+
+    /// Marks the chosen object, or takes its mark away.
+    pub fn mark(&mut self) {
+        let Some(key) = self.choice() else { return };
+        if !self.marked.remove(&key) {
+            self.marked.insert(key);
+        }
+    }
+
+    /// Marks all from the next one above that is marked to the one that is chosen.
+    pub fn mark_range(&mut self) {
+        let shown = self.shown();
+        let until = &shown[..shown.len().min(self.chosen + 1)];
+        let first = until.iter().rposition(|row| self.is_marked(row)).unwrap_or(self.chosen);
+        let keys: Vec<_> = until.iter().skip(first).map(|row| row.key()).collect();
+        self.marked.extend(keys);
+    }
+
+    pub fn unmark(&mut self) {
+        self.marked.clear();
+    }
+
+    pub fn is_marked(&self, row: &Row) -> bool {
+        !self.marked.is_empty() && self.marked.contains(&row.key())
+    }
+
+    /// The objects that are marked; the chosen one where none is.
+    pub fn meant(&self) -> Vec<&Row> {
+        match self.marked.is_empty() {
+            true => self.shown().get(self.chosen).copied().into_iter().collect(),
+            false => self.rows.iter().filter(|row| self.is_marked(row)).collect(),
+        }
+    }
+
+    /// What a row has in the column with this title; empty where there is none.
+    pub fn cell<'a>(&self, row: &'a Row, title: &str) -> &'a str {
+        let at = self.header.iter().position(|known| known == title);
+        at.and_then(|at| row.cells.get(at)).map_or("", String::as_str)
+    }
+
+    /// Whether an object is not what it is to be, by its status, or since not all of it is ready.
+    fn is_troubled(&self, row: &Row) -> bool {
+        let (status, ready) = (self.cell(row, "STATUS"), self.cell(row, "READY"));
+        let is_well = status.is_empty() || WELL.iter().any(|well| status.starts_with(well));
+        let lacks = ready.split_once('/').is_some_and(|(ready, all)| ready != all) && !status.starts_with("Complete");
+        !is_well || lacks
+    }
+
+    /// The column that decides the order, if somebody has chosen one.
+    pub fn sorted_by(&self) -> Option<&str> {
+        self.order.map(|(column, _)| column)
+    }
+
+    /// The titles of the columns; an arrow is at the one that decides the order.
+    pub fn titles(&self) -> Vec<String> {
+        let title = |title: &String| match self.order {
+            Some((column, last_first)) if column == title => format!("{title}{}", if last_first { "↓" } else { "↑" }),
+            _ => title.clone(),
+        };
+        self.header.iter().map(title).collect()
+    }
+
+    /// New objects; the choice stays with its own.
+    pub fn fill(&mut self, header: Vec<String>, rows: Vec<Row>) {
+        let chosen = self.choice();
+        (self.header, self.rows) = (header, rows);
+        if !self.marked.is_empty() {
+            let there: BTreeSet<(String, String)> = self.rows.iter().map(Row::key).collect();
+            self.marked.retain(|key| there.contains(key));
+        }
+        self.arrange(chosen);
+    }
+
+    /// Sorts by this column; the other way round if that is so already.
+    pub fn sort_by(&mut self, column: &'static str) {
+        let last_first = match self.order {
+            Some((known, last_first)) if known == column => !last_first,
+            _ => MOST_FIRST.contains(&column),
+        };
+        let chosen = self.choice();
+        self.order = Some((column, last_first));
+        self.arrange(chosen);
+    }
+
+    /// The namespace and name of the object that is chosen.
+    fn choice(&self) -> Option<(String, String)> {
+        self.shown().get(self.chosen).map(|row| row.key())
+    }
+
+    /// Puts the rows in order, and chooses this object again.
+    fn arrange(&mut self, chosen: Option<(String, String)>) {
+        let at = self.order.and_then(|(column, _)| self.header.iter().position(|title| title == column));
+        if let (Some((column, last_first)), Some(at)) = (self.order, at) {
+            let cell = |row: &Row| row.cells.get(at).cloned().unwrap_or_default();
+            self.rows.sort_by(|a, b| {
+                let order = match column {
+                    // The youngest first.
+                    "AGE" => b.created.cmp(&a.created),
+                    _ => compare(&cell(a), &cell(b)),
+                };
+                if last_first { order.reverse() } else { order }
+            });
+        }
+        let shown = self.shown();
+        let is_chosen = |row: &&Row| {
+            chosen.as_ref().is_some_and(|(namespace, name)| row.namespace == *namespace && row.name == *name)
+        };
+        let again = shown.iter().position(is_chosen).unwrap_or(self.chosen);
+        self.chosen = again.min(shown.len().saturating_sub(1));
+    }
+
+    /// More lines of a text, whose end is followed until somebody reads further up.
+    pub fn append(&mut self, lines: Vec<String>) {
+        self.rows.extend(lines.into_iter().map(|line| Row { cells: vec![line], ..Row::default() }));
+        let over = self.rows.len().saturating_sub(ROWS_MAX);
+        self.rows.drain(..over);
+        self.chosen = self.within(if self.follows { usize::MAX } else { self.chosen });
+    }
+
+    /// Another text in the place of this one.
+    pub fn renew(&mut self, source: Source) {
+        (self.source, self.follows) = (source, true);
+        self.clear();
+    }
+
+    /// Forgets all lines so far.
+    pub fn clear(&mut self) {
+        self.rows.clear();
+        self.chosen = 0;
+    }
+
+    /// The terminal has so much room for the page now. What is read of a text still begins with the same line.
+    pub fn fit(&mut self, width: usize, lines: usize) {
+        if self.room == (width, lines) {
+            return;
+        }
+        let first = self.chosen.saturating_sub(self.room.1.saturating_sub(1));
+        self.room = (width, lines);
+        if matches!(self.source, Source::Text(_)) && !self.follows {
+            self.chosen = self.within(first + lines.saturating_sub(1));
+        }
+    }
+
+    /// What a page up or down moves by: one line is seen on both.
+    pub fn jump(&self) -> usize {
+        self.room.1.saturating_sub(1).max(1)
+    }
+
+    /// The row nearest to this one that can be chosen. A text moves with the first key, so nothing above the end of its first picture can.
+    fn within(&self, at: usize) -> usize {
+        let shown = self.shown();
+        let (width, mut left) = self.room;
+        let least = match (&self.source, self.wraps) {
+            (Source::Text(_), false) => left.saturating_sub(1),
+            (Source::Text(_), true) => {
+                let fits = |row: &&&Row| {
+                    let rest = left.checked_sub(pieces(row, width).len());
+                    left = rest.unwrap_or(0);
+                    rest.is_some()
+                };
+                shown.iter().take_while(fits).count().saturating_sub(1)
+            }
+            _ => 0,
+        };
+        at.max(least).min(shown.len().saturating_sub(1))
+    }
+
+    /// So many lines of a text, each at most as wide, that end with the chosen one where there is enough above it.
+    pub fn wrapped(&self, width: usize, room: usize) -> Vec<String> {
+        let shown = self.shown();
+        let mut lines = VecDeque::new();
+        let (until, behind) = shown.split_at(shown.len().min(self.chosen + 1));
+        for row in until.iter().rev() {
+            if lines.len() >= room {
+                break;
+            }
+            pieces(row, width).into_iter().rev().for_each(|piece| lines.push_front(piece));
+        }
+        lines.drain(..lines.len().saturating_sub(room));
+        for row in behind {
+            if lines.len() >= room {
+                break;
+            }
+            lines.extend(pieces(row, width));
+        }
+        lines.truncate(room);
+        lines.into()
+    }
+
+    pub fn go(&mut self, to: usize) {
+        self.chosen = self.within(to);
+        self.follows = self.source.grows() && self.chosen + 1 >= self.shown().len();
+    }
+
+    /// Has long lines of a text go on in the next one, or no more.
+    pub fn wrap(&mut self) {
+        let is_beginning = !self.follows && self.chosen == self.within(0);
+        self.wraps = !self.wraps;
+        if is_beginning {
+            self.chosen = self.within(0);
+        }
+    }
+}
+
+/// A line of text in pieces of this width; an empty one is one piece.
+fn pieces(row: &Row, width: usize) -> Vec<String> {
+    let letters: Vec<char> = harmless(&row.cells.concat()).chars().collect();
+    match letters.is_empty() {
+        true => vec![String::new()],
+        false => letters.chunks(width.max(1)).map(|piece| piece.iter().collect()).collect(),
+    }
+}
+
+/// What begins with numbers by these, all else as texts. Whatever has a unit has the same one in each row.
+fn compare(a: &str, b: &str) -> Ordering {
+    let number = |text: &str| {
+        let end = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
+        (end > 0).then(|| text[..end].parse().unwrap_or(u128::MAX))
+    };
+    match (number(a), number(b)) {
+        (Some(one), Some(other)) if one != other => one.cmp(&other),
+        _ => a.cmp(b),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn row(name: &str, ready: &str, status: &str, restarts: &str, created: &str) -> Row {
+        let cells = [name, ready, status, restarts, "?"].map(str::to_owned).to_vec();
+        Row { name: name.into(), cells, created: created.into(), ..Row::default() }
+    }
+
+    fn names(page: &Page) -> Vec<&str> {
+        page.shown().iter().map(|row| row.name.as_str()).collect()
+    }
+
+    #[test]
+    fn a_table_is_sorted_by_any_column_and_stays_so() {
+        let mut page = Page::new("pods", Source::Wall);
+        let header = ["NAME", "READY", "STATUS", "RESTARTS", "AGE"].map(str::to_owned).to_vec();
+        let rows = vec![
+            row("a", "1/1", "Running", "9 (5m ago)", "2026-01-02T00:00:00Z"),
+            row("b", "0/1", "Error", "10", "2026-01-03T00:00:00Z"),
+            row("c", "0/1", "Completed", "0", "2026-01-01T00:00:00Z"),
+        ];
+        page.fill(header.clone(), rows.clone());
+        page.go(2);
+        page.sort_by("RESTARTS");
+        assert_eq!((names(&page), page.chosen), (vec!["b", "a", "c"], 2));
+        page.sort_by("AGE");
+        assert_eq!((names(&page), page.chosen), (vec!["b", "a", "c"], 2));
+        page.sort_by("AGE");
+        assert_eq!((names(&page), page.chosen), (vec!["c", "a", "b"], 0), "the choice stays with its object");
+        page.fill(header, rows);
+        assert_eq!((names(&page), page.titles()[4].as_str()), (vec!["c", "a", "b"], "AGE↓"));
+        page.troubled = true;
+        assert_eq!(names(&page), ["b"], "what has done its work is in no trouble");
+    }
+
+    #[test]
+    fn numbers_are_compared_by_their_size_however_long_they_are() {
+        let mut all = ["10m", "x", "9m", "", "99999999999999999999999999999999999999999999", "<unknown>"];
+        all.sort_by(|a, b| compare(a, b));
+        assert_eq!(all, ["", "9m", "10m", "99999999999999999999999999999999999999999999", "<unknown>", "x"]);
+    }
+    #[test]
+    fn a_filter_leaves_out_what_follows_an_exclamation_mark_and_has_the_server_select_by_labels() {
+        let (resource, labels) = ("pods".to_owned(), "app=web".to_owned());
+        let source = Source::Table { resource, namespace: None, fields: String::new(), labels, wide: false };
+        let mut page = Page::new("pods", source);
+        page.fill(Vec::new(), ["a", "b"].map(|name| row(name, "1/1", "Running", "0", "")).to_vec());
+        page.filter = "!A".into();
+        assert_eq!(names(&page), ["b"]);
+        assert_eq!(page.select(), None);
+        let mut selected = |filter: &str| {
+            page.filter = filter.into();
+            assert_eq!(names(&page).len(), 2, "the server knows which these are");
+            let Some(Source::Table { labels, .. }) = page.select() else { return String::new() };
+            labels
+        };
+        assert_eq!([selected("-l tier=db"), selected("-l tier=db"), selected("")], ["app=web,tier=db", "", "app=web"]);
+    }
+
+    #[test]
+    fn marks_stay_with_their_objects_and_stand_for_the_choice() {
+        let mut page = Page::new("pods", Source::Wall);
+        let rows = ["a", "b", "c", "d"].map(|name| row(name, "1/1", "Running", "0", ""));
+        page.fill(Vec::new(), rows.to_vec());
+        let meant = |page: &Page| page.meant().iter().map(|row| row.name.clone()).collect::<Vec<_>>();
+        page.go(1);
+        assert_eq!(meant(&page), ["b"]);
+        page.mark();
+        page.go(3);
+        page.mark_range();
+        assert_eq!(meant(&page), ["b", "c", "d"]);
+        page.mark();
+        page.fill(Vec::new(), rows[..2].to_vec());
+        assert_eq!((meant(&page), page.chosen), (vec!["b".to_owned()], 1));
+        page.unmark();
+        page.go(0);
+        assert_eq!(meant(&page), ["a"]);
+    }
+
+    #[test]
+    fn a_text_is_read_from_its_beginning_and_a_log_from_its_end() {
+        let page = |word: &str| {
+            let mut page = Page::new("", Source::Text(vec![word.to_owned()]));
+            page.fit(9, 3);
+            page.append((0..9).map(|line| line.to_string()).collect());
+            page
+        };
+        assert_eq!(page("logs").wrapped(9, 3), ["6", "7", "8"]);
+        let mut text = page("describe");
+        assert_eq!(text.wrapped(9, 3), ["0", "1", "2"]);
+        text.go(text.chosen + 1);
+        assert_eq!(text.wrapped(9, 3), ["1", "2", "3"], "the first key moves it");
+        text.fit(9, 5);
+        assert_eq!(text.wrapped(9, 5), ["1", "2", "3", "4", "5"], "a larger window begins where it did");
+        text.go(text.chosen + text.jump());
+        assert_eq!(text.wrapped(9, 5)[4], "8");
+        text.go(0);
+        assert_eq!(text.wrapped(9, 5)[0], "0");
+        text.clear();
+        text.append(["a".repeat(30), "b".to_owned(), "c".to_owned(), "d".to_owned()].to_vec());
+        text.wrap();
+        assert_eq!(text.wrapped(9, 5), ["aaaaaaaaa", "aaaaaaaaa", "aaaaaaaaa", "aaa", "b"]);
+    }
+
+    #[test]
+    fn long_lines_go_on_in_the_next_one() {
+        let mut page = Page::new("log", Source::Text(Vec::new()));
+        page.append(["abcdef", "", "gh", "ijkl"].map(str::to_owned).to_vec());
+        assert_eq!(page.wrapped(4, 3), ["", "gh", "ijkl"]);
+        assert_eq!(page.wrapped(2, 3), ["gh", "ij", "kl"]);
+        page.go(0);
+        assert_eq!(page.wrapped(4, 3), ["abcd", "ef", ""]);
+        assert_eq!(page.wrapped(4, 9).len(), 5);
+        assert!(Page::new("", Source::Wall).wrapped(0, 0).is_empty());
+    }
+}

@@ -1,0 +1,438 @@
+//! The screen on a terminal: the wall, tables, texts, and the line where one types.
+//!
+//! Draws a [`Screen`] and decides nothing. Keys go to it, and its wishes to who fulfils them. Restores the terminal whatever happens.
+
+use std::io::{self, Read, Seek, Write};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
+use phalanx_cli_base::text::ms;
+use phalanx_cli_base::text::{harmless, human_duration};
+use ratatui::Frame;
+use ratatui::crossterm::event::{self, Event as Input, KeyEventKind, KeyModifiers};
+use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::style::{Color, Modifier, Style};
+use ratatui::text::{Line, Span};
+use ratatui::widgets::{Block, Borders, Paragraph, Wrap};
+use tokio::sync::mpsc::Sender;
+
+use super::core::{Screen, Typing, Wish};
+use super::page::{Page, Row, Source};
+use super::table;
+
+/// Time between two pictures.
+const FRAME: Duration = Duration::from_millis(50);
+/// The last deaths that stand below the wall.
+const DEATHS_SHOWN: u16 = 5;
+/// A panel of the wall, in letters and lines, with its frame.
+const PANEL_WIDTH: u16 = 26;
+const PANEL_HEIGHT: u16 = 5;
+/// The first line and the last.
+const HEAD_AND_FOOT: u16 = 2;
+
+/// Draws until the user quits. `call` makes a call of this program from its words. Blocks: needs a thread of its own.
+pub fn run(
+    screen: &Mutex<Screen>,
+    begun: Instant,
+    wishes: &Sender<Wish>,
+    call: impl Fn(&[String]) -> io::Result<Command>,
+) -> io::Result<()> {
+    let mut terminal = ratatui::try_init()?;
+    let result: io::Result<()> = (|| {
+        loop {
+            terminal.draw(|frame| {
+                let mut screen = screen.lock();
+                fit(&mut screen, frame.area());
+                draw(frame, &screen, begun.elapsed());
+            })?;
+            if !event::poll(FRAME)? {
+                continue;
+            }
+            let Input::Key(key) = event::read()? else { continue };
+            if key.kind != KeyEventKind::Press {
+                continue;
+            }
+            let ctrl = key.modifiers.contains(KeyModifiers::CONTROL);
+            let wished = screen.lock().key(key.code, ctrl, begun.elapsed());
+            for wish in wished {
+                match wish {
+                    Wish::Quit => return Ok(()),
+                    Wish::Take(words) => {
+                        ratatui::restore();
+                        let said = call(&words).and_then(lend);
+                        terminal = ratatui::try_init()?;
+                        screen.lock().said = said.unwrap_or_else(|error| error.to_string());
+                    }
+                    Wish::Copy(text) => {
+                        // The terminal does it (OSC 52), and so the clipboard is that of who sits before it.
+                        let mut out = io::stdout();
+                        write!(out, "\u{1b}]52;c;{}\u{7}", STANDARD.encode(text))?;
+                        out.flush()?;
+                    }
+                    // Nobody fulfils wishes any more: the command ends.
+                    wish => {
+                        if wishes.blocking_send(wish).is_err() {
+                            return Ok(());
+                        }
+                    }
+                }
+            }
+        }
+    })();
+    ratatui::restore();
+    result
+}
+
+/// Lends the terminal to a command. Gives back why it failed: that would be gone with the next picture.
+fn lend(mut command: Command) -> io::Result<String> {
+    let mut complaints = tempfile::tempfile()?;
+    if command.stderr(complaints.try_clone()?).status()?.success() {
+        return Ok(String::new());
+    }
+    let mut said = Vec::new();
+    complaints.rewind()?;
+    complaints.read_to_end(&mut said)?;
+    Ok(String::from_utf8_lossy(&said).trim().replace('\n', "; "))
+}
+
+/// Tells the screen how much of it is seen.
+fn fit(screen: &mut Screen, area: Rect) {
+    screen.columns = usize::from((area.width / PANEL_WIDTH).max(1));
+    if let Some(help) = &mut screen.help {
+        help.fit(usize::from(area.width), usize::from(area.height.saturating_sub(HEAD_AND_FOOT)));
+    }
+    let page = screen.top_mut();
+    let around = HEAD_AND_FOOT + u16::from(!matches!(page.source, Source::Text(_)));
+    page.fit(usize::from(area.width), usize::from(area.height.saturating_sub(around)).max(1));
+}
+
+fn bold(color: Color) -> Style {
+    Style::new().fg(color).add_modifier(Modifier::BOLD)
+}
+
+fn draw(frame: &mut Frame<'_>, screen: &Screen, now: Duration) {
+    let areas = Layout::vertical([Constraint::Length(1), Constraint::Min(1), Constraint::Length(1)]);
+    let [head, body, foot] = areas.areas(frame.area());
+    frame.render_widget(Paragraph::new(title(screen, now, usize::from(head.width))), head);
+    let page = screen.top();
+    let mut hidden = 0;
+    if let Some(help) = &screen.help {
+        let lines = help.seen(usize::from(body.width), usize::from(body.height));
+        frame.render_widget(Paragraph::new(lines.into_iter().map(Line::raw).collect::<Vec<_>>()), body);
+    } else if page.source == Source::Wall {
+        draw_wall(frame, screen, now, body);
+    } else {
+        hidden = draw_page(frame, page, body);
+    }
+    frame.render_widget(Paragraph::new(last_line(screen, hidden)), foot);
+}
+
+/// The first line. Where it has no room for all, those parts go first that are about machines.
+fn title(screen: &Screen, now: Duration, width: usize) -> Line<'static> {
+    let (wall, page) = (&screen.wall, screen.top());
+    let (ready, all) = (wall.board.ready(), wall.board.replicas());
+    let color = if ready >= all { Color::Green } else { Color::Yellow };
+    let spans = vec![
+        Span::styled(" PHALANX ", Style::new().fg(Color::Black).bg(Color::Cyan).add_modifier(Modifier::BOLD)),
+        Span::styled(format!("  {ready}/{all} Ready"), bold(color)),
+    ];
+    let mut machines = vec![Span::raw(match wall.leader.as_str() {
+        "" => String::new(),
+        leader => format!("  {leader} leads"),
+    })];
+    if let Some(run) = wall.runs.front() {
+        let (time, color) = match run.took {
+            Some(took) => (took, Color::Green),
+            None => (now.saturating_sub(run.at), Color::Red),
+        };
+        machines.push(Span::styled(format!("  {}", ms(time)), bold(color)));
+        machines.push(Span::raw(format!(" since {}", run.told())));
+    }
+    let mut own = Vec::new();
+    if page.source != Source::Wall {
+        let within = match &page.source {
+            // Nodes and others are in none.
+            Source::Table { namespace, .. } if page.rows.first().is_none_or(|row| !row.namespace.is_empty()) => {
+                format!(" ({})", namespace.as_deref().unwrap_or("all namespaces"))
+            }
+            _ => String::new(),
+        };
+        own.push(Span::raw(format!("  │ {}{within} {}", page.title, page.shown().len())));
+        let letters = |spans: &[Span<'_>]| spans.iter().map(Span::width).sum::<usize>();
+        while !machines.is_empty() && letters(&spans) + letters(&machines) + letters(&own) > width {
+            machines.pop();
+        }
+    }
+    Line::from([spans, machines, own].concat())
+}
+
+/// The last line. `hidden`: how many columns of the table have no room.
+fn last_line(screen: &Screen, hidden: usize) -> Line<'_> {
+    let page = screen.top();
+    if let Some(help) = &screen.help {
+        return Line::styled(help.advice(), Style::new().fg(Color::DarkGray));
+    }
+    if let Some((question, _)) = &screen.asked {
+        return Line::styled(format!(" {question} y: yes, any other key: no"), bold(Color::Red));
+    }
+    if let Some((typing, text)) = &screen.typing {
+        let prompt = match typing {
+            Typing::Command => ":",
+            Typing::Filter => "/",
+            Typing::Replicas => "replicas: ",
+            Typing::Image => "image, or CONTAINER=IMAGE: ",
+            Typing::Ports => "ports, such as 8080:80: ",
+            Typing::Job => "name of the job: ",
+        };
+        let rest = if *typing == Typing::Command { screen.lines.rest(text) } else { "" };
+        return Line::from(vec![
+            Span::styled(format!("{prompt}{text}█"), bold(Color::Cyan)),
+            Span::styled(rest, Style::new().fg(Color::DarkGray)),
+        ]);
+    }
+    if !screen.said.is_empty() {
+        return Line::styled(harmless(&screen.said).into_owned(), Style::new().fg(Color::Yellow));
+    }
+    if !page.trouble.is_empty() {
+        return Line::styled(harmless(&page.trouble).into_owned(), Style::new().fg(Color::Red));
+    }
+    let mut filter =
+        if page.filter.is_empty() { String::new() } else { format!(" only with \"{}\" (Esc: all) ", page.filter) };
+    if page.troubled {
+        filter.push_str(" only what is in trouble (Ctrl-Z: all) ");
+    }
+    if hidden > 0 {
+        filter.push_str(&format!(" {hidden} more in a wider window "));
+    }
+    let spaces = screen.lines.spaces.iter().enumerate().filter(|_| matches!(page.source, Source::Table { .. }));
+    let spaces: String = spaces.map(|(at, name)| format!("  {} {name}", at + 1)).collect();
+    Line::styled(format!("{filter} ? help  : type  / filter  q back{spaces}"), Style::new().fg(Color::DarkGray))
+}
+
+fn draw_wall(frame: &mut Frame<'_>, screen: &Screen, now: Duration, area: Rect) {
+    let machines = screen.wall.machines();
+    let deaths = screen.wall.runs.len() + screen.wall.past.len();
+    let runs = u16::try_from(deaths).unwrap_or(u16::MAX).min(DEATHS_SHOWN);
+    let asked = u16::from(screen.probe.is_some());
+    let advice: Vec<String> = screen.wall.advice.iter().map(|advice| harmless(advice).into_owned()).collect();
+    // Lines end with a word, so not all of each is used.
+    let width = usize::from(area.width - area.width / 10).max(1);
+    let advised = advice.iter().map(|advice| advice.chars().count().div_ceil(width)).sum::<usize>();
+    let parts = Layout::vertical([
+        Constraint::Min(1),
+        Constraint::Length(u16::try_from(advised).unwrap_or(u16::MAX)),
+        Constraint::Length(asked),
+        Constraint::Length(runs),
+    ]);
+    let [panels, told, answers, past] = parts.areas(area);
+    let advice: Vec<Line<'_>> = advice.into_iter().map(|advice| Line::styled(advice, bold(Color::Yellow))).collect();
+    frame.render_widget(Paragraph::new(advice).wrap(Wrap { trim: true }), told);
+    if let Some(probe) = &screen.probe {
+        let color = if probe.failed == 0 { Color::Green } else { Color::Red };
+        let told = format!("  {}", harmless(&probe.told(now)));
+        frame.render_widget(Paragraph::new(Line::styled(told, bold(color))), answers);
+    }
+    let chosen = screen.pages[0].chosen.min(machines.len().saturating_sub(1));
+    let rows = usize::from((panels.height / PANEL_HEIGHT).max(1));
+    // Whole rows of panels, such that the one that is chosen is seen.
+    let first = (chosen / screen.columns).saturating_sub(rows - 1) * screen.columns;
+    for (at, name) in machines.iter().enumerate().skip(first).take(rows * screen.columns) {
+        let place = at - first;
+        let (column, row) = (place % screen.columns, place / screen.columns);
+        let corner = |at: usize, size: u16| u16::try_from(at).unwrap_or(u16::MAX).saturating_mul(size);
+        let place = Rect::new(
+            panels.x.saturating_add(corner(column, PANEL_WIDTH)),
+            panels.y.saturating_add(corner(row, PANEL_HEIGHT)),
+            PANEL_WIDTH,
+            PANEL_HEIGHT,
+        );
+        draw_machine(frame, screen, name, at == chosen, place.intersection(panels));
+    }
+    let lines: Vec<Line<'_>> = screen
+        .wall
+        .runs
+        .iter()
+        .map(|run| {
+            let (time, color) = match run.took {
+                Some(took) => (ms(took), Color::Green),
+                None if run.gave_up => ("not whole".to_owned(), Color::Red),
+                None => (ms(now.saturating_sub(run.at)), Color::Yellow),
+            };
+            let steps = Some(run.steps()).filter(|steps| !steps.is_empty());
+            let steps = steps.map_or_else(String::new, |steps| format!("; {steps}"));
+            let what = format!("  {} → as many Ready as before{steps}", run.told());
+            Line::from(vec![Span::styled(format!("{time:>10}"), bold(color)), Span::raw(what)])
+        })
+        .chain(screen.wall.past.iter().map(|death| {
+            let ago = format!("{} ago", human_duration(death.age_s(now)));
+            Line::raw(format!("{ago:>10}  {}", harmless(&death.told)))
+        }))
+        .collect();
+    frame.render_widget(Paragraph::new(lines), past);
+}
+
+fn draw_machine(frame: &mut Frame<'_>, screen: &Screen, name: &str, is_chosen: bool, area: Rect) {
+    let wall = &screen.wall;
+    let lives = wall.board.node_ready(name) && !wall.stopped.contains(name);
+    let color = if lives { Color::Green } else { Color::Red };
+    let lease = match wall.leases.get(name) {
+        Some(age_ms) if lives => format!("{age_ms} ms "),
+        _ if lives => String::new(),
+        _ => "DEAD ".to_owned(),
+    };
+    let star = if wall.leader == name { "★ " } else { "" };
+    let frame_style = if is_chosen { bold(Color::Cyan) } else { Style::new().fg(color) };
+    let block = Block::new().borders(Borders::ALL).border_style(frame_style).title(Line::from(vec![
+        Span::styled(format!(" {star}{} ", harmless(name)), Style::new().add_modifier(Modifier::BOLD)),
+        Span::styled(lease, Style::new().fg(color)),
+    ]));
+    let note = wall.notes.get(name).filter(|note| !note.is_empty());
+    let block = match note {
+        Some(note) => block.title_bottom(format!(" {} ", harmless(note))),
+        None => block,
+    };
+    let cells = wall.board.on(name).into_iter().map(|pod| match (lives, pod.terminating, pod.ready) {
+        (false, ..) => Span::styled("✗ ", Style::new().fg(Color::Red)),
+        (_, true, _) => Span::styled("○ ", Style::new().fg(Color::DarkGray)),
+        (_, _, true) => Span::styled("● ", Style::new().fg(Color::Green)),
+        (_, _, false) => Span::styled("◐ ", Style::new().fg(Color::Yellow)),
+    });
+    let cells = Line::from(cells.collect::<Vec<Span<'_>>>());
+    frame.render_widget(Paragraph::new(cells).wrap(Wrap { trim: true }).block(block), area);
+}
+
+/// Gives how many columns of a table have no room.
+fn draw_page(frame: &mut Frame<'_>, page: &Page, area: Rect) -> usize {
+    let shown = page.shown();
+    let is_table = !matches!(page.source, Source::Text(_));
+    let room = usize::from(area.height).saturating_sub(usize::from(is_table)).max(1);
+    let first = page.chosen.saturating_sub(room - 1);
+    let seen = shown.iter().enumerate().skip(first).take(room);
+    let (mut lines, mut hidden): (Vec<Line<'_>>, _) = (Vec::with_capacity(room + 1), 0);
+    if is_table {
+        let rows: Vec<&Row> = seen.clone().map(|(_, row)| *row).collect();
+        let table = table::lines(page, &rows, usize::from(area.width));
+        hidden = table.hidden;
+        lines.push(Line::styled(table.titles, Style::new().fg(Color::Cyan)));
+        lines.extend(seen.zip(table.rows).map(|((at, row), line)| {
+            let style = if page.is_marked(row) { bold(Color::Yellow) } else { Style::new() };
+            let chosen = if at == page.chosen { Modifier::REVERSED } else { Modifier::empty() };
+            Line::styled(line, style.add_modifier(chosen))
+        }));
+    } else if page.wraps {
+        lines.extend(page.wrapped(usize::from(area.width), room).into_iter().map(Line::raw));
+    } else {
+        lines.extend(seen.map(|(_, row)| Line::raw(harmless(&row.cells.concat()).into_owned())));
+    }
+    frame.render_widget(Paragraph::new(lines), area);
+    hidden
+}
+
+#[cfg(test)]
+mod tests {
+    use ratatui::Terminal;
+    use ratatui::backend::TestBackend;
+    use ratatui::crossterm::event::KeyCode;
+    use serde_json::json;
+
+    use super::super::probe::Probe;
+    use super::*;
+    use crate::failover::board::{Change, PodSeen};
+
+    fn picture(screen: &mut Screen, width: u16, height: u16) -> String {
+        let mut terminal = Terminal::new(TestBackend::new(width, height)).expect("backend");
+        fit(screen, Rect::new(0, 0, width, height));
+        terminal.draw(|frame| draw(frame, screen, Duration::from_millis(1_500))).expect("drawn");
+        terminal.backend().to_string()
+    }
+
+    #[track_caller]
+    fn has(text: &str, parts: &[&str]) {
+        for part in parts {
+            assert!(text.contains(part), "missing {part}:\n{text}");
+        }
+    }
+
+    #[test]
+    fn the_wall_shows_machines_pods_and_the_stopwatch() {
+        let (mut screen, _) = Screen::new(None, None);
+        for (name, version) in [("n1", 1), ("n2", 2)] {
+            screen.wall.change(Change::Node { name: name.into(), ready: true, version }, Duration::ZERO);
+        }
+        let (uid, node) = ("u".to_owned(), "n2".to_owned());
+        let pod = PodSeen { uid, node, ready: true, version: 3, ..PodSeen::default() };
+        screen.wall.change(Change::Pod(pod), Duration::ZERO);
+        screen.wall.leader = "n1".into();
+        screen.wall.notes.insert("n2".into(), "slowed by 100 ms".into());
+        has(&picture(&mut screen, 80, 20), &["★ n1", "●", "1/1 Ready", "n1 leads", "slowed by 100 ms", "? help"]);
+        screen.wall.died("n2", "killed", Duration::from_millis(500));
+        has(&picture(&mut screen, 80, 20), &["n2 DEAD", "✗", "0/1 Ready", "1.000 s since n2 was killed with 1 pod"]);
+        let nodes = json!([{"name": "n1", "state": "Stopped"}, {"name": "n2", "state": "Unknown"}]);
+        let status = json!({"leader": null, "nodes": nodes, "advice": ["nothing can be written: start n1"]});
+        screen.wall.status(&status, Duration::from_millis(600));
+        has(&picture(&mut screen, 80, 20), &["n1 DEAD", "nothing can be written: start n1"]);
+        screen.probe = Some(Probe::of("shop", "web", "80"));
+        has(&picture(&mut screen, 80, 20), &["n2 DEAD", "shop/web:80: 0 answers a second, 0 of 0 failed"]);
+        screen.key(KeyCode::Char('?'), false, Duration::ZERO);
+        has(&picture(&mut screen, 120, 24), &[" everywhere ", "any key ends this help"]);
+        screen.key(KeyCode::Char('q'), false, Duration::ZERO);
+        assert!(screen.help.is_none());
+    }
+
+    #[test]
+    fn a_small_terminal_has_the_whole_help_and_the_columns_that_matter() {
+        let (mut screen, _) = Screen::new(Some("shop".into()), Some("pods"));
+        let texts = |words: &str| words.split(' ').map(str::to_owned).collect::<Vec<_>>();
+        let cells = texts("web-7d9f8b6c5d-abcde 1/1 Running 0 3d machine-1 12m 34Mi");
+        let header = texts("NAME READY STATUS RESTARTS AGE NODE CPU MEM");
+        screen.top_mut().fill(header, vec![Row { namespace: "shop".into(), cells, ..Row::default() }]);
+        screen.wall.leader = "a-machine-with-a-long-name".into();
+        let narrow = picture(&mut screen, 60, 15);
+        has(&narrow, &["pods (shop) 1", "RESTARTS", "Running", "3 more in a wider window"]);
+        assert!(!narrow.contains("NODE") && !narrow.contains("leads"), "{narrow}");
+        has(&picture(&mut screen, 120, 15), &["34Mi", "a-machine-with-a-long-name leads", "  │ pods"]);
+        screen.key(KeyCode::Char('?'), false, Duration::ZERO);
+        has(&picture(&mut screen, 60, 15), &[" everywhere", "others end this help"]);
+        screen.key(KeyCode::End, false, Duration::ZERO);
+        has(&picture(&mut screen, 60, 15), &["suspend or resume it"]);
+    }
+
+    #[test]
+    fn a_table_is_aligned_and_nothing_in_it_commands_the_terminal() {
+        let (mut screen, _) = Screen::new(Some("shop".into()), Some("pods"));
+        let row = |name: &str| {
+            let cells = vec![name.to_owned(), "Running".into()];
+            Row { namespace: "shop".into(), cells, ..Row::default() }
+        };
+        screen.top_mut().fill(vec!["NAME".into(), "STATUS".into()], vec![row("web"), row("\u{1b}[2Jx")]);
+        has(
+            &picture(&mut screen, 100, 20),
+            &["pods (shop) 2", "NAME     STATUS", "web      Running", "^[[2Jx   Running"],
+        );
+        screen.top_mut().rows.iter_mut().for_each(|row| row.namespace.clear());
+        has(&picture(&mut screen, 100, 20), &["pods 2"]);
+        screen.lines.types = vec!["services".into()];
+        screen.key(KeyCode::Char(':'), false, Duration::ZERO);
+        screen.key(KeyCode::Char('s'), false, Duration::ZERO);
+        has(&picture(&mut screen, 100, 20), &[":s█ervices"]);
+        for (width, height) in [(5, 3), (1, 1)] {
+            picture(&mut screen, width, height);
+            screen.pages.truncate(1);
+            picture(&mut screen, width, height);
+        }
+    }
+
+    #[test]
+    fn why_a_command_failed_that_had_the_terminal_is_said() {
+        let said = |script: &str| {
+            let mut command = Command::new("sh");
+            command.args(["-c", script]);
+            lend(command).expect("run")
+        };
+        assert_eq!(said("echo no shell >&2; echo here >&2; exit 1"), "no shell; here");
+        assert_eq!(said("echo a warning >&2"), "");
+    }
+}

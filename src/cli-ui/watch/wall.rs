@@ -1,0 +1,428 @@
+//! The wall as a state: who runs where, who leads, and a stopwatch for each machine that dies.
+//!
+//! Pure: times are handed in, as the time since the command began. A stopwatch stops when as many pods serve as before, of those that others replace.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use phalanx_cli_base::text;
+use phalanx_cli_base::text::ms;
+use serde_json::Value;
+
+use crate::failover::board::{Board, Change, News};
+
+/// How many ends are kept.
+const RUNS_MAX: usize = 20;
+/// After this time nobody waits any more: there is no room, or somebody wants fewer pods.
+const GIVE_UP: Duration = Duration::from_secs(300);
+/// A machine that holds its lease so long after it was killed was started again before anybody missed it.
+const UNNOTICED: Duration = Duration::from_secs(3);
+/// How long after its pods have vanished a machine may be seen dead: pods and nodes are watched apart.
+const SEEN_LATE: Duration = Duration::from_secs(3);
+
+/// How a machine died that was found dead.
+const LOST: &str = "lost";
+
+/// A machine's death, and what came of it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Run {
+    pub machine: String,
+    /// Such as `killed`.
+    pub how: &'static str,
+    pub at: Duration,
+    /// Pods that served on it.
+    pub lost: usize,
+    /// Pods that are to be there again.
+    wanted: Pods,
+    /// Whether any of them died.
+    is_missed: bool,
+    /// How long it took until the cluster said that the machine was dead, until there were as many pods again, and until these served.
+    pub noticed: Option<Duration>,
+    pub replaced: Option<Duration>,
+    pub took: Option<Duration>,
+    pub gave_up: bool,
+}
+
+impl Run {
+    /// `n4 was killed with 3 pods`.
+    pub fn told(&self) -> String {
+        format!("{} was {} with {}", self.machine, self.how, text::counted(self.lost, "pod"))
+    }
+
+    /// `noticed after 480 ms, replaced after 602 ms`, as far as that is known.
+    pub fn steps(&self) -> String {
+        let steps = [("noticed", self.noticed), ("replaced", self.replaced)];
+        let known = steps.iter().filter_map(|(step, after)| Some(format!("{step} after {}", ms((*after)?))));
+        known.collect::<Vec<_>>().join(", ")
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.took.is_none() && !self.gave_up
+    }
+}
+
+/// A death before anybody looked, as the cluster remembers it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Memory {
+    /// `n4 was lost with 3 pods`.
+    pub told: String,
+    /// How long before the command began.
+    before_s: i64,
+}
+
+impl Memory {
+    pub fn age_s(&self, now: Duration) -> i64 {
+        self.before_s.saturating_add_unsigned(now.as_secs())
+    }
+}
+
+/// Pods that others replace when their machine dies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Pods {
+    /// Those that serve, or are to.
+    there: usize,
+    ready: usize,
+}
+
+/// Pods that vanished from a machine while they served. Who is asked to end says so first, so their machine is mostly dead.
+#[derive(Clone, Copy, Debug)]
+struct Fall {
+    /// When the first did.
+    at: Duration,
+    lost: usize,
+    /// What there was until then.
+    wanted: Pods,
+}
+
+/// What the wall shows.
+#[derive(Clone, Debug, Default)]
+pub struct Wall {
+    pub board: Board,
+    pub leader: String,
+    /// How old each lease is, in milliseconds.
+    pub leases: BTreeMap<String, u64>,
+    /// What else people should know of each machine.
+    pub notes: BTreeMap<String, String>,
+    /// What is wrong with the cluster as a whole, and what would help.
+    pub advice: Vec<String>,
+    /// Machines that do not run, though nobody leads who would write that down.
+    pub stopped: BTreeSet<String>,
+    /// The newest first.
+    pub runs: VecDeque<Run>,
+    /// The same of those before them.
+    pub past: Vec<Memory>,
+    /// Machines that were seen alive.
+    alive: BTreeSet<String>,
+    /// By machine, the last of each.
+    falls: BTreeMap<String, Fall>,
+}
+
+impl Wall {
+    /// Takes in what a server showed.
+    pub fn change(&mut self, change: Change, now: Duration) {
+        if let Change::PodGone { uid, .. } = &change {
+            self.vanishes(uid, now);
+        }
+        for news in self.board.apply(change) {
+            let News::Node { node, ready } = news else { continue };
+            if ready {
+                self.board.restart(&node);
+                self.alive.insert(node);
+                continue;
+            }
+            let lived = self.alive.remove(&node);
+            if lived && !self.board.is_killed(&node) {
+                self.died(&node, LOST, now);
+            }
+            // What was dead before anybody looked is no news.
+            self.board.kill(&node);
+            if let Some(run) = self.runs.iter_mut().find(|run| run.machine == node).filter(|_| lived) {
+                run.noticed.get_or_insert(now.saturating_sub(run.at));
+            }
+        }
+        self.look(now);
+    }
+
+    /// Takes in what `phalanx status` says.
+    pub fn status(&mut self, status: &Value, now: Duration) {
+        self.leader = text::str_at(status, "/leader").to_owned();
+        self.leases.clear();
+        self.notes.clear();
+        self.stopped.clear();
+        self.advice = text::list_at(status, "/advice").iter().filter_map(Value::as_str).map(str::to_owned).collect();
+        for node in text::list_at(status, "/nodes") {
+            let name = text::str_at(node, "/name");
+            self.notes.insert(name.to_owned(), note(node));
+            if node["state"] == "Stopped" {
+                self.stopped.insert(name.to_owned());
+            }
+            if node["state"] != "Ready" {
+                continue;
+            }
+            if let Some(age_ms) = node["leaseAgeMs"].as_u64() {
+                self.leases.insert(name.to_owned(), age_ms);
+            }
+            let killed = self.runs.iter_mut().find(|run| run.machine == name);
+            if let Some(run) = killed.filter(|run| now.saturating_sub(run.at) > UNNOTICED)
+                && self.alive.contains(name)
+            {
+                // Nobody will notice any more that it was dead.
+                run.is_missed = true;
+                self.board.restart(name);
+            }
+        }
+        self.look(now);
+    }
+
+    /// Takes in the Events by which the cluster remembers lost nodes. `at`: the time now by the clock.
+    pub fn recall(&mut self, events: &Value, at: Timestamp, now: Duration) {
+        let memory = |event: &Value| {
+            let (told, _) = text::str_at(event, "/message").strip_prefix("It ")?.split_once(':')?;
+            let before = at.as_second() - text::parse_time(&event["lastTimestamp"])?.as_second();
+            Some(Memory {
+                told: format!("{} {told}", text::str_at(event, "/involvedObject/name")),
+                before_s: before.saturating_sub_unsigned(now.as_secs()),
+            })
+        };
+        self.past = text::list_at(events, "/items").iter().filter_map(memory).collect();
+        self.past.sort_by_key(|death| death.before_s);
+        self.past.truncate(RUNS_MAX);
+    }
+
+    /// A pod is gone: noted if it served until now.
+    fn vanishes(&mut self, uid: &str, now: Duration) {
+        let Some(machine) = self.board.serving(uid).map(|pod| pod.node.clone()) else { return };
+        let known = self.falls.get(&machine).copied().filter(|fall| now.saturating_sub(fall.at) <= SEEN_LATE);
+        let fall = known.unwrap_or_else(|| Fall { at: now, lost: 0, wanted: self.pods() });
+        self.falls.insert(machine, Fall { lost: fall.lost + 1, ..fall });
+    }
+
+    /// A machine is killed now, or is found dead.
+    pub fn died(&mut self, machine: &str, how: &'static str, now: Duration) {
+        if self.board.is_killed(machine) {
+            return;
+        }
+        // Of one that is found dead, the cluster may have given up the pods before it said so.
+        let fall = self.falls.remove(machine).filter(|fall| how == LOST && now.saturating_sub(fall.at) <= SEEN_LATE);
+        let Fall { at, lost, wanted } = fall.unwrap_or_else(|| Fall { at: now, lost: 0, wanted: self.pods() });
+        let lost = lost + self.board.kill(machine);
+        let run = Run {
+            machine: machine.to_owned(),
+            how,
+            at,
+            lost,
+            wanted,
+            is_missed: self.pods() != wanted,
+            noticed: None,
+            replaced: None,
+            took: None,
+            gave_up: false,
+        };
+        self.runs.push_front(run);
+        self.runs.truncate(RUNS_MAX);
+        self.look(now);
+    }
+
+    /// A machine that was to be killed was not.
+    pub fn spared(&mut self, machine: &str) {
+        self.board.restart(machine);
+        if let Some(at) = self.runs.iter().position(|run| run.machine == machine) {
+            self.runs.remove(at);
+        }
+    }
+
+    /// Machines by name.
+    pub fn machines(&self) -> Vec<&str> {
+        self.board.nodes().collect()
+    }
+
+    fn pods(&self) -> Pods {
+        self.board.wanted().filter(|pod| !pod.stays).fold(Pods::default(), |Pods { there, ready }, pod| Pods {
+            there: there + 1,
+            ready: ready + usize::from(pod.ready && !pod.node.is_empty()),
+        })
+    }
+
+    fn look(&mut self, now: Duration) {
+        // Pods are counted only while somebody waits for them: there may be 50,000, and as many changes a minute.
+        if !self.runs.iter().any(Run::is_open) {
+            return;
+        }
+        let pods = self.pods();
+        for run in self.runs.iter_mut().filter(|run| run.is_open()) {
+            let since = now.saturating_sub(run.at);
+            // Where nobody had to be replaced, all is well when the cluster knows of it.
+            let is_known = run.is_missed || run.noticed.is_some();
+            if is_known && pods.there >= run.wanted.there {
+                run.replaced.get_or_insert(since);
+            }
+            if is_known && pods.ready >= run.wanted.ready {
+                run.took = Some(since);
+                let replaced = *run.replaced.get_or_insert(since);
+                run.noticed.get_or_insert(replaced);
+            } else if since > GIVE_UP {
+                run.gave_up = true;
+            }
+        }
+    }
+}
+
+/// What people should know of a machine, as `phalanx status` has it: what is wrong with it, else its links to the others.
+fn note(node: &Value) -> String {
+    let is_ready = node["state"] == "Ready";
+    let mut notes: Vec<String> = [
+        (node["cutOff"] == true, "cut off"),
+        (is_ready && node["fenced"] == true, "lease lapsed"),
+        // The reason why, or null.
+        (node["readOnly"].is_string(), "read-only"),
+        (node["answers"] == false, "does not answer"),
+    ]
+    .into_iter()
+    .filter(|(is_so, _)| *is_so)
+    .map(|(_, note)| note.to_owned())
+    .collect();
+    let delay_ms = node["delayMs"].as_u64().filter(|delay_ms| *delay_ms > 0);
+    notes.extend(delay_ms.map(|delay_ms| format!("slowed by {delay_ms} ms")));
+    let links = &node["links"];
+    let (up, down) = (text::int_at(links, "/up"), text::int_at(links, "/down"));
+    if down > 0 {
+        // Short enough for a panel of a terminal of 80 columns; who is down has a panel of its own.
+        notes.push(match (down, links["downTo"][0].as_str()) {
+            (1, Some(name)) => format!("no link to {name}"),
+            _ => format!("no link to {down} nodes"),
+        });
+    } else if notes.is_empty() && up > 0 {
+        let count = text::counted(up, "link");
+        notes.push(match links["slowest"]["rttMs"].as_f64() {
+            Some(rtt_ms) => format!("{count}, {rtt_ms} ms"),
+            None => count,
+        });
+    }
+    notes.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::failover::board::PodSeen;
+
+    fn ms(ms: u64) -> Duration {
+        Duration::from_millis(ms)
+    }
+
+    fn node(name: &str, ready: bool, version: u64) -> Change {
+        Change::Node { name: name.into(), ready, version }
+    }
+
+    fn pod(uid: &str, node: &str, stays: bool, version: u64) -> Change {
+        let (uid, node) = (uid.to_owned(), node.to_owned());
+        Change::Pod(PodSeen { name: uid.clone(), uid, node, ready: true, stays, version, ..PodSeen::default() })
+    }
+
+    #[test]
+    fn a_stopwatch_runs_from_a_death_until_as_many_serve_as_before() {
+        let mut wall = Wall::default();
+        wall.change(node("n3", false, 1), ms(0));
+        assert!(wall.runs.is_empty(), "dead before anybody looked");
+        for (change, at) in [node("n1", true, 2), node("n2", true, 3)].into_iter().zip(1..) {
+            wall.change(change, ms(at));
+        }
+        for change in [pod("a", "n1", false, 4), pod("b", "n2", false, 5), pod("daemon", "n2", true, 6)] {
+            wall.change(change, ms(5));
+        }
+        wall.died("n2", "killed", ms(100));
+        wall.change(node("n2", false, 7), ms(600));
+        assert_eq!((wall.runs.len(), wall.runs[0].lost, wall.runs[0].took), (1, 2, None));
+        wall.change(pod("c", "n1", false, 8), ms(900));
+        assert_eq!(wall.runs[0].took, Some(ms(800)), "nobody replaces the daemon");
+        assert_eq!(wall.runs[0].steps(), "noticed after 500 ms, replaced after 800 ms");
+        wall.change(node("n2", true, 9), ms(2_000));
+        wall.change(node("n2", false, 10), ms(3_000));
+        assert_eq!((wall.runs.len(), wall.runs[0].how), (2, "lost"));
+    }
+
+    #[test]
+    fn pods_that_vanish_before_their_machine_is_seen_dead_are_lost_with_it() {
+        let mut wall = Wall::default();
+        for (name, version) in [("n1", 1), ("n2", 2)] {
+            wall.change(node(name, true, version), ms(0));
+        }
+        for change in [pod("a", "n1", false, 3), pod("b", "n2", false, 4), pod("alone", "n2", true, 5)] {
+            wall.change(change, ms(0));
+        }
+        for (uid, version) in [("b", 7), ("alone", 8)] {
+            wall.change(Change::PodGone { uid: uid.into(), version }, ms(500 + version));
+        }
+        assert!(wall.runs.is_empty());
+        wall.change(node("n2", false, 6), ms(520));
+        assert_eq!((wall.runs[0].told().as_str(), wall.runs[0].took), ("n2 was lost with 2 pods", None));
+        wall.change(pod("c", "n1", false, 9), ms(1_507));
+        assert_eq!(wall.runs[0].took, Some(ms(1_000)), "since the first vanished");
+        // What somebody deleted long before is no loss.
+        wall.change(Change::PodGone { uid: "c".into(), version: 10 }, ms(2_000));
+        wall.change(node("n1", false, 11), ms(9_000));
+        assert_eq!(wall.runs[0].told(), "n1 was lost with 1 pod");
+    }
+
+    #[test]
+    fn one_that_lives_after_all_counts_again() {
+        let mut wall = Wall::default();
+        wall.change(node("n1", true, 1), ms(0));
+        wall.change(pod("a", "n1", false, 2), ms(0));
+        wall.died("n1", "killed", ms(10));
+        wall.spared("n1");
+        assert!(wall.runs.is_empty() && wall.board.node_ready("n1"));
+        wall.died("n1", "killed", ms(20));
+        let status = json!({"leader": "n1", "nodes": [{"name": "n1", "state": "Ready", "leaseAgeMs": 7}]});
+        wall.status(&status, ms(100));
+        assert!(!wall.board.node_ready("n1"), "its lease is of before");
+        wall.status(&status, ms(4_000));
+        assert!(wall.board.node_ready("n1") && wall.runs[0].took == Some(ms(3_980)));
+        assert_eq!((wall.leader.as_str(), wall.leases["n1"]), ("n1", 7));
+        wall.change(node("n1", false, 3), ms(5_000));
+        wall.change(Change::PodGone { uid: "a".into(), version: 4 }, ms(400_000));
+        assert!(wall.runs[0].gave_up);
+    }
+    #[test]
+    fn a_machine_without_pods_is_made_good_when_the_cluster_knows_of_its_death() {
+        let mut wall = Wall::default();
+        wall.change(node("n1", true, 1), ms(0));
+        wall.died("n1", "killed", ms(100));
+        assert!(wall.runs[0].is_open());
+        wall.change(node("n1", false, 2), ms(580));
+        assert_eq!((wall.runs[0].noticed, wall.runs[0].took), (Some(ms(480)), Some(ms(480))));
+    }
+
+    #[test]
+    fn a_machine_tells_what_is_wrong_with_it_and_else_of_its_links() {
+        let slowest = json!({"node": "n3", "rttMs": 2.1});
+        let well = json!({"up": 4, "down": 0, "downTo": [], "slowest": slowest});
+        let missing = json!({"up": 2, "down": 2, "downTo": ["n4", "n5"], "slowest": slowest});
+        for (node, expected) in [
+            (json!({"state": "Ready", "answers": true, "delayMs": 0, "links": well}), "4 links, 2.1 ms"),
+            (json!({"state": "Ready", "delayMs": 100, "links": well}), "slowed by 100 ms"),
+            (json!({"state": "Ready", "links": missing}), "no link to 2 nodes"),
+            (json!({"state": "Ready", "links": {"up": 3, "down": 1, "downTo": ["n4"]}}), "no link to n4"),
+            (json!({"state": "Lost", "cutOff": true, "fenced": true, "links": null}), "cut off"),
+            (json!({"state": "Ready", "readOnly": "its disk is full", "links": well}), "read-only"),
+            (json!({"state": "Stopped", "answers": null, "readOnly": null}), ""),
+        ] {
+            assert_eq!(note(&node), expected);
+        }
+    }
+    #[test]
+    fn who_died_before_anybody_looked_is_remembered_by_the_cluster() {
+        let lost = |name: &str, at: &str| {
+            let message = "It was lost with 3 pods: nobody heard of it any more";
+            json!({"message": message, "lastTimestamp": at, "involvedObject": {"kind": "Node", "name": name}})
+        };
+        let events = json!({"items": [lost("n1", "2026-01-01T00:00:00Z"), lost("n2", "2026-01-01T01:00:00Z"), {}]});
+        let mut wall = Wall::default();
+        wall.recall(&events, "2026-01-01T01:00:09Z".parse().expect("a time"), ms(2_000));
+        let told: Vec<_> = wall.past.iter().map(|death| (death.told.as_str(), death.age_s(ms(62_000)))).collect();
+        assert_eq!(told, [("n2 was lost with 3 pods", 69), ("n1 was lost with 3 pods", 3_669)]);
+    }
+}
