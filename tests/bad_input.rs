@@ -185,7 +185,7 @@ fn without_a_cluster_each_command_says_what_to_do() {
             ("up --nodes 0 --dir d", &["--nodes must be 1 to 64, not 0"]),
             ("up --nodes 65 --dir d", &["--nodes must be 1 to 64, not 65"]),
             ("up --nodes 1 --servers 2 --dir d", &["--servers must be 1 to 1, not 2"]),
-            ("up --traces grpc://127.0.0.1:4317 --dir d", &["traces cannot go to \"grpc:", "http://127.0.0.1:4318"]),
+            ("up --traces grpc://127.0.0.1:4317 --dir d", &["cannot send traces to \"grpc:", "http://127.0.0.1:4318"]),
             ("up --detach --dir file", &["/file is a file, not a directory", "--dir"]),
             ("up --detach --dir file/below", &["/file is a file, not a directory", "--dir"]),
             // Nobody may make anything there, not even root.
@@ -223,10 +223,10 @@ fn where_a_single_member_is_up_begins_nothing_and_people_are_told_what_starts_it
             ("get pods --dir s", &["at s/kubeconfig; `phalanx server --dir s --name s` starts the server"]),
             (
                 "get pods --dir a",
-                &["at a/kubeconfig; a is an agent: ask on a server, or copy the kubeconfig of one there"],
+                &["at a/kubeconfig; a is an agent: run the command on a server, or copy a server's kubeconfig"],
             ),
-            ("status --dir a", &["at a/kubeconfig; a is an agent: ask on a server"]),
-            ("kubeconfig --dir a", &["at a/kubeconfig; a is an agent: ask on a server"]),
+            ("status --dir a", &["at a/kubeconfig; a is an agent: run the command on a server"]),
+            ("kubeconfig --dir a", &["at a/kubeconfig; a is an agent: run the command on a server"]),
             ("status --dir s", &["at s/kubeconfig; `phalanx server --dir s --name s` starts the server"]),
         ],
     );
@@ -256,16 +256,16 @@ fn a_command_means_the_cluster_whose_kubeconfig_the_shell_names() {
     assert!(said(kill, &[]).ends_with("its nodes are near\n"), "{}", said(kill, &[]));
     assert_eq!(said(kill, &[c2]), "error: there is no node n9 in this cluster; its nodes are far\n");
     let both = said(kill, &[c2, ("PHALANX_DIR", ".phalanx")]);
-    assert!(both.starts_with("this is for the cluster in .phalanx ($PHALANX_DIR), not for that in c2 "), "{both}");
+    assert!(both.starts_with("using the cluster in .phalanx ($PHALANX_DIR), not the one in c2 "), "{both}");
     assert!(both.ends_with("its nodes are near\n"), "{both}");
     for line in ["server demote near", "node remove near", "shutdown near"] {
         let both = said(line, &[c2, ("PHALANX_DIR", ".phalanx")]);
-        assert!(both.starts_with("this is for the cluster in .phalanx ($PHALANX_DIR), not for that in c2 "), "{both}");
+        assert!(both.starts_with("using the cluster in .phalanx ($PHALANX_DIR), not the one in c2 "), "{both}");
     }
     let here = said("backup file --kubeconfig lost", &[]);
-    assert!(here.starts_with("this is for the cluster in .phalanx; only --dir "), "{here}");
+    assert!(here.starts_with("using the cluster in .phalanx; only --dir "), "{here}");
     let down = said("down", &[c2]);
-    assert!(down.starts_with("no node of the cluster shop runs in /") && down.contains("/c2\n"), "{down}");
+    assert!(down.starts_with("no node of cluster shop is running in /") && down.contains("/c2\n"), "{down}");
 
     // Whom a flag names is asked, and not the cluster that happens to be here.
     for (line, env) in
@@ -278,7 +278,7 @@ fn a_command_means_the_cluster_whose_kubeconfig_the_shell_names() {
     // It goes on with that one, and begins none where a member is.
     let up = "up --detach --runtime process";
     let resumed = said(up, &[c2]);
-    assert!(resumed.starts_with("$KUBECONFIG means the cluster in /"), "{resumed}");
+    assert!(resumed.starts_with("$KUBECONFIG selects the cluster in /"), "{resumed}");
     assert!(resumed.contains("/c2/nodes/far no longer holds the node far"), "{resumed}");
     let resumed = said(up, &[member]);
     assert!(resumed.contains("/.phalanx/nodes/near no longer holds the node near"), "{resumed}");
@@ -292,11 +292,11 @@ fn who_names_a_missing_kubeconfig_is_told_where_that_of_the_cluster_is() {
     let by_variable = phalanx(place.path(), &["get", "pods"]).env("KUBECONFIG", "nowhere").output().expect("run");
     let by_flag = phalanx(place.path(), &["get", "pods", "--kubeconfig", "nowhere"]).output().expect("run");
     for (output, name, or) in
-        [(by_variable, "export KUBECONFIG=", "unset KUBECONFIG"), (by_flag, "--kubeconfig ", "leave out --kubeconfig")]
+        [(by_variable, "export KUBECONFIG=", "unset KUBECONFIG"), (by_flag, "--kubeconfig ", "omit --kubeconfig")]
     {
         let said = refused(&output);
-        assert!(said.starts_with(&format!("there is no kubeconfig at nowhere; `{name}/")), "{said}");
-        assert!(said.ends_with(&format!("/.phalanx/kubeconfig` names that of the cluster here, or {or}")), "{said}");
+        assert!(said.starts_with(&format!("there is no kubeconfig at nowhere; use `{name}/")), "{said}");
+        assert!(said.ends_with(&format!("/.phalanx/kubeconfig` for the local cluster, or {or}")), "{said}");
     }
 }
 
@@ -312,11 +312,11 @@ fn a_kubeconfig_that_cannot_be_used_is_named() {
         dir.path(),
         &[
             ("get pods --kubeconfig nowhere", &["there is no kubeconfig at nowhere", "--kubeconfig"]),
-            ("get pods --kubeconfig text", &["text cannot be used as a kubeconfig", "line 1", "--kubeconfig"]),
-            ("get pods --kubeconfig empty", &["empty cannot be used as a kubeconfig", "context"]),
-            ("get pods --kubeconfig binary", &["binary cannot be used as a kubeconfig", "UTF-8"]),
-            ("get pods --kubeconfig d", &["d cannot be used as a kubeconfig", "directory"]),
-            ("status --kubeconfig text", &["text cannot be used as a kubeconfig", "line 1", "--kubeconfig"]),
+            ("get pods --kubeconfig text", &["text is not a valid kubeconfig", "line 1", "--kubeconfig"]),
+            ("get pods --kubeconfig empty", &["empty is not a valid kubeconfig", "context"]),
+            ("get pods --kubeconfig binary", &["binary is not a valid kubeconfig", "UTF-8"]),
+            ("get pods --kubeconfig d", &["d is not a valid kubeconfig", "directory"]),
+            ("status --kubeconfig text", &["text is not a valid kubeconfig", "line 1", "--kubeconfig"]),
         ],
     );
 }
@@ -332,18 +332,18 @@ fn a_manifest_that_is_none_is_refused_before_the_server_is_asked() {
     each_refused(
         dir.path(),
         &[
-            ("apply", &["what to apply? Give a manifest with -f"]),
+            ("apply", &["no manifest to apply: specify -f"]),
             ("apply -f nowhere.yaml", &["nowhere.yaml: No such file"]),
-            ("apply -f comment.yaml --server-side --dry-run", &["--dry-run=server asks it"]),
-            ("apply -f empty.yaml", &["empty.yaml: there is no object in it to apply"]),
-            ("apply -f comment.yaml", &["comment.yaml: there is no object in it to apply"]),
-            ("create -f -", &["-: there is no object in it to create"]),
+            ("apply -f comment.yaml --server-side --dry-run", &["use --dry-run=server"]),
+            ("apply -f empty.yaml", &["empty.yaml: contains no object to apply"]),
+            ("apply -f comment.yaml", &["comment.yaml: contains no object to apply"]),
+            ("create -f -", &["-: contains no object to create"]),
             ("apply -f binary.yaml", &["binary.yaml: line 1 is not UTF-8 text"]),
             ("apply -f d", &["d: there is no .yaml, .yml or .json file"]),
-            ("apply -f /dev/zero", &["/dev/zero: more than 64 MiB"]),
+            ("apply -f /dev/zero", &["/dev/zero: larger than the limit of 64 MiB"]),
             (
                 "apply -f ftp://localhost/web.yaml",
-                &["ftp://localhost/web.yaml: manifests are fetched over https:// alone"],
+                &["ftp://localhost/web.yaml: manifests can be fetched only over https://"],
             ),
             ("apply -k d", &["d: there is no kustomization.yaml"]),
             ("apply -k nowhere", &["nowhere: No such file"]),
@@ -362,7 +362,7 @@ fn bad_manifests_and_wrong_names_get_one_line_and_change_nothing() {
         ),
         (
             second(&DEPLOYMENT.replace(": 1\n", ": one\n")),
-            &["document 2 (line 6)", "spec.replicas is a text, but must be a whole number"],
+            &["document 2 (line 6)", "spec.replicas is a string, but must be an integer"],
         ),
         (second(&DEPLOYMENT.replace(": 1\n", ": -1\n")), &["document 2 (line 6)", "spec.replicas: Invalid value: -1"]),
         (
@@ -400,7 +400,7 @@ fn bad_manifests_and_wrong_names_get_one_line_and_change_nothing() {
     while pods().is_empty() {
         assert!(start.elapsed() < PATIENCE, "no pod");
     }
-    cluster.refuses(&format!("logs {}", pods().trim()), &["has no node yet", "`phalanx describe pod web-"]);
+    cluster.refuses(&format!("logs {}", pods().trim()), &["is not scheduled yet", "`phalanx describe pod web-"]);
     for (line, wanted) in [
         ("up --detach --nodes 1", &["is running already (n1 is process ", "`phalanx down --dir "][..]),
         ("chaos kill n9", &["there is no node n9 in this cluster; its nodes are n1"]),
@@ -415,9 +415,12 @@ fn bad_manifests_and_wrong_names_get_one_line_and_change_nothing() {
         ("cordon n9", &["nodes \"n9\" not found"]),
         ("scale deploy nope --replicas 2", &["deployments.apps \"nope\" not found"]),
         ("scale cm/first --replicas 2", &["configmaps cannot be scaled"]),
-        ("rollout undo deploy/web --to-revision 99", &["unable to find specified revision 99 in history; it has 1"]),
+        (
+            "rollout undo deploy/web --to-revision 99",
+            &["unable to find specified revision 99 in history; available: 1"],
+        ),
         ("rollout undo deploy/web", &["no rollout history found"]),
-        ("delete pods", &["which pods? Give names, a selector (-l), or --all"]),
+        ("delete pods", &["no pods selected: specify names, a selector (-l) or --all"]),
         ("delete namespace default", &["this namespace may not be deleted"]),
         ("apply -f web.yaml -n nowhere", &["namespaces \"nowhere\" not found"]),
     ] {
@@ -426,7 +429,7 @@ fn bad_manifests_and_wrong_names_get_one_line_and_change_nothing() {
     cluster.lives_on();
     cluster.must(&["down"]);
     cluster.refuses("get pods", &["cannot reach the API server at https://127.0.0.1:", "`phalanx up`"]);
-    cluster.refuses("tree", &["no node of the cluster answers: no node runs in "]);
+    cluster.refuses("tree", &["no node of the cluster responds: no node runs in "]);
     cluster.refuses("token create", &["no node runs in ", "`phalanx up`"]);
     cluster.refuses("node remove n1", &["no node runs in ", "`phalanx up`"]);
     cluster.refuses("chaos kill n1", &["n1 was not running"]);
@@ -554,7 +557,7 @@ fn a_closed_terminal_leaves_nothing_running_of_a_cluster_in_the_foreground() {
     assert!(line.starts_with("The cluster phalanx is up") && ended.success(), "{line:?}, {ended}");
     let down = cluster.run(&["down"]);
     let left = String::from_utf8_lossy(&down.stderr);
-    assert!(left.contains("no node of the cluster phalanx runs"), "{left}");
+    assert!(left.contains("no node of cluster phalanx is running"), "{left}");
 }
 
 #[test]
@@ -605,7 +608,7 @@ fn ctrl_c_is_an_orderly_end_of_up_also_while_it_adds_simulated_nodes() {
     let output = up.wait_with_output().expect("ended");
     let said = String::from_utf8_lossy(&output.stderr);
     assert_eq!((line.as_str(), output.status.code()), ("The cluster phalanx is up, with 1 node.\n", Some(0)), "{said}");
-    assert!(!said.contains("error:") && said.contains("stopping 1 node of the cluster phalanx"), "{said}");
+    assert!(!said.contains("error:") && said.contains("stopping 1 node of cluster phalanx"), "{said}");
 }
 
 #[test]
@@ -616,13 +619,15 @@ fn a_full_disk_makes_the_cluster_read_only_until_there_is_room() {
     let set = DEPLOYMENT.replace("Deployment", "StatefulSet").replace("replicas: 1", "serviceName: web\n  replicas: 0");
     cluster.write("set.yaml", set);
     cluster.must(&["apply", "-f", "first.yaml", "-f", "spare.yaml", "-f", "set.yaml"]);
-    assert!(cluster.must(&["encryption"]).starts_with("Nothing is encrypted; encryption.yaml"));
+    assert!(
+        cluster.must(&["encryption"]).starts_with("Nothing is encrypted; configure encryption with encryption.yaml")
+    );
     cluster.refuses("chaos fill-disk n2", &["n2 is an agent; only servers have a store"]);
     cluster.must(&["chaos", "fill-disk", "n1"]);
     cluster.until("read-only", |s| s["nodes"][0]["readOnly"].is_string());
     let shown = cluster.must(&["status"]);
     assert!(shown.contains("ReadOnly") && shown.contains("n1 is read-only: less than 32 MiB are free"), "{shown}");
-    assert!(shown.contains("on purpose; `phalanx chaos heal n1` ends that"), "{shown}");
+    assert!(shown.contains("simulated full disk; `phalanx chaos heal n1` removes it"), "{shown}");
 
     cluster.write("second.yaml", CONFIG_MAP.replace("first", "second"));
     let words = ["is read-only: less than 32 MiB are free on the disk of ", "nodes/n1/store; make room there"];

@@ -1,17 +1,17 @@
-//! The verbs' way to the API server: raw requests on a `kube::Client`, answers as JSON values.
+//! The API client of the commands: raw requests over a `kube::Client`, with responses as JSON values.
 //!
-//! The verbs work on any kind, so they speak in paths and values; typed clients are for those who know their kinds (the
-//! demo, the benchmark). A kubeconfig that names several servers of the same authority is used as a list, and so are those that its directory
-//! knows: the address in that of `phalanx up` is one that all servers answer, a frozen one, too.
+//! The commands work on any kind, so they use paths and untyped values. The client fails over between all servers in
+//! the kubeconfig that share a CA, and those known to the kubeconfig's directory. The latter matters for `phalanx up`,
+//! whose kubeconfig has one shared address that a frozen server also listens on.
 //!
 //! ```text
-//!   verb ──▶ here ──▶ servers (which one is asked) ──▶ one of them
-//!              │         └─── waiting (what people are told where none serves, pure)
-//!              ├───── once, repeat (what may be asked again, pure)
-//!              ├───── plugin (credentials from a program)
-//!              └───── watch (goes on at the next server where it was)
+//!   command ──▶ client ──▶ servers (selects the server) ──▶ a server
+//!                 │          └─── waiting (progress messages without a leader)
+//!                 ├───── once, repeat (decides which requests can be retried)
+//!                 ├───── plugin (credential plugins)
+//!                 └───── watch (resumes a watch on the next server)
 //! ```
-//! No verb fails because one server dies. Must never do twice what was wanted once.
+//! No command fails because one server dies, and a retry never applies a write twice.
 
 mod once;
 mod plugin;
@@ -48,28 +48,28 @@ use tokio::time::Instant;
 
 use self::plugin::Login;
 pub(crate) use self::plugin::Logins;
-use self::servers::{LIFE_DEADLINE, Servers, Voice};
+use self::servers::{LIVENESS_TIMEOUT, Notifier, Servers};
 pub use self::watch::{BOOKMARKS, Pieces, Watch};
 use crate::reach::Warnings;
 use crate::text::{query, str_at};
 use crate::{CliError, Global, error, past};
 
-/// A server that does not accept a connection for this long is taken as gone.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
-/// A server that sends a log, or carries a session, may say nothing for this long to the question whether it lives: it cannot be replaced unnoticed.
-const SESSION_DEADLINE: Duration = Duration::from_secs(2);
-/// Who answers for the service `kubernetes`: the servers.
+/// Connection timeout for one server.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Liveness timeout during a log stream or session. It is generous, because such a stream cannot fail over.
+const SESSION_LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
+/// The EndpointSlices of the `kubernetes` Service, which list the servers.
 const SERVERS_PATH: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices?labelSelector=kubernetes.io%2Fservice-name%3Dkubernetes";
-/// How long a watch waits to hear of them.
-const LEARN_DEADLINE: Duration = Duration::from_secs(1);
-/// The least that a timer can wait.
+/// How long a watch waits for that list.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The resolution of Tokio's timers.
 const TICK: Duration = Duration::from_millis(1);
-/// How often an answer that broke off half-way is asked for anew.
-const HALVES_MAX: u32 = 3;
-/// Most that a request may carry: Kubernetes' own limit, and that of our gateway.
+/// How often a truncated response is retried.
+const TRUNCATED_RETRIES_MAX: u32 = 3;
+/// Maximum size of a request body, as in Kubernetes and in our API server.
 const REQUEST_BYTES_MAX: usize = 3 * 1024 * 1024;
 
-/// Answers in tables, where the server can.
+/// The `Accept` header that requests a table, with plain JSON as the fallback.
 pub const ACCEPT_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 /// Plain JSON.
 pub const JSON: &str = "application/json";
@@ -78,28 +78,28 @@ pub const JSON: &str = "application/json";
 #[derive(Clone)]
 pub struct ApiClient {
     servers: Arc<Servers>,
-    /// URL of the server that was asked first, for messages.
+    /// URL of the first server that was tried, for messages.
     pub server: String,
-    /// Namespace of what names none.
+    /// The default namespace.
     pub namespace: String,
-    /// Stands before all paths: those of another time, see [`ApiClient::at`].
+    /// Prefix of all paths, for reading a past state. See [`ApiClient::at`].
     root: String,
-    /// Where one server alone was named.
+    /// Set if only one server was configured.
     alone: Option<Arc<Alone>>,
-    /// How long a request may take, if that was said.
+    /// The value of `--request-timeout`.
     timeout: Option<Duration>,
-    /// What servers have warned of; `None` where nobody is told.
+    /// The server warnings printed so far. `None` suppresses warnings.
     warnings: Option<Warnings>,
 }
 
-/// How the other servers are reached, and whether the cluster has told of them.
+/// The configuration for connecting to other servers, and whether they have been discovered.
 struct Alone {
     config: kube::Config,
     login: Option<Arc<Login>>,
     told: OnceCell<()>,
 }
 
-/// What a request carries.
+/// A request body with its media type.
 #[derive(Default)]
 pub struct Payload<'a> {
     /// `Content-Type`.
@@ -109,24 +109,24 @@ pub struct Payload<'a> {
 }
 
 impl ApiClient {
-    /// As the flags, the environment and the kubeconfig say.
+    /// Connects as configured by the flags, the environment and the kubeconfig.
     pub async fn connect(global: &Global) -> Result<Self, CliError> {
         let all = global.kubeconfigs();
-        // As `$KUBECONFIG` has them.
+        // Joined as in `$KUBECONFIG`.
         let shown = all.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(":");
         let is_needed = !global.reach.names_server();
-        // In a directory that is closed to this user nobody knows, and the read says why.
+        // The file may exist in an unreadable directory; reading it then reports the real error.
         let may_be = |error: io::Error| is_needed && error.kind() == io::ErrorKind::PermissionDenied;
         let files: Vec<PathBuf> = all.into_iter().filter(|file| file.try_exists().unwrap_or_else(may_be)).collect();
         if files.is_empty() && is_needed {
             return Err(CliError::new(format!("there is no kubeconfig at {shown}; {}", source(global))));
         }
         let unusable = |shown: &str, e: &(dyn std::error::Error + 'static)| {
-            // What the parser draws below its first line is no help in one line.
+            // Keep only the first line of the parser's error.
             let why = root_cause(e).to_string();
             let why = why.lines().next().unwrap_or_default().trim_end_matches([':', ' ']);
             CliError::new(format!(
-                "{shown} cannot be used as a kubeconfig: {why}; --kubeconfig and --dir choose another"
+                "{shown} is not a valid kubeconfig: {why}; use --kubeconfig or --dir to select another"
             ))
         };
         let mut read = Merged::default();
@@ -134,7 +134,7 @@ impl ApiClient {
             let Err(e) = read.add(file) else { continue };
             let other = of_another_user("read", file, &e);
             let why = other.map_or_else(|| unusable(&file.display().to_string(), &e), CliError::new);
-            // Whoever has one that counts can do without those behind it.
+            // Only the first file is required to be usable.
             if *file == files[0] {
                 return Err(why);
             }
@@ -146,33 +146,33 @@ impl ApiClient {
         if let Some(name) = &global.context {
             if !kubeconfig.contexts.iter().any(|known| known.name == *name) {
                 let known: Vec<&str> = kubeconfig.contexts.iter().map(|known| known.name.as_str()).collect();
-                return Err(CliError::new(format!("{shown} has no context {name:?}; it has {}", known.join(", "))));
+                return Err(CliError::new(format!("{shown} has no context {name:?}; available: {}", known.join(", "))));
             }
             kubeconfig.current_context = Some(name.clone());
         }
         global.reach.look_for_files()?;
         let kubeconfig = global.reach.over(kubeconfig, Path::new(&shown))?;
         if let Some((context, user)) = missing_user(&kubeconfig) {
-            // Without this he would ask as nobody, and only be refused.
+            // Otherwise the request would be anonymous and fail with a less helpful error.
             return Err(CliError::new(format!(
-                "{shown} has no user {user:?}, whom its context {context:?} names; `phalanx config set-context {context} --user NAME` names another"
+                "{shown} has no user {user:?}, which context {context:?} refers to; run `phalanx config set-context {context} --user NAME` to select another"
             )));
         }
         look_for_files(&kubeconfig)?;
-        if let Some(life) = client_life(&kubeconfig)
+        if let Some(life) = client_cert_validity(&kubeconfig)
             && life.has_ended(now_s(&system_clock()))
         {
             return Err(CliError::new(format!("{shown}: {}", ended_advice(life))));
         }
         let mut servers = servers::named(&kubeconfig);
-        // What lies beside one file tells nothing of the clusters of others.
+        // With several files, the directory of one says nothing about the clusters in the others.
         let home = match files.as_slice() {
             [one] => Some(one.as_path()),
             _ => current_context(&kubeconfig).and_then(|(_, context)| read.home_of(&context.cluster)),
         };
         let near = home.map(|home| servers::neighbours(home, &servers)).unwrap_or_default();
         if global.reach.names_server() {
-            // That one, and no other.
+            // `--server` disables failover.
             servers.clear();
         } else if near.len() > 1 {
             servers = near;
@@ -182,32 +182,32 @@ impl ApiClient {
         global.reach.impersonate(&mut config, global.impersonate.as_deref(), &global.impersonate_groups)?;
         let login = global.reach.logins().begin(&context, &mut config).await?;
         let namespace = global.namespace.clone();
-        let voice = global.reach.explains().then(|| Arc::new(error::remark) as Voice);
-        let mut client = Self::of_several(&config, login, servers, voice).await?;
+        let notifier = global.reach.explains().then(|| Arc::new(error::remark) as Notifier);
+        let mut client = Self::of_several(&config, login, servers, notifier).await?;
         if let Some(namespace) = namespace {
             client.namespace = namespace;
         }
         if global.reach.names_server() {
-            // Nor does a watch learn of others.
+            // This also disables server discovery for watches.
             client.alone = None;
         }
         (client.timeout, client.warnings) = (global.reach.timeout(), Some(global.reach.warnings()));
         Ok(client)
     }
 
-    /// Of the first of several servers that serves, with the connection on which it said so.
+    /// Connects to the first available server, reusing the connection of the probe.
     async fn of_several(
         config: &kube::Config,
         login: Option<Arc<Login>>,
         mut urls: Vec<Uri>,
-        voice: Option<Voice>,
+        notifier: Option<Notifier>,
     ) -> Result<Self, CliError> {
         let mut alone = None;
         if urls.len() < 2 {
             urls = vec![config.cluster_url.clone()];
-            // Nobody is shown a token of whom it is not certain that he belongs to the cluster.
+            // Send credentials only to servers whose certificate is verified against the cluster's CA.
             let is_certain = config.root_cert.is_some() && !config.accept_invalid_certs;
-            // What lies below a path of one server, others may not have.
+            // Other servers may not serve the same path prefix.
             let is_certain = is_certain && config.cluster_url.path().trim_matches('/').is_empty();
             let (config, login) = (config.clone(), login.clone());
             alone = is_certain.then(|| Arc::new(Alone { config, login, told: OnceCell::new() }));
@@ -219,21 +219,21 @@ impl ApiClient {
         };
         let clients = urls.into_iter().map(client).collect::<Result<Vec<Self>, CliError>>()?;
         let all = clients.iter().map(|client| (client.server.clone(), client.kube())).collect();
-        let servers = Servers::several(all, voice).await;
+        let servers = Servers::several(all, notifier).await;
         let namespace = clients.into_iter().next().map_or_else(|| "default".to_owned(), |client| client.namespace);
         let (server, root) = (servers.url(), String::new());
         let (timeout, warnings) = (None, Some(Warnings::default()));
         Ok(Self { server, servers: Arc::new(servers), namespace, root, alone, timeout, warnings })
     }
 
-    /// From a loaded configuration, whose server is meant alone: what it does not answer is an error at once.
+    /// Creates a client for the single server in `config`. A failed request is not retried elsewhere.
     pub fn from_config(config: kube::Config) -> Result<Self, CliError> {
         Self::known_by(config, None)
     }
 
-    /// The same, for whom a plugin tells who asks.
+    /// Like [`Self::from_config`], with credentials from a plugin.
     fn known_by(mut config: kube::Config, login: Option<&Arc<Login>>) -> Result<Self, CliError> {
-        config.connect_timeout = Some(CONNECT_DEADLINE);
+        config.connect_timeout = Some(CONNECT_TIMEOUT);
         config.default_retry = false;
         let server = config.cluster_url.to_string().trim_end_matches('/').to_owned();
         // A kubeconfig may say `namespace: ""`.
@@ -256,24 +256,24 @@ impl ApiClient {
         Self { servers, server: name, namespace, root: String::new(), alone: None, timeout: None, warnings: None }
     }
 
-    /// The same cluster as it was at a [`moment`](past::moment), for reading.
+    /// Returns a read-only client for the state of the cluster at a past [`moment`](past::moment).
     #[must_use]
     pub fn at(&self, moment: &str) -> Self {
         Self { root: past::root(moment), ..self.clone() }
     }
 
-    /// The same for what a command asks by itself: nobody is told of what servers warn there, and it counts for nothing.
+    /// Returns a client that neither prints nor counts server warnings, for a command's internal requests.
     #[must_use]
     pub fn unwarned(&self) -> Self {
         Self { warnings: None, ..self.clone() }
     }
 
-    /// The client below of the server that is asked now, for typed use.
+    /// Returns the underlying client of the current server, for typed APIs.
     pub fn kube(&self) -> kube::Client {
         self.servers.asked().1
     }
 
-    /// Sends a request; an answer that is not a success is an error. Gives the number of the server that answered, too.
+    /// Sends a request and returns the response with the index of its server. A non-success status is an error.
     async fn send(
         &self,
         method: &str,
@@ -281,9 +281,9 @@ impl ApiClient {
         accept: &str,
         payload: Payload<'_>,
     ) -> Result<(usize, Response<Body>), CliError> {
-        // A server that closes while we still send would look like one that is gone.
+        // A server that closes the connection during the upload would look unreachable.
         if payload.body.len() > REQUEST_BYTES_MAX {
-            let message = format!("too large: the API takes at most {} MiB in one request", REQUEST_BYTES_MAX >> 20);
+            let message = format!("request too large: the API accepts at most {} MiB", REQUEST_BYTES_MAX >> 20);
             return Err(CliError::Server { code: 413, reason: "RequestEntityTooLarge".into(), message });
         }
         let path = format!("{}{path}", self.root);
@@ -292,7 +292,7 @@ impl ApiClient {
             request = request.header(header::CONTENT_TYPE, payload.media_type);
         }
         let request = request.body(Bytes::from(payload.body)).map_err(|e| CliError::new(format!("{path}: {e}")))?;
-        let (at, response) = self.carry_out(request).await?;
+        let (at, response) = self.execute(request).await?;
         for warning in response.headers().get_all(header::WARNING) {
             if let Some(text) = std::str::from_utf8(warning.as_bytes()).ok().and_then(warning_text)
                 && self.warnings.as_ref().is_some_and(|warnings| warnings.is_new(&text))
@@ -304,31 +304,31 @@ impl ApiClient {
         if status.is_success() {
             return Ok((at, response));
         }
-        let body = response.into_body().collect().await.map_err(|e| self.servers.broke_off(at, &e))?.to_bytes();
+        let body = response.into_body().collect().await.map_err(|e| self.servers.truncated(at, &e))?.to_bytes();
         Err(past::explained(&path, CliError::from_answer(status.as_u16(), &body)))
     }
 
-    /// Returns when a request has had its time, and how long that was.
-    async fn time_is_up(&self) -> Duration {
+    /// Resolves when the request timeout has elapsed, and returns the timeout.
+    async fn timeout_elapsed(&self) -> Duration {
         let Some(timeout) = self.timeout else { return std::future::pending().await };
-        // A timer would take what is shorter for a whole millisecond, and a server nearby may answer within that.
+        // A timer rounds up to one millisecond, and a nearby server may respond sooner than that.
         if timeout >= TICK {
             tokio::time::sleep(timeout).await;
         }
         timeout
     }
 
-    /// Returns when a request has taken too long.
+    /// Resolves with an error when the request timeout has elapsed.
     async fn too_long(&self, method: &str) -> CliError {
-        let timeout = self.time_is_up().await;
-        let why = format!("{} did not answer within {timeout:?} (--request-timeout)", self.server);
+        let timeout = self.timeout_elapsed().await;
+        let why = format!("{} did not respond within {timeout:?} (--request-timeout)", self.server);
         CliError::new(match method {
             "GET" => why,
-            _ => format!("{why}; this may have been done nevertheless: look before you run the command again"),
+            _ => format!("{why}; the request may still have succeeded: check before you run the command again"),
         })
     }
 
-    /// A request whose answer is JSON.
+    /// Sends a request and parses the response as JSON.
     pub async fn request(
         &self,
         method: &str,
@@ -343,18 +343,18 @@ impl ApiClient {
     }
 
     async fn answer(&self, method: &str, path: &str, accept: &str, payload: Payload<'_>) -> Result<Value, CliError> {
-        let mut tries_left = if method == "GET" && self.servers.goes_on() { HALVES_MAX } else { 0 };
+        let mut tries_left = if method == "GET" && self.servers.goes_on() { TRUNCATED_RETRIES_MAX } else { 0 };
         loop {
             let payload = Payload { media_type: payload.media_type, body: payload.body.clone() };
             let (at, response) = self.send(method, path, accept, payload).await?;
             let body = tokio::select! {
-                body = response.into_body().collect() => body.map_err(|e| self.servers.broke_off(at, &e)),
-                error = self.servers.falls_silent(at, LIFE_DEADLINE) => Err(error),
+                body = response.into_body().collect() => body.map_err(|e| self.servers.truncated(at, &e)),
+                error = self.servers.falls_silent(at, LIVENESS_TIMEOUT) => Err(error),
             };
             match body {
                 Ok(body) => return Ok(serde_json::from_slice(&body.to_bytes())?),
-                // Half an answer: it is asked for anew, at another server if this one is gone.
-                Err(error) if tries_left > 0 => tracing::debug!(%error, "reading again"),
+                // The response was truncated: retry, on another server if this one is gone.
+                Err(error) if tries_left > 0 => tracing::debug!(%error, "retrying a truncated response"),
                 Err(error) => return Err(error),
             }
             tries_left -= 1;
@@ -375,8 +375,8 @@ impl ApiClient {
         }
     }
 
-    /// What has this name among the objects at a path, and the version from which to watch it. The object's own may be older than all that servers
-    /// remember, and there may be none.
+    /// Returns the named object in a collection, if it exists, and a resource version to watch it from. The object's
+    /// own version may already be compacted.
     pub async fn listed(&self, objects: &str, name: &str) -> Result<(Option<Value>, String), CliError> {
         let named = format!("metadata.name={name}");
         let mut list = self.get(&format!("{objects}{}", query(&[("fieldSelector", &named)]))).await?;
@@ -399,17 +399,20 @@ impl ApiClient {
         self.request("DELETE", path, JSON, Payload { media_type: JSON, body: serde_json::to_vec(options)? }).await
     }
 
-    /// The answer's bytes as they come. One that breaks off is not taken up at another server.
+    /// Streams the response body. A broken stream is not resumed on another server.
     pub async fn stream(&self, path: &str, accept: &str) -> Result<Pieces, CliError> {
-        Ok(self.pieces_within(path, accept, SESSION_DEADLINE).await?.map(|piece| piece.map_err(broken)).boxed())
+        Ok(self.pieces_within(path, accept, SESSION_LIVENESS_TIMEOUT).await?.map(|piece| piece.map_err(broken)).boxed())
     }
 
-    /// The same for whom an answer that does not end in time is an error, as with kubectl.
+    /// Like [`Self::stream`], but fails if the stream outlasts the request timeout, as kubectl does.
     pub async fn stream_in_time(&self, path: &str, accept: &str) -> Result<Pieces, CliError> {
         let client = self.clone();
         let late = Box::pin(async move {
-            let timeout = client.time_is_up().await;
-            CliError::new(format!("the answer of {} did not end within {timeout:?} (--request-timeout)", client.server))
+            let timeout = client.timeout_elapsed().await;
+            CliError::new(format!(
+                "the response from {} did not complete within {timeout:?} (--request-timeout)",
+                client.server
+            ))
         });
         let state = Some((self.stream(path, accept).await?, late));
         let pieces = futures::stream::unfold(state, |state| async move {
@@ -423,10 +426,10 @@ impl ApiClient {
     }
 
     async fn pieces(&self, path: &str, accept: &str) -> Result<Pieces, CliError> {
-        self.pieces_within(path, accept, LIFE_DEADLINE).await
+        self.pieces_within(path, accept, LIVENESS_TIMEOUT).await
     }
 
-    /// The answer's bytes, until its server has not even said within this time whether it lives.
+    /// Streams the response body until its server fails a liveness check with this timeout.
     async fn pieces_within(&self, path: &str, accept: &str, deadline: Duration) -> Result<Pieces, CliError> {
         let (at, response) = tokio::select! {
             begun = self.send("GET", path, accept, Payload::default()) => begun?,
@@ -436,7 +439,7 @@ impl ApiClient {
         let pieces = futures::stream::unfold(Some(state), move |state| async move {
             let (mut body, servers) = state?;
             let piece = tokio::select! {
-                piece = body.next() => piece?.map_err(|e| servers.broke_off(at, &e)),
+                piece = body.next() => piece?.map_err(|e| servers.truncated(at, &e)),
                 error = servers.falls_silent(at, deadline) => Err(error),
             };
             let rest = piece.is_ok().then_some((body, servers));
@@ -445,17 +448,21 @@ impl ApiClient {
         Ok(pieces.boxed())
     }
 
-    /// The events of a watch as they come, until the server ends it. `path` must hold `watch=1`. With a `resourceVersion` it outlives its server.
+    /// Starts a watch. `path` must contain `watch=1`. With a `resourceVersion`, the watch survives the loss of its
+    /// server.
     pub async fn watch(&self, path: &str, accept: &str) -> Result<Watch, CliError> {
         if let Some(alone) = &self.alone {
-            alone.told.get_or_init(|| self.learn_others(alone)).await;
+            alone.told.get_or_init(|| self.discover_servers(alone)).await;
         }
         Watch::start(self.clone(), path, accept).await
     }
 
-    /// Has the cluster tell where its other servers are: what waits may outlive the one that was named. Who may not ask goes on with that one.
-    async fn learn_others(&self, alone: &Alone) {
-        let Ok(Ok((_, _, Some(slices)))) = tokio::time::timeout(LEARN_DEADLINE, self.look(SERVERS_PATH)).await else {
+    /// Discovers the other servers, so that a watch can fail over. Without permission to list them, it keeps the one
+    /// server.
+    async fn discover_servers(&self, alone: &Alone) {
+        let Ok(Ok((_, _, Some(slices)))) =
+            tokio::time::timeout(DISCOVERY_TIMEOUT, self.current_object(SERVERS_PATH)).await
+        else {
             return;
         };
         for url in servers::told(&slices) {
@@ -467,14 +474,14 @@ impl ApiClient {
         }
     }
 
-    /// A WebSocket of Kubernetes' remote command protocol. It begins with a GET, as everywhere. Many roles allow only to `create` such a connection,
-    /// which is enough for kubectl: who may not `get` one asks again by POST.
+    /// Opens a WebSocket for Kubernetes' remote command protocol. If the GET is forbidden, it retries with POST: many
+    /// roles grant only `create` on these subresources, which is enough for kubectl.
     #[cfg(unix)]
     pub async fn websocket(&self, path: &str) -> Result<kube::client::Connection, CliError> {
         let begun = self.websocket_by("GET", path).await;
         let Err(CliError::Server { code: 403, .. }) = begun else { return begun };
         match self.websocket_by("POST", path).await {
-            // Kubernetes' own servers take none by POST: what counts is why they refused the first.
+            // Kubernetes' own servers reject the POST, so report the error of the GET.
             Err(CliError::Server { code: 405, .. }) => begun,
             again => again,
         }
@@ -489,7 +496,7 @@ impl ApiClient {
             let (at, client) = self.servers.asked();
             let connected = tokio::select! {
                 connected = client.connect(request) => connected,
-                error = self.servers.falls_silent(at, SESSION_DEADLINE) => return Err(broken(error)),
+                error = self.servers.falls_silent(at, SESSION_LIVENESS_TIMEOUT) => return Err(broken(error)),
             };
             let (error, is_unsent) = match connected {
                 Ok(connection) => return Ok(connection),
@@ -497,7 +504,7 @@ impl ApiClient {
                     let (reason, message) = (status.reason.clone(), status.message.clone());
                     return Err(CliError::Server { code: status.code, reason, message });
                 }
-                Err(error) => (self.servers.broke_off(at, &error), servers::is_unsent(&error)),
+                Err(error) => (self.servers.truncated(at, &error), servers::is_unsent(&error)),
             };
             if !(is_unsent && self.servers.found_another(at, since).await) {
                 return Err(error);
@@ -505,7 +512,7 @@ impl ApiClient {
         }
     }
 
-    /// A connection that speaks SPDY/3.1 from now on.
+    /// Opens a connection and upgrades it to SPDY/3.1.
     #[cfg(unix)]
     pub async fn spdy(
         &self,
@@ -523,11 +530,11 @@ impl ApiClient {
             let (at, client) = self.servers.asked();
             let sent = tokio::select! {
                 sent = client.send(request) => sent,
-                error = self.servers.falls_silent(at, SESSION_DEADLINE) => return Err(broken(error)),
+                error = self.servers.falls_silent(at, SESSION_LIVENESS_TIMEOUT) => return Err(broken(error)),
             };
             let (error, is_unsent) = match sent {
                 Ok(response) => break (at, response),
-                Err(error) => (self.servers.broke_off(at, &error), servers::is_unsent(&error)),
+                Err(error) => (self.servers.truncated(at, &error), servers::is_unsent(&error)),
             };
             if !(is_unsent && self.servers.found_another(at, since).await) {
                 return Err(error);
@@ -535,30 +542,30 @@ impl ApiClient {
         };
         let status = response.status();
         if status != StatusCode::SWITCHING_PROTOCOLS {
-            let body = response.into_body().collect().await.map_err(|e| self.servers.broke_off(at, &e))?.to_bytes();
+            let body = response.into_body().collect().await.map_err(|e| self.servers.truncated(at, &e))?.to_bytes();
             return Err(CliError::from_answer(status.as_u16(), &body));
         }
-        let upgraded = hyper::upgrade::on(response).await.map_err(|e| self.servers.broke_off(at, &e))?;
+        let upgraded = hyper::upgrade::on(response).await.map_err(|e| self.servers.truncated(at, &e))?;
         Ok(hyper_util::rt::TokioIo::new(upgraded))
     }
 
-    /// Returns when the server that is asked now says nothing any more while another one serves: what goes on through it has ended.
+    /// Resolves when the current server has stopped responding while another one is available.
     pub async fn falls_silent(&self) -> CliError {
-        broken(self.servers.falls_silent(self.servers.asked().0, SESSION_DEADLINE).await)
+        broken(self.servers.falls_silent(self.servers.asked().0, SESSION_LIVENESS_TIMEOUT).await)
     }
 }
 
-/// Of what goes on for a while, and cannot be taken up where it was.
+/// Rewords the error of a stream that cannot be resumed.
 fn broken(error: CliError) -> CliError {
     match error {
         CliError::Unreachable { server, why } => CliError::new(format!(
-            "the connection to {server} broke off: {why}; run the command again: another server carries it"
+            "the connection to {server} was lost: {why}; run the command again to use another server"
         )),
         other => other,
     }
 }
 
-/// Where the kubeconfig comes from that is missing, or where another one is.
+/// Returns advice for a missing kubeconfig.
 fn source(global: &Global) -> String {
     let dir = global.directory();
     let own = dir.join("kubeconfig");
@@ -566,25 +573,25 @@ fn source(global: &Global) -> String {
     if !is_its_own && own.exists() {
         let own = std::path::absolute(&own).unwrap_or(own);
         let (name, or) = match global.kubeconfig {
-            Some(_) => ("--kubeconfig ", "leave out --kubeconfig"),
+            Some(_) => ("--kubeconfig ", "omit --kubeconfig"),
             None => ("export KUBECONFIG=", "unset KUBECONFIG"),
         };
-        return format!("`{name}{}` names that of the cluster here, or {or}", own.display());
+        return format!("use `{name}{}` for the local cluster, or {or}", own.display());
     }
     let writer = match NodeDir(dir.clone()).known_alone().filter(|_| is_its_own) {
         Some(node) if node.member.server_id.is_some() => {
-            format!("`{}` starts the server of this directory and writes one", node.command(&dir))
+            format!("`{}` starts the server in this directory and writes one", node.command(&dir))
         }
         Some(node) => return elsewhere(&node.member),
         None => "`phalanx up` starts a cluster and writes one".to_owned(),
     };
-    format!("{writer}, --kubeconfig and --dir say where it is")
+    format!("{writer}; use --kubeconfig or --dir to select another location")
 }
 
-/// What to do where a member lives that is no server, and so has no kubeconfig by itself.
+/// Returns advice for an agent or witness, which has no kubeconfig of its own.
 pub fn elsewhere(member: &MemberRecord) -> String {
     let what = if member.witness_id.is_some() { "a witness" } else { "an agent" };
-    format!("{} is {what}: ask on a server, or copy the kubeconfig of one there", member.name)
+    format!("{} is {what}: run the command on a server, or copy a server's kubeconfig", member.name)
 }
 
 /// The text of a `Warning: 299 - "text"` header (RFC 7234, section 5.5).
@@ -600,25 +607,25 @@ fn current_context(kubeconfig: &Kubeconfig) -> Option<(&str, &Context)> {
     Some((context.name.as_str(), context.context.as_ref()?))
 }
 
-/// Its name, and whom it names.
+/// Returns the names of the current context and its user.
 fn current_user(kubeconfig: &Kubeconfig) -> Option<(&str, &str)> {
     let (name, context) = current_context(kubeconfig)?;
     Some((name, context.user.as_deref()?))
 }
 
-/// The current context and its user, where the file does not have him. One that names nobody is for servers that ask nobody.
+/// Returns the current context and its user if that user is not defined. A context without a user is valid.
 fn missing_user(kubeconfig: &Kubeconfig) -> Option<(&str, &str)> {
     let (context, user) = current_user(kubeconfig).filter(|(_, user)| !user.is_empty())?;
     let is_there = kubeconfig.auth_infos.iter().any(|known| known.name == user);
     (!is_there).then_some((context, user))
 }
 
-/// What the file says of a user.
+/// Returns the credentials of a user.
 fn identity<'a>(kubeconfig: &'a Kubeconfig, user: &str) -> Option<&'a AuthInfo> {
     kubeconfig.auth_infos.iter().find(|known| known.name == user)?.auth_info.as_ref()
 }
 
-/// Whether the files can be read that the current context needs: of a missing one the library says only that, and not which.
+/// Checks that the files of the current context are readable. kube's own error does not name the missing file.
 fn look_for_files(kubeconfig: &Kubeconfig) -> Result<(), CliError> {
     let mut needed = Vec::new();
     if let Some((_, Context { cluster: name, .. })) = current_context(kubeconfig)
@@ -645,7 +652,7 @@ fn look_for_files(kubeconfig: &Kubeconfig) -> Result<(), CliError> {
     }
     for (what, file, whose) in needed {
         if let Some(file) = file {
-            // kubectl's words.
+            // Same wording as kubectl.
             let why = |error: io::Error| CliError::new(format!("unable to read {what} {file} for {whose}: {error}"));
             std::fs::File::open(file).map_err(why)?;
         }
@@ -653,8 +660,8 @@ fn look_for_files(kubeconfig: &Kubeconfig) -> Result<(), CliError> {
     Ok(())
 }
 
-/// From when until when the current context's certificate counts, if it is one that lies in the file.
-fn client_life(kubeconfig: &Kubeconfig) -> Option<Life> {
+/// Returns the validity period of the current context's client certificate, if it is embedded in the file.
+fn client_cert_validity(kubeconfig: &Kubeconfig) -> Option<Life> {
     let (_, user) = current_user(kubeconfig)?;
     let user = identity(kubeconfig, user)?;
     let pem = STANDARD.decode(user.client_certificate_data.as_ref()?).ok()?;
@@ -671,7 +678,7 @@ mod tests {
         assert_eq!(warning_text("garbage"), None);
     }
 
-    /// In memory no connection changes its protocol, so each of these ends with a refusal: whose it is tells what was asked.
+    /// In-memory connections cannot be upgraded, so each attempt fails. The error shows which method was used.
     #[tokio::test]
     async fn who_may_not_get_a_connection_asks_to_create_one() {
         let refusal = async |get: StatusCode, post: StatusCode| {
@@ -717,10 +724,10 @@ users: [{name: eve, user: {client-certificate: /nowhere/eve.crt, client-key: /no
         let (cluster, server) = ("c", "https://h:1");
         let config = phalanx_security::Kubeconfig { cluster, server, ca_pem: ca.cert_pem(), identity: &identity };
         let mut config = Kubeconfig::from_yaml(&phalanx_security::render_kubeconfig(&config)).expect("kubeconfig");
-        assert_eq!((client_life(&config), missing_user(&config)), (identity.life().ok(), None));
+        assert_eq!((client_cert_validity(&config), missing_user(&config)), (identity.life().ok(), None));
         let user = std::mem::replace(&mut config.auth_infos[0].name, "other".to_owned());
         assert_eq!(missing_user(&config).map(|(_, missing)| missing), Some(&*user));
         config.current_context = None;
-        assert_eq!((client_life(&config), missing_user(&config)), (None, None));
+        assert_eq!((client_cert_validity(&config), missing_user(&config)), (None, None));
     }
 }

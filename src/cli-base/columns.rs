@@ -1,6 +1,6 @@
 //! Columns of text, aligned as kubectl aligns them.
 //!
-//! Pure. A column is as wide as its widest cell and three spaces, at least six (kubectl's tabwriter: minwidth 6,
+//! A column is as wide as its widest cell and three spaces, at least six (kubectl's tabwriter: minwidth 6,
 //! padding 3); the last one is not padded.
 
 use crate::text::harmless;
@@ -10,10 +10,10 @@ const PADDING: usize = 3;
 /// No column is narrower.
 const WIDTH_MIN: usize = 6;
 
-/// The letters of a line whose cells have so many.
-pub fn line_width(letters: &[usize]) -> usize {
-    let (last, others) = letters.split_last().map_or((0, letters), |(last, others)| (*last, others));
-    last + others.iter().map(|letters| (letters + PADDING).max(WIDTH_MIN)).sum::<usize>()
+/// Returns the width of a line whose cells have these widths.
+pub fn line_width(cell_widths: &[usize]) -> usize {
+    let (last, others) = cell_widths.split_last().map_or((0, cell_widths), |(last, others)| (*last, others));
+    last + others.iter().map(|cell_widths| (cell_widths + PADDING).max(WIDTH_MIN)).sum::<usize>()
 }
 
 /// Widths that only grow: rows that come later (a watch) stay aligned with those before.
@@ -23,7 +23,7 @@ pub struct Columns {
 }
 
 impl Columns {
-    /// Makes room for a row.
+    /// Widens the columns to fit a row.
     pub fn fit<S: AsRef<str>>(&mut self, row: &[S]) {
         for (i, cell) in row.iter().enumerate() {
             let width = (harmless(cell.as_ref()).chars().count() + PADDING).max(WIDTH_MIN);
@@ -73,8 +73,8 @@ mod tests {
     #[test]
     fn a_line_is_as_long_as_its_cells_say() {
         for row in [vec!["NAME", "STATUS", "AGE"], vec!["a", "b"], vec!["alone"], Vec::new()] {
-            let letters: Vec<usize> = row.iter().map(|cell| cell.len()).collect();
-            assert_eq!(line_width(&letters), align(&[row]).trim_end().len());
+            let cell_widths: Vec<usize> = row.iter().map(|cell| cell.len()).collect();
+            assert_eq!(line_width(&cell_widths), align(&[row]).trim_end().len());
         }
     }
 

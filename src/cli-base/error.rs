@@ -1,6 +1,6 @@
-//! What a command may fail with. One edge, [`report`], turns it into a line on standard error and an exit code.
+//! The error type of all commands. [`report`] turns it into a line on standard error and an exit code.
 //!
-//! Errors are for people: one line that says what, where, and what to do. A failure never shows a panic or a backtrace.
+//! An error is one line that states what failed and what to do about it. It never shows a panic or a backtrace.
 
 use std::io::{self, IsTerminal, Write};
 use std::net::IpAddr;
@@ -12,21 +12,21 @@ use serde_json::Value;
 
 use crate::text::harmless;
 
-/// Exit code of a command that failed. 0 is success; 2 is a command line that cannot be understood (clap's); 128 and the number of a signal is a
-/// command that was ended by it before it was done, and so shells say of one that does not listen to signals.
+/// Exit code of a failed command. An invalid command line exits with 2, and an interrupted command with 128 plus the
+/// signal number, as in shells.
 pub const EXIT_FAILURE: u8 = 1;
-/// So kubectl begins what a server has refused. Scripts look for it.
+/// kubectl's prefix for server errors. Scripts match on it.
 const FROM_SERVER: &str = "Error from server";
-/// What stands between an object and what is wrong with it.
+/// Separates an object from its validation errors in a server message.
 const INVALID: &str = " is invalid: ";
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
-    /// One line for people.
+    /// A one-line message.
     #[error("{0}")]
     Message(String),
-    /// The API server refused, with a `Status`.
+    /// The API server rejected the request with a `Status`.
     #[error("{}", refused(reason, message))]
     Server {
         /// HTTP status code.
@@ -44,21 +44,21 @@ pub enum CliError {
         /// The root cause.
         why: String,
     },
-    /// What went wrong has been said already, object by object.
+    /// The failures have already been printed, one per object.
     #[error("some objects failed")]
     Reported,
-    /// The program ends as a command in a container did.
-    #[error("ended with exit code {0}")]
+    /// Exit with the code of a command that ran in a container.
+    #[error("command exited with code {0}")]
     Exit(u8),
-    /// A signal has ended it before it was done: what there is to say, and the exit code that shells expect then.
+    /// A signal interrupted the command. Holds the message and the exit code.
     #[error("{0}")]
     Interrupted(String, u8),
-    /// The reader of standard output is gone: nobody is left to tell.
+    /// Standard output was closed by its reader.
     #[error("broken pipe")]
     BrokenPipe,
 }
 
-/// What a server has refused, in kubectl's words.
+/// Formats a server error as kubectl does.
 fn refused(reason: &str, message: &str) -> String {
     match reason {
         "" => format!("{FROM_SERVER}: {message}"),
@@ -70,7 +70,7 @@ fn refused(reason: &str, message: &str) -> String {
                 Some((kind, name)) if !kind.is_empty() && name.starts_with('"') => {
                     format!("The {} {name}{INVALID}{why}", kind.split('.').next().unwrap_or(kind))
                 }
-                // What is no object has neither kind nor name.
+                // A request that is not an object has neither kind nor name.
                 _ => format!("The request{INVALID}{}", message.trim_start_matches(" \"\" is invalid: ")),
             }
         }
@@ -78,34 +78,40 @@ fn refused(reason: &str, message: &str) -> String {
     }
 }
 
-/// What to do about a server that cannot be reached.
+/// Returns advice for an unreachable server.
 fn remedy(server: &str, why: &str) -> &'static str {
-    // As rustls says that whom the kubeconfig trusts has not signed the certificate.
+    // These are rustls's errors for a certificate that the kubeconfig's CA did not sign.
     if why.contains("certificate: BadSignature") || why.contains("certificate: UnknownIssuer") {
-        return "if the cluster has another authority since, copy the kubeconfig from a server again";
+        return "if the cluster's CA was replaced, copy the kubeconfig from a server again";
     }
     let url = server.parse::<Uri>().ok();
     let host = url.as_ref().and_then(Uri::host).unwrap_or_default().trim_matches(['[', ']']);
     match host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()) {
         true => "is the cluster up? `phalanx up` starts one on this machine",
-        false => "does it run, and does this machine reach it?",
+        false => "check that it is running and reachable from this machine",
     }
 }
 
 impl CliError {
-    /// From text, or from an error, which is said with its causes.
+    /// Creates an error from text, or from another error and its causes.
     pub fn new(what: impl Into<Cause>) -> Self {
         Self::Message(in_one_line(&*what.into()))
     }
 
-    /// Of a command that a signal has ended before it was done, with the exit code for that signal.
+    /// Returns the error of a command that a signal interrupted, with that signal's exit code.
     pub fn interrupted(code: u8) -> Self {
         Self::Interrupted("interrupted".to_owned(), code)
     }
 
-    /// What is left of it when people have been told: the exit code.
-    pub fn told(&self) -> Self {
+    /// Returns an error with the same exit code that is not printed again.
+    pub fn reported(&self) -> Self {
         Self::Exit(self.exit_code())
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `reported`")]
+    pub fn told(&self) -> Self {
+        self.reported()
     }
 
     fn exit_code(&self) -> u8 {
@@ -116,22 +122,22 @@ impl CliError {
         }
     }
 
-    /// Whether the server said that the object does not exist.
+    /// Returns whether the server reported that the object does not exist.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Server { code: 404, .. })
     }
 
-    /// Whether the server said that the object exists already.
+    /// Returns whether the server reported that the object already exists.
     pub fn is_already_exists(&self) -> bool {
         matches!(self, Self::Server { reason, .. } if reason == "AlreadyExists")
     }
 
-    /// Whether all that comes next would fail alike: no server can be reached, or nobody reads what is printed.
+    /// Returns whether further work is pointless, because no server is reachable or standard output is closed.
     pub fn ends_all(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::BrokenPipe)
     }
 
-    /// From a `Status` body, or from whatever else an HTTP answer that is not a success carried.
+    /// Creates an error from a failed HTTP response, whose body may or may not be a `Status`.
     pub fn from_answer(code: u16, body: &[u8]) -> Self {
         if let Ok(status) = serde_json::from_slice::<Value>(body)
             && status["kind"] == "Status"
@@ -156,7 +162,7 @@ impl From<io::Error> for CliError {
 
 impl From<serde_json::Error> for CliError {
     fn from(error: serde_json::Error) -> Self {
-        Self::Message(format!("the server's answer is not what it should be: {error}"))
+        Self::Message(format!("unexpected response from the server: {error}"))
     }
 }
 
@@ -170,28 +176,28 @@ pub fn print(text: &str) -> Result<(), CliError> {
     })
 }
 
-/// Like [`print`], with a line feed.
+/// Like [`print()`], with a line feed.
 pub fn println(line: &str) -> Result<(), CliError> {
     print(&format!("{line}\n"))
 }
 
-/// Whether one may draw there: it is a terminal, and one that understands more than lines, as those within editors do not (`TERM=dumb`).
+/// Returns whether a stream is a terminal that supports escape sequences (not `TERM=dumb`).
 pub fn draws(to: &impl IsTerminal) -> bool {
     to.is_terminal() && std::env::var("TERM").as_deref() != Ok("dumb")
 }
 
-/// A remark on standard error. Nothing can be done when even that cannot be written.
+/// Prints a line to standard error, ignoring write errors.
 pub fn warn(line: &str) {
     let _ = writeln!(io::stderr(), "{line}");
 }
 
-/// The same beside a [`Progress`](crate::progress::Progress), whose line is drawn anew below it.
+/// Like [`warn`], while a [`Progress`](crate::progress::Progress) is shown. The spinner is redrawn below the line.
 pub fn remark(line: &str) {
     let anew = if draws(&io::stderr()) { "\r\x1b[2K" } else { "" };
     warn(&format!("{anew}{line}"));
 }
 
-/// `error: <one line>` on standard error. What a server has refused says by itself what it is.
+/// Prints `error: <one line>` to standard error. Server errors keep their own prefix.
 pub fn complain(error: &dyn std::fmt::Display) {
     let text = error.to_string();
     let line: Vec<&str> = text.lines().map(str::trim).filter(|l| !l.is_empty()).collect();
@@ -200,10 +206,10 @@ pub fn complain(error: &dyn std::fmt::Display) {
     warn(&format!("{begin}{}", harmless(&line.join("; "))));
 }
 
-/// The one edge: says what failed, once, and gives the exit code.
+/// Prints the error of a command, if any, and returns the exit code.
 pub fn report(result: Result<(), CliError>) -> ExitCode {
     let Err(error) = result else { return ExitCode::SUCCESS };
-    // Of these all has been said, or nobody is left to hear it.
+    // These need no message.
     if !matches!(error, CliError::Reported | CliError::Exit(_) | CliError::BrokenPipe) {
         complain(&error);
     }
@@ -247,7 +253,7 @@ mod tests {
             assert!(refused.ends_with("; is the cluster up? `phalanx up` starts one on this machine"), "{refused}");
         }
         let refused = said("https://192.0.2.1:6443", "Connection refused (os error 111)");
-        assert!(refused.ends_with("; does it run, and does this machine reach it?"), "{refused}");
+        assert!(refused.ends_with("; check that it is running and reachable from this machine"), "{refused}");
     }
 
     #[test]

@@ -1,11 +1,11 @@
-//! The flags that every command takes, and what they mean: which cluster, as whom, in which form to answer.
+//! The global flags, which select the cluster, the user and the output format.
 //!
-//! **Which directory?** `--dir`; else `$PHALANX_DIR`; else the one of a cluster, or of a member, in which the kubeconfig lies that is named; else
-//! `.phalanx` in the current directory if it exists; else `~/.phalanx/default`. What begins something goes by fewer of them: see
-//! [`Global::directory_of_up`] and [`Global::directory_of_member`].
+//! **Directory**, in order of precedence: `--dir`; `$PHALANX_DIR`; the cluster or node directory that contains the
+//! selected kubeconfig; `.phalanx` in the current directory, if it exists; `~/.phalanx/default`. Commands that create
+//! something skip some of these: see [`Global::directory_of_up`] and [`Global::directory_of_member`].
 //!
-//! **Which kubeconfig?** `--kubeconfig`; else `kubeconfig` in the directory given by `--dir`; else all that `$KUBECONFIG` lists, as one; else
-//! `kubeconfig` in the directory as above, which `phalanx up` wrote.
+//! **Kubeconfig**, in order of precedence: `--kubeconfig`; `kubeconfig` in `--dir`; the files in `$KUBECONFIG`, merged;
+//! `kubeconfig` in the directory above, as written by `phalanx up`.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -18,26 +18,26 @@ use phalanx_cluster::layout::{ClusterDir, NodeDir};
 use crate::reach::Reach;
 use crate::template::{FORMATS, Template};
 
-/// The form of an answer.
+/// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Output {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
     /// JSON.
     Json,
     /// YAML.
     Yaml,
-    /// For people, with more columns.
+    /// Text with additional columns.
     Wide,
-    /// Only kind/name, one a line.
+    /// Only kind/name, one per line.
     Name,
-    /// What the user wrote: `jsonpath=...`, `custom-columns=...`, `go-template=...`.
+    /// A template: `jsonpath=...`, `custom-columns=...` or `go-template=...`.
     #[value(skip)]
     Template(Template),
 }
 
-/// Reads what follows `-o`: a word, or a template.
+/// Parses the value of `-o`: a format name or a template.
 #[derive(Clone, Copy, Debug)]
 struct OutputParser;
 
@@ -66,54 +66,54 @@ impl TypedValueParser for OutputParser {
     }
 }
 
-/// Flags of every command.
+/// The flags that every command accepts.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Global {
-    /// Directory of the cluster [env: PHALANX_DIR] [default: that of $KUBECONFIG if it lies in one, else ./.phalanx if it exists, else
-    /// ~/.phalanx/default]
+    /// Cluster directory [env: PHALANX_DIR] [default: the one that contains $KUBECONFIG, else ./.phalanx if it exists,
+    /// else ~/.phalanx/default]
     #[arg(long, global = true, value_name = "DIR", help_heading = "Global options")]
     pub dir: Option<PathBuf>,
 
-    /// How to print the answer [default: text]; also jsonpath=TEMPLATE, custom-columns=SPEC, go-template=TEMPLATE
+    /// Output format [default: text]; also jsonpath=TEMPLATE, custom-columns=SPEC, go-template=TEMPLATE
     #[arg(short, long, global = true, value_parser = OutputParser, hide_possible_values = false, help_heading = "Global options")]
     pub output: Option<Output>,
 
-    /// How to reach the cluster [default: DIR/kubeconfig with --dir, else $KUBECONFIG, else DIR/kubeconfig]
+    /// Path to the kubeconfig file [default: DIR/kubeconfig with --dir, else $KUBECONFIG, else DIR/kubeconfig]
     #[arg(long, global = true, value_name = "FILE", help_heading = "Global options")]
     pub kubeconfig: Option<PathBuf>,
 
-    /// Which context of the kubeconfig [default: its current one]
+    /// Kubeconfig context to use [default: the current context]
     #[arg(long, global = true, value_name = "NAME", help_heading = "Global options")]
     pub context: Option<String>,
 
-    /// Namespace of the objects [default: that of the kubeconfig]
+    /// Namespace to operate in [default: the context's namespace]
     #[arg(short, long, global = true, value_name = "NAME", value_parser = NonEmptyStringValueParser::new(), help_heading = "Global options")]
     pub namespace: Option<String>,
 
-    /// Ask as this user, such as system:serviceaccount:shop:robot; needs the right to impersonate
+    /// User to impersonate, such as system:serviceaccount:shop:robot
     #[arg(long = "as", global = true, value_name = "USER", help_heading = "Global options")]
     pub impersonate: Option<String>,
 
-    /// Ask as a member of this group; only with --as; may be given several times
+    /// Group to impersonate; requires --as; can be repeated
     #[arg(long = "as-group", global = true, value_name = "GROUP", help_heading = "Global options")]
     pub impersonate_groups: Vec<String>,
 
-    /// Say more of what is done; twice for much more. PHALANX_LOG (such as `info,phalanx_store=debug`) says it exactly
+    /// Log more; repeat for debug logs. PHALANX_LOG (such as `info,phalanx_store=debug`) sets an exact filter
     #[arg(short, long, global = true, action = clap::ArgAction::Count, help_heading = "Global options")]
     pub verbose: u8,
 
-    /// What kubectl's other flags say of the way to the server.
+    /// kubectl's connection flags.
     #[arg(skip)]
     pub reach: Reach,
 }
 
 impl Global {
-    /// The form asked for.
+    /// Returns the output format.
     pub fn output(&self) -> Output {
         self.output.unwrap_or_default()
     }
 
-    /// Whether a program reads the answer, as JSON.
+    /// Returns whether the output format is JSON.
     pub fn json(&self) -> bool {
         self.output() == Output::Json
     }
@@ -123,12 +123,13 @@ impl Global {
         self.directory_or(self.around_kubeconfig())
     }
 
-    /// The same for `up`, which resumes the cluster whose kubeconfig is named. Where that is not one of `up`, it begins its own elsewhere.
+    /// Returns the directory for `up`. The kubeconfig's directory is used only if it holds a cluster created by `up`.
     pub fn directory_of_up(&self) -> PathBuf {
         self.directory_or(self.around_kubeconfig().filter(|dir| ClusterDir(dir.clone()).cluster_file().exists()))
     }
 
-    /// The same for who starts a member, or makes one: a new one has no place in the directory of the cluster that people ask.
+    /// Returns the directory for starting or creating a node. The kubeconfig's directory is ignored: a new node does
+    /// not belong there.
     pub fn directory_of_member(&self) -> PathBuf {
         self.directory_or(None)
     }
@@ -150,37 +151,37 @@ impl Global {
         }
     }
 
-    /// What says which kubeconfig is meant.
+    /// Returns the flag or variable that selects the kubeconfig, for messages.
     pub fn namer(&self) -> &'static str {
         if self.kubeconfig.is_some() { "--kubeconfig" } else { "$KUBECONFIG" }
     }
 
-    /// Whether a flag says that the cluster of the directory is not meant, but that of a kubeconfig elsewhere, or of a server.
+    /// Returns whether a flag selects a cluster other than the one in the directory.
     pub fn names_another(&self) -> bool {
         let is_named = self.kubeconfig.is_some() || self.context.is_some();
         let is_elsewhere = || around(&self.kubeconfigs()).is_none_or(|dir| !is_same(&dir, &self.directory()));
         self.reach.names_server() || (is_named && is_elsewhere())
     }
 
-    /// What a command that goes by the directory alone says before it begins, where most others would ask another cluster: `$PHALANX_DIR` names
-    /// another directory than the kubeconfig lies in, or a flag names what lies in none.
+    /// Returns a warning for commands that use only the directory, if `$PHALANX_DIR` or a flag would send most other
+    /// commands to a different cluster.
     pub fn disagreement(&self) -> Option<String> {
         if self.dir.is_some() {
             return None;
         }
-        let meant = self.directory();
+        let selected = self.directory();
         let Some(asked) = self.around_kubeconfig() else {
-            let meant = meant.display();
-            let line = || format!("this is for the cluster in {meant}; only --dir DIR means another one here");
+            let selected = selected.display();
+            let line =
+                || format!("using the cluster in {selected}; only --dir selects another cluster for this command");
             return self.names_another().then(line);
         };
-        let is_asked = is_same(&meant, &asked);
-        let (meant, asked, namer) = (meant.display(), asked.display(), self.namer());
-        (!is_asked)
-            .then(|| format!("this is for the cluster in {meant} ($PHALANX_DIR), not for that in {asked} ({namer})"))
+        let is_asked = is_same(&selected, &asked);
+        let (selected, asked, namer) = (selected.display(), asked.display(), self.namer());
+        (!is_asked).then(|| format!("using the cluster in {selected} ($PHALANX_DIR), not the one in {asked} ({namer})"))
     }
 
-    /// The kubeconfig files in the order in which they count, whether they exist or not. There is at least one.
+    /// Returns the kubeconfig files in order of precedence, whether or not they exist. The list is never empty.
     pub fn kubeconfigs(&self) -> Vec<PathBuf> {
         if let Some(file) = &self.kubeconfig {
             return vec![file.clone()];
@@ -192,7 +193,7 @@ impl Global {
         if listed.is_empty() { vec![self.directory().join("kubeconfig")] } else { listed }
     }
 
-    /// The one of them that takes what is new.
+    /// Returns the kubeconfig file that new entries are written to.
     pub fn kubeconfig(&self) -> PathBuf {
         takes_new(self.kubeconfigs(), |file| file.exists())
     }
@@ -212,14 +213,14 @@ fn takes_new(mut files: Vec<PathBuf>, exists: impl Fn(&Path) -> bool) -> PathBuf
     files.swap_remove(first.unwrap_or(files.len() - 1))
 }
 
-/// Whether `here` is the place of one cluster. The `.phalanx` of a home directory is the place of all, `default` among them, unless there is one in
-/// itself.
+/// Returns whether `here` is the directory of one cluster. `~/.phalanx` holds several, such as `default`, unless it
+/// contains a cluster itself.
 fn has_own(here: &Path, home: Option<&Path>) -> bool {
     let is_of_home = || home.is_some_and(|home| home.join(".phalanx").canonicalize().ok() == here.canonicalize().ok());
     here.is_dir() && (ClusterDir(here.to_path_buf()).cluster_file().exists() || !is_of_home())
 }
 
-/// The directory of a cluster, or of a member, in which the only one of these kubeconfigs lies, or would.
+/// Returns the cluster or node directory that contains the kubeconfig, if exactly one file is given.
 fn around(files: &[PathBuf]) -> Option<PathBuf> {
     let [file] = files else { return None };
     let dir = file.parent().map(|dir| if dir.as_os_str().is_empty() { Path::new(".") } else { dir })?;

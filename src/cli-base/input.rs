@@ -10,10 +10,10 @@ use crate::CliError;
 /// Largest file that is read: tens of thousands of objects. A server takes no single object near this size.
 pub const INPUT_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// The text of a file that a user wrote: UTF-8 or UTF-16, without the byte order mark that some editors put before it.
+/// Reads a UTF-8 or UTF-16 text file and strips its byte order mark.
 ///
 /// # Errors
-/// The file cannot be read, is too large, or is no text; the message names it.
+/// The file cannot be read, is too large, or is not text. The message names the file.
 pub fn read(file: &Path) -> Result<String, CliError> {
     let shown = file.display().to_string();
     let opened = std::fs::File::open(file).map_err(|e| CliError::new(format!("{shown}: {e}")))?;
@@ -30,7 +30,7 @@ pub fn limited(reader: impl Read, shown: &str) -> Result<String, CliError> {
     reader.take(INPUT_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|e| CliError::new(format!("{shown}: {e}")))?;
     if bytes.len() as u64 > INPUT_BYTES_MAX {
         let most = INPUT_BYTES_MAX >> 20;
-        return Err(CliError::new(format!("{shown}: more than {most} MiB, the most that is read at once; split it")));
+        return Err(CliError::new(format!("{shown}: larger than the limit of {most} MiB; split it")));
     }
     let text = yaml::text(&bytes).map_err(|e| CliError::new(format!("{shown}: {e}")))?;
     Ok(text.into_owned())

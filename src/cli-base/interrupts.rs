@@ -2,8 +2,7 @@
 
 use crate::CliError;
 
-/// Ctrl-C and SIGTERM, and a closed terminal where that is asked for. Made once and kept: a signal that comes while nobody listens would be
-/// lost.
+/// Listens for Ctrl-C, SIGTERM and optionally SIGHUP. Create it once and keep it, so that no signal is missed.
 pub struct Interrupts {
     interrupt: tokio::signal::unix::Signal,
     terminate: tokio::signal::unix::Signal,
@@ -11,15 +10,15 @@ pub struct Interrupts {
 }
 
 impl Interrupts {
-    /// From now on the two signals no longer end the process.
+    /// Installs the handlers. From now on, SIGINT and SIGTERM no longer terminate the process.
     pub fn listen() -> Result<Self, CliError> {
         use tokio::signal::unix::{SignalKind, signal};
         let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
         Ok(Self { interrupt, terminate, hang_up: None })
     }
 
-    /// A closed terminal (SIGHUP) counts, too: for commands that take back what they have made. Not with `nohup`, which has it
-    /// ignored.
+    /// Also listens for SIGHUP (a closed terminal), unless it is ignored, as under `nohup`. For commands that clean up
+    /// after themselves.
     pub fn or_hang_up(mut self) -> Result<Self, CliError> {
         use tokio::signal::unix::{SignalKind, signal};
         if !ignores_hang_up(&std::fs::read_to_string("/proc/self/status").unwrap_or_default()) {
@@ -28,18 +27,18 @@ impl Interrupts {
         Ok(self)
     }
 
-    /// Resolves at the next of them, also one that came before the call.
+    /// Resolves on the next signal, including one that arrived before the call.
     pub async fn next(&mut self) {
         self.next_exit_code().await;
     }
 
-    /// The same, with the exit code that shells expect of a program that it ends.
+    /// Like [`Self::next`], but returns the conventional exit code for the signal.
     pub async fn next_exit_code(&mut self) -> u8 {
         tokio::select! {
             _ = self.interrupt.recv() => 128 + 2,
             _ = self.terminate.recv() => 128 + 15,
             () = hung_up(&mut self.hang_up) => {
-                // Shell and kernel may both tell of one closed terminal, and a second interrupt means haste.
+                // Both the shell and the kernel may send SIGHUP, and a second interrupt would skip graceful shutdown.
                 self.hang_up = None;
                 128 + 1
             }

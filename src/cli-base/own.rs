@@ -1,14 +1,15 @@
-//! This program itself, called once more for the same cluster and as the same user: the console and `watch` can do what its commands do, and no more.
+//! Runs another `phalanx` command for the same cluster and user. The console and `watch` act this way, so they can do
+//! no more than the commands can.
 
 use std::io;
 use std::process::Command;
 
 use crate::Global;
 
-/// The call of a command, from its words.
+/// Builds the invocation of `phalanx` with these arguments.
 ///
 /// # Errors
-/// When the system does not say where this program is.
+/// The path of the current executable is unknown.
 pub fn call<S: AsRef<std::ffi::OsStr>>(words: &[S], global: &Global) -> io::Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
     if let Some(dir) = &global.dir {

@@ -1,5 +1,5 @@
-//! What `history`, `get --at`, `diff --from` and `rollback` have in common: how people say a moment, where the server answers for the past, and
-//! which fields of an object count as its own.
+//! Shared by `history`, `get --at`, `diff --from` and `rollback`: parsing points in time, the API paths of past states,
+//! and which fields a rollback restores.
 
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
@@ -14,13 +14,13 @@ use crate::{CliError, text};
 
 const AT: &str = "/phalanx/v1/at/";
 const HISTORY: &str = "/phalanx/v1/history";
-/// What of an object's metadata the server counts and notes.
+/// Metadata fields that the server maintains.
 const NOTED: [&str; 3] = ["managedFields", "generation", "resourceVersion"];
 
-/// Reads a moment as people say it: a revision, a time, or how long ago. Gives it as the server takes it.
+/// Parses a revision, a timestamp or a duration before now, and returns it in the server's format.
 ///
 /// # Errors
-/// A line for people.
+/// The text is none of these.
 pub fn moment(text: &str) -> Result<String, String> {
     if text.parse::<u64>().is_ok() {
         return Ok(text.to_owned());
@@ -31,34 +31,35 @@ pub fn moment(text: &str) -> Result<String, String> {
     if let Ok(local) = text.parse::<jiff::civil::DateTime>() {
         return local.to_zoned(TimeZone::system()).map(|time| time.timestamp().to_string()).map_err(|e| e.to_string());
     }
-    let expected =
-        || "expected a revision such as 1234, a time such as 2026-01-31T12:00:00Z, or a span such as 10m".to_owned();
+    let expected = || {
+        "expected a revision such as 1234, a time such as 2026-01-31T12:00:00Z, or a duration such as 10m".to_owned()
+    };
     let ago_s = text::span_s(text).ok().and_then(|span_s| i64::try_from(span_s).ok()).ok_or_else(expected)?;
     let time = Timestamp::now().checked_sub(SignedDuration::from_secs(ago_s)).map_err(|_| expected())?;
     Ok(time.to_string())
 }
 
-/// What stands before the paths of the API as it was at a moment.
+/// Returns the path prefix of the API as it was at `moment`.
 pub fn root(moment: &str) -> String {
     format!("{AT}{}", percent::encode(moment))
 }
 
-/// The versions of the object that has this path.
+/// Returns the path of an object's history.
 pub fn history_path(path: &str) -> String {
     format!("{HISTORY}{path}")
 }
 
-/// A server that keeps no versions does not know these paths at all.
+/// Rewords the error from an older server that does not serve these paths.
 pub fn explained(path: &str, error: CliError) -> CliError {
     let is_past = path.starts_with(AT) || path.starts_with(HISTORY);
     let is_unknown = matches!(&error, CliError::Server { code: 404, reason, .. } if reason.starts_with("HTTP "));
     match is_past && is_unknown {
-        true => CliError::new("the server keeps no earlier versions of objects: it is older than this program"),
+        true => CliError::new("the server does not support object history: it is older than this client"),
         false => error,
     }
 }
 
-/// An object without its status and what the server counts: what somebody has wanted of it.
+/// Returns an object's desired state, without its status and server-maintained metadata.
 pub fn wanted(mut object: Value) -> Value {
     if let Some(fields) = object.as_object_mut() {
         fields.remove("status");
@@ -69,7 +70,7 @@ pub fn wanted(mut object: Value) -> Value {
     object
 }
 
-/// The fields that differ, as paths. Of a part that is new or gone only the part is named.
+/// Returns the paths of the fields that differ. An added or removed subtree is listed once.
 pub fn changes(before: &Value, after: &Value) -> Vec<String> {
     let mut found = Vec::new();
     compare("", before, after, &mut found);
@@ -100,26 +101,26 @@ fn below(path: &str, name: &str) -> String {
     if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
 }
 
-/// Annotations by which controllers note what they did: they belong to the object as it is, not to a version.
+/// Returns whether an annotation is controller bookkeeping, which a rollback leaves unchanged.
 fn is_noted(annotation: &str) -> bool {
     ["deployment.kubernetes.io/", "pv.kubernetes.io/", "volume.kubernetes.io/", "volume.beta.kubernetes.io/", MADE]
         .iter()
         .any(|prefix| annotation.starts_with(prefix))
 }
 
-/// Claims and volumes that are bound name each other.
+/// The fields by which a bound claim and volume refer to each other.
 const BONDS: [&str; 2] = ["volumeName", "claimRef"];
 
-/// What the cluster gives one Service alone, beside its node ports.
+/// Service fields that the cluster allocates, in addition to node ports.
 const GIVEN: [&str; 3] = ["clusterIP", "clusterIPs", "healthCheckNodePort"];
 
 fn is_service(object: &Value) -> bool {
     object["apiVersion"] == "v1" && object["kind"] == "Service"
 }
 
-/// Has a Service keep the addresses and ports that it was given: those of then may be another's by now, and some never change.
+/// Keeps a Service's allocated addresses and ports. The old ones may have been reassigned, and some are immutable.
 fn keep_given(now: &Value, spec: &mut Value) {
-    // The server says that no Service loses its address, or gets one.
+    // Switching to or from headless is left for the server to reject.
     if is_headless(spec) || is_headless(&now["spec"]) {
         return;
     }
@@ -137,14 +138,14 @@ fn keep_given(now: &Value, spec: &mut Value) {
     }
 }
 
-/// Whether somebody has named the node port: what the cluster gives has no owner.
+/// Returns whether a user chose the node port. Allocated ports have no field manager.
 fn is_chosen(service: &Value, port: &Value) -> bool {
     let key = format!("k:{}", json!({"port": port["port"], "protocol": port["protocol"]}));
     let mut entries = text::list_at(service, "/metadata/managedFields").iter();
     entries.any(|entry| entry["fieldsV1"]["f:spec"]["f:ports"][&key]["f:nodePort"].is_object())
 }
 
-/// What says whose token a Secret has, and which account that was among all that had the name.
+/// The annotations with the name and UID of a token Secret's service account.
 const ACCOUNT: &str = "kubernetes.io/service-account.name";
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 
@@ -152,14 +153,14 @@ fn annotation<'a>(object: &'a Value, name: &str) -> &'a str {
     object["metadata"]["annotations"][name].as_str().unwrap_or_default()
 }
 
-/// The name of the service account whose token a Secret has.
+/// Returns the name of the service account that a token Secret belongs to.
 pub fn account_of(object: &Value) -> Option<&str> {
     let has_token = object["apiVersion"] == "v1" && object["kind"] == "Secret" && object["type"] == SECRET_TYPE;
     has_token.then(|| annotation(object, ACCOUNT)).filter(|name| !name.is_empty())
 }
 
-/// Has such a Secret belong to the account that has the name now: with a former one's uid it would be removed. It keeps the token that this account has
-/// in it, and else gets one.
+/// Assigns a token Secret to the current service account of that name; with a former account's UID it would be deleted.
+/// The Secret keeps this account's token, or is issued a new one.
 pub fn give_to(uid: &str, now: Option<&Value>, then: &mut Value) {
     if annotation(then, ACCOUNT_UID) == uid {
         return;
@@ -172,14 +173,14 @@ pub fn give_to(uid: &str, now: Option<&Value>, then: &mut Value) {
     }
 }
 
-/// Whether an autoscaler has set how many pods there are.
+/// Returns whether an autoscaler manages the replica count.
 fn is_autoscaled(object: &Value) -> bool {
     let sets_number = |entry: &Value| entry["fieldsV1"]["f:spec"]["f:replicas"].is_object();
     let mut entries = text::list_at(object, "/metadata/managedFields").iter();
     entries.any(|entry| entry["manager"] == AUTOSCALER && sets_number(entry))
 }
 
-/// The object that is there, made what it was: what the cluster has noted of it since stays.
+/// Returns the current object reverted to an earlier version, keeping what the cluster has recorded since.
 pub fn back(now: &Value, mut then: Value) -> Value {
     let map = |value: &Value| value.as_object().cloned().unwrap_or_default();
     let is_service = is_service(now);
@@ -203,7 +204,7 @@ pub fn back(now: &Value, mut then: Value) -> Value {
             spec.remove(bond);
             spec.extend(now["spec"].get(bond).map(|value| (bond.to_owned(), value.clone())));
         }
-        // So many are needed now, whatever it was then. What was switched off is switched off again.
+        // Keep the autoscaler's current count, unless the earlier version was scaled to zero.
         if is_autoscaled(now)
             && let Some(replicas) = spec.get_mut("replicas").filter(|replicas| **replicas != 0)
         {
@@ -212,14 +213,14 @@ pub fn back(now: &Value, mut then: Value) -> Value {
     }
     if let Some(fields) = then.as_object_mut() {
         fields.insert("metadata".to_owned(), metadata.into());
-        // Versions have none, and to some of a user's own kinds it is a field like any other.
+        // Stored versions have no status, but for some custom resources it is an ordinary field.
         fields.extend(now.get("status").map(|status| ("status".to_owned(), status.clone())));
     }
     then
 }
 
-/// A new object that is what a former one was, without what bound that one to others.
-pub fn anew(then: Value) -> Value {
+/// Returns an earlier version as a new object, without its bindings to other objects.
+pub fn as_new_object(then: Value) -> Value {
     let uid = text::str_at(&then, "/metadata/uid").to_owned();
     let mut new = wanted(then);
     if let Some(metadata) = new.get_mut("metadata").and_then(Value::as_object_mut) {
@@ -239,7 +240,13 @@ pub fn anew(then: Value) -> Value {
     new
 }
 
-/// Takes out what names the former object by its uid, such as labels of a Job's pods, and maps that are empty then.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `as_new_object`")]
+pub fn anew(then: Value) -> Value {
+    as_new_object(then)
+}
+
+/// Removes values that contain the former object's UID, such as a Job's pod labels, and maps that become empty.
 fn forget(value: &mut Value, uid: &str) {
     let is_empty = |value: &Value| value.as_object().is_some_and(Map::is_empty);
     match value {
@@ -374,6 +381,6 @@ mod tests {
             "metadata": {"name": "a", "labels": {"a": "b"}},
             "spec": {"template": {"metadata": {"labels": {"a": "b"}}, "spec": {"volumes": [{"name": "tmp", "emptyDir": {}}]}}},
         });
-        assert_eq!(anew(then), expected);
+        assert_eq!(as_new_object(then), expected);
     }
 }

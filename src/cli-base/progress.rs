@@ -1,6 +1,6 @@
-//! Progress of anything that may take over a second: a spinner on a terminal that can show one, plain lines otherwise, on standard error.
+//! Shows the progress of slow operations on standard error: a spinner on a terminal, plain lines otherwise.
 //!
-//! What is done within a second says nothing. Must never write to standard output, which a program may read.
+//! Operations that finish within a second print nothing. Standard output is never used, because a script may read it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::error;
 
-/// What is done sooner says nothing.
+/// Operations shorter than this print nothing.
 const QUIET: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(100);
 
@@ -27,7 +27,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Begins. Needs a tokio runtime around it.
+    /// Starts showing progress. Must be called within a Tokio runtime.
     pub fn start(message: impl Into<String>) -> Self {
         let state = Arc::new(Mutex::new(State { message: message.into(), shown: false, bar: None }));
         let shared = state.clone();
@@ -50,7 +50,7 @@ impl Progress {
         Self { state, timer }
     }
 
-    /// What is being done now.
+    /// Updates the message.
     pub fn set(&self, message: impl Into<String>) {
         let mut state = self.state.lock();
         let message = message.into();
@@ -65,7 +65,7 @@ impl Progress {
         }
     }
 
-    /// Prints something without tearing the spinner.
+    /// Hides the spinner while `f` prints.
     pub fn suspend<R>(&self, f: impl FnOnce() -> R) -> R {
         let bar = self.state.lock().bar.clone();
         match bar {

@@ -1,8 +1,8 @@
-//! How to reach an API server, and as whom, where the command line says it and not the kubeconfig: kubectl's flags, which all verbs take.
+//! kubectl's connection flags, such as `--server` and `--token`, which override the kubeconfig.
 //!
-//! They are no flags of [`Global`]: of those no command can have its own, and `create rolebinding --user` and `config set-cluster --server` say
-//! something else. There the command's own flag counts, as with kubectl. No command's help has them, for it would be as long again: `phalanx options`
-//! lists them. Pure but for the warnings and logins, which belong to one command line, and a look at whether its files are there.
+//! They are not part of [`Global`], because commands such as `create rolebinding --user` and `config set-cluster
+//! --server` define flags of the same name, which then take precedence, as in kubectl. They are hidden from each
+//! command's help to keep it short; `phalanx options` lists them.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;
@@ -30,13 +30,13 @@ const TEMPLATE: &str = "--template";
 const TIMEOUT: &str = "--request-timeout";
 const UID: &str = "--as-uid";
 const USER: &str = "--user";
-/// Who somebody is. A kubeconfig has fields by the same names.
+/// The credential flags. A kubeconfig has fields of the same names.
 const IDENTITY: [&str; 3] = ["--token", "--client-certificate", "--client-key"];
-/// What a kubeconfig calls the cluster, the user and the context that the command line describes. No file has this name.
+/// The name of the cluster, user and context that the flags define.
 const OWN: &str = "(command line)";
 
-/// Commands that ask no API server, or that of a directory's cluster alone.
-const WITHOUT: [&str; 18] = [
+/// Commands that do not use an API server, or only that of the cluster in the directory.
+const WITHOUT_SERVER: [&str; 18] = [
     "agent",
     "backup",
     "chaos",
@@ -57,11 +57,11 @@ const WITHOUT: [&str; 18] = [
     "up",
 ];
 
-/// Commands that show by themselves which servers answer.
-const SHOWING: [&str; 4] = ["console", "status", "tree", "watch"];
+/// Commands that report server availability themselves.
+const REPORT_AVAILABILITY: [&str; 4] = ["console", "status", "tree", "watch"];
 
 fn flags() -> Vec<Arg> {
-    // What begins with two dashes is no name of another argument.
+    // IDs start with two dashes, so they cannot collide with those of other arguments.
     let text = |id: &'static str, value: &'static str, help: &'static str| {
         Arg::new(id).long(id.trim_start_matches('-')).value_name(value).help(help).action(ArgAction::Append)
     };
@@ -70,178 +70,180 @@ fn flags() -> Vec<Arg> {
         arg.default_missing_value("true").value_parser(["true", "false"])
     };
     let all = vec![
-        text(SERVER, "URL", "Address of the API server [default: that of the kubeconfig]").short('s'),
-        text(CLUSTER, "NAME", "Which cluster of the kubeconfig [default: that of the context]"),
-        text(USER, "NAME", "Which user of the kubeconfig [default: that of the context]"),
-        text(IDENTITY[0], "TOKEN", "Ask as whoever has this token"),
-        text(IDENTITY[1], "FILE", "Ask as whoever has this certificate; with --client-key"),
-        text(IDENTITY[2], "FILE", "The key of the certificate"),
-        text(AUTHORITY, "FILE", "Certificate of the authority that has signed the server's"),
-        switch(INSECURE, "Believe whoever answers, whatever their certificate"),
-        text(SERVER_NAME, "NAME", "The name that the server's certificate has [default: the host of its address]"),
-        text(TIMEOUT, "SPAN", "How long a request may take, also a log or a watch, such as 5s; 0 is for ever")
+        text(SERVER, "URL", "Address of the API server [default: from the kubeconfig]").short('s'),
+        text(CLUSTER, "NAME", "Kubeconfig cluster to use [default: from the context]"),
+        text(USER, "NAME", "Kubeconfig user to use [default: from the context]"),
+        text(IDENTITY[0], "TOKEN", "Bearer token for authentication"),
+        text(IDENTITY[1], "FILE", "Client certificate for authentication; requires --client-key"),
+        text(IDENTITY[2], "FILE", "Private key of the client certificate"),
+        text(AUTHORITY, "FILE", "CA certificate for verifying the server"),
+        switch(INSECURE, "Do not verify the server's certificate (insecure)"),
+        text(SERVER_NAME, "NAME", "Name to verify in the server's certificate [default: the server's host name]"),
+        text(TIMEOUT, "DURATION", "Timeout for each request, including logs and watches, such as 5s; 0 disables it")
             .value_parser(span),
-        text(UID, "UID", "With --as: ask as the user with this uid"),
-        text(
-            EXTRA,
-            "NAME=VALUE",
-            "With --as: ask with this among what else is known of the user; may be given several times",
-        ),
-        switch(STRICT, "Fail where a server has warned"),
-        text(TEMPLATE, "TEMPLATE", "The same as -o go-template=TEMPLATE"),
+        text(UID, "UID", "UID to impersonate; requires --as"),
+        text(EXTRA, "NAME=VALUE", "Extra user attribute to impersonate; requires --as; can be repeated"),
+        switch(STRICT, "Fail if the server returns a warning"),
+        text(TEMPLATE, "TEMPLATE", "Same as -o go-template=TEMPLATE"),
     ];
-    all.into_iter().map(|arg| arg.hide(true).help_heading("How to reach the API server")).collect()
+    all.into_iter().map(|arg| arg.hide(true).help_heading("Connection options")).collect()
 }
 
 fn span(text: &str) -> Result<String, String> {
     text::span(text).map(|_| text.to_owned())
 }
 
-/// The scheme of a URL with a host, if that is one that API servers speak.
+/// Returns the scheme of a URL with a host, if it is `http` or `https`.
 fn scheme(url: &str) -> Option<&'static str> {
     let url = url.parse::<Uri>().ok().filter(|url| url.host().is_some_and(|host| !host.is_empty()))?;
     ["http", "https"].into_iter().find(|known| url.scheme_str() == Some(*known))
 }
 
-/// The program with these flags, and all its commands but those that ask no API server.
+/// Adds the connection flags to the program and to all commands that use an API server.
 pub fn known_to(program: Command) -> Command {
-    let asks = |command: &Command| !WITHOUT.contains(&command.get_name());
-    let program = program.mut_subcommands(|command| if asks(&command) { with_all(command) } else { command });
+    let uses_server = |command: &Command| !WITHOUT_SERVER.contains(&command.get_name());
+    let program = program.mut_subcommands(|command| if uses_server(&command) { with_all(command) } else { command });
     with_flags(program)
 }
 
-/// A command and all below it, whatever they are called: `create token` asks a server, `token` does not. Only those that a line names get the flags:
-/// all together have thousands.
+/// Adds the flags to a command and all its subcommands (`create token` needs them although `token` does not). This is
+/// deferred until a command is used, because the total would be thousands of flags.
 fn with_all(command: Command) -> Command {
     command.defer(with_flags).mut_subcommands(with_all)
 }
 
-/// A command with these flags, but for those that it has as its own.
+/// Adds the flags that the command does not define itself.
 fn with_flags(command: Command) -> Command {
     let is_new = |flag: &Arg| command.get_arguments().all(|own| own.get_long() != flag.get_long());
     let new: Vec<Arg> = flags().into_iter().filter(is_new).collect();
     command.args(new)
 }
 
-/// What `phalanx options` prints: the flags that all verbs take.
+/// Returns the output of `phalanx options`.
 pub fn options() -> String {
     let command = Command::new("phalanx").disable_help_flag(true).disable_version_flag(true).max_term_width(110);
     let command = Global::augment_args(command).args(flags()).mut_args(|arg| arg.hide(false));
     let all = command.help_template("{all-args}").render_help();
-    format!("All verbs take these:\n\n{}\n", all.to_string().trim_end())
+    format!("These options apply to all commands that use the API server:\n\n{}\n", all.to_string().trim_end())
 }
 
-/// What servers have warned of. As with kubectl a text is told once, however many answers come with it.
+/// The warnings received from servers. As in kubectl, each distinct warning is printed once.
 #[derive(Clone, Debug, Default)]
 pub struct Warnings(Arc<Mutex<HashSet<String>>>);
 
 impl Warnings {
-    /// Whether this is to be told: nobody has heard it yet.
+    /// Records a warning and returns whether it is new.
     pub fn is_new(&self, text: &str) -> bool {
         self.0.lock().insert(text.to_owned())
     }
 }
 
-/// What the command line says of it.
+/// The connection flags of a command line.
 #[derive(Clone, Debug, Default)]
 pub struct Reach {
     /// The values of each flag that was given.
-    said: BTreeMap<String, Vec<String>>,
+    given: BTreeMap<String, Vec<String>>,
     warnings: Warnings,
     logins: Logins,
     explains: bool,
 }
 
 impl Reach {
-    /// Of a command line. Who gives a flag twice means the one that stands further behind.
+    /// Reads the flags from a parsed command line. If a flag is repeated, the last one wins.
     ///
     /// # Errors
-    /// A line for people: the command asks nobody.
+    /// A flag was given to a command that does not use an API server.
     pub fn of(matches: &ArgMatches) -> Result<Self, String> {
         let levels: Vec<&ArgMatches> =
             std::iter::successors(Some(matches), |above| above.subcommand().map(|(_, below)| below)).collect();
-        let mut said = BTreeMap::new();
+        let mut given = BTreeMap::new();
         for flag in flags() {
             let name = flag.get_id().as_str();
-            // A level that does not know the flag has none.
+            // Skip subcommand levels that do not define the flag.
             let values = levels.iter().rev().find_map(|level| level.try_get_many::<String>(name).ok().flatten());
             if let Some(values) = values {
-                said.insert(name.to_owned(), values.cloned().collect());
+                given.insert(name.to_owned(), values.cloned().collect());
             }
         }
         let command = matches.subcommand_name().unwrap_or_default();
-        match said.keys().next().cloned().filter(|_| WITHOUT.contains(&command)) {
-            Some(flag) => Err(format!("{flag} is for commands that ask an API server; {command} asks none")),
-            None => Ok(Self { said, explains: !SHOWING.contains(&command), ..Self::default() }),
+        match given.keys().next().cloned().filter(|_| WITHOUT_SERVER.contains(&command)) {
+            Some(flag) => Err(format!("{flag} does not apply to {command}, which does not use an API server")),
+            None => Ok(Self { given, explains: !REPORT_AVAILABILITY.contains(&command), ..Self::default() }),
         }
     }
 
     fn get(&self, flag: &str) -> Option<&str> {
-        self.said.get(flag)?.last().map(String::as_str)
+        self.given.get(flag)?.last().map(String::as_str)
     }
 
     fn is_on(&self, switch: &str) -> Option<bool> {
-        self.get(switch).map(|said| said == "true")
+        self.get(switch).map(|given| given == "true")
     }
 
-    /// The same for another command line, whose answer somebody else reads.
+    /// Returns the flags as arguments for another invocation, without `--template`.
     pub fn words(&self) -> impl Iterator<Item = String> {
-        let said = self.said.iter().filter(|(flag, _)| *flag != TEMPLATE);
-        said.flat_map(|(flag, values)| values.iter().map(move |value| format!("{flag}={value}")))
+        let given = self.given.iter().filter(|(flag, _)| *flag != TEMPLATE);
+        given.flat_map(|(flag, values)| values.iter().map(move |value| format!("{flag}={value}")))
     }
 
-    /// The form of the answer, if a template says it.
+    /// Returns the output template from `--template`.
     pub fn template(&self) -> Option<Template> {
         Template::of(&format!("go-template={}", self.get(TEMPLATE)?))
     }
 
-    /// Whether one server is meant, wherever else the cluster has some.
+    /// Returns whether `--server` was given.
     pub fn names_server(&self) -> bool {
-        self.said.contains_key(SERVER)
+        self.given.contains_key(SERVER)
     }
 
-    /// How long a request may take.
+    /// Returns the request timeout.
     pub fn timeout(&self) -> Option<Duration> {
         text::span(self.get(TIMEOUT)?).ok().filter(|span| !span.is_zero())
     }
 
-    /// Whether standard error is the place to tell people why they wait for the cluster. For programs that use this crate it is not.
+    /// Returns whether delays should be explained on standard error. False when this crate is used as a library.
     pub fn explains(&self) -> bool {
         self.explains
     }
 
-    /// What servers have warned of since the command began.
+    /// Returns the warnings received since the command started.
     pub fn warnings(&self) -> Warnings {
         self.warnings.clone()
     }
 
-    /// What a plugin has said of who asks since the command began.
+    /// Returns the plugin credentials cached since the command started.
     pub(crate) fn logins(&self) -> Logins {
         self.logins.clone()
     }
 
-    /// What a command has come to, if warnings count as errors.
-    pub fn judged(&self, result: Result<(), CliError>) -> Result<(), CliError> {
+    /// Applies `--warnings-as-errors` to the result of a command.
+    pub fn check_warnings(&self, result: Result<(), CliError>) -> Result<(), CliError> {
         let warnings = self.warnings.0.lock().len();
         match warnings {
             0 => result,
             _ if self.is_on(STRICT) != Some(true) => result,
-            // kubectl's words.
+            // Same wording as kubectl.
             1 => result.and(Err(CliError::new("1 warning received"))),
             _ => result.and(Err(CliError::new(format!("{warnings} warnings received")))),
         }
     }
 
-    /// A kubeconfig, read from `file`, with what the command line says in the place of what it says.
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `check_warnings`")]
+    pub fn judged(&self, result: Result<(), CliError>) -> Result<(), CliError> {
+        self.check_warnings(result)
+    }
+
+    /// Applies the flags to a kubeconfig that was read from `file`.
     ///
     /// # Errors
-    /// The file does not have what is named, or flags exclude each other.
+    /// The named cluster or user does not exist, or the flags conflict.
     pub fn over(&self, mut config: Kubeconfig, file: &Path) -> Result<Kubeconfig, CliError> {
         let named = |flag: &str, known: Vec<&String>| match self.get(flag) {
             Some(name) if !known.iter().any(|known| *known == name) => {
                 let known = known.into_iter().map(String::as_str).collect::<Vec<_>>().join(", ");
                 let what = flag.trim_start_matches('-');
-                Err(CliError::new(format!("{} has no {what} {name:?}; it has {known}", file.display())))
+                Err(CliError::new(format!("{} has no {what} {name:?}; available: {known}", file.display())))
             }
             name => Ok(name.map(str::to_owned)),
         };
@@ -262,7 +264,8 @@ impl Reach {
             let cluster = self.cluster(known.and_then(|known| known.cluster.clone()).unwrap_or_default())?;
             if self.names_server() && cluster.server.as_deref().and_then(scheme) == Some("http") {
                 if !identity.is_empty() {
-                    let why = "over http:// others can read who you are, and be it; use https://, or ask as nobody";
+                    let why =
+                        "refusing to send credentials over unencrypted http://; use https://, or omit the credentials";
                     return Err(CliError::new(why));
                 }
                 context.user = None;
@@ -273,9 +276,9 @@ impl Reach {
         if !identity.is_empty() {
             let [_, certificate, key] = IDENTITY;
             if self.get(certificate).is_some() != self.get(key).is_some() {
-                return Err(CliError::new(format!("{certificate} and {key} are of use only together")));
+                return Err(CliError::new(format!("{certificate} and {key} must be used together")));
             }
-            // Instead of who the file says: of two identities a server would take one, and mostly the other.
+            // Replace the kubeconfig's credentials: given both, a server would usually use the wrong ones.
             let identity: AuthInfo = phalanx_yaml::of_value(identity.into())?;
             let user = NamedAuthInfo { name: OWN.into(), auth_info: Some(identity), ..NamedAuthInfo::default() };
             config.auth_infos.push(user);
@@ -286,10 +289,10 @@ impl Reach {
         Ok(config)
     }
 
-    /// Whether the files that flags name can be read: of a missing one the library says only that, and not which.
+    /// Checks that the files named by flags are readable. kube's own error does not name the missing file.
     ///
     /// # Errors
-    /// One cannot.
+    /// A file cannot be read.
     pub fn look_for_files(&self) -> Result<(), CliError> {
         for flag in [AUTHORITY, IDENTITY[1], IDENTITY[2]] {
             if let Some(file) = self.get(flag) {
@@ -299,16 +302,14 @@ impl Reach {
         Ok(())
     }
 
-    /// A cluster of the kubeconfig as the flags have it.
+    /// Applies the flags to a kubeconfig cluster.
     fn cluster(&self, mut cluster: Cluster) -> Result<Cluster, CliError> {
         let (authority, believes_all) = (self.get(AUTHORITY), self.is_on(INSECURE));
         if authority.is_some() && believes_all == Some(true) {
-            return Err(CliError::new(format!(
-                "{AUTHORITY} says whom to believe, and {INSECURE} to believe everybody"
-            )));
+            return Err(CliError::new(format!("{AUTHORITY} cannot be combined with {INSECURE}")));
         }
         if authority.is_some() || believes_all == Some(true) {
-            // No client takes both.
+            // A CA file and inline CA data are mutually exclusive.
             cluster.certificate_authority_data = None;
             cluster.certificate_authority = authority.map(str::to_owned);
             cluster.insecure_skip_tls_verify = None;
@@ -328,24 +329,24 @@ impl Reach {
                 )));
             }
             cluster.server = Some(url);
-            // That was the name of another one.
+            // The configured name belongs to a different server.
             cluster.tls_server_name = None;
         }
         cluster.tls_server_name = self.get(SERVER_NAME).map(str::to_owned).or(cluster.tls_server_name);
         Ok(cluster)
     }
 
-    /// Has a client ask as somebody else.
+    /// Configures impersonation.
     ///
     /// # Errors
-    /// More is said of a user than who it is.
+    /// A group, UID or extra attribute is given without a user.
     pub fn impersonate(&self, config: &mut Config, user: Option<&str>, groups: &[String]) -> Result<(), CliError> {
-        let extra = self.said.get(EXTRA).map(Vec::as_slice).unwrap_or_default();
+        let extra = self.given.get(EXTRA).map(Vec::as_slice).unwrap_or_default();
         let Some(user) = user else {
             let without =
                 [("--as-group", groups.is_empty()), (UID, self.get(UID).is_none()), (EXTRA, extra.is_empty())];
             return match without.iter().find(|(_, is_absent)| !is_absent) {
-                Some((flag, _)) => Err(CliError::new(format!("{flag} needs a user, too: --as USER"))),
+                Some((flag, _)) => Err(CliError::new(format!("{flag} requires --as USER"))),
                 None => Ok(()),
             };
         };
@@ -388,7 +389,7 @@ contexts:
         Reach::of(&command.try_get_matches_from(words).expect(flags)).expect(flags)
     }
 
-    /// The cluster and the user that these flags lead to.
+    /// Returns the cluster and user that these flags select.
     fn over(flags: &str) -> Result<(Value, Value), String> {
         let config = kubeconfig::parse(FILE).expect("a kubeconfig");
         let config = reach(flags).over(config, Path::new("file")).map_err(|error| error.to_string())?;
@@ -417,7 +418,7 @@ contexts:
         assert_eq!(all, expected);
         assert_eq!(cluster("--certificate-authority ca")["certificate-authority-data"], Value::Null);
         assert!(over("--certificate-authority ca --insecure-skip-tls-verify").is_err());
-        assert_eq!(over("--cluster c"), Err("file has no cluster \"c\"; it has a, b".to_owned()));
+        assert_eq!(over("--cluster c"), Err("file has no cluster \"c\"; available: a, b".to_owned()));
     }
 
     #[test]
@@ -437,13 +438,13 @@ contexts:
     #[test]
     fn warnings_are_errors_for_who_wants_that() {
         let (strict, other) = (reach("--warnings-as-errors"), reach("--request-timeout 1m"));
-        assert!(strict.judged(Ok(())).is_ok());
+        assert!(strict.check_warnings(Ok(())).is_ok());
         for reach in [&strict, &other] {
             let warnings = reach.warnings();
             assert!(warnings.is_new("soon gone") && !warnings.is_new("soon gone"), "told once, and counted once");
         }
-        assert_eq!(strict.judged(Ok(())).expect_err("warned").to_string(), "1 warning received");
-        assert!(other.judged(Ok(())).is_ok());
+        assert_eq!(strict.check_warnings(Ok(())).expect_err("warned").to_string(), "1 warning received");
+        assert!(other.check_warnings(Ok(())).is_ok());
         assert_eq!((other.timeout(), strict.timeout()), (Some(Duration::from_secs(60)), None));
         assert_eq!(reach("--request-timeout 1ns").timeout(), Some(Duration::from_nanos(1)));
         assert_eq!(reach("--request-timeout 0s").timeout(), None);

@@ -1,6 +1,6 @@
-//! Values as people read them, worded as kubectl words them: ages, times, label maps, JSON and YAML.
+//! Formats values as kubectl does: ages, times, label maps, JSON and YAML.
 //!
-//! Pure: the time is handed in.
+//! Does no I/O; the caller passes in the current time.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 
 use crate::CliError;
 
-/// What kubectl prints for what is not known.
+/// kubectl's placeholder for an unknown value.
 pub const UNKNOWN: &str = "<unknown>";
 
 /// The age of an RFC 3339 time.
@@ -23,22 +23,23 @@ pub fn age(time: &Value, now: Timestamp) -> String {
     quantity::age(parse_time(time), now)
 }
 
-/// Whole seconds of a [`span`]. What is more than nothing is at least one.
+/// Parses a [`span`] into whole seconds. A non-zero duration is at least one second.
 ///
 /// # Errors
-/// As of [`span`].
+/// See [`span`].
 pub fn span_s(text: &str) -> Result<u64, String> {
     let span = span(text)?;
     let rounded_s = span.as_secs() + u64::from(span.subsec_millis() >= 500);
     Ok(rounded_s.max(u64::from(!span.is_zero())))
 }
 
-/// A span as kubectl takes it (Go's `time.ParseDuration`), such as `30s`, `1h30m`, `1.5h`; a number alone is seconds, and `d` is a day.
+/// Parses a duration as kubectl does (Go's `time.ParseDuration`), such as `30s`, `1h30m` or `1.5h`. A bare number is
+/// seconds, and `d` is a day.
 ///
 /// # Errors
-/// A line for people.
+/// The text is not a duration.
 pub fn span(text: &str) -> Result<Duration, String> {
-    let expected = || "expected a span such as 30s, 5m or 1h30m".to_owned();
+    let expected = || "expected a duration such as 30s, 5m or 1h30m".to_owned();
     if let Ok(seconds) = text.parse() {
         return Ok(Duration::from_secs(seconds));
     }
@@ -81,7 +82,7 @@ pub fn labels(map: &Value) -> String {
     if pairs.is_empty() { NONE.into() } else { pairs.join(",") }
 }
 
-/// A program and its arguments, as `$KUBECTL_EXTERNAL_DIFF` names them: cut at blanks that stand in no quotes. No shell reads them.
+/// Splits a command such as `$KUBECTL_EXTERNAL_DIFF` at unquoted whitespace, without a shell.
 pub fn words(command: &str) -> Vec<String> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
     for letter in command.chars() {
@@ -99,8 +100,7 @@ pub fn words(command: &str) -> Vec<String> {
     words
 }
 
-/// Text of others for a terminal, which would take what follows an escape for a command, and write over a line that a carriage return
-/// begins anew (kubectl's way to show both).
+/// Makes untrusted text safe for a terminal by escaping ESC and carriage return, as kubectl does.
 pub fn harmless(text: &str) -> Cow<'_, str> {
     match text.contains(['\u{1b}', '\r']) {
         true => text.replace('\u{1b}', "^[").replace('\r', "\\r").into(),
@@ -108,7 +108,7 @@ pub fn harmless(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// Drops what only field managers read, as kubectl does.
+/// Removes `managedFields`, as kubectl does.
 pub fn without_managed_fields(mut object: Value) -> Value {
     if let Some(items) = object.get_mut("items").and_then(Value::as_array_mut) {
         for item in items {
@@ -157,7 +157,7 @@ fn sorted(value: &Value) -> Value {
     }
 }
 
-/// `843 ms`, `1.204 s`.
+/// Formats a duration as `843 ms` or `1.204 s`.
 pub fn ms(span: Duration) -> String {
     match span.as_millis() {
         0..1000 => format!("{} ms", span.as_millis()),

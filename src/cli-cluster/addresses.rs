@@ -1,4 +1,4 @@
-//! The address flags of `server` and `agent`, and the restart by which a member follows its machine to another address.
+//! The address flags of `server` and `agent`, and the restart of a node whose machine's address has changed.
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::process::CommandExt;
@@ -12,7 +12,7 @@ use phalanx_cluster::addresses::{API_PORT, Advertised, ApiEndpoint, TRANSPORT_PO
 use phalanx_cluster::layout::NodeDir;
 use phalanx_runtime::proc;
 
-/// The value that takes back what an earlier start was given.
+/// The flag value that clears a setting from an earlier start.
 const NONE: &str = "none";
 /// Set in a process that has replaced itself.
 const RESTARTED_ENV: &str = "PHALANX_RESTARTED";
@@ -57,7 +57,7 @@ pub fn tls_san(text: &str) -> Result<OrNone<String>, String> {
     or_none(text, parse_san)
 }
 
-/// What a member advertises: what its flags say, and for each one that is left out what it advertised before.
+/// Returns the addresses to advertise. An omitted flag keeps its value from the previous start.
 pub fn advertised(
     dir: &NodeDir,
     address: Option<OrNone<IpAddr>>,
@@ -76,10 +76,10 @@ pub fn advertised(
     Ok(Some(advertised))
 }
 
-/// Replaces this process with a new start of the same command; returns only if that fails. Sockets, certificates, routes and tunnels all depend on the
-/// address, and a start sets up each of them. The process id stays, so a service manager notices nothing.
+/// Re-executes the current command, and returns only on failure. Sockets, certificates, routes and tunnels all depend
+/// on the address, and startup configures them all. The PID stays the same, so a service manager is unaffected.
 pub fn restart(program: &Path) -> CliError {
-    // Otherwise the next start would take the raised limit for the one that pods get.
+    // Otherwise the new process would pass the raised limit on to pods.
     phalanx_sys::open_files::lower();
     let mut arguments = std::env::args_os();
     let mut command = std::process::Command::new(program);

@@ -6,15 +6,15 @@ use phalanx_security::TokenRole;
 
 use crate::server::{MemberArgs, ServerPart, run_member};
 
-/// Runs one agent of a cluster in this process. `--dir` is this node's own directory.
+/// Arguments of `phalanx agent`. `--dir` is this node's own directory.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx agent --join TOKEN
-  phalanx agent --join TOKEN --listen 10.0.0.2:7443    at an address and a port of your choice
+  phalanx agent --join TOKEN --listen 10.0.0.2:7443    Listen on a specific address and port
 
---dir is this node's own directory. `phalanx token create` on a server makes the token; only the first start needs it.")]
+--dir is this node's own directory. Create the token with `phalanx token create` on a server. Only the first start needs it.")]
 pub struct AgentArgs {
-    /// Flags of every member.
+    /// The flags shared with `server`.
     #[command(flatten)]
     pub member: MemberArgs,
 }

@@ -1,8 +1,7 @@
-//! `phalanx authority`: another authority for the cluster at once, and another key for tokens of service accounts, when somebody may have the keys
-//! that it has.
+//! `phalanx authority`: replaces the cluster's CA or its service account signing key, for example after a compromise.
 //!
-//! A server takes one step after the other, see `cluster::replacement` and `cluster::token_key`; this asks for them, and says who holds them up. Must
-//! never leave out a node that is lost unless it is told to.
+//! A server performs the steps. This command requests each one and reports which nodes are holding it up. It never
+//! skips a lost node without `--force`.
 
 use std::time::{Duration, Instant};
 
@@ -17,69 +16,68 @@ use serde_json::Value;
 
 use crate::token::servers;
 
-/// Between two looks at who is not ready yet.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// For how long tokens of the key before count if nobody says otherwise: a day to make those anew that people and other machines have.
+/// Interval between checks for nodes that are not ready.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long tokens signed by the old key stay valid by default: a day to reissue those used outside the cluster.
 const KEEP_HOURS: u32 = 24;
-/// A year: whoever wants more has no use for another key.
+/// One year. Any longer would defeat the purpose of replacing the key.
 const KEEP_HOURS_MAX: i64 = 8_760;
-/// For whoever believes that it is done, or that nothing has changed.
+/// Appended to errors, so that the user does not assume that the change either completed or never started.
 const UNFINISHED: &str =
-    "What is to be replaced may still count: repeat the command where a server runs, until it says that it is done";
+    "The old keys may still be valid: run the command again on a server until it reports completion";
 
-/// Gives the cluster another authority, which signs its certificates, or another key for tokens.
+/// Arguments of `phalanx authority`.
 #[derive(Args, Clone, Debug)]
 pub struct AuthorityArgs {
-    /// What to do
+    /// The subcommand
     #[command(subcommand)]
     pub command: AuthorityCommand,
 }
 
-/// What to do with the authority.
+/// The subcommands of `phalanx authority`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum AuthorityCommand {
-    /// Makes another authority and another key for tokens now, and ends the trust in the old ones, which every server has on its disk. Run it where a
-    /// server runs
+    /// Replace the CA and the service account signing key, and revoke the old ones. Run on a server
     #[command(
-        after_help = "Remove the stolen server first. Then all nodes get new certificates while they run, and once they have them, the old authority \
-counts no more. Until the command has ended, both count: repeat one that was interrupted.
+        after_help = "Every server stores these keys, so remove a compromised server first. All nodes then get new certificates without \
+restarting, after which the old CA is no longer trusted. Both CAs are valid until the command completes, so run it again if it is interrupted.
 
-What was made by the old authority is of no use after that: copies of kubeconfigs, certificates of users, join tokens, tokens of service accounts. \
-Pods get new ones. Programs in them that talk to the API may have to be started again. docs/operations.md says what else a thief has.
+Everything issued by the old CA becomes invalid: copies of kubeconfigs, user certificates, join tokens and service account tokens. \
+Pods get new tokens, but programs in them that use the API may need a restart. docs/encryption.md lists what else may be compromised.
 
 Examples:
-  phalanx node remove n3 --force       n3 was stolen
-  phalanx authority replace            the other nodes run
-  phalanx authority replace --force    also if some are lost: they stay out until they join anew"
+  phalanx node remove n3 --force       Remove the compromised server n3
+  phalanx authority replace            Replace the CA while all other nodes are running
+  phalanx authority replace --force    Skip lost nodes; they must join again"
     )]
     Replace {
-        /// Go on without nodes that are lost
+        /// Continue without lost nodes
         #[arg(long)]
         force: bool,
-        /// Seconds to wait for nodes that are not ready; with --force it goes on after that, without those that are lost
+        /// Seconds to wait for nodes that are not ready; with --force, lost nodes are then skipped
         #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..))]
         wait: u64,
     },
-    /// Makes another key now that signs the tokens of service accounts. Run it where a server runs
+    /// Replace the key that signs service account tokens. Run on a server
     #[command(
-        after_help = "Pods, and Secrets with tokens, get new ones within seconds. All others count for a day more, or for as long as --keep says: \
-make new ones until then. If somebody may have the key, --now ends all of them at once, and whatever is open by them; `phalanx authority replace` does \
-that, too.
+        after_help = "Pods and token Secrets get new tokens within seconds. All other tokens stay valid for a day, or as set by --keep: \
+reissue them before then. If the key may be compromised, --now revokes all old tokens immediately and closes their connections. \
+`phalanx authority replace` also does this.
 
 Examples:
-  phalanx authority replace-token-key              tokens of before count for a day
-  phalanx authority replace-token-key --keep 720   for a month
-  phalanx authority replace-token-key --now        not any more"
+  phalanx authority replace-token-key              Keep old tokens valid for a day
+  phalanx authority replace-token-key --keep 720   Keep them valid for a month
+  phalanx authority replace-token-key --now        Revoke them immediately"
     )]
     ReplaceTokenKey {
-        /// Hours for which tokens of before still count
+        /// Hours for which old tokens stay valid
         #[arg(long, value_name = "HOURS", default_value_t = KEEP_HOURS,
             value_parser = clap::value_parser!(u32).range(1..=KEEP_HOURS_MAX))]
         keep: u32,
-        /// End them now, also those that still count after earlier changes
+        /// Revoke old tokens immediately, including those from earlier key changes
         #[arg(long, conflicts_with = "keep")]
         now: bool,
-        /// Go on without nodes that are lost
+        /// Continue without lost nodes
         #[arg(long)]
         force: bool,
     },
@@ -89,23 +87,23 @@ Examples:
 pub async fn run(args: AuthorityArgs, global: &Global) -> Result<(), CliError> {
     let servers = servers(global)?;
     let mut interrupts = Interrupts::listen()?;
-    unless(interrupts.next_exit_code(), carry_out(args.command, servers, global)).await
+    interruptible(interrupts.next_exit_code(), execute(args.command, servers, global)).await
 }
 
-async fn carry_out(command: AuthorityCommand, servers: Vec<NodeDir>, global: &Global) -> Result<(), CliError> {
+async fn execute(command: AuthorityCommand, servers: Vec<NodeDir>, global: &Global) -> Result<(), CliError> {
     match command {
         AuthorityCommand::Replace { force, wait } => replace(servers, force, Duration::from_secs(wait), global).await,
         AuthorityCommand::ReplaceTokenKey { keep, now, force } => {
             let keep_s = if now { 0 } else { keep * 3_600 };
             let done = replace_token_key(servers, keep_s, force).await;
-            let done = done.map_err(|why| CliError::new(broken_off(&why, true)))?;
+            let done = done.map_err(|why| CliError::new(describe_failure(&why, true)))?;
             if global.json() { print(&format!("{done}\n")) } else { println(&token_outcome(&done)) }
         }
     }
 }
 
-/// Does it, or says what is left to do when somebody interrupts it, and ends with that exit code.
-async fn unless(
+/// Runs the operation. If a signal interrupts it, reports what remains to be done and returns that exit code.
+async fn interruptible(
     interrupted: impl Future<Output = u8>,
     work: impl Future<Output = Result<(), CliError>>,
 ) -> Result<(), CliError> {
@@ -115,8 +113,9 @@ async fn unless(
     }
 }
 
-/// Why a call failed, and what is left to do. Only the first one may have changed nothing, if it was refused or nobody was there.
-fn broken_off(why: &AdminError, is_first: bool) -> String {
+/// Describes a failed call. Only a first call that was rejected or reached no server is certain to have changed
+/// nothing.
+fn describe_failure(why: &AdminError, is_first: bool) -> String {
     match (is_first, why) {
         (true, AdminError::Refused(_) | AdminError::NotRunning { .. }) => why.to_string(),
         _ => format!("{why}. {UNFINISHED}"),
@@ -124,77 +123,77 @@ fn broken_off(why: &AdminError, is_first: bool) -> String {
 }
 
 async fn replace_token_key(servers: Vec<NodeDir>, keep_s: u32, without_lost: bool) -> Result<Value, AdminError> {
-    let _progress = Progress::start("Replacing the key for tokens of service accounts");
+    let _progress = Progress::start("Replacing the service account signing key");
     let request = AdminRequest::ReplaceTokenKey { keep_s, without_lost };
     admin::call_any(servers, &request).await
 }
 
 async fn replace(servers: Vec<NodeDir>, force: bool, wait: Duration, global: &Global) -> Result<(), CliError> {
-    let progress = Progress::start("Replacing the authority");
+    let progress = Progress::start("Replacing the CA");
     let (mut stage, mut since, mut without_lost) = (Value::Null, Instant::now(), false);
     let mut done = loop {
         let (anew, is_late) = (stage.is_null(), since.elapsed() >= wait);
         without_lost |= force && is_late;
         let request = AdminRequest::ReplaceAuthority { anew, without_lost: without_lost || (force && anew) };
-        let told = admin::call_any(servers.clone(), &request).await;
-        let told = told.map_err(|why| CliError::new(broken_off(&why, anew)))?;
-        if told["done"] == true {
-            break told;
+        let response = admin::call_any(servers.clone(), &request).await;
+        let response = response.map_err(|why| CliError::new(describe_failure(&why, anew)))?;
+        if response["done"] == true {
+            break response;
         }
-        let (waits, is_new) = (waits(&told), told["stage"] != stage);
+        let (waits, is_new) = (waits(&response), response["stage"] != stage);
         if is_new {
-            (stage, since) = (told["stage"].clone(), Instant::now());
+            (stage, since) = (response["stage"].clone(), Instant::now());
         }
-        // Without one somebody else was faster, and it has not begun.
+        // No stage means that a concurrent request came first and this one has not started.
         let Some(text) = stage.as_str() else { continue };
         if waits.is_empty() {
             progress.set(text);
             continue;
         }
         progress.set(format!("{text}; {waits}"));
-        if let Some(why) = given_up(&told, &waits, is_late && !is_new) {
+        if let Some(why) = given_up(&response, &waits, is_late && !is_new) {
             return Err(CliError::new(why));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     drop(progress);
-    // A server of an earlier version leaves that to the command.
+    // Older servers do not replace the signing key themselves.
     let tokens = match done["tokenKey"].take() {
         Value::Null => replace_token_key(servers, 0, force).await,
         replaced => Ok(replaced),
     };
     done["tokenKey"] = tokens.as_ref().cloned().unwrap_or_default();
-    let said = if global.json() { print(&format!("{done}\n")) } else { println(&outcome(&done)) };
-    said?;
+    let message = if global.json() { print(&format!("{done}\n")) } else { println(&outcome(&done)) };
+    message?;
     tokens.map(drop).map_err(|why| {
         CliError::new(format!(
-            "the authority was replaced, but not the key for tokens of service accounts: {why}. Do that, too, with `phalanx authority replace-token-key --now`"
+            "the CA was replaced, but the service account signing key was not: {why}. Replace it with `phalanx authority replace-token-key --now`"
         ))
     })
 }
 
-/// What there is to do after a change of the key for tokens.
+/// Returns the follow-up steps after the signing key was replaced.
 fn token_outcome(done: &Value) -> String {
     let mut text = match done["until"].as_str() {
         Some(until) => format!(
-            "Tokens of service accounts have another key. Pods and Secrets get new ones within seconds; make others anew: those of the key before count until {until}"
+            "The service account signing key was replaced. Pods and Secrets get new tokens within seconds. Reissue all other tokens: the old ones are valid until {until}"
         ),
-        None => "Tokens of service accounts have another key, and those of before count no more. Pods and Secrets get new ones within seconds; make others anew, and start programs in pods again that go on with an old one".to_owned(),
+        None => "The service account signing key was replaced, and old tokens are no longer valid. Pods and Secrets get new tokens within seconds. Reissue all other tokens, and restart programs in pods that keep using an old one".to_owned(),
     };
     let behind = reasons(&done["behind"]);
     if !behind.is_empty() {
-        text += &format!("\nNot yet heard of it, as far as is known: {behind}");
+        text += &format!("\nNot yet confirmed by: {behind}");
     }
     let lost = names(done, "lost");
     if !lost.is_empty() {
-        text += &format!("\nLost, and to hear of it when they are back: {lost}");
+        text += &format!("\nLost nodes, to be updated when they return: {lost}");
     }
     text
 }
 
-/// Who is not ready, and why.
-fn waits(told: &Value) -> String {
-    reasons(&told["waits"])
+/// Lists the nodes that are not ready, with the reasons.
+fn waits(response: &Value) -> String {
+    reasons(&response["waits"])
 }
 
 fn reasons(of: &Value) -> String {
@@ -202,46 +201,46 @@ fn reasons(of: &Value) -> String {
     of.map(|(node, why)| format!("{node}: {}", why.as_str().unwrap_or_default())).collect::<Vec<_>>().join("; ")
 }
 
-fn names(told: &Value, list: &str) -> String {
-    let names = told[list].as_array().into_iter().flatten().filter_map(Value::as_str);
+fn names(response: &Value, list: &str) -> String {
+    let names = response[list].as_array().into_iter().flatten().filter_map(Value::as_str);
     names.collect::<Vec<_>>().join(", ")
 }
 
-/// Why there is no sense in waiting longer, if there is none.
-fn given_up(told: &Value, waits: &str, is_late: bool) -> Option<String> {
-    let earlier = names(told, "earlier");
+/// Returns the reason to stop waiting, if there is one.
+fn given_up(response: &Value, waits: &str, is_late: bool) -> Option<String> {
+    let earlier = names(response, "earlier");
     if !earlier.is_empty() {
         return Some(format!(
-            "{earlier}: of an earlier version, which cannot be asked for this. The cluster knows the new authority, and trusts the old one for two more years, as at any change; the key for tokens of service accounts is still the old one. To end that at once, upgrade, and repeat the command"
+            "{earlier}: running an older version that does not support this. The cluster has the new CA but trusts the old one for two more years, as in a regular rotation, and the service account signing key is unchanged. To revoke both now, upgrade and run the command again"
         ));
     }
     is_late.then(|| {
         format!(
-            "not done, and the old authority, or the old key for tokens, still counts: {waits}. Start what is lost again, or remove it with `phalanx node remove`, and repeat the command; --force goes on without lost nodes"
+            "incomplete, and the old CA or the old signing key is still valid: {waits}. Restart the lost nodes or remove them with `phalanx node remove`, then run the command again; --force continues without lost nodes"
         )
     })
 }
 
-/// What there is to do now.
+/// Returns the follow-up steps after the CA was replaced.
 fn outcome(done: &Value) -> String {
-    let mut text = "The cluster has another authority, and the old one counts no more. What is to be done now:
-- copy the kubeconfig from a server again, wherever you have a copy
-- make new join tokens, and new certificates for users who had some
-- start programs in pods again that talk to the API and do not find it: `phalanx rollout restart`
-- make a new backup: an old one would bring the old authority back
-- see docs/operations.md for what else was on the disk: Secrets"
+    let mut text = "The CA was replaced, and the old one is no longer trusted. Next steps:
+- replace every copy of the kubeconfig with a new one from a server
+- create new join tokens, and issue new certificates to users who had one
+- restart programs in pods that can no longer reach the API: `phalanx rollout restart`
+- make a new backup: restoring an old one would bring back the old CA
+- see docs/encryption.md for what else was on the disk, such as Secrets"
         .to_owned();
     if done["tokenKey"].is_object() {
-        text += "\n- make tokens of service accounts anew that are used outside of pods: those of before count no more";
+        text += "\n- reissue service account tokens that are used outside of pods: the old ones are no longer valid";
     }
     let behind = reasons(&done["tokenKey"]["behind"]);
     if !behind.is_empty() {
-        text += &format!("\n- look after who may not have heard yet that old tokens count no more: {behind}");
+        text += &format!("\n- check the nodes that may still accept old tokens: {behind}");
     }
     let lost = names(done, "lost");
     if !lost.is_empty() {
         text += &format!(
-            "\n- {lost}: left out. Remove each with `phalanx node remove`, and have it join with a new token and an empty directory"
+            "\n- {lost}: skipped. Remove each with `phalanx node remove`, then join it again with a new token and an empty directory"
         );
     }
     text
@@ -255,44 +254,44 @@ mod tests {
 
     #[test]
     fn people_are_told_who_holds_it_up_and_what_is_left_to_do() {
-        let told = json!({"waits": {"n2": "it is lost", "w1": "no"}, "earlier": [], "lost": ["n2"]});
-        let held_up = waits(&told);
+        let response = json!({"waits": {"n2": "it is lost", "w1": "no"}, "earlier": [], "lost": ["n2"]});
+        let held_up = waits(&response);
         assert_eq!(held_up, "n2: it is lost; w1: no");
-        assert_eq!(given_up(&told, &held_up, false), None, "there is time");
-        let late = given_up(&told, &held_up, true).expect("no more time");
-        assert!(late.starts_with("not done, ") && late.contains(" still counts: n2: it is lost; w1: no. "), "{late}");
+        assert_eq!(given_up(&response, &held_up, false), None, "there is time");
+        let late = given_up(&response, &held_up, true).expect("no more time");
+        assert!(
+            late.starts_with("incomplete, ") && late.contains(" is still valid: n2: it is lost; w1: no. "),
+            "{late}"
+        );
         let earlier = json!({"waits": {"n3": "why"}, "earlier": ["n3"], "lost": []});
         let earlier = given_up(&earlier, "", false).expect("waiting does not help");
-        assert!(earlier.starts_with("n3: of an earlier version") && earlier.contains("two more years"), "{earlier}");
-        assert!(outcome(&told).contains("\n- n2: left out. ") && !outcome(&json!({"lost": []})).contains("left out"));
+        assert!(earlier.starts_with("n3: running an older version") && earlier.contains("two more years"), "{earlier}");
+        assert!(outcome(&response).contains("\n- n2: skipped. ") && !outcome(&json!({"lost": []})).contains("skipped"));
         let done = |behind: Value| outcome(&json!({"lost": [], "tokenKey": {"until": null, "behind": behind}}));
-        assert!(done(json!({})).contains("\n- make tokens of service accounts anew "), "{}", done(json!({})));
-        assert!(done(json!({"n3": "late"})).ends_with("count no more: n3: late"));
+        assert!(done(json!({})).contains("\n- reissue service account tokens "), "{}", done(json!({})));
+        assert!(done(json!({"n3": "late"})).ends_with("may still accept old tokens: n3: late"));
     }
 
     #[tokio::test]
     async fn who_breaks_it_off_hears_that_it_is_not_done() {
-        let interrupted = unless(std::future::ready(130), std::future::pending()).await;
+        let interrupted = interruptible(std::future::ready(130), std::future::pending()).await;
         assert!(matches!(interrupted, Err(CliError::Interrupted(_, 130))), "{interrupted:?}");
-        assert!(unless(std::future::pending(), std::future::ready(Ok(()))).await.is_ok());
+        assert!(interruptible(std::future::pending(), std::future::ready(Ok(()))).await.is_ok());
 
         let ended = || AdminError::NotRunning { dir: "n1".into() };
         let hung_up = AdminError::NoAnswer { dir: "n1".into(), why: "it hung up".into() };
-        let is_told = |why: &AdminError, is_first: bool| broken_off(why, is_first).ends_with(UNFINISHED);
-        assert!(is_told(&ended(), false) && is_told(&hung_up, false) && is_told(&hung_up, true));
-        assert!(!is_told(&ended(), true) && !is_told(&AdminError::Refused("n3: lost".into()), true));
+        let is_reported = |why: &AdminError, is_first: bool| describe_failure(why, is_first).ends_with(UNFINISHED);
+        assert!(is_reported(&ended(), false) && is_reported(&hung_up, false) && is_reported(&hung_up, true));
+        assert!(!is_reported(&ended(), true) && !is_reported(&AdminError::Refused("n3: lost".into()), true));
     }
 
     #[test]
     fn people_are_told_how_long_old_tokens_count() {
         let until = token_outcome(&json!({"until": "2030-01-02T00:00:00Z", "behind": {}, "lost": []}));
-        assert!(until.ends_with("those of the key before count until 2030-01-02T00:00:00Z"), "{until}");
+        assert!(until.ends_with("the old ones are valid until 2030-01-02T00:00:00Z"), "{until}");
         let now = token_outcome(&json!({"until": null, "behind": {"n3": "late"}, "lost": []}));
-        assert!(
-            now.contains("those of before count no more")
-                && now.ends_with("\nNot yet heard of it, as far as is known: n3: late")
-        );
+        assert!(now.contains("old tokens are no longer valid") && now.ends_with("\nNot yet confirmed by: n3: late"));
         let forced = token_outcome(&json!({"until": null, "behind": {}, "lost": ["n4", "n5"]}));
-        assert!(forced.ends_with("\nLost, and to hear of it when they are back: n4, n5"), "{forced}");
+        assert!(forced.ends_with("\nLost nodes, to be updated when they return: n4, n5"), "{forced}");
     }
 }

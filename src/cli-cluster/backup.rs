@@ -1,4 +1,4 @@
-//! `phalanx backup`, `restore` and `recover`: the cluster in a file, and a cluster that begins anew from one, or from its last server.
+//! `phalanx backup`, `restore` and `recover`: back up a cluster, and restart it from a backup or from its last server.
 
 use std::path::{Path, PathBuf};
 
@@ -16,75 +16,75 @@ use serde_json::json;
 
 use crate::token::servers;
 
-/// Keys that are named of those whose fate is not known; of more it is said how many.
+/// Maximum number of unconfirmed keys to list by name.
 const KEYS_NAMED_MAX: usize = 20;
 
-/// Writes all that the cluster knows to a file, while it runs.
+/// Arguments of `phalanx backup`.
 #[derive(Args, Clone, Debug)]
 #[command(
-    after_help = "Run it where a server runs, with its --dir. The file has all objects as of one moment, every Secret, and the key of the \
-cluster's root.
+    after_help = "Run on a server, with its --dir. The backup is a consistent snapshot of all objects. It includes every Secret and the \
+private key of the cluster's CA.
 
 Examples:
   phalanx backup /mnt/backup/cluster --passphrase-file /etc/phalanx/passphrase
   phalanx backup s3://BUCKET/cluster --endpoint https://minio.example:9000
 
-S3 and its like are asked with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION of the environment. Servers make backups by \
-themselves if backup.yaml in their directory says so."
+S3-compatible stores use AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION from the environment. For scheduled backups, put \
+a backup.yaml in each server's directory."
 )]
 pub struct BackupArgs {
-    /// Where to; s3://BUCKET/KEY is an object in S3 or its like. What is there is replaced once the new one is whole
+    /// Destination: a file or s3://BUCKET/KEY. An existing backup is replaced only once the new one is complete
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
-    /// Where that is.
+    /// The object store.
     #[command(flatten)]
     pub store: StoreArgs,
-    /// How it is closed.
+    /// The passphrase for encryption.
     #[command(flatten)]
     pub passphrase: PassphraseArgs,
 }
 
-/// Begins the cluster of a backup anew, in a new directory.
+/// Arguments of `phalanx restore`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx restore /mnt/backup/cluster --passphrase-file /etc/phalanx/passphrase --dir NEW
-  phalanx server --dir NEW --name NAME   as `restore` prints it; the agents come back by themselves
+  phalanx server --dir NEW --name NAME   Start it, as printed; agents reconnect automatically
 
-For when all servers are lost. Old ones that run still are members no more, and end when they meet the new one. Other servers join it as \
-always, with a token and an empty directory.")]
+Use this when all servers are lost. Old servers that are still running are no longer members, and exit when they contact the new one. \
+Additional servers join as usual, with a token and an empty directory.")]
 pub struct RestoreArgs {
-    /// The backup, or s3://BUCKET/KEY
+    /// The backup: a file or s3://BUCKET/KEY
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
-    /// Where that is.
+    /// The object store.
     #[command(flatten)]
     pub store: StoreArgs,
-    /// Which of the servers it is to be [default: the one that made the backup]
+    /// Name of the server to restore as [default: the server that made the backup]
     #[arg(long, value_name = "NODE")]
     pub name: Option<String>,
-    /// How it was closed.
+    /// The passphrase for decryption.
     #[command(flatten)]
     pub passphrase: PassphraseArgs,
-    /// The encryption.yaml of a cluster that encrypts what it stores. The new server gets a copy
+    /// The encryption.yaml of a cluster that uses encryption at rest; it is copied to the new server
     #[arg(long, value_name = "FILE")]
     pub encryption: Option<PathBuf>,
 }
 
-/// Lets the last server go on alone, where more than half of all are lost for good.
+/// Arguments of `phalanx recover`.
 #[derive(Args, Clone, Debug)]
 #[command(
-    after_help = "Without --yes it changes nothing, and says what may be missing. Stop the server first. Of several in --dir, the one that \
-knows most goes on.
+    after_help = "Without --yes, this only reports what may be lost. Stop the server first. If --dir holds several servers, the most \
+up-to-date one is used.
 
 Examples:
-  phalanx recover --dir DIR          what is there, and what may be missing
-  phalanx recover --dir DIR --yes    does it"
+  phalanx recover --dir DIR          Show what would be kept and what may be lost
+  phalanx recover --dir DIR --yes    Perform the recovery"
 )]
 pub struct RecoverArgs {
-    /// Do it: what only the other servers knew is given up, and they are members no more
+    /// Perform the recovery: remove the other servers and discard data that only they had
     #[arg(long)]
     pub yes: bool,
-    /// Also if another server still answers. What it acknowledges from now on is lost
+    /// Recover even if another server still responds; writes that it acknowledges from now on are lost
     #[arg(long, requires = "yes")]
     pub force: bool,
 }
@@ -92,7 +92,7 @@ pub struct RecoverArgs {
 /// The passphrase of a backup.
 #[derive(Args, Clone, Debug)]
 pub struct PassphraseArgs {
-    /// A file with the passphrase that closes the backup; without one, whoever has the file can read it
+    /// File with the passphrase that encrypts the backup; without it, the backup is unencrypted
     #[arg(long, value_name = "FILE")]
     pub passphrase_file: Option<PathBuf>,
 }
@@ -103,10 +103,10 @@ impl PassphraseArgs {
     }
 }
 
-/// The store of a backup that is in none of AWS's.
+/// The object store of a backup, if it is not AWS.
 #[derive(Args, Clone, Debug)]
 pub struct StoreArgs {
-    /// Address of a store that speaks as S3 does [default: AWS_ENDPOINT_URL, or AWS's own]
+    /// URL of an S3-compatible store [default: AWS_ENDPOINT_URL, else AWS]
     #[arg(long, value_name = "URL")]
     pub endpoint: Option<String>,
 }
@@ -120,19 +120,20 @@ pub async fn run(args: BackupArgs, global: &Global) -> Result<(), CliError> {
         Place::File(file) => file.clone(),
         Place::Store(_) => args.file,
     };
-    let told = admin::call_any(servers(global)?, &AdminRequest::Backup).await.map_err(CliError::new)?;
-    let made = PathBuf::from(told["path"].as_str().unwrap_or_default());
+    let response = admin::call_any(servers(global)?, &AdminRequest::Backup).await.map_err(CliError::new)?;
+    let made = PathBuf::from(response["path"].as_str().unwrap_or_default());
     let is_open = passphrase.is_none();
     backup::store_at(made, place, passphrase).await.map_err(failed)?;
     if global.json() {
-        let done =
-            json!({"file": file, "cluster": told["cluster"], "revision": told["revision"], "keys": told["keys"]});
+        let done = json!({"file": file, "cluster": response["cluster"], "revision": response["revision"], "keys": response["keys"]});
         return print(&format!("{done}\n"));
     }
-    let cluster = told["cluster"].as_str().unwrap_or_default();
-    println(&format!("{} has the cluster {cluster} as of revision {}", file.display(), told["revision"]))?;
+    let cluster = response["cluster"].as_str().unwrap_or_default();
+    println(&format!("{} contains cluster {cluster} as of revision {}", file.display(), response["revision"]))?;
     if is_open {
-        warn("Whoever reads it has all Secrets, and may be anybody in the cluster; --passphrase-file closes it.");
+        warn(
+            "The backup is unencrypted: anyone who can read it gets all Secrets and full access to the cluster. Use --passphrase-file to encrypt it.",
+        );
     }
     Ok(())
 }
@@ -151,12 +152,12 @@ pub async fn restore(args: RestoreArgs, global: &Global) -> Result<(), CliError>
     let begun = backup::restore(file, passphrase, keys, &dir, name, &system_clock()).await.map_err(failed)?;
     let at = begun.at_s.and_then(|at| Timestamp::from_second(at).ok()).unwrap_or_default();
     let what = format!(
-        "{} has the cluster {} as it was at {at}, revision {}. What came later is lost.",
+        "{} contains cluster {} as of {at}, revision {}. Later changes are lost.",
         dir.0.display(),
         begun.cluster,
         begun.revision
     );
-    tell(&begun, &what, &start(&begun, &dir.0), global)
+    print_result(&begun, &what, &start(&begun, &dir.0), global)
 }
 
 /// Runs `phalanx recover`.
@@ -166,7 +167,7 @@ pub async fn recover(args: RecoverArgs, global: &Global) -> Result<(), CliError>
     let left = backup::left(&dir).await.map_err(failed)?;
     let (remains, others) = (left.remains(), left.others().map_err(failed)?.join(", "));
     let missing = format!(
-        "{} has everything up to revision {}. What may be missing: all that {others} acknowledged after that; nobody can tell here.",
+        "{} has everything up to revision {}. Any later writes acknowledged by {others} will be lost; this server cannot tell whether there were any.",
         left.name(),
         remains.copy.revision()
     );
@@ -174,22 +175,22 @@ pub async fn recover(args: RecoverArgs, global: &Global) -> Result<(), CliError>
     let living = if args.force { String::new() } else { living(&left, &system_clock()).await.map_err(failed)? };
     if !args.yes {
         let how = format!(
-            "Nothing has changed. `phalanx recover --yes --dir {}` goes on with it alone. Do that only if the others are lost for good: if they run where this machine does not reach them, there are two clusters then.",
+            "Nothing has changed. Run `phalanx recover --yes --dir {}` to continue with this server alone. Do so only if the others are permanently lost: if they are merely unreachable, you will have two separate clusters.",
             dir.display()
         );
         let lines = [missing, kept, living, how].into_iter().filter(|line| !line.is_empty());
         return println(&lines.collect::<Vec<_>>().join("\n"));
     }
     if !living.is_empty() {
-        return Err(CliError::new(format!("{living}; --force goes on without asking")));
+        return Err(CliError::new(format!("{living}; use --force to recover anyway")));
     }
     let up = ClusterDir(dir.clone()).load().map_err(CliError::new)?.is_some();
     let begun = left.go_on(&dir, &system_clock()).await.map_err(failed)?;
     let next = if up { format!("phalanx up --dir {}", dir.display()) } else { start(&begun, &dir) };
-    tell(&begun, &[missing, kept].join("\n"), &next, global)
+    print_result(&begun, &[missing, kept].join("\n"), &next, global)
 }
 
-/// What to do about servers that still answer; nothing where there are none.
+/// Returns advice about servers that still respond, or an empty string if there are none.
 async fn living(left: &Left, clock: &Clock) -> Result<String, MemberError> {
     let Living { names, ahead } = left.living(clock).await?;
     if names.is_empty() {
@@ -197,23 +198,28 @@ async fn living(left: &Left, clock: &Clock) -> Result<String, MemberError> {
     }
     let names = names.into_iter().collect::<Vec<_>>().join(", ");
     let otherwise = match ahead {
-        Some(ahead) => format!("{ahead} has to go on, which knows more than {}: recover there", left.name()),
-        None => "stop those first".to_owned(),
+        Some(ahead) => format!("run the recovery on {ahead}, which is more up to date than {}", left.name()),
+        None => "stop them first".to_owned(),
     };
     Ok(format!(
-        "other servers still answer ({names}): if more than half of all can run, start them as always, and nothing is lost; else {otherwise}"
+        "other servers still respond ({names}): if a majority can run, start them as usual and nothing is lost; otherwise {otherwise}"
     ))
 }
 
-/// What was written last, and may never have been acknowledged.
+/// Describes the last writes, which may never have been acknowledged.
 fn unconfirmed<'a>(keys: impl ExactSizeIterator<Item = &'a str>) -> String {
     let count = keys.len();
     let named = keys.take(KEYS_NAMED_MAX).collect::<Vec<_>>().join(", ");
     match count {
         0 => String::new(),
-        _ if count <= KEYS_NAMED_MAX => format!("Written last, not confirmed by the others, and kept: {named}"),
+        _ if count <= KEYS_NAMED_MAX => {
+            format!("Keeping the last writes, which the other servers did not confirm: {named}")
+        }
         _ => {
-            format!("Written last, not confirmed by the others, and kept: {named} and {} more", count - KEYS_NAMED_MAX)
+            format!(
+                "Keeping the last writes, which the other servers did not confirm: {named} and {} more",
+                count - KEYS_NAMED_MAX
+            )
         }
     }
 }
@@ -223,18 +229,16 @@ fn start(begun: &Begun, dir: &Path) -> String {
     format!("phalanx server --dir {} --name {}", dir.display(), begun.name)
 }
 
-fn tell(begun: &Begun, what: &str, next: &str, global: &Global) -> Result<(), CliError> {
+fn print_result(begun: &Begun, what: &str, next: &str, global: &Global) -> Result<(), CliError> {
     if global.json() {
         let done = json!({"cluster": begun.cluster, "server": begun.name, "revision": begun.revision, "removed": begun.gone, "start": next});
         return print(&format!("{done}\n"));
     }
     let mut lines = vec![what.trim_end().to_owned(), format!("Start it: {next}")];
-    lines.push(format!("The other nodes look for it at {}.", begun.transport));
+    lines.push(format!("The other nodes expect it at {}.", begun.transport));
     if !begun.gone.is_empty() {
         let names = begun.gone.join(", ");
-        lines.push(format!(
-            "{names}: servers no more. `phalanx node remove NODE` makes room for new ones of their names."
-        ));
+        lines.push(format!("No longer servers: {names}. Run `phalanx node remove NODE` to reuse their names."));
     }
     println(&lines.join("\n"))
 }
@@ -246,9 +250,9 @@ mod tests {
     #[test]
     fn a_few_keys_are_named_and_of_many_their_number() {
         let keys: Vec<String> = (0..30).map(|n| format!("k{n}")).collect();
-        let said = |count: usize| unconfirmed(keys[..count].iter().map(String::as_str));
-        assert_eq!(said(0), "");
-        assert!(said(2).ends_with("kept: k0, k1"));
-        assert!(said(30).ends_with("k19 and 10 more"));
+        let message = |count: usize| unconfirmed(keys[..count].iter().map(String::as_str));
+        assert_eq!(message(0), "");
+        assert!(message(2).ends_with("kept: k0, k1"));
+        assert!(message(30).ends_with("k19 and 10 more"));
     }
 }

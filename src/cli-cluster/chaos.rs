@@ -1,4 +1,4 @@
-//! `phalanx chaos`: faults on purpose, for a cluster that `phalanx up` started.
+//! `phalanx chaos`: injects faults into a cluster started by `phalanx up`.
 
 use clap::{Args, Subcommand};
 use phalanx_cli_base::error::{println, warn};
@@ -7,68 +7,68 @@ use phalanx_cluster::admin::AdminRequest;
 use phalanx_cluster::launcher::LocalCluster;
 use serde_json::json;
 
-/// Does harm to a cluster made by `up`.
+/// Arguments of `phalanx chaos`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx chaos kill n4             its pods run elsewhere
-  phalanx chaos start n4            it is back
+  phalanx chaos kill n4             Kill n4; its pods move to other nodes
+  phalanx chaos start n4            Start n4 again
   phalanx chaos delay n2 --ms 200
   phalanx chaos heal n2
   phalanx chaos crash web-1 -c app
 
-It works where `phalanx up` has started the cluster, and says on standard error which one it was. `phalanx status` names those that are cut off, slow or full.")]
+Works only on a cluster started by `phalanx up`, and prints that cluster's name to standard error. `phalanx status` lists the active faults.")]
 pub struct ChaosArgs {
-    /// Which harm
+    /// The fault
     #[command(subcommand)]
     pub command: ChaosCommand,
 }
 
-/// The kinds of harm.
+/// The subcommands of `phalanx chaos`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum ChaosCommand {
-    /// Kills the node and everything it runs (SIGKILL), as a power cut would
+    /// Kill a node and its containers (SIGKILL), as in a power failure
     Kill {
-        /// Which node
+        /// Name of the node
         node: String,
     },
-    /// Stops the node in order
+    /// Stop a node gracefully
     Stop {
-        /// Which node
+        /// Name of the node
         node: String,
     },
-    /// Starts a node that was killed or stopped
+    /// Start a node that was killed or stopped
     Start {
-        /// Which node
+        /// Name of the node
         node: String,
     },
-    /// Cuts the node off from all others
+    /// Partition a node from all others
     Partition {
-        /// Which node
+        /// Name of the node
         node: String,
     },
-    /// Lets the disk of a server's store count as full: another one leads then, and where none has room nothing new is written
+    /// Simulate a full disk on a server. Another server takes over as leader; if all are full, writes are rejected
     FillDisk {
-        /// Which node
+        /// Name of the node
         node: String,
     },
-    /// Ends partition and delay of the node, and gives its disk room again
+    /// Remove a node's partition, delay and simulated full disk
     Heal {
-        /// Which node
+        /// Name of the node
         node: String,
     },
-    /// Delays everything that the node sends
+    /// Delay all messages that a node sends
     Delay {
-        /// Which node
+        /// Name of the node
         node: String,
-        /// By how many milliseconds
+        /// Delay in milliseconds
         #[arg(long, default_value_t = 100)]
         ms: u64,
     },
-    /// Kills the containers of a pod (SIGKILL), as a crash would: its restart policy says what follows
+    /// Kill a pod's containers (SIGKILL); its restart policy then applies
     Crash {
-        /// Which pod; -n names its namespace
+        /// Name of the pod; select its namespace with -n
         pod: String,
-        /// Only this container
+        /// Kill only this container
         #[arg(short, long, value_name = "NAME")]
         container: Option<String>,
     },
@@ -80,23 +80,19 @@ pub async fn run(args: ChaosArgs, global: &Global) -> Result<(), CliError> {
         warn(&which);
     }
     let cluster = LocalCluster::open(&global.directory()).map_err(CliError::new)?;
-    let (node, done) = carry_out(&cluster, args.command, global).await?;
+    let (node, done) = inject(&cluster, args.command, global).await?;
     let (name, place) = (cluster.name(), cluster.place().display().to_string());
     if global.json() {
         return println(&json!({"cluster": name, "dir": place, "node": node, "done": done}).to_string());
     }
     println(&done)?;
-    // Not in that line, which scripts read.
-    warn(&format!("in the cluster {name} ({place})"));
+    // On standard error, because scripts parse the result line.
+    warn(&format!("in cluster {name} ({place})"));
     Ok(())
 }
 
-/// Does it. Says to which node, and what was done.
-async fn carry_out(
-    cluster: &LocalCluster,
-    command: ChaosCommand,
-    global: &Global,
-) -> Result<(String, String), CliError> {
+/// Injects the fault. Returns the node's name and a description of the result.
+async fn inject(cluster: &LocalCluster, command: ChaosCommand, global: &Global) -> Result<(String, String), CliError> {
     let (node, request, done) = match command {
         ChaosCommand::Kill { node } => {
             let n = cluster.kill(&node).map_err(CliError::new)?;
@@ -111,7 +107,7 @@ async fn carry_out(
         ChaosCommand::Stop { node } => {
             let was_running = cluster.node(&node).map_err(CliError::new)?.pid.is_some();
             cluster.stop(&node).await.map_err(CliError::new)?;
-            // No failure: scripts stop nodes that may have ended before, and look for these words.
+            // Not an error: scripts stop nodes that may already have exited, and match on this text.
             let remark = if was_running { "" } else { "; it was not running" };
             let done = format!("{node} stopped{remark}");
             return Ok((node, done));
@@ -121,9 +117,11 @@ async fn carry_out(
             let done = format!("{node} started");
             return Ok((node, done));
         }
-        ChaosCommand::Partition { node } => (node, AdminRequest::Partition, "cut off from all others".to_owned()),
+        ChaosCommand::Partition { node } => {
+            (node, AdminRequest::Partition, "partitioned from all other nodes".to_owned())
+        }
         ChaosCommand::Crash { pod, container } => return crash(cluster, global, pod, container).await,
-        ChaosCommand::FillDisk { node } => (node, AdminRequest::FillDisk, "takes its disk for full".to_owned()),
+        ChaosCommand::FillDisk { node } => (node, AdminRequest::FillDisk, "now simulates a full disk".to_owned()),
         ChaosCommand::Heal { node } => (node, AdminRequest::Heal, "healed".to_owned()),
         ChaosCommand::Delay { node, ms } => {
             (node, AdminRequest::Delay { ms }, format!("delayed: {ms} ms on everything it sends"))
@@ -134,7 +132,7 @@ async fn carry_out(
     Ok((node, done))
 }
 
-/// Whichever node runs the pod. Says which, and what was done.
+/// Kills a pod's containers on whichever node runs it. Returns that node's name and a description of the result.
 async fn crash(
     cluster: &LocalCluster,
     global: &Global,
@@ -144,16 +142,16 @@ async fn crash(
     let namespace = global.namespace.clone().unwrap_or_else(|| "default".to_owned());
     let request = AdminRequest::Crash { namespace: namespace.clone(), pod: pod.clone(), container };
     let running = cluster.nodes().into_iter().filter(|node| node.pid.is_some());
-    let asked = running.map(|node| {
+    let response = running.map(|node| {
         let request = &request;
         async move { (cluster.ask(&node.name, request).await, node.name) }
     });
-    for (answer, node) in futures::future::join_all(asked).await {
+    for (answer, node) in futures::future::join_all(response).await {
         let killed: Vec<String> = answer.ok().and_then(|names| serde_json::from_value(names).ok()).unwrap_or_default();
         if !killed.is_empty() {
             let done = format!("{} of {pod} killed on {node}", killed.join(", "));
             return Ok((node, done));
         }
     }
-    Err(CliError::new(format!("nothing runs of a pod {pod} in namespace {namespace}")))
+    Err(CliError::new(format!("pod {pod} in namespace {namespace} has no running containers")))
 }

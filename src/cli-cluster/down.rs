@@ -1,4 +1,4 @@
-//! `phalanx down`: stops the cluster that `up` started, and clears up after a single node that runs no more.
+//! `phalanx down`: stops a cluster started by `up`, or cleans up after a single stopped node.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -11,21 +11,21 @@ use phalanx_cli_base::{CliError, Global, text};
 use phalanx_cluster::launcher::{Ended, LocalCluster};
 use phalanx_node::Ending;
 
-/// As many pods are named while they end; of more it is said how many.
+/// Maximum number of terminating pods to list by name.
 const PODS_NAMED_MAX: usize = 3;
-/// The pause between two lines about them.
-const TELL_AGAIN: Duration = Duration::from_secs(1);
+/// Interval between progress updates.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Stops the cluster that `up` started, with everything it runs. Its directory stays: `up` resumes it.
+/// Arguments of `phalanx down`. The cluster's directory is kept, so `up` can resume it.
 #[derive(Args, Clone, Debug)]
 #[command(
-    after_help = "Each pod has its own terminationGracePeriodSeconds for its end. Ctrl-C ends those at once that are left.
+    after_help = "Each pod gets its terminationGracePeriodSeconds to terminate. Ctrl-C kills the remaining pods immediately.
 
-In the directory of a single `server` or `agent` that does not run, it kills the containers that
-are left, and takes back what that node had of the machine."
+In the directory of a single stopped `server` or `agent`, this kills its remaining containers
+and undoes the node's changes to the machine."
 )]
 pub struct DownArgs {
-    /// End pods at once, without their grace
+    /// Kill pods immediately, without a grace period
     #[arg(long)]
     pub now: bool,
 }
@@ -42,7 +42,7 @@ pub async fn run(args: DownArgs, global: &Global) -> Result<(), CliError> {
             (Some(cluster), _) => cluster,
             (None, Some(node)) => {
                 if !global.json() {
-                    warn(&format!("{} does not run; ending what it has left on this machine", node.name()));
+                    warn(&format!("{} is not running; cleaning up what it left on this machine", node.name()));
                 }
                 return node.clear().await.map_err(CliError::new);
             }
@@ -58,13 +58,13 @@ pub async fn run(args: DownArgs, global: &Global) -> Result<(), CliError> {
     stop(&cluster, hurry, global.json()).await
 }
 
-/// Stops the cluster, and says what it waits for. Once `hurry` resolves, nobody is waited for.
+/// Stops the cluster and reports what it is waiting for. Once `hurry` resolves, the remaining pods are killed.
 pub async fn stop(cluster: &LocalCluster, hurry: impl Future<Output = ()>, quiet: bool) -> Result<(), CliError> {
     let running = cluster.nodes().iter().filter(|n| n.pid.is_some()).count();
     let (name, place) = (cluster.name(), cluster.place());
     let what = match running {
-        0 => format!("no node of the cluster {name} runs in {}", place.display()),
-        n => format!("stopping {} of the cluster {name} in {}", text::counted(n, "node"), place.display()),
+        0 => format!("no node of cluster {name} is running in {}", place.display()),
+        n => format!("stopping {} of cluster {name} in {}", text::counted(n, "node"), place.display()),
     };
     if quiet {
         return cluster.down_with(hurry, |_| ()).await.map_err(CliError::new);
@@ -72,26 +72,26 @@ pub async fn stop(cluster: &LocalCluster, hurry: impl Future<Output = ()>, quiet
     cluster.may_stop().map_err(CliError::new)?;
     warn(&what);
     let progress = Progress::start("waiting for the nodes");
-    let told = Cell::new(None::<Instant>);
-    let tell = |left: &[Ending]| {
-        if left.is_empty() || told.get().is_none_or(|told| told.elapsed() >= TELL_AGAIN) {
-            told.set(Some(Instant::now()));
+    let reported = Cell::new(None::<Instant>);
+    let report = |left: &[Ending]| {
+        if left.is_empty() || reported.get().is_none_or(|reported| reported.elapsed() >= PROGRESS_INTERVAL) {
+            reported.set(Some(Instant::now()));
             progress.set(waits_for(left));
         }
     };
-    cluster.down_with(hurry, tell).await.map_err(CliError::new)
+    cluster.down_with(hurry, report).await.map_err(CliError::new)
 }
 
 fn waits_for(left: &[Ending]) -> String {
     let named = left.iter().take(PODS_NAMED_MAX).map(|pod| {
         let time = match pod.grace_seconds {
-            0 => "at once".to_owned(),
+            0 => "no grace period".to_owned(),
             seconds => format!("at most {seconds} s"),
         };
         format!("{}/{} ({time})", pod.namespace, pod.name)
     });
     let named = named.collect::<Vec<_>>().join(", ");
-    let hint = if left.iter().any(|pod| pod.grace_seconds > 0) { "; Ctrl-C ends them at once" } else { "" };
+    let hint = if left.iter().any(|pod| pod.grace_seconds > 0) { "; Ctrl-C kills them immediately" } else { "" };
     let more = match left.len().saturating_sub(PODS_NAMED_MAX) {
         0 => String::new(),
         more => format!(" and {more} more"),
@@ -113,9 +113,9 @@ mod tests {
             (1..=count).map(pod).collect()
         };
         assert_eq!(waits_for(&[]), "waiting for the nodes");
-        assert_eq!(waits_for(&pods(1)), "waiting for default/p1 (at most 1 s); Ctrl-C ends them at once");
+        assert_eq!(waits_for(&pods(1)), "waiting for default/p1 (at most 1 s); Ctrl-C kills them immediately");
         let hurried = Ending { grace_seconds: 0, ..pods(1).remove(0) };
-        assert_eq!(waits_for(&[hurried]), "waiting for default/p1 (at once)");
+        assert_eq!(waits_for(&[hurried]), "waiting for default/p1 (no grace period)");
         let many = waits_for(&pods(5));
         assert!(many.contains("default/p3 (at most 3 s) and 2 more;") && !many.contains("p4"), "{many}");
     }

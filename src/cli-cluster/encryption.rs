@@ -1,6 +1,6 @@
-//! `phalanx encryption`: what the cluster encrypts before it stores it, how far a change of keys is, and what is lost without a key.
+//! `phalanx encryption`: shows what is encrypted at rest, the progress of a key rotation, and which keys are missing.
 //!
-//! The servers do it by themselves, as `encryption.yaml` says. Must never remove anything unless it is told to.
+//! The servers do the encryption, as configured in `encryption.yaml`. This command deletes nothing without `--forget`.
 
 use clap::Args;
 use phalanx_cli_base::error::{print, println};
@@ -11,24 +11,26 @@ use serde_json::Value;
 
 use crate::token::servers;
 
-/// Names that are shown of what cannot be read; of more it is said how many.
+/// Maximum number of unreadable objects to list by name.
 const NAMES_MAX: usize = 20;
 
-/// Shows what the cluster encrypts before it stores it.
+/// Arguments of `phalanx encryption`.
 #[derive(Args, Clone, Debug)]
-#[command(after_help = "Run it where a server runs, with its --dir. Servers encrypt what encryption.yaml there names:
+#[command(
+    after_help = "Run on a server, with its --dir. Encryption is configured by encryption.yaml in that directory:
   resources: [secrets]
   keys:
   - file: /etc/phalanx/key       # openssl rand -base64 32
 
-The first key encrypts, all of them open. To change keys, put the new one first in the file of each server, and take the old one out once \
-this command shows the new one.
+The first key encrypts, and all keys can decrypt. To rotate keys, put the new key first in each server's file, and remove the old \
+key once this command shows the new one.
 
 Examples:
-  phalanx encryption               what is encrypted, with which key, and what is still to come
-  phalanx encryption --forget      the key is lost: removes what nobody can read any more")]
+  phalanx encryption               Show what is encrypted, the key, and the rotation progress
+  phalanx encryption --forget      After losing a key, delete the objects that it encrypted"
+)]
 pub struct EncryptionArgs {
-    /// Remove for good what this server has no key for. Only when the key is lost: nothing brings it back
+    /// Permanently delete the objects that this server cannot decrypt. Use only if their key is lost
     #[arg(long)]
     pub forget: bool,
 }
@@ -36,8 +38,8 @@ pub struct EncryptionArgs {
 /// Runs the command.
 pub async fn run(args: EncryptionArgs, global: &Global) -> Result<(), CliError> {
     let request = AdminRequest::Encryption { forget: args.forget };
-    let told = admin::call_any(servers(global)?, &request).await.map_err(CliError::new)?;
-    if global.json() { print(&format!("{told}\n")) } else { println(&shown(&told)) }
+    let response = admin::call_any(servers(global)?, &request).await.map_err(CliError::new)?;
+    if global.json() { print(&format!("{response}\n")) } else { println(&shown(&response)) }
 }
 
 fn texts(list: &Value) -> Vec<&str> {
@@ -52,11 +54,11 @@ fn some(names: &[&str]) -> String {
     }
 }
 
-/// One line for each thing that there is to know.
-fn shown(told: &Value) -> String {
-    let (resources, without) = (texts(&told["prefixes"]), texts(&told["without"]));
-    let (key, count) = (told["key"].as_str(), |name: &str| told[name].as_u64().unwrap_or_default());
-    let (lacks, trouble) = (&told["lacksKey"], told["trouble"].as_str());
+/// Formats the status, one fact per line.
+fn shown(response: &Value) -> String {
+    let (resources, without) = (texts(&response["prefixes"]), texts(&response["without"]));
+    let (key, count) = (response["key"].as_str(), |name: &str| response[name].as_u64().unwrap_or_default());
+    let (lacks, trouble) = (&response["lacksKey"], response["trouble"].as_str());
     let mut lines = Vec::new();
     if let Some(key) = lacks["id"].as_str() {
         lines.push(unreadable("this server", key, lacks["with"][0].as_str(), trouble));
@@ -65,37 +67,37 @@ fn shown(told: &Value) -> String {
         Some(key) => {
             let names: Vec<&str> = resources.iter().map(|prefix| resource(prefix)).collect();
             let objects = text::counted(count("encrypted"), "object");
-            format!("Encrypted with the key {key}: {}; {objects}", names.join(", "))
+            format!("Encrypted with key {key}: {}; {objects}", names.join(", "))
         }
-        None => "Nothing is encrypted; encryption.yaml in the directory of each server says what is to be".to_owned(),
+        None => "Nothing is encrypted; configure encryption with encryption.yaml in each server's directory".to_owned(),
     });
     if count("behind") > 0 {
-        lines.push(format!("Still to be written anew: {}", text::counted(count("behind"), "object")));
+        lines.push(format!("Still to be rewritten: {}", text::counted(count("behind"), "object")));
     }
-    if let Some(next) = told["next"].as_str() {
+    if let Some(next) = response["next"].as_str() {
         lines.push(match without.is_empty() {
-            true => format!("The key {next} is next, within seconds"),
-            false => format!("The key {next} waits until it is the first one on {}, too", without.join(", ")),
+            true => format!("Key {next} becomes active within seconds"),
+            false => format!("Key {next} becomes active once it is also the first key on {}", without.join(", ")),
         });
     }
     if let Some(why) = trouble.filter(|_| lacks.is_null()) {
-        lines.push(format!("This server goes on as before: {why}"));
+        lines.push(format!("This server keeps its previous configuration: {why}"));
     }
-    if let Some(key) = told["leaves"].as_str() {
+    if let Some(key) = response["leaves"].as_str() {
         lines.push(format!(
-            "This server has the key {key} in memory alone: bring it back, or put another one first on all servers, before this one ends"
+            "This server has key {key} only in memory: before it stops, restore the key or put another key first on all servers"
         ));
     }
-    for (key, of) in told["closed"].as_object().into_iter().flatten() {
+    for (key, of) in response["closed"].as_object().into_iter().flatten() {
         let of = some(&texts(of));
-        lines.push(match told["holders"][key][0].as_str() {
-            Some(holder) => format!("Give this server the key {key}, which {holder} has, to read {of}"),
+        lines.push(match response["holders"][key][0].as_str() {
+            Some(holder) => format!("This server needs key {key} to read {of}; copy it from {holder}"),
             None => format!(
-                "Give this server the key {key} to read {of}. Only if that key is lost for good: `phalanx encryption --forget` removes what it has encrypted"
+                "This server needs key {key} to read {of}. Only if that key is permanently lost, `phalanx encryption --forget` deletes what it encrypted"
             ),
         });
     }
-    let removed = texts(&told["removed"]);
+    let removed = texts(&response["removed"]);
     if !removed.is_empty() {
         lines.push(format!("Removed: {}", some(&removed)));
     }
@@ -118,15 +120,18 @@ mod tests {
 
     #[test]
     fn who_lacks_the_key_hears_first_that_no_secret_can_be_read() {
-        let told = |lacks: Value| {
+        let response = |lacks: Value| {
             let trouble = "/c/encryption.yaml: /key: No such file";
             shown(&json!({"prefixes": ["/registry/secrets/"], "key": "aa", "lacksKey": lacks, "trouble": trouble}))
         };
-        let without = told(json!({"id": "aa", "with": []}));
+        let without = response(json!({"id": "aa", "with": []}));
         let first = "Secrets cannot be read or written through this server until the key aa is there: \
-                     /c/encryption.yaml: /key: No such file\nEncrypted with the key aa: secrets; ";
-        assert!(without.starts_with(first) && !without.contains("goes on"), "{without}");
-        assert!(told(Value::Null).ends_with("\nThis server goes on as before: /c/encryption.yaml: /key: No such file"));
+                     /c/encryption.yaml: /key: No such file\nEncrypted with key aa: secrets; ";
+        assert!(without.starts_with(first) && !without.contains("keeps its previous configuration"), "{without}");
+        assert!(
+            response(Value::Null)
+                .ends_with("\nThis server keeps its previous configuration: /c/encryption.yaml: /key: No such file")
+        );
     }
 
     #[test]
@@ -134,7 +139,7 @@ mod tests {
         assert!(shown(&json!({"prefixes": [], "key": null})).starts_with("Nothing is encrypted; "));
         let all = json!({"prefixes": ["/registry/secrets/", "/registry/example.com/widgets/"], "key": "aa", "next": null,
                          "without": [], "encrypted": 12, "behind": 0, "closed": {}, "removed": []});
-        assert_eq!(shown(&all), "Encrypted with the key aa: secrets, example.com/widgets; 12 objects");
+        assert_eq!(shown(&all), "Encrypted with key aa: secrets, example.com/widgets; 12 objects");
         let changing = json!({"prefixes": ["/registry/"], "key": "aa", "next": "bb", "without": ["n2"], "encrypted": 12,
                               "behind": 3, "closed": {"cc": ["secrets/default/one"], "dd": ["secrets/default/two"]},
                               "holders": {"cc": ["n3"], "dd": []}});
@@ -145,16 +150,16 @@ mod tests {
         assert_eq!(
             lines[..3],
             [
-                "Encrypted with the key aa: everything; 12 objects",
-                "Still to be written anew: 3 objects",
-                "The key bb waits until it is the first one on n2, too"
+                "Encrypted with key aa: everything; 12 objects",
+                "Still to be rewritten: 3 objects",
+                "Key bb becomes active once it is also the first key on n2"
             ]
         );
-        assert_eq!(lines[3], "Give this server the key cc, which n3 has, to read secrets/default/one");
+        assert_eq!(lines[3], "This server needs key cc to read secrets/default/one; copy it from n3");
         let (remedy, removal) = lines[4].split_once(". ").expect("two sentences");
-        assert_eq!(remedy, "Give this server the key dd to read secrets/default/two");
+        assert_eq!(remedy, "This server needs key dd to read secrets/default/two");
         assert!(
-            removal.starts_with("Only if that key is lost for good: ") && removal.contains("--forget"),
+            removal.starts_with("Only if that key is permanently lost, ") && removal.contains("--forget"),
             "{removal}"
         );
     }

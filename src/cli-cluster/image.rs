@@ -1,4 +1,4 @@
-//! `phalanx image`: images that are kept on this machine.
+//! `phalanx image`: manages the container images on this machine.
 
 mod scan;
 
@@ -17,72 +17,72 @@ use phalanx_image::{
 };
 use serde_json::{Value, json};
 
-/// Keeps images on this machine: pulls them from registries, loads them from files, shows and removes them.
+/// Arguments of `phalanx image`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx image build-layout busybox            an image of a static busybox, without any registry
-  phalanx image load busybox                    an OCI layout, as a directory or a tar archive
+  phalanx image build-layout busybox            Build a busybox image without a registry
+  phalanx image load busybox                    Load an OCI layout (directory or tar archive)
   docker save web:1 | gzip > web.tgz; phalanx image load web.tgz
   phalanx image pull registry.example/team/web:1
   phalanx image ls
   phalanx image inspect busybox
   phalanx image scan busybox --db osv --fail-on high
 
-Two files beside the images, if they are there, say more: `registries.yaml` which mirrors and certificates registries have, \
-in the form of k3s, and `policy.yaml` which images may run.")]
+Two optional files in the image store configure it: `registries.yaml` (mirrors and certificates, in the k3s format) and \
+`policy.yaml` (which images may run).")]
 pub struct ImageArgs {
-    /// Where images are kept; `images` in the cluster's directory unless given
+    /// Directory of the image store [default: images in the cluster directory]
     #[arg(long, value_name = "DIR", global = true)]
     pub store: Option<PathBuf>,
-    /// What to do
+    /// The subcommand
     #[command(subcommand)]
     pub command: ImageCommand,
 }
 
-/// What to do with images.
+/// The subcommands of `phalanx image`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum ImageCommand {
-    /// Loads the images of an OCI layout, or of an archive of `docker save`
+    /// Load images from an OCI layout or a `docker save` archive
     Load {
-        /// A directory or an archive, which may be packed with gzip or zstd
+        /// A directory or an archive, optionally compressed with gzip or zstd
         path: PathBuf,
-        /// What the only image in it is called
+        /// Name for the image, if there is only one
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
     },
-    /// Fetches images from their registries
+    /// Pull images from their registries
     Pull {
-        /// Names
+        /// Image names
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
-        /// What `docker login` has written [default: config.json in $DOCKER_CONFIG or ~/.docker]
+        /// Credentials file written by `docker login` [default: config.json in $DOCKER_CONFIG or ~/.docker]
         #[arg(long, value_name = "FILE")]
         docker_config: Option<PathBuf>,
     },
-    /// Lists images
+    /// List images
     #[command(visible_alias = "list")]
     Ls,
-    /// Prints the manifest and the configuration of an image
+    /// Print an image's manifest and configuration
     Inspect {
-        /// Its name, its digest, or how that begins
+        /// Image name, digest or digest prefix
         image: String,
     },
-    /// Lists the packages in an image, and what is known to be wrong with them
+    /// List an image's packages and their known vulnerabilities
     Scan(scan::ScanArgs),
-    /// Takes names away, and with an image's last name the image
+    /// Remove image names; an image is deleted with its last name
     Rm {
-        /// Names, digests, or how those begin
+        /// Image names, digests or digest prefixes
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
     },
-    /// Makes an OCI layout with a small image of a static busybox
+    /// Build an OCI layout with a minimal busybox image
     BuildLayout {
-        /// The directory to make
+        /// Directory to create
         out: PathBuf,
-        /// The static busybox that goes into it
+        /// Path of a statically linked busybox
         #[arg(long, value_name = "FILE", default_value = "/bin/busybox")]
         busybox: PathBuf,
-        /// What the image is called
+        /// Name of the image
         #[arg(long, value_name = "NAME", default_value = "busybox")]
         name: String,
     },
@@ -95,19 +95,20 @@ pub async fn run(args: ImageArgs, global: &Global) -> Result<(), CliError> {
     if let ImageCommand::Pull { images, docker_config } = args.command {
         return pull(&dir, images, docker_config).await;
     }
-    // It reads and writes files all the time.
-    let text = tokio::task::spawn_blocking(move || obey(args.command, &dir, form)).await.map_err(CliError::new)??;
+    // These subcommands do blocking file I/O.
+    let text =
+        tokio::task::spawn_blocking(move || execute(args.command, &dir, form)).await.map_err(CliError::new)??;
     print(&text)
 }
 
-/// Fetches one after the other, and says each when it is there.
+/// Pulls the images one by one, and prints each when it is complete.
 async fn pull(dir: &Path, images: Vec<String>, docker_config: Option<PathBuf>) -> Result<(), CliError> {
     let service = ImageService::open(dir, Settings::default()).map_err(CliError::new)?;
     let credentials = credentials(docker_config)?;
     for image in images {
         let name = full_name(&image).map_err(CliError::new)?;
         let shown = Arc::new(Progress::start(format!("pulling {name}")));
-        // Only a terminal can take a line back.
+        // Only a terminal can overwrite a progress line.
         let (bytes, on) = (draws(&io::stderr()), shown.clone());
         let meter = Meter::new(move |now| {
             if now.layers_total == 0 {
@@ -127,7 +128,7 @@ async fn pull(dir: &Path, images: Vec<String>, docker_config: Option<PathBuf>) -
     Ok(())
 }
 
-/// Whom registries know the user of this machine as.
+/// Loads the user's registry credentials.
 fn credentials(file: Option<PathBuf>) -> Result<Vec<Credentials>, CliError> {
     let usual = || {
         let dir = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from);
@@ -139,20 +140,20 @@ fn credentials(file: Option<PathBuf>) -> Result<Vec<Credentials>, CliError> {
     Credentials::from_docker_config(&file.display().to_string(), &text).map_err(CliError::new)
 }
 
-/// Does it, and gives what there is to print.
-fn obey(command: ImageCommand, dir: &Path, form: Output) -> Result<String, CliError> {
+/// Runs a subcommand and returns its output.
+fn execute(command: ImageCommand, dir: &Path, form: Output) -> Result<String, CliError> {
     if let ImageCommand::BuildLayout { out, busybox, name } = command {
         let digest = layout::build(&out, &busybox, &name).map_err(CliError::new)?;
         return Ok(format!("{digest}\n"));
     }
     let store = ImageStore::open(dir).map_err(CliError::new)?;
     match command {
-        // Done elsewhere.
+        // Handled by the caller.
         ImageCommand::BuildLayout { .. } | ImageCommand::Pull { .. } => Ok(String::new()),
         ImageCommand::Scan(args) => {
             let (said, failure) = scan::scan(&store, args, form)?;
             match failure {
-                // What was found is worth as much as that it was.
+                // Print the findings even though the command fails.
                 Some(failure) => print(&said).and(Err(failure)),
                 None => Ok(said),
             }
@@ -160,7 +161,7 @@ fn obey(command: ImageCommand, dir: &Path, form: Output) -> Result<String, CliEr
         ImageCommand::Load { path, name } => {
             let loaded = load::load(&store, &path, name.as_deref()).map_err(CliError::new)?;
             for image in &loaded {
-                // The first pod need not wait for it.
+                // Unpack now, so that the first pod does not have to wait.
                 let image = store.find(image.digest.as_ref()).map_err(CliError::new)?;
                 store.unpack(&image).map_err(CliError::new)?;
             }
@@ -219,7 +220,7 @@ fn platform(image: &Image) -> String {
     format!("{}/{}", image.config.os(), image.config.architecture())
 }
 
-/// A name and a line each.
+/// Formats the images as a table with one row per name.
 fn table(store: &ImageStore, images: &[Image], wide: bool) -> String {
     let mut rows = vec![["IMAGE", "DIGEST", "SIZE", "UNPACKED", "LAYERS", "PLATFORM"].map(str::to_owned).to_vec()];
     for image in images {
@@ -239,7 +240,7 @@ fn table(store: &ImageStore, images: &[Image], wide: bool) -> String {
     align(&rows)
 }
 
-/// As `docker images` writes it: powers of ten, three digits.
+/// Formats a size as `docker images` does: decimal units, three significant digits.
 fn size(bytes: u64) -> String {
     let mut value = bytes as f64;
     for unit in ["B", "kB", "MB", "GB"] {

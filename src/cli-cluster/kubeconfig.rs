@@ -1,4 +1,4 @@
-//! `phalanx kubeconfig`: how to reach the cluster, for kubectl and other clients.
+//! `phalanx kubeconfig`: prints the cluster's kubeconfig.
 
 use clap::Args;
 use phalanx_cli_base::client::elsewhere;
@@ -8,7 +8,7 @@ use phalanx_cluster::launcher::LocalCluster;
 use phalanx_cluster::layout::{ClusterDir, NodeDir};
 use phalanx_sys::of_another_user;
 
-/// Prints how to reach the cluster, for kubectl and other clients.
+/// Arguments of `phalanx kubeconfig`.
 #[derive(Args, Clone, Debug)]
 pub struct KubeconfigArgs {}
 
@@ -16,7 +16,7 @@ pub struct KubeconfigArgs {}
 pub async fn run(_: KubeconfigArgs, global: &Global) -> Result<(), CliError> {
     let dir = ClusterDir(global.directory());
     let (place, path) = (NodeDir(dir.0.clone()), dir.kubeconfig());
-    // A server writes it into its own directory, as `up` does into that of its cluster. Into an agent's people may have copied one.
+    // Servers and `up` write a kubeconfig to their directory. An agent's has one only if a user copied it there.
     let is_server = matches!(place.known(), Ok(Some(node)) if node.member.server_id.is_some());
     if !is_server && let Err(error) = LocalCluster::open(&dir.0) {
         match place.known_alone() {

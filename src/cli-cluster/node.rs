@@ -1,4 +1,4 @@
-//! `phalanx node`: takes nodes out of the cluster for good.
+//! `phalanx node`: removes nodes from the cluster permanently.
 
 use clap::{Args, Subcommand};
 use phalanx_cli_base::client::ApiClient;
@@ -10,34 +10,34 @@ use phalanx_cluster::layout::NodeDir;
 use phalanx_cluster::membership::check_name;
 use serde_json::json;
 
-/// Takes nodes out of the cluster for good.
+/// Arguments of `phalanx node`.
 #[derive(Args, Clone, Debug)]
 pub struct NodeArgs {
-    /// What to do
+    /// The subcommand
     #[command(subcommand)]
     pub command: NodeCommand,
 }
 
-/// What to do with nodes.
+/// The subcommands of `phalanx node`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum NodeCommand {
-    /// Removes a node whose machine is gone for good, so that another one can have its name
+    /// Remove a permanently lost node, so that its name can be reused
     #[command(
-        after_help = "Its certificate counts no more, its pods are deleted and replaced, and if it was a server it votes no more. \
-A machine that comes back after that joins as a new node.
+        after_help = "The node's certificate is revoked, its pods are deleted and replaced, and a server loses its vote. \
+If the machine returns, it must join as a new node.
 
-To replace a server that is lost or damaged, remove it where another one runs, and there make a token with
-`phalanx token create --role server`. With that a new server joins, in a new directory; it may have the old name.
+To replace a lost or damaged server, remove it from another server and create a token there with
+`phalanx token create --role server`. Join the new server with an empty directory; it can reuse the name.
 
 Examples:
-  phalanx node remove n5            n5 is lost, and will not come back
-  phalanx node remove n5 --force    also if it lives: its pods are replaced as if it had died"
+  phalanx node remove n5            Remove n5, which is permanently lost
+  phalanx node remove n5 --force    Remove it even if it is running"
     )]
     Remove {
-        /// Its name
+        /// Name of the node
         #[arg(value_name = "NODE")]
         name: String,
-        /// Also if it lives. Its pods get no time to end, and what they had not written down is lost
+        /// Remove the node even if it is running. Its pods get no grace period and lose unsaved data
         #[arg(long)]
         force: bool,
     },
@@ -48,10 +48,10 @@ pub async fn run(args: NodeArgs, global: &Global) -> Result<(), CliError> {
     let NodeCommand::Remove { name, force } = args.command;
     let name = name.trim_start_matches("node/").to_owned();
     check_name(&name).map_err(CliError::new)?;
-    // The directory of a cluster that `up` made, or that of one server; else a server that the kubeconfig names.
+    // Use the directory of an `up` cluster or of a server; otherwise use the server in the kubeconfig.
     let dir = Some(global.directory()).filter(|_| !global.names_another());
     let cluster = dir.as_deref().map(LocalCluster::asked).transpose().map_err(CliError::new)?.flatten();
-    // Agents and witnesses remove nobody.
+    // Agents and witnesses cannot remove nodes.
     let is_other = |node: &NodeDir| matches!(node.known(), Ok(Some(file)) if file.member.server_id.is_none());
     let server = dir.map(NodeDir).filter(|node| node.admin_socket().exists() && !is_other(node));
     if (cluster.is_some() || server.is_some())
@@ -90,7 +90,8 @@ mod tests {
         let global = Global { dir: Some(place.path().to_owned()), ..Global::default() };
         let why = run(args, &global).await.expect_err("there is none").to_string();
         assert!(
-            why.starts_with("there is no kubeconfig at ") && why.contains("; w1 is an agent: ask on a server"),
+            why.starts_with("there is no kubeconfig at ")
+                && why.contains("; w1 is an agent: run the command on a server"),
             "{why}"
         );
     }

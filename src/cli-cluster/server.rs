@@ -1,4 +1,4 @@
-//! `phalanx server` and what it shares with `phalanx agent`: runs one member of a cluster in this process.
+//! `phalanx server`, and the code that it shares with `phalanx agent`: runs one node in this process.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -30,81 +30,85 @@ use serde_json::json;
 use crate::addresses::{self, OrNone};
 use crate::votes::{self, ServerCommand};
 
-/// Runs one server of a cluster in this process. `--dir` is this node's own directory.
+/// Arguments of `phalanx server`. `--dir` is this node's own directory.
 #[derive(Args, Clone, Debug)]
 #[command(
     args_conflicts_with_subcommands = true,
     after_help = "Examples:
-  phalanx server --listen 10.0.0.1:7443 --api 10.0.0.1:6443    begins a new cluster
-  phalanx server --join TOKEN                                  joins it from another machine
+  phalanx server --listen 10.0.0.1:7443 --api 10.0.0.1:6443    Create a new cluster
+  phalanx server --join TOKEN                                  Join it from another machine
   phalanx server --witness --join TOKEN --name w
-  phalanx server demote n2                                     n2 stays a server, and votes no more
+  phalanx server demote n2                                     Make n2 a non-voting server
 
---dir is this node's own directory. `phalanx token create --role server` on a server that runs makes the token; \
-only the first start needs it."
+--dir is this node's own directory. Create the token with `phalanx token create --role server` on a running server. \
+Only the first start needs it."
 )]
 pub struct ServerArgs {
-    /// What to do with a server that is there.
+    /// An operation on an existing server.
     #[command(subcommand)]
     pub command: Option<Box<ServerCommand>>,
 
-    /// Only vote: for a small third machine beside two servers, either of which may then be lost. It keeps a few megabytes, runs no pods and
-    /// answers no clients. `phalanx token create --role witness` makes its token
+    /// Run as a witness: a small third voter that lets a two-server cluster survive the loss of either. It stores a few
+    /// megabytes, runs no pods and serves no API. Create its token with `phalanx token create --role witness`
     #[arg(long, conflicts_with_all = ["api", "advertise_api", "tls_san", "shared_api", "kubelet_port", "load_balancer_addresses", "cluster", "pod_cidr", "service_cidr"])]
     pub witness: bool,
 
-    /// Flags of every member.
+    /// The flags shared with `agent`.
     #[command(flatten)]
     pub member: MemberArgs,
 
-    /// Address of its API (HTTPS), by default at port 6443; port 0 lets the system choose, and the choice is kept [default: as for --listen]
+    /// Address of the API server (HTTPS). The default port is 6443; port 0 picks a free port and remembers it [default:
+    /// as for --listen]
     #[arg(long, value_name = "ADDR", value_parser = addresses::api)]
     pub api: Option<SocketAddr>,
 
-    /// DNS name or address of a load balancer at which clients reach the API: for its certificate, its kubeconfig and join tokens. It is kept;
-    /// `none` removes it
+    /// DNS name or address of a load balancer in front of the API, used in the certificate, kubeconfig and join tokens.
+    /// Remembered across restarts; `none` clears it
     #[arg(long, value_name = "HOST[:PORT]", value_parser = addresses::advertise_api)]
     pub advertise_api: Option<OrNone<ApiEndpoint>>,
 
-    /// More DNS names or addresses for the certificate of its API; may be repeated. They are kept; `none` removes them
+    /// Additional DNS names or addresses for the API certificate; can be repeated. Remembered across restarts; `none`
+    /// clears them
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = addresses::tls_san)]
     pub tls_san: Vec<OrNone<String>>,
 
-    /// Address that all servers on this machine with the same flag answer together, beside their own
+    /// Additional API address, shared by all servers on this machine that set it
     #[arg(long, value_name = "ADDR")]
     pub shared_api: Option<SocketAddr>,
 
-    /// IPv4 addresses for services of type LoadBalancer, such as 192.168.1.240/28: free ones of the local network. The cluster keeps them
+    /// Unused IPv4 addresses on the local network for LoadBalancer Services, such as 192.168.1.240/28. Stored in the
+    /// cluster
     #[arg(long, value_name = "RANGES")]
     pub load_balancer_addresses: Option<AddressPool>,
 
-    /// Milliseconds that a message between two servers takes there and back, where they are far apart. Give it to each of them
+    /// Round-trip time between servers in milliseconds, for distant servers. Set it on every server
     #[arg(long, value_name = "MS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=ROUND_TRIP_MS_MAX))]
     pub round_trip: u64,
 
-    /// Name of a new cluster, when there is no token
+    /// Name of the new cluster, if --join is not given
     #[arg(long, value_name = "NAME", default_value = "phalanx")]
     pub cluster: String,
 
-    /// Addresses of a new cluster
+    /// The address ranges of a new cluster.
     #[command(flatten)]
     pub ranges: RangeArgs,
 }
 
-/// The ranges of a new cluster's addresses. Those who join are told.
+/// The address ranges of a new cluster. Joining nodes receive them from the cluster.
 #[derive(Args, Clone, Debug)]
 pub struct RangeArgs {
-    /// Addresses of a new cluster's pods: an IPv4 range, and after a comma an IPv6 one if they are to have both [default: 10.244.0.0/14 if free]
+    /// Pod address range of a new cluster: IPv4, optionally followed by a comma and IPv6 for dual-stack [default:
+    /// 10.244.0.0/14 if free]
     #[arg(long, value_name = "CIDR[,CIDR]")]
     pub pod_cidr: Option<String>,
 
-    /// Virtual addresses of a new cluster's services, likewise [default: 10.96.0.0/12 if free]
+    /// Service address range of a new cluster, in the same form [default: 10.96.0.0/12 if free]
     #[arg(long, value_name = "CIDR[,CIDR]")]
     pub service_cidr: Option<String>,
 }
 
 impl RangeArgs {
-    /// `None` when nothing was said.
+    /// Returns the configured ranges, or `None` if neither flag was given.
     pub fn network(&self) -> Result<Option<ClusterNetwork>, CliError> {
         let (pods, services) = (self.pod_cidr.as_deref(), self.service_cidr.as_deref());
         let said = pods.is_some() || services.is_some();
@@ -112,35 +116,36 @@ impl RangeArgs {
     }
 }
 
-/// Flags of every member.
+/// The flags shared by `server` and `agent`.
 #[derive(Args, Clone, Debug)]
 pub struct MemberArgs {
-    /// Join token of the cluster, needed once; without one a server begins a new cluster
+    /// Join token, needed only on the first start; without one, a server creates a new cluster
     #[arg(long, value_name = "TOKEN", env = "PHALANX_JOIN", hide_env_values = true)]
     pub join: Option<String>,
 
-    /// Name of the node [default: the one that its directory has; at first the host name]
+    /// Name of the node [default: the name stored in its directory, else the host name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
 
-    /// Address of its transport (UDP), by default at port 7443; port 0 lets the system choose, and the choice is kept [default: the one by which this machine reaches the
-    /// cluster that it joins; 127.0.0.1:0 for a new cluster, and where the cluster is on this machine]
+    /// Address for node-to-node traffic (UDP). The default port is 7443; port 0 picks a free port and remembers it
+    /// [default: the address that routes to the cluster being joined; 127.0.0.1:0 for a new or local cluster]
     #[arg(long, value_name = "ADDR", value_parser = addresses::listen)]
     pub listen: Option<SocketAddr>,
 
-    /// Address at which other nodes reach this one, if the machine does not have it, as with a cloud's public address. It is kept; `none` removes it
+    /// Address at which other nodes reach this one, if it is not assigned to the machine (such as a cloud's public IP).
+    /// Remembered across restarts; `none` clears it
     #[arg(long, value_name = "IP", value_parser = addresses::advertise_address)]
     pub advertise_address: Option<OrNone<IpAddr>>,
 
-    /// What runs the pods that name no runtime class
+    /// Runtime for pods without a runtime class
     #[arg(long, value_name = "NAME", value_enum, default_value_t)]
     pub runtime: DefaultRuntime,
 
-    /// Have CNI plugins make the interfaces of isolated pods: the directory of network configurations, of which the first by name is taken
+    /// Directory of CNI network configurations; the first by name sets up the interfaces of isolated pods
     #[arg(long, value_name = "DIR")]
     pub cni: Option<PathBuf>,
 
-    /// Where the programs of CNI plugins are
+    /// Directory of CNI plugin binaries
     #[arg(long, value_name = "DIR", default_value = "/opt/cni/bin")]
     pub cni_plugins: PathBuf,
 
@@ -148,43 +153,44 @@ pub struct MemberArgs {
     #[command(flatten)]
     pub pod_paths: PodPathArgs,
 
-    /// Where clients of Ingresses come in: ports for HTTP and HTTPS, open while there are Ingresses, or `off`
+    /// HTTP and HTTPS ports for Ingress traffic, open only while Ingresses exist, or `off`
     #[arg(long, value_name = "HTTP,HTTPS", default_value_t)]
     pub ingress_ports: IngressPorts,
 
-    /// Answer at this port as a kubelet does, for monitoring that asks each node. It looks at 10250
+    /// Serve the kubelet API on this port, for monitoring tools that scrape each node (they expect 10250)
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub kubelet_port: Option<u16>,
 
-    /// Directory with the manifests of pods that run here whatever the control plane says (static pods) [default: DIR/manifests]
+    /// Directory of static pod manifests, which run independently of the control plane [default: DIR/manifests]
     #[arg(long, value_name = "DIR")]
     pub manifests: Option<PathBuf>,
 
-    /// Send traces to this collector of OpenTelemetry (OTLP over HTTP, such as http://127.0.0.1:4318): changes that are asked for, and what becomes
-    /// of each pod; with -v also what actors tell each other
+    /// OpenTelemetry collector (OTLP over HTTP, such as http://127.0.0.1:4318) for traces of API writes and pod
+    /// lifecycles; with -v, also of actor messages
     #[arg(long, value_name = "URL", env = "OTEL_EXPORTER_OTLP_ENDPOINT")]
     pub traces: Option<String>,
 
-    /// Socket of a containerd for pods of the class `containerd` [default: /run/containerd/containerd.sock, if it is there]
+    /// containerd socket for pods with the runtime class `containerd` [default: /run/containerd/containerd.sock, if it
+    /// exists]
     #[cfg(feature = "containerd")]
     #[arg(long, value_name = "SOCKET")]
     pub containerd: Option<PathBuf>,
 
-    /// Begin a session: for who starts members and ends before them
+    /// Start a new session, so that the node outlives the process that launched it
     #[arg(long, hide = true, env = "PHALANX_OWN_SESSION")]
     pub own_session: bool,
 
-    /// When pods have to go.
+    /// The eviction thresholds.
     #[command(flatten)]
     pub eviction: EvictionArgs,
 }
 
 impl MemberArgs {
-    /// The name of the node whose directory is `dir`.
+    /// Returns the name of the node whose directory is `dir`.
     ///
     /// # Errors
-    /// When neither a flag, the directory nor the machine says it, or the directory comes from another machine with another name: a copy of a
-    /// directory must not pass for its node there.
+    /// No name can be determined, or the directory was copied from a machine with another name. A copy must not pass
+    /// for the original node.
     pub fn node(&self, dir: &NodeDir) -> Result<String, CliError> {
         if let Some(name) = &self.name {
             return Ok(name.clone());
@@ -195,44 +201,45 @@ impl MemberArgs {
             Ok(Some(file)) if file.member.name != machine => {
                 let (place, own) = (dir.0.display(), file.member.name);
                 Err(CliError::new(format!(
-                    "{place} belongs to node {own} of cluster {} and comes from another machine, and without --name this one is called {machine}, as its machine: start it with --name {own}, or choose another directory with --dir",
+                    "{place} belongs to node {own} of cluster {} and comes from another machine, but without --name this node would be named {machine} after its host: start it with --name {own}, or choose another directory with --dir",
                     file.cluster
                 )))
             }
-            // What cannot be read the start of the member says.
+            // Node startup reports an unreadable directory.
             _ => Ok(machine),
         }
     }
 }
 
-/// Above the flags of [`EvictionArgs`]. Each of them names it: `next_help_heading` would also take the flags that follow theirs.
-const SHORTAGE: &str = "When the machine runs short";
+/// The help heading of [`EvictionArgs`]. It is set per flag, because `next_help_heading` would also apply to later
+/// flags.
+const EVICTION_HEADING: &str = "Eviction options";
 
-/// When a node counts as short of something: a kubelet's flags.
+/// The kubelet's flags for node-pressure eviction.
 #[derive(Args, Clone, Debug)]
 pub struct EvictionArgs {
-    /// Pods have to go at once when less is free; also known: pid.available
-    #[arg(long, value_name = "SIGNAL<AMOUNT,...", default_value = thresholds::HARD, help_heading = SHORTAGE)]
+    /// Thresholds that evict pods immediately; pid.available is also supported
+    #[arg(long, value_name = "SIGNAL<AMOUNT,...", default_value = thresholds::HARD, help_heading = EVICTION_HEADING)]
     pub eviction_hard: String,
 
-    /// Pods have to go when less is free for as long as --eviction-soft-grace-period says
-    #[arg(long, value_name = "SIGNAL<AMOUNT,...", default_value = "", hide_default_value = true, help_heading = SHORTAGE)]
+    /// Thresholds that evict pods once they have been exceeded for --eviction-soft-grace-period
+    #[arg(long, value_name = "SIGNAL<AMOUNT,...", default_value = "", hide_default_value = true, help_heading = EVICTION_HEADING)]
     pub eviction_soft: String,
 
-    /// How long each soft threshold has to last
-    #[arg(long, value_name = "SIGNAL=TIME,...", default_value = "", hide_default_value = true, help_heading = SHORTAGE)]
+    /// How long each soft threshold must be exceeded
+    #[arg(long, value_name = "SIGNAL=TIME,...", default_value = "", hide_default_value = true, help_heading = EVICTION_HEADING)]
     pub eviction_soft_grace_period: String,
 
-    /// How much more than its threshold has to be free again
-    #[arg(long, value_name = "SIGNAL=AMOUNT,...", default_value = "", hide_default_value = true, help_heading = SHORTAGE)]
+    /// Amount to reclaim beyond each threshold
+    #[arg(long, value_name = "SIGNAL=AMOUNT,...", default_value = "", hide_default_value = true, help_heading = EVICTION_HEADING)]
     pub eviction_minimum_reclaim: String,
 
-    /// Seconds that pods have at most for their end when a soft threshold drives them away
-    #[arg(long, value_name = "SECONDS", default_value_t = 0, help_heading = SHORTAGE)]
+    /// Maximum termination grace period, in seconds, for pods evicted by a soft threshold
+    #[arg(long, value_name = "SECONDS", default_value_t = 0, help_heading = EVICTION_HEADING)]
     pub eviction_max_pod_grace_period: u64,
 
-    /// For how long the node tells of a shortage that is over, so that pods do not come back at once
-    #[arg(long, value_name = "TIME", default_value = thresholds::TRANSITION, help_heading = SHORTAGE)]
+    /// How long the node keeps reporting pressure after it ends, so that pods do not return immediately
+    #[arg(long, value_name = "TIME", default_value = thresholds::TRANSITION, help_heading = EVICTION_HEADING)]
     pub eviction_pressure_transition_period: String,
 }
 
@@ -249,15 +256,15 @@ impl EvictionArgs {
     }
 }
 
-/// What only servers are told.
+/// The settings that only servers have.
 pub struct ServerPart {
-    /// Address of its HTTPS face, if somebody has named one.
+    /// The API address, if one was given.
     pub api: Option<SocketAddr>,
-    /// The one that it shares with others.
+    /// The API address shared with other servers.
     pub shared_api: Option<SocketAddr>,
     /// Addresses for load balancers.
     pub load_balancer: Option<AddressPool>,
-    /// What a message to another one takes there and back.
+    /// The round-trip time to other servers.
     pub round_trip: Duration,
 }
 
@@ -277,7 +284,8 @@ pub async fn run(args: ServerArgs, global: &Global) -> Result<(), CliError> {
     run_named(args.member, role, (server, args.advertise_api, args.tls_san), beginning, global).await
 }
 
-/// Runs a member until it is asked to stop. Its first and only line on standard output says that it is ready, or why not if others have started it.
+/// Runs a node until it is asked to stop. It prints one line to standard output: that it is ready or, if it was
+/// launched by `up`, why it failed.
 pub async fn run_member(
     args: MemberArgs,
     role: TokenRole,
@@ -301,7 +309,7 @@ async fn run_named(
     let is_awaited = args.own_session;
     let ended = run_to_its_end(args, role, server, beginning, global).await;
     if is_awaited && let Err(why) = &ended {
-        // Its log may lie on a disk that takes nothing more. Who has heard that it is ready listens no longer.
+        // The log may be on a full disk. After the ready line, the launcher no longer reads this.
         let _ = print(&format!("{}\n", json!({"ready": false, "why": why.to_string()})));
     }
     ended
@@ -323,7 +331,7 @@ async fn run_to_its_end(
     args.pod_paths.keep(&dir).map_err(CliError::new)?;
     let join = args.join.as_deref().map(JoinToken::parse).transpose().map_err(CliError::new)?;
     let advertised = addresses::advertised(&dir, args.advertise_address, endpoint, tls_sans)?;
-    // Now: the file may be replaced while this runs, and the kernel then calls it deleted.
+    // Resolve this now: after an upgrade replaces the file, the kernel reports it as deleted.
     let program = std::env::current_exe()?;
     let config = MemberConfig {
         name,
@@ -364,10 +372,10 @@ async fn run_to_its_end(
         member.shared().write_kubeconfig().map_err(CliError::new)?;
     }
     let record = member.record();
-    say_ready(record)?;
+    print_ready(record)?;
     tracing::info!(name = record.name, transport = record.transport, api = ?record.api, "ready");
-    // A signal ends this process only: its containers go on, and the next start adopts them. So does a fault, after which whoever keeps services
-    // running starts it again.
+    // A signal or a crash ends only this process. Its containers keep running, and the next start (by the service
+    // manager, after a crash) adopts them.
     let (pods, crashed, moved) = tokio::select! {
         _ = interrupts.next() => (None, None, None),
         pods = member.stop_requested() => (Some(pods), None, None),
@@ -385,16 +393,16 @@ async fn run_to_its_end(
     finish(why, moved, &mut interrupts, &program)
 }
 
-fn say_ready(record: &MemberRecord) -> Result<(), CliError> {
+fn print_ready(record: &MemberRecord) -> Result<(), CliError> {
     if addresses::is_restarted() {
-        // Whoever waited for that line may no longer read.
+        // The reader of that line may be gone by now.
         return Ok(());
     }
     let ready = json!({"ready": true, "name": record.name, "transport": record.transport, "api": record.api});
     print(&format!("{ready}\n"))
 }
 
-/// Ends the command of a member that has stopped, or starts it again if its machine has `moved` to another address.
+/// Finishes the command after the node has stopped, or restarts it if the machine has `moved` to another address.
 fn finish(
     failure: Option<MemberError>,
     moved: Option<IpAddr>,
@@ -404,14 +412,14 @@ fn finish(
     match (failure, moved) {
         (Some(why), _) => Err(CliError::new(in_one_line(&why))),
         (None, Some(address)) if interrupts.next().now_or_never().is_none() => {
-            tracing::warn!(%address, "this machine has another address; restarting the node there, while its containers run on");
+            tracing::warn!(%address, "the machine's address changed; restarting the node while its containers keep running");
             Err(addresses::restart(program))
         }
         (None, _) => Ok(()),
     }
 }
 
-/// Likewise a witness.
+/// Runs a witness until it is asked to stop.
 async fn run_witness(config: MemberConfig, advertised: Option<Advertised>, program: &Path) -> Result<(), CliError> {
     let mut interrupts = Interrupts::listen()?;
     let witness = tokio::select! {
@@ -419,7 +427,7 @@ async fn run_witness(config: MemberConfig, advertised: Option<Advertised>, progr
         code = interrupts.next_exit_code() => return Err(CliError::interrupted(code)),
     };
     let record = witness.record();
-    say_ready(record)?;
+    print_ready(record)?;
     tracing::info!(name = record.name, transport = record.transport, "ready, as a witness");
     let (crashed, moved) = tokio::select! {
         _ = interrupts.next() => (None, None),
@@ -435,7 +443,7 @@ async fn run_witness(config: MemberConfig, advertised: Option<Advertised>, progr
 
 fn host_name() -> Result<String, CliError> {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname")
-        .map_err(|e| CliError::new(format!("cannot find the host name ({e}); give one with --name")))?;
+        .map_err(|e| CliError::new(format!("cannot determine the host name ({e}); set a name with --name")))?;
     Ok(name.trim().to_ascii_lowercase())
 }
 
@@ -466,7 +474,7 @@ mod tests {
         save("another");
         assert_eq!(named(&["agent"], &dir), Ok("another".to_owned()), "the machine was renamed");
         std::fs::write(dir.0.join("addresses.json"), r#"{"machine": "another"}"#).expect("written");
-        // Not on a machine without an id.
+        // This check needs a machine ID.
         if is_of_another_machine(&dir) {
             let said = named(&["agent"], &dir).expect_err("a copy");
             assert!(said.contains("belongs to node another of cluster c") && said.contains("--name another"), "{said}");

@@ -1,4 +1,4 @@
-//! `phalanx shutdown`: ends the pods of a machine in order, before it is switched off.
+//! `phalanx shutdown`: terminates a node's pods gracefully before its machine powers off.
 
 use clap::Args;
 use phalanx_cli_base::error::{println, warn};
@@ -9,23 +9,23 @@ use phalanx_cluster::layout::NodeDir;
 use phalanx_node::ShutdownGrace;
 use serde_json::Value;
 
-/// Ends the pods of this machine in order, before it is switched off: ordinary ones first, then critical ones. They are replaced elsewhere,
-/// and no new ones come until the node starts anew.
+/// Arguments of `phalanx shutdown`. Regular pods terminate first, then critical ones. They are replaced on other nodes,
+/// and this node accepts no pods until it restarts.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx shutdown --dir /var/lib/phalanx && poweroff    the node of this machine
-  phalanx shutdown n2                                    a node of the cluster that `up` made
+  phalanx shutdown --dir /var/lib/phalanx && poweroff    Shut down this machine's node
+  phalanx shutdown n2                                    Shut down a node started by `up`
 
-docs/operations.md has the unit with which systemd does so by itself.")]
+docs/maintenance.md has a systemd unit that runs this automatically.")]
 pub struct ShutdownArgs {
-    /// Which node, where --dir is a cluster made by `up`
+    /// Name of the node, if --dir holds a cluster started by `up`
     pub node: Option<String>,
 
-    /// Seconds that all pods together have for their end
+    /// Total grace period for all pods, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     pub grace: u64,
 
-    /// How many of these are for critical pods alone
+    /// Seconds of the grace period that are reserved for critical pods
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     pub grace_critical: u64,
 }
@@ -41,7 +41,7 @@ pub async fn run(args: ShutdownArgs, global: &Global) -> Result<(), CliError> {
         (None, None) => NodeDir(dir),
         (None, Some(node)) => {
             return Err(CliError::new(format!(
-                "{} is the directory of one node; leave out {node}, or give that of a cluster with --dir",
+                "{} is the directory of a single node; omit {node}, or pass a cluster directory with --dir",
                 dir.display()
             )));
         }
@@ -49,7 +49,7 @@ pub async fn run(args: ShutdownArgs, global: &Global) -> Result<(), CliError> {
             let nodes = cluster.nodes();
             let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
             let known = node.filter(|node| names.contains(&node.as_str()));
-            let known = known.ok_or_else(|| CliError::new(format!("say which node: {}", names.join(", "))))?;
+            let known = known.ok_or_else(|| CliError::new(format!("specify a node: {}", names.join(", "))))?;
             cluster.node_dir(&known)
         }
     };
@@ -62,13 +62,13 @@ pub async fn run(args: ShutdownArgs, global: &Global) -> Result<(), CliError> {
     }
 }
 
-/// What has become of so many pods, `late` of which have not ended in time.
+/// Summarizes the shutdown of `pods` pods, of which `late` did not terminate in time.
 fn ended(pods: u64, late: u64) -> String {
     let (done, all) = (pods.saturating_sub(late), text::counted(pods, "pod"));
     let have = if done == 1 { "has" } else { "have" };
     match late {
-        0 => format!("{all} {have} ended; the machine can be switched off"),
-        _ => format!("{done} of {all} {have} ended; {late} did not in time"),
+        0 => format!("{all} {have} terminated; the machine can be powered off"),
+        _ => format!("{done} of {all} {have} terminated; {late} did not terminate in time"),
     }
 }
 
@@ -78,8 +78,8 @@ mod tests {
 
     #[test]
     fn one_pod_has_ended_and_several_have() {
-        assert_eq!(ended(1, 0), "1 pod has ended; the machine can be switched off");
-        assert_eq!(ended(2, 0), "2 pods have ended; the machine can be switched off");
-        assert_eq!(ended(2, 1), "1 of 2 pods has ended; 1 did not in time");
+        assert_eq!(ended(1, 0), "1 pod has terminated; the machine can be powered off");
+        assert_eq!(ended(2, 0), "2 pods have terminated; the machine can be powered off");
+        assert_eq!(ended(2, 1), "1 of 2 pods has terminated; 1 did not terminate in time");
     }
 }

@@ -1,5 +1,5 @@
-//! `phalanx status`: the nodes of the cluster, its leader, their leases, from the nodes if they are on this machine, else
-//! as a server gathers it.
+//! `phalanx status`: shows the cluster's nodes, leader and leases. It queries local nodes directly, and otherwise goes
+//! through a server.
 
 use std::io::IsTerminal;
 
@@ -16,10 +16,10 @@ use serde_json::Value;
 
 use crate::tree::Source;
 
-/// Shows the nodes of the cluster, its leader, and their leases. Fails when a node does not answer.
+/// Arguments of `phalanx status`.
 #[derive(Args, Clone, Debug)]
 #[command(
-    after_help = "Lines below the table say what is wrong, and what to do. Exit code 1 if a node does not answer, or is another user's."
+    after_help = "Problems and their remedies are listed below the table. Exits with 1 if a node does not respond or belongs to another user."
 )]
 pub struct StatusArgs {}
 
@@ -32,11 +32,11 @@ pub async fn run(_: StatusArgs, global: &Global) -> Result<(), CliError> {
             Err(error @ CliError::Server { .. }) => return Err(error),
             Err(error) => return Err(down(global).await.map_or(error, CliError::new)),
         },
-        // That of a single member: the error says where else to ask.
+        // In the directory of a single node, the error already explains where to run the command.
         Err(error) if global.kubeconfig().exists() || NodeDir(global.directory()).known_alone().is_some() => {
             return Err(error);
         }
-        // Most likely the directory was meant.
+        // The user most likely meant the directory.
         Err(error) => return Err(LocalCluster::open(&global.directory()).map_or_else(CliError::new, |_| error)),
     };
     match global.json() {
@@ -49,7 +49,7 @@ pub async fn run(_: StatusArgs, global: &Global) -> Result<(), CliError> {
     }
 }
 
-/// What to do where nobody answers, and the server of the directory that is meant does not run, or hangs.
+/// Returns advice if no server responds and the server in the selected directory is stopped or hung.
 async fn down(global: &Global) -> Option<String> {
     let dir = global.directory();
     if global.reach.names_server() || global.kubeconfig() != dir.join("kubeconfig") {
@@ -57,77 +57,78 @@ async fn down(global: &Global) -> Option<String> {
     }
     let dir = NodeDir(dir);
     let member = dir.known().ok()??.member;
-    // A node of `up` is started by that.
+    // Nodes of an `up` cluster are started by `up`.
     if member.server_id.is_none() || dir.is_in_cluster() {
         return None;
     }
     let (name, place) = (member.name, dir.0.display());
-    let start = format!("start it again as before, such as with `phalanx server --dir {place} --name {name}`");
+    let start = format!("restart it as before, for example with `phalanx server --dir {place} --name {name}`");
     match admin::call(&dir, &AdminRequest::Status).await {
-        Err(AdminError::NotRunning { .. }) => Some(format!("the server {name} in {place} does not run; {start}")),
+        Err(AdminError::NotRunning { .. }) => Some(format!("server {name} in {place} is not running; {start}")),
         Err(AdminError::NoAnswer { .. }) => {
             let pid = dir.running().ok()??.pid;
             Some(format!(
-                "the server {name} in {place} does not answer: its process {pid} is frozen, or hangs; end it with `kill -9 {pid}`, and {start}"
+                "server {name} in {place} does not respond: its process {pid} is frozen or hung; stop it with `kill -9 {pid}`, and {start}"
             ))
         }
         _ => None,
     }
 }
 
-/// The nodes that are another user's.
+/// Returns the nodes that belong to another user.
 fn hidden(status: &Value) -> Vec<&str> {
     let nodes = status["nodes"].as_array().into_iter().flatten();
     nodes.filter(|node| node["hidden"] == true).filter_map(|node| node["name"].as_str()).collect()
 }
 
-/// Why a node of this cluster is not there, and what to do about it, unless that is said with what comes of its absence.
+/// Explains why a node is missing and what to do, unless another remark already covers it.
 fn absence(status: &Value, node: &Value, name: &str) -> Option<String> {
-    // Only then can it be removed.
+    // Removing a node requires a writable cluster.
     let can_go = can_write(status);
     if node["castOut"] == true {
         let free = if can_go { format!(". `phalanx node remove {name}` frees its name") } else { String::new() };
         return Some(format!(
-            "{name} can never come back: the cluster was begun anew without it, or its removal is not complete{free}"
+            "{name} cannot rejoin: the cluster was restored or recovered without it, or its removal is incomplete{free}"
         ));
     }
-    // To an older copy of a server nobody speaks.
+    // Other nodes do not talk to an outdated copy of a server.
     let is_apart = status["servers"].is_null()
         && status["nodes"].as_array().into_iter().flatten().any(|node| node["keptOut"].is_string());
     if is_apart {
         return None;
     }
     if node["running"] == false {
-        // Where none runs, one command starts them all.
-        let is_told = is_missed(status, name) || status["start"].is_string();
-        return (!is_told).then(|| format!("{name} does not run: `phalanx chaos start {name}` starts it again"));
+        // If no node is running, one command starts them all.
+        let is_explained = is_missed(status, name) || status["start"].is_string();
+        return (!is_explained).then(|| format!("{name} is not running: start it with `phalanx chaos start {name}`"));
     }
     if node["answers"] != false {
         return None;
     }
     let (why, remedy) = match node["pid"].as_i64() {
-        // It is known only where `up` has started it.
+        // The PID is known only for nodes started by `up`.
         Some(pid) => (
-            format!("its process {pid} is frozen, or hangs"),
-            format!(". End it with `kill -9 {pid}`, then `phalanx chaos start {name}`"),
+            format!("its process {pid} is frozen or hung"),
+            format!(". Stop it with `kill -9 {pid}`, then run `phalanx chaos start {name}`"),
         ),
         None => {
             let or = if can_go {
-                format!(", or `phalanx node remove {name}` if it is gone for good")
+                format!(", or run `phalanx node remove {name}` if it is permanently lost")
             } else {
                 String::new()
             };
-            ("it is off, out of reach, or frozen".to_owned(), format!(". Start it again{or}"))
+            ("it is down, unreachable or frozen".to_owned(), format!(". Start it again{or}"))
         }
     };
     let remedy = if is_missed(status, name) { "" } else { &remedy };
-    Some(format!("{name} does not answer: {why}{remedy}"))
+    Some(format!("{name} does not respond: {why}{remedy}"))
 }
 
-/// People are told which cluster it is, by where it is: most have the same name. Scripts count the lines of the table.
-fn shown(status: &Value, place: &str, is_for_people: bool) -> String {
+/// Formats the status. A terminal also gets the cluster's location, since most clusters share a name. Scripts get only
+/// the table, whose lines they count.
+fn shown(status: &Value, place: &str, is_interactive: bool) -> String {
     let (table, name) = (render(status), status["cluster"].as_str().unwrap_or_default());
-    if is_for_people { format!("The cluster {name} {place}\n{table}") } else { table }
+    if is_interactive { format!("Cluster {name} {place}\n{table}") } else { table }
 }
 
 fn render(status: &Value) -> String {
@@ -155,11 +156,11 @@ fn render(status: &Value) -> String {
             state.push_str(",ShutDown");
         }
         if node["cutOff"] == true {
-            remarks.push(format!("{name} was cut off on purpose; `phalanx chaos heal {name}` ends that"));
+            remarks.push(format!("{name} has an injected partition; `phalanx chaos heal {name}` removes it"));
         }
         if let Some(ms) = node["delayMs"].as_u64().filter(|ms| *ms > 0) {
             remarks.push(format!(
-                "{name} was slowed down on purpose, by {ms} ms on all that it sends; `phalanx chaos heal {name}` ends that"
+                "{name} has an injected delay of {ms} ms on everything it sends; `phalanx chaos heal {name}` removes it"
             ));
         }
         if let Some(reason) = node["readOnly"].as_str() {
@@ -167,8 +168,7 @@ fn render(status: &Value) -> String {
             remarks.push(format!("{name} is read-only: {reason}"));
         }
         if node["diskFilled"] == true {
-            remarks
-                .push(format!("the disk of {name} counts as full on purpose; `phalanx chaos heal {name}` ends that"));
+            remarks.push(format!("{name} has a simulated full disk; `phalanx chaos heal {name}` removes it"));
         }
         let age = node["leaseAgeMs"].as_u64().map_or("-".into(), |ms| format!("{ms} ms"));
         let leader = if node["leader"] == true { "yes".into() } else { String::new() };
@@ -187,7 +187,7 @@ fn render(status: &Value) -> String {
     let hidden = hidden(status);
     if !hidden.is_empty() {
         let names = hidden.join(", ");
-        remarks.push(format!("you may not ask {names}, which another user runs; {AS_ITS_USER}"));
+        remarks.push(format!("permission denied for {names}, which another user runs; {AS_ITS_USER}"));
     }
     remarks.extend(advice(status));
     let mut lines: Vec<String> = table.lines().map(|line| line.trim().to_owned()).collect();
@@ -217,18 +217,18 @@ mod tests {
         assert_eq!(words[2], ["n2", "agent", "Lost", "-", "9000", "ms", "-", "-", "-"]);
         assert_eq!(words[4], ["n3", "agent", "Lost,NotAnswering", "-", "-", "9", "-", "-"]);
         assert!(
-            text.contains("\nn4 does not answer: it is off, ") && text.contains("`phalanx node remove n4`"),
+            text.contains("\nn4 does not respond: it is down, ") && text.contains("`phalanx node remove n4`"),
             "{text}"
         );
-        let frozen = "\nn3 does not answer: its process 9 is frozen, or hangs. End it with `kill -9 9`, then `phalanx chaos start n3`";
+        let frozen = "\nn3 does not respond: its process 9 is frozen or hung. Stop it with `kill -9 9`, then run `phalanx chaos start n3`";
         assert!(text.ends_with(frozen), "{text}");
     }
 
     #[test]
     fn people_see_which_cluster_it_is_and_scripts_begin_with_the_table() {
         let status = json!({"cluster": "shop", "nodes": [{"name": "n1"}]});
-        let first = |is_for_people| shown(&status, "in /c", is_for_people).lines().next().map(str::to_owned);
-        assert_eq!(first(true).as_deref(), Some("The cluster shop in /c"));
+        let first = |is_interactive| shown(&status, "in /c", is_interactive).lines().next().map(str::to_owned);
+        assert_eq!(first(true).as_deref(), Some("Cluster shop in /c"));
         assert!(first(false).is_some_and(|line| line.starts_with("NAME ")));
     }
 
@@ -241,7 +241,7 @@ mod tests {
         let text = render(&json!({"nodes": nodes, "servers": servers}));
         let remarks: Vec<&str> = text.lines().skip(3).collect();
         let next = "one more lost server, and nothing can be written: start n3 again with `phalanx chaos start n3`";
-        assert_eq!(remarks, ["n4 does not run: `phalanx chaos start n4` starts it again", next]);
+        assert_eq!(remarks, ["n4 is not running: start it with `phalanx chaos start n4`", next]);
         let text = render(&json!({"nodes": nodes, "servers": null, "start": "phalanx up"}));
         assert_eq!(text.lines().count(), 4, "one command starts both: {text}");
     }
@@ -262,7 +262,7 @@ mod tests {
         save(Some(1));
         let said = down(&global).await.expect("it does not run");
         let start = format!("`phalanx server --dir {} --name n1`", place.path().display());
-        assert!(said.contains("does not run") && said.ends_with(&start), "{said}");
+        assert!(said.contains("is not running") && said.ends_with(&start), "{said}");
         let global = Global { kubeconfig: Some("elsewhere".into()), ..global };
         assert_eq!(down(&global).await, None, "another cluster is meant");
     }
@@ -272,7 +272,7 @@ mod tests {
         let [off, gone] = [json!({"name": "n2", "answers": false}), json!({"name": "n3", "castOut": true})];
         let removes = |servers: Value| {
             let text = render(&json!({"nodes": [off, gone], "servers": servers}));
-            assert!(text.contains("Start it again") && text.contains("n3 can never come back"), "{text}");
+            assert!(text.contains("Start it again") && text.contains("n3 cannot rejoin"), "{text}");
             text.matches("phalanx node remove n").count()
         };
         assert_eq!(removes(json!({"spare": 0, "led": true})), 2);
@@ -287,9 +287,9 @@ mod tests {
             let (voters, silent) = (["n1", "n2", "n3"], ["n3"]);
             let servers = json!({"voters": voters, "silent": silent, "frozen": [9], "spare": spare, "led": true});
             let text = render(&json!({"nodes": [node("n3", Some(9)), node("a", None)], "servers": servers}));
-            assert!(text.contains("\nn3 does not answer: its process 9 is frozen, or hangs"), "{text}");
+            assert!(text.contains("\nn3 does not respond: its process 9 is frozen or hung"), "{text}");
             assert_eq!(text.matches("`kill -9 9`").count(), 1, "{text}");
-            assert!(text.contains("\na does not answer: it is off, out of reach, or frozen. Start it"), "{text}");
+            assert!(text.contains("\na does not respond: it is down, unreachable or frozen. Start it"), "{text}");
         }
     }
 
@@ -298,7 +298,7 @@ mod tests {
         let copy = json!({"name": "n3", "answers": true, "keptOut": "an older copy"});
         let text = render(&json!({"nodes": [{"name": "n1", "answers": false}, copy], "servers": null}));
         assert!(text.ends_with("\nn3 is kept out of the cluster: an older copy"), "{text}");
-        assert!(!text.contains("does not answer"), "{text}");
+        assert!(!text.contains("does not respond"), "{text}");
     }
 
     #[test]
@@ -306,7 +306,7 @@ mod tests {
         let gone = json!({"name": "n2", "roles": ["agent"], "state": "Lost", "answers": false, "castOut": true});
         let text = render(&json!({"nodes": [gone]}));
         let remark = text.lines().last().expect("a remark");
-        assert!(remark.starts_with("n2 can never come back: ") && !text.contains("Start it"), "{text}");
+        assert!(remark.starts_with("n2 cannot rejoin: ") && !text.contains("Start it"), "{text}");
         assert!(remark.contains("`phalanx node remove n2`"), "{text}");
     }
 
@@ -331,9 +331,9 @@ mod tests {
         ]}));
         let remarks: Vec<&str> = text.lines().skip(5).collect();
         assert_eq!(remarks.len(), 3, "{text}");
-        assert_eq!(remarks[2], "the disk of n4 counts as full on purpose; `phalanx chaos heal n4` ends that");
-        assert_eq!(remarks[0], "n2 was cut off on purpose; `phalanx chaos heal n2` ends that");
-        assert!(remarks[1].starts_with("n3 was slowed down on purpose, by 20 ms"), "{text}");
+        assert_eq!(remarks[2], "n4 has a simulated full disk; `phalanx chaos heal n4` removes it");
+        assert_eq!(remarks[0], "n2 has an injected partition; `phalanx chaos heal n2` removes it");
+        assert!(remarks[1].starts_with("n3 has an injected delay of 20 ms"), "{text}");
     }
 
     #[test]
@@ -341,7 +341,7 @@ mod tests {
         let node = |name: &str| json!({"name": name, "state": "Unknown", "answers": null, "hidden": true, "pid": 9});
         let text = render(&json!({"nodes": [node("n1"), node("n2")]}));
         assert!(!text.contains("frozen") && !text.contains("NotAnswering"), "{text}");
-        let remark = "you may not ask n1, n2, which another user runs; do it as that user, or as root";
+        let remark = "permission denied for n1, n2, which another user runs; do it as that user, or as root";
         assert_eq!(text.lines().last(), Some(remark));
     }
 }

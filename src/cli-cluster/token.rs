@@ -1,4 +1,4 @@
-//! `phalanx token`: tokens with which machines join the cluster.
+//! `phalanx token`: creates the tokens that machines use to join the cluster.
 
 use std::net::SocketAddr;
 
@@ -11,41 +11,41 @@ use phalanx_cluster::layout::NodeDir;
 use phalanx_security::join::MemberRecord;
 use phalanx_security::{JoinToken, TOKEN_TTL_HOURS_DEFAULT, TokenRole};
 
-/// Makes tokens with which machines join the cluster.
+/// Arguments of `phalanx token`.
 #[derive(Args, Clone, Debug)]
 pub struct TokenArgs {
-    /// What to do
+    /// The subcommand
     #[command(subcommand)]
     pub command: TokenCommand,
 }
 
-/// What to do with tokens.
+/// The subcommands of `phalanx token`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum TokenCommand {
-    /// Makes a join token and prints it. Run it where a server runs
+    /// Create and print a join token. Run on a server
     #[command(after_help = "Examples:
-  phalanx token create                           for an agent, within a day
-  phalanx token create --role server --ttl 1     for a server, within an hour
-  phalanx token create --role witness            for `phalanx server --witness`")]
+  phalanx token create                           For an agent, valid for a day
+  phalanx token create --role server --ttl 1     For a server, valid for an hour
+  phalanx token create --role witness            For `phalanx server --witness`")]
     Create {
-        /// What its holder may become
+        /// Role that the token allows a machine to join as
         #[arg(long, value_enum, default_value_t = Role::Agent)]
         role: Role,
-        /// For how many hours it counts
+        /// Validity period in hours
         #[arg(long, value_name = "HOURS", default_value_t = TOKEN_TTL_HOURS_DEFAULT,
             value_parser = clap::value_parser!(u64).range(1..))]
         ttl: u64,
     },
 }
 
-/// What a token lets its holder become.
+/// The role that a token grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Role {
-    /// A machine that runs pods.
+    /// A node that runs pods.
     Agent,
-    /// A machine that is also part of the control plane.
+    /// A node that runs pods and the control plane.
     Server,
-    /// A machine that only votes, beside two servers.
+    /// A node that only votes, alongside two servers.
     Witness,
 }
 
@@ -59,31 +59,31 @@ pub async fn run(args: TokenArgs, global: &Global) -> Result<(), CliError> {
     };
     let request = AdminRequest::Token { role, ttl_s: ttl.saturating_mul(3_600) };
     let servers = servers(global)?;
-    // Whoever joins a cluster of `up` is on its machine.
+    // Nodes that join an `up` cluster are on the same machine.
     let alone = servers.first().filter(|server| !server.is_in_cluster()).cloned();
     let answer = admin::call_any(servers, &request).await.map_err(CliError::new)?;
     let token = answer["token"].as_str().unwrap_or_default();
     println(token)?;
     if let Some(server) = alone.and_then(|server| server.known().ok().flatten())
-        && let Some(line) = near(token, &server.member)
+        && let Some(line) = loopback_warning(token, &server.member)
     {
         warn(&line);
     }
     Ok(())
 }
 
-/// What its user must know of a token that is of no use on other machines, since they do not reach the server that made it.
-fn near(token: &str, server: &MemberRecord) -> Option<String> {
+/// Returns a warning if other machines cannot reach the server that issued a token.
+fn loopback_warning(token: &str, server: &MemberRecord) -> Option<String> {
     let api = JoinToken::parse(token).ok()?.address;
     let is_near = |at: &&str| at.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback());
     let at = [api.as_str(), server.transport.as_str()].into_iter().find(is_near)?;
     Some(format!(
-        "This token works only on this machine, since the server listens on {at}. For others start it again with --listen ADDR:PORT --api ADDR:PORT, addresses that they reach, and make a new token."
+        "This token works only on this machine, because the server listens on {at}. For other machines, restart it with reachable addresses (--listen ADDR:PORT --api ADDR:PORT) and create a new token."
     ))
 }
 
-/// The servers that may be asked on this machine: those of a cluster that `up` made, or the one that has the directory. Says which cluster that is
-/// where another one may be meant.
+/// Returns the local servers: those of an `up` cluster, or the one that owns the directory. Prints a warning if the
+/// user may mean another cluster.
 pub fn servers(global: &Global) -> Result<Vec<NodeDir>, CliError> {
     if let Some(which) = global.disagreement() {
         warn(&which);
@@ -103,7 +103,7 @@ mod tests {
     fn a_token_that_no_other_machine_can_use_is_told_of() {
         let said = |api: &str, transport: &str| {
             let (token, _) = JoinToken::create(api, "", TokenRole::Agent, 0);
-            near(&token.render(), &MemberRecord { transport: transport.into(), ..MemberRecord::default() })
+            loopback_warning(&token.render(), &MemberRecord { transport: transport.into(), ..MemberRecord::default() })
         };
         for (api, transport, at) in [
             ("127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:1"),

@@ -1,5 +1,5 @@
-//! `phalanx tree`: the live supervision tree of the whole cluster, from its nodes if they are on this machine, else as a
-//! server gathers it.
+//! `phalanx tree`: shows the cluster's live supervision tree. It queries local nodes directly, and otherwise goes
+//! through a server.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -18,31 +18,31 @@ use phalanx_sys::errors::in_one_line;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// How often `--watch` looks.
+/// Refresh interval of `--watch`.
 const WATCH_PERIOD: Duration = Duration::from_secs(1);
-/// Longest last exit that is shown; `-o json` has it whole.
+/// Maximum length of the last exit reason in the table. `-o json` does not truncate it.
 const EXIT_CHARS_MAX: usize = 60;
 
-/// Shows the live supervision tree of the whole cluster.
+/// Arguments of `phalanx tree`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx tree                    all of all nodes
-  phalanx tree agent/pods         only below this path, on every node
-  phalanx tree --node n1 --watch  one node, as it changes
-  phalanx tree -o wide            with types, message counts, queue limits
+  phalanx tree                    Show all actors on all nodes
+  phalanx tree agent/pods         Show one subtree on every node
+  phalanx tree --node n1 --watch  Watch one node
+  phalanx tree -o wide            Include types, message counts and queue limits
 
-Columns: STATE of the actor; UPTIME of this incarnation; RESTARTS by its supervisor; LAST EXIT of the \
-incarnation before; QUEUE of messages that wait.")]
+Columns: STATE of the actor; UPTIME since its last start; RESTARTS by its supervisor; LAST EXIT reason before \
+that start; QUEUE of waiting messages.")]
 pub struct TreeArgs {
-    /// Only actors at and below this path
+    /// Show only actors at and below this path
     #[arg(value_name = "PATH", default_value = "", hide_default_value = true)]
     pub path: String,
 
-    /// Only this node
+    /// Show only this node
     #[arg(long, value_name = "NAME")]
     pub node: Option<String>,
 
-    /// Look again every second
+    /// Refresh every second
     #[arg(short, long)]
     pub watch: bool,
 }
@@ -55,7 +55,7 @@ struct Answer {
 #[derive(Debug, Deserialize)]
 struct NodeTree {
     node: String,
-    /// Why the node could not be asked.
+    /// Why the node could not be queried.
     #[serde(default)]
     error: Option<String>,
     #[serde(default)]
@@ -65,12 +65,12 @@ struct NodeTree {
 /// Runs the command.
 pub async fn run(args: TreeArgs, global: &Global) -> Result<(), CliError> {
     let source = Source::find(global).await?;
-    let mut progress = Some(Progress::start("Asking all nodes"));
+    let mut progress = Some(Progress::start("Querying all nodes"));
     loop {
         let mut answer = source.ask(args.path.trim_matches('/')).await?;
         drop(progress.take());
         if !args.watch {
-            refuse_nothing(&answer, &args.path)?;
+            reject_empty(&answer, &args.path)?;
         }
         if let (Some(node), Some(nodes)) = (&args.node, answer["nodes"].as_array_mut()) {
             nodes.retain(|n| n["node"] == node.as_str());
@@ -88,7 +88,7 @@ pub async fn run(args: TreeArgs, global: &Global) -> Result<(), CliError> {
         if !args.watch {
             return print(&shown);
         }
-        // Home and clear below: the terminal does not flicker as with a full clear.
+        // Move the cursor home and clear below. A full clear would flicker.
         match draws(&std::io::stdout()) {
             true => print(&format!("\x1b[H\x1b[J{shown}"))?,
             false => print(&format!("{shown}\n"))?,
@@ -97,12 +97,12 @@ pub async fn run(args: TreeArgs, global: &Global) -> Result<(), CliError> {
     }
 }
 
-/// An answer that shows nothing is a failure, and says why.
-fn refuse_nothing(answer: &Value, path: &str) -> Result<(), CliError> {
+/// Fails with an explanation if the result contains no actors.
+fn reject_empty(answer: &Value, path: &str) -> Result<(), CliError> {
     let nodes = text::list_at(answer, "/nodes");
     let errors: Vec<&str> = nodes.iter().filter_map(|n| n["error"].as_str()).collect();
     if let (Some(first), true) = (errors.first(), errors.len() == nodes.len()) {
-        return Err(CliError::new(format!("no node of the cluster answers: {first}")));
+        return Err(CliError::new(format!("no node of the cluster responds: {first}")));
     }
     let seen = nodes.iter().any(|n| !text::list_at(n, "/actors").is_empty());
     if !seen && errors.is_empty() {
@@ -111,16 +111,16 @@ fn refuse_nothing(answer: &Value, path: &str) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Who is asked about the cluster.
+/// The source of cluster information.
 pub enum Source {
-    /// The nodes of a cluster in a directory of this machine, one by one: works without a leader and without a network.
+    /// The nodes of a local cluster, queried directly. This needs neither a leader nor a network.
     Local(LocalCluster),
-    /// Any server; it asks the nodes.
+    /// Any server, which queries the nodes.
     Server(ApiClient),
 }
 
 impl Source {
-    /// A kubeconfig, a context or a server that is asked for is used; else the cluster of the directory, if there is one.
+    /// Uses the kubeconfig, context or server selected by flags, or else the cluster in the directory, if there is one.
     pub async fn find(global: &Global) -> Result<Self, CliError> {
         if global.kubeconfig.is_none()
             && !global.names_another()
@@ -172,7 +172,7 @@ fn render(answer: &Answer, wide: bool) -> String {
         rows.extend(branches(&tree.actors).into_iter().map(|(branch, actor)| row(branch, actor, wide)));
     }
     let mut columns = Columns::default();
-    // A node's own line may be long: it has no columns.
+    // A node's heading spans all columns, so it does not affect their widths.
     rows.iter().filter(|r| r.len() > 1).for_each(|r| columns.fit(r));
     rows.iter().map(|r| columns.line(r)).collect()
 }
@@ -214,8 +214,8 @@ fn exit(exit: &Exit) -> String {
     format!("{cut}…")
 }
 
-/// Each actor behind its branch, parents before children, siblings in the order given. An actor whose parent is not
-/// among those given stands at the top with its whole path.
+/// Pairs each actor with its tree prefix: parents before children, siblings in the given order. An actor whose parent
+/// is not in the list appears at the top level with its full path.
 fn branches(actors: &[ActorInfo]) -> Vec<(String, &ActorInfo)> {
     let at: HashMap<&str, usize> = actors.iter().enumerate().map(|(i, a)| (a.path.as_str(), i)).collect();
     let mut children: Vec<Vec<usize>> = vec![Vec::new(); actors.len()];
@@ -226,7 +226,7 @@ fn branches(actors: &[ActorInfo]) -> Vec<(String, &ActorInfo)> {
             None => top.push(i),
         }
     }
-    // A stack of its own: a tree may be deeper than the thread's.
+    // Use an explicit stack: a deep tree could overflow the call stack.
     let mut out = Vec::with_capacity(actors.len());
     let mut stack: Vec<(usize, String, bool, bool)> = Vec::new();
     let push = |stack: &mut Vec<_>, list: &[usize], indent: &str, whole: bool| {

@@ -1,4 +1,4 @@
-//! `phalanx up`: starts a whole cluster of separate processes on this machine.
+//! `phalanx up`: starts a local cluster, with one process per node.
 
 use std::io::IsTerminal;
 
@@ -17,19 +17,19 @@ use serde_json::json;
 use crate::server::RangeArgs;
 use crate::{simulate, traces};
 
-/// Starts a whole cluster of separate processes on this machine.
+/// Arguments of `phalanx up`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx up                                Ctrl-C stops it, or closing the terminal
+  phalanx up                                Run until Ctrl-C or until the terminal closes
   phalanx up --nodes 5 --servers 3 --detach runs on until `phalanx down`
 
-Where the directory has a cluster already, that one goes on.")]
+If the directory already holds a cluster, that cluster is resumed.")]
 pub struct UpArgs {
-    /// How many nodes; a cluster that is there already keeps its own
+    /// Number of nodes; ignored for an existing cluster
     #[arg(long, value_name = "N", default_value_t = 3)]
     pub nodes: u32,
 
-    /// How many of them are servers, best an odd number [default: 3 of three nodes or more, else 1]
+    /// Number of nodes that are servers, preferably odd [default: 3 with three or more nodes, else 1]
     #[arg(long, value_name = "M")]
     pub servers: Option<u32>,
 
@@ -37,38 +37,38 @@ pub struct UpArgs {
     #[arg(long, value_name = "NAME", default_value = "phalanx")]
     pub name: String,
 
-    /// What runs the pods that name no runtime class; with `auto`, a cluster that is there already keeps its own
+    /// Runtime for pods without a runtime class; with `auto`, an existing cluster keeps its setting
     #[arg(long, value_name = "NAME", value_enum, default_value_t)]
     pub runtime: DefaultRuntime,
 
-    /// Addresses of a new cluster
+    /// The address ranges of a new cluster.
     #[command(flatten)]
     pub ranges: RangeArgs,
 
-    /// Where clients of Ingresses come in: ports for HTTP and HTTPS, which one node at a time has open while there are Ingresses, or
-    /// `off`; a cluster that is there already keeps its own
+    /// HTTP and HTTPS ports for Ingress traffic, or `off`. One node at a time opens them while Ingresses exist. An
+    /// existing cluster keeps its setting
     #[arg(long, value_name = "HTTP,HTTPS", default_value_t)]
     pub ingress_ports: IngressPorts,
 
-    /// Have the first node answer at this port as a kubelet does, and each other one port above the one before it; a cluster that is there already
-    /// keeps its own
+    /// Serve the kubelet API on this port on the first node, and on consecutive ports on the others. An existing
+    /// cluster keeps its setting
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub kubelet_port: Option<u16>,
 
-    /// IPv4 addresses for services of type LoadBalancer, such as 192.168.1.240/28. The cluster keeps them
+    /// IPv4 addresses for LoadBalancer Services, such as 192.168.1.240/28. Stored in the cluster
     #[arg(long, value_name = "RANGES")]
     pub load_balancer_addresses: Option<AddressPool>,
 
-    /// Have all nodes send traces to this collector of OpenTelemetry (OTLP over HTTP, such as http://127.0.0.1:4318), until the cluster is started
-    /// anew [default: what OTEL_EXPORTER_OTLP_ENDPOINT says]
+    /// OpenTelemetry collector (OTLP over HTTP, such as http://127.0.0.1:4318) for the traces of all nodes, until the
+    /// cluster restarts [default: OTEL_EXPORTER_OTLP_ENDPOINT]
     #[arg(long, value_name = "URL")]
     pub traces: Option<String>,
 
-    /// Add so many nodes that only say that they run their pods: see `phalanx simulate`
+    /// Add this many simulated nodes; see `phalanx simulate`
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000), conflicts_with = "detach")]
     pub nodes_simulated: Option<u32>,
 
-    /// Return when the cluster is up; it runs on until `phalanx down`
+    /// Return once the cluster is up, and leave it running until `phalanx down`
     #[arg(long)]
     pub detach: bool,
 }
@@ -78,7 +78,7 @@ pub async fn run(args: UpArgs, global: &Global) -> Result<(), CliError> {
     let dir = std::path::absolute(global.directory_of_up())?;
     let servers = args.servers.unwrap_or(if args.nodes >= 3 { 3 } else { 1 });
     if let Some(url) = args.traces.as_deref().filter(|url| !url.is_empty()) {
-        // Each node would refuse it, in its log.
+        // Validate the URL here: the nodes would report it only in their logs.
         traces::open(url, "")?;
     }
     let options = UpOptions {
@@ -96,9 +96,9 @@ pub async fn run(args: UpArgs, global: &Global) -> Result<(), CliError> {
     };
     let quiet = global.json();
     if !quiet && dir != std::path::absolute(global.directory_of_member())? {
-        warn(&format!("{} means the cluster in {}; --dir DIR means another", global.namer(), dir.display()));
+        warn(&format!("{} selects the cluster in {}; use --dir to select another", global.namer(), dir.display()));
     }
-    let say = |progress: UpProgress| {
+    let report = |progress: UpProgress| {
         if !quiet {
             warn(&match progress {
                 UpProgress::Resuming { nodes } => {
@@ -110,14 +110,14 @@ pub async fn run(args: UpArgs, global: &Global) -> Result<(), CliError> {
         }
     };
     let member = NodeDir(dir.clone());
-    // Both may live there, and nobody must take the new cluster for that member's.
+    // The directory can hold both. Warn, so that the new cluster is not mistaken for that node's.
     if !quiet
         && matches!(ClusterDir(dir.clone()).load(), Ok(None))
         && let Some(node) = member.known_alone().filter(|_| member.agent().exists())
     {
         let (name, cluster, command) = (&node.member.name, &node.cluster, node.command(&dir));
         warn(&format!(
-            "a new cluster begins here; {name} of the cluster {cluster} is another, which `{command}` starts"
+            "creating a new cluster; this directory also holds node {name} of cluster {cluster}, which `{command}` starts"
         ));
     }
     let mut interrupts = Interrupts::listen()?;
@@ -129,9 +129,9 @@ pub async fn run(args: UpArgs, global: &Global) -> Result<(), CliError> {
     if !args.detach {
         interrupts = interrupts.or_hang_up()?;
     }
-    // A Ctrl-C while it starts must leave nothing running either.
+    // Ctrl-C during startup must not leave anything running.
     let cluster = tokio::select! {
-        cluster = LocalCluster::up(options, say) => cluster.map_err(CliError::new)?,
+        cluster = LocalCluster::up(options, report) => cluster.map_err(CliError::new)?,
         code = interrupts.next_exit_code() => {
             LocalCluster::abandon(&dir).await;
             return Err(CliError::interrupted(code));
@@ -161,13 +161,13 @@ pub async fn run(args: UpArgs, global: &Global) -> Result<(), CliError> {
     }
     let mut simulated = Ok(());
     if let Some((nodes, interrupts)) = simulation {
-        // People may have chosen another context there.
+        // The user may have switched to another context in that file.
         let (kubeconfig, context) = (Some(cluster.kubeconfig_path()), Some(cluster.name().to_owned()));
         let own = Global { kubeconfig, context, ..global.clone() };
         simulated = simulate::beside(nodes, interrupts, &own).await.map_err(|error| {
-            // The cluster runs on without them, and the exit code tells of it in the end.
+            // The cluster keeps running without them. The exit code reports the failure later.
             complain(&error);
-            error.told()
+            error.reported()
         });
     }
     interrupts.next().await;

@@ -1,4 +1,4 @@
-//! `phalanx server promote`, `demote` and `remove`: which servers there are, and who of them votes.
+//! `phalanx server promote`, `demote` and `remove`: change which servers are members and which of them vote.
 
 use clap::Subcommand;
 use phalanx_cli_base::error::println;
@@ -8,31 +8,31 @@ use phalanx_cluster::admin::{self, AdminRequest};
 use crate::node::{self, NodeArgs, NodeCommand};
 use crate::token::servers;
 
-/// What to do with a server that is there. Run it where another server runs.
+/// Operations on an existing server. Run them on another server.
 #[derive(Subcommand, Clone, Debug)]
 pub enum ServerCommand {
-    /// Gives a server its vote back
+    /// Make a server a voting member again
     Promote {
-        /// Its name
+        /// Name of the server
         #[arg(value_name = "NODE")]
         name: String,
     },
-    /// Takes the vote of a server, which goes on with all else: it keeps the whole state and answers clients
+    /// Make a server non-voting; it still replicates the state and serves clients
     #[command(
-        after_help = "More than half of the servers that vote have to run for writes. Take a vote where their number is even, or of a server that is \
-far away, or often off."
+        after_help = "Writes need a majority of the voting servers. Demote a server if the number of voters is even, or if it is \
+distant or often offline."
     )]
     Demote {
-        /// Its name
+        /// Name of the server
         #[arg(value_name = "NODE")]
         name: String,
     },
-    /// Removes a server whose machine is gone for good, as `phalanx node remove` does
+    /// Remove a permanently lost server, like `phalanx node remove`
     Remove {
-        /// Its name
+        /// Name of the server
         #[arg(value_name = "NODE")]
         name: String,
-        /// Also if it lives. Its pods get no time to end, and what they had not written down is lost
+        /// Remove the server even if it is running. Its pods get no grace period and lose unsaved data
         #[arg(long)]
         force: bool,
     },
@@ -50,5 +50,5 @@ pub async fn run(command: ServerCommand, global: &Global) -> Result<(), CliError
     let name = name.trim_start_matches("node/").to_owned();
     let request = AdminRequest::Vote { name: name.clone(), votes };
     admin::call_any(servers(global)?, &request).await.map_err(CliError::new)?;
-    println(&format!("node/{name} {}", if votes { "votes" } else { "follows without a vote" }))
+    println(&format!("node/{name} {}", if votes { "votes" } else { "is a non-voting server" }))
 }

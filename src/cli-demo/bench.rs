@@ -1,12 +1,10 @@
-//! `phalanx bench failover`: how fast a cluster recovers, many times over. (What its API takes is measured in `api`, its
-//! scheduler in `schedule`, how a new leader begins in `takeover`.)
+//! `phalanx bench`: the failover benchmark, and the dispatch to `api`, `schedule` and `takeover`.
 //!
-//! Rounds of three kinds in turn, each on a cluster that is whole again:
-//! - **node**: SIGKILL to a node that does not lead, and to all that it runs; until all replicas are Ready elsewhere.
-//! - **leader**: SIGKILL to the leading node; until a surviving server acknowledges a write.
-//! - **container**: SIGKILL to one container's process; until a new process of that container answers HTTP. Each
-//!   container is killed once only, since a second crash within minutes waits for CrashLoopBackOff; its pod is then
-//!   replaced.
+//! `bench failover` runs three kinds of rounds in turn, each on a fully recovered cluster:
+//! - **node**: SIGKILL to a non-leader node and its containers, until all replicas are Ready elsewhere.
+//! - **leader**: SIGKILL to the leader, until a surviving server acknowledges a write.
+//! - **container**: SIGKILL to a container's process, until its new process answers HTTP. The pod is then replaced,
+//!   because a second crash within minutes would be delayed by CrashLoopBackOff.
 
 pub mod api;
 mod results;
@@ -36,69 +34,69 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
-/// A recovery that takes longer ends the benchmark as failed.
+/// The benchmark fails if a recovery takes longer.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
-/// How often a container that was killed is asked whether it is back.
+/// Polling interval for a killed container.
 const CONTAINER_POLL: Duration = Duration::from_millis(1);
-/// An answer of a container must come within this time.
+/// Timeout for a container's response.
 const CONTAINER_ANSWER: Duration = Duration::from_millis(500);
 
-/// Measures how fast a cluster recovers, what its API takes, and how fast pods get their nodes.
+/// Arguments of `phalanx bench`.
 #[derive(Args, Clone, Debug)]
 pub struct BenchArgs {
-    /// What to measure
+    /// The benchmark to run
     #[command(subcommand)]
     pub command: BenchCommand,
 }
 
-/// What can be measured.
+/// The subcommands of `phalanx bench`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum BenchCommand {
-    /// Starts a cluster of its own, kills nodes, leaders and containers in turn, and times each recovery
+    /// Start a cluster, kill nodes, leaders and containers in turn, and time each recovery
     #[command(after_help = "Examples:
   phalanx bench failover --rounds 50
   phalanx bench failover --rounds 10 -o json")]
     Failover(FailoverArgs),
-    /// Measures requests to the API of a running cluster, in a namespace of its own: rate, latency, what they cost the server
+    /// Measure the request rate, latency and server cost of a running cluster's API, in a temporary namespace
     #[command(after_help = "Examples:
   phalanx bench api
   phalanx bench api --objects 100000 --watchers 1000 -o json")]
     Api(api::ApiArgs),
-    /// Measures the scheduler, with a store on disk and nodes that are objects alone
+    /// Measure scheduler throughput, with an on-disk store and simulated nodes
     #[command(after_help = "Examples:
   phalanx bench schedule
   phalanx bench schedule --nodes 5000 --pods 10000 --affinity --spread -o json
   phalanx bench schedule --nodes 10000 --pods 1000000 --no-tokens
-  TMPDIR=/mnt/disk phalanx bench schedule    with the store on another disk")]
+  TMPDIR=/mnt/disk phalanx bench schedule    Put the store on another disk")]
     Schedule(schedule::ScheduleArgs),
-    /// Measures how soon a new leader gives pods their nodes and replaces lost ones, with many objects stored
+    /// Measure how soon a new leader schedules and replaces pods when many objects are stored
     #[command(after_help = "Examples:
   phalanx bench takeover
   phalanx bench takeover --objects 20000 -o json
-  TMPDIR=/mnt/disk phalanx bench takeover    with the store on another disk")]
+  TMPDIR=/mnt/disk phalanx bench takeover    Put the store on another disk")]
     Takeover(takeover::TakeoverArgs),
 }
 
-/// How to measure.
+/// Arguments of `phalanx bench failover`.
 #[derive(Args, Clone, Debug)]
 pub struct FailoverArgs {
-    /// How many kills of each kind
+    /// Number of rounds of each kind
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     pub rounds: u32,
 
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(3..=20))]
     pub nodes: u32,
 
-    /// How many of them are servers, odd
+    /// Number of nodes that are servers (odd)
     #[arg(long, value_name = "M", default_value_t = 3, value_parser = clap::value_parser!(u32).range(3..=7))]
     pub servers: u32,
 
-    /// How many replicas run meanwhile
+    /// Number of replicas to run
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=500))]
     pub replicas: u32,
 
-    /// Only these kinds of rounds
+    /// Run only these kinds of rounds
     #[arg(long, value_enum, value_delimiter = ',', value_name = "KIND")]
     pub only: Vec<Kind>,
 }
@@ -106,11 +104,11 @@ pub struct FailoverArgs {
 /// The kinds of rounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Kind {
-    /// A node that does not lead.
+    /// Kill a node that is not the leader.
     Node,
-    /// The leading node.
+    /// Kill the leader.
     Leader,
-    /// One container.
+    /// Kill one container.
     Container,
 }
 
@@ -167,7 +165,7 @@ pub async fn run(args: BenchArgs, global: &Global) -> Result<(), CliError> {
     progress.set("Stopping everything");
     let stopped = cluster.down().await.map_err(CliError::new);
     let nodes = cluster.nodes();
-    // Finds nothing to kill after an orderly stop.
+    // After a graceful stop, there is nothing left to kill.
     tokio::task::spawn_blocking(move || nodes.iter().for_each(|n| drop(cluster.kill(&n.name))))
         .await
         .map_err(CliError::new)?;
@@ -178,10 +176,10 @@ pub async fn run(args: BenchArgs, global: &Global) -> Result<(), CliError> {
     stopped.and(removed)
 }
 
-/// A directory that goes with the benchmark.
+/// Creates the benchmark's temporary directory.
 fn directory() -> Result<TempDir, CliError> {
     let made = tempfile::Builder::new().prefix("phalanx-bench-").tempdir();
-    made.map_err(|e| CliError::new(format!("no temporary directory: {e}")))
+    made.map_err(|e| CliError::new(format!("cannot create a temporary directory: {e}")))
 }
 
 fn remove(dir: TempDir) -> Result<(), CliError> {
@@ -226,10 +224,10 @@ async fn measure(cluster: &LocalCluster, args: &FailoverArgs, progress: &Progres
             bench.whole("the restart").await.map_err(failed)?;
         }
     }
-    progress.set("Looking for lost writes");
+    progress.set("Checking for lost writes");
     for name in &bench.accepted {
         if !any(&clients, async |c: &ApiClient| write::is_there(c, name).await).await? {
-            return Err(CliError::new(format!("the write of ConfigMap {name} was acknowledged, and is gone")));
+            return Err(CliError::new(format!("the write of ConfigMap {name} was acknowledged but is missing")));
         }
     }
     Ok(samples)
@@ -247,7 +245,7 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    /// Takes in changes until the board is so; gives the time of the change that made it so.
+    /// Applies changes until the board satisfies a condition, and returns the time of the deciding change.
     async fn until(&mut self, what: &str, is_so: impl Fn(&Board) -> bool) -> Result<Instant, CliError> {
         let deadline = tokio::time::Instant::now() + RECOVERY_LIMIT;
         loop {
@@ -258,7 +256,7 @@ impl Bench<'_> {
                 Ok(Some(change)) => drop(self.board.apply(change)),
                 _ => {
                     return Err(CliError::new(format!(
-                        "{what}: not whole within {} s; {} of {} pods Ready, {} there",
+                        "{what}: not recovered within {} s; {} of {} pods Ready, {} exist",
                         RECOVERY_LIMIT.as_secs(),
                         self.board.ready(),
                         self.replicas,
@@ -269,11 +267,11 @@ impl Bench<'_> {
         }
     }
 
-    /// Every node Ready, every server answering, exactly the pods wanted.
+    /// Waits until all nodes are Ready, all servers accept writes, and exactly the desired pods exist.
     async fn whole(&mut self, after: &str) -> Result<(), CliError> {
         let (nodes, replicas) = (self.nodes.clone(), self.replicas);
         self.until(after, |b| b.settled(replicas) && nodes.iter().all(|n| b.node_ready(n))).await?;
-        // A server that is back must have caught up before the next one is killed: it answers when it has.
+        // A restarted server must catch up before the next is killed. It responds once it has.
         for (name, client) in self.clients {
             let deadline = tokio::time::Instant::now() + RECOVERY_LIMIT;
             while write::first_accepted(std::slice::from_ref(client), Duration::from_secs(2)).await.is_err() {
@@ -282,7 +280,7 @@ impl Bench<'_> {
                 }
             }
         }
-        // What has come meanwhile is taken in, so that the next round begins with the present.
+        // Apply pending changes, so that the next round starts from the current state.
         while let Ok(change) = self.changes.try_recv() {
             self.board.apply(change);
         }
@@ -331,9 +329,9 @@ impl Bench<'_> {
 
     async fn container(&mut self) -> Result<Duration, CliError> {
         let pod = self.board.counting().find(|p| p.restarts == 0).cloned();
-        let pod = pod.ok_or_else(|| CliError::new("there is no container that was not killed before"))?;
+        let pod = pod.ok_or_else(|| CliError::new("every container has already been killed once"))?;
         let took = restart_of(&pod).await?;
-        // Its next crash would wait for CrashLoopBackOff: a new pod takes its place.
+        // Replace the pod: its next crash would be delayed by CrashLoopBackOff.
         let path = format!("/api/v1/namespaces/{NAMESPACE}/pods/{}", pod.name);
         any(self.clients, async |c: &ApiClient| c.delete(&path, &json!({})).await).await?;
         let uid = pod.uid;
@@ -342,15 +340,15 @@ impl Bench<'_> {
     }
 }
 
-/// Kills the process of a pod's container and waits for the answer of another.
+/// Kills a container's process and waits until a new one responds.
 async fn restart_of(pod: &PodSeen) -> Result<Duration, CliError> {
     let ip: IpAddr = pod.ip.parse().map_err(|_| CliError::new(format!("{} has no address", pod.name)))?;
     let address = SocketAddr::new(ip, PORT);
-    let old = pid(address).await.ok_or_else(|| CliError::new(format!("{} at {address} does not answer", pod.name)))?;
-    // Never a signal to a process that is not surely the one meant.
+    let old = pid(address).await.ok_or_else(|| CliError::new(format!("{} at {address} does not respond", pod.name)))?;
+    // Never signal a process without verifying that it is the right one.
     let ours = processes::process(old).is_some_and(|p| p.args.iter().any(|a| a == "demo-server"));
     if !ours {
-        return Err(CliError::new(format!("{address} is not answered by a container of this cluster")));
+        return Err(CliError::new(format!("{address} is not served by a container of this cluster")));
     }
     let begun = Instant::now();
     kill(Pid::from_raw(old), Signal::SIGKILL).map_err(|e| CliError::new(format!("kill {old}: {e}")))?;
@@ -363,7 +361,7 @@ async fn restart_of(pod: &PodSeen) -> Result<Duration, CliError> {
     Err(CliError::new(format!("{} was not restarted within {} s", pod.name, RECOVERY_LIMIT.as_secs())))
 }
 
-/// The process id of who answers.
+/// Returns the PID of the demo server at an address.
 async fn pid(address: SocketAddr) -> Option<i32> {
     let ask = async {
         let mut stream = TcpStream::connect(address).await.ok()?;
@@ -423,7 +421,7 @@ fn summary_text(samples: &Samples, args: &FailoverArgs, load: &str) -> String {
     let cores = text::counted(std::thread::available_parallelism().map_or(0, usize::from), "core");
     let load = load.split(' ').next().unwrap_or("?");
     format!(
-        "{table}\n{} ({}) with {} as processes of one machine with {cores}; load {load} before.\n\
+        "{table}\n{} ({}) with {} as processes of one machine with {cores}; initial load {load}.\n\
          Wall clock of this process, from just before SIGKILL. Percentiles by nearest rank: below 100 rounds p99 is the maximum.\n",
         text::counted(args.nodes, "node"),
         text::counted(args.servers, "server"),

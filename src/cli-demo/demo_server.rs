@@ -1,8 +1,8 @@
-//! `phalanx demo-server`: a small HTTP service, for the demo, the benchmark, and first steps.
+//! `phalanx demo-server`: a small HTTP server for the demo, the benchmark and tutorials.
 //!
-//! `GET /` says who answers (text, or JSON where `Accept` or `/json` asks for it); `GET /healthz` is 200. One thread, one line of log a request. On
-//! SIGTERM it answers the requests that have come by then, and ends. Its names come from the environment, which a manifest fills from the downward
-//! API: `POD_NAME`, `NODE_NAME`, `POD_IP`.
+//! `GET /` identifies the pod (as JSON for `/json` or a JSON `Accept` header), and `GET /healthz` returns 200. It uses
+//! one thread and logs one line per request. On SIGTERM it finishes pending requests and exits. It reads `POD_NAME`,
+//! `NODE_NAME` and `POD_IP`, which a manifest sets through the downward API.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -26,31 +26,31 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 /// Connections served at once; more wait to be accepted.
 const CONNECTIONS_MAX: usize = 256;
-/// A client that does not send its request's head within this time is cut off.
+/// Timeout for receiving the request headers.
 const HEAD_DEADLINE: Duration = Duration::from_secs(10);
-/// How long a client that is connected when the server is to end may take to ask.
-const LATE_QUESTION: Duration = Duration::from_millis(500);
-/// How long connections are still taken that the system has accepted already.
+/// During shutdown, how long a connected client may take to send its request.
+const LATE_REQUEST: Duration = Duration::from_millis(500);
+/// During shutdown, how long connections from the listen backlog are still accepted.
 const LAST_ARRIVALS: Duration = Duration::from_millis(20);
 /// How long the last requests may take after SIGTERM.
 const LAST_REQUESTS: Duration = Duration::from_secs(5);
 
-/// Serves HTTP: the small service of the demo.
+/// Arguments of `phalanx demo-server`.
 #[derive(Args, Clone, Debug)]
 pub struct DemoServerArgs {
     /// Address to listen on
     #[arg(long, env = "POD_IP", value_name = "ADDRESS", default_value = "127.0.0.1")]
     pub ip: IpAddr,
 
-    /// Port to listen on; 0 takes a free one
+    /// Port to listen on; 0 picks a free port
     #[arg(long, env = "PORT", value_name = "PORT", default_value_t = 8080)]
     pub port: u16,
 
-    /// Name of the pod, for the answers
+    /// Pod name to report in responses
     #[arg(long, env = "POD_NAME", value_name = "NAME", default_value = "")]
     pub pod: String,
 
-    /// Name of the node, for the answers
+    /// Node name to report in responses
     #[arg(long, env = "NODE_NAME", value_name = "NAME", default_value = "")]
     pub node: String,
 }
@@ -79,11 +79,11 @@ pub async fn run(args: DemoServerArgs) -> Result<(), CliError> {
     println(serve(listener, args, stop).await)
 }
 
-/// Serves until `stop`, whose word it gives back once everybody has been answered.
+/// Serves until `stop` resolves, finishes pending requests, and returns its output.
 async fn serve<T>(listener: TcpListener, args: DemoServerArgs, stop: impl Future<Output = T>) -> T {
     let service =
         Arc::new(Service { pod: args.pod, node: args.node, started: Instant::now(), requests: AtomicU64::new(0) });
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let stopping = watch::Sender::new(false);
     let begin = |stream: TcpStream, peer: SocketAddr, permit: Option<OwnedSemaphorePermit>| {
         let (service, mut stopping) = (service.clone(), stopping.subscribe());
@@ -98,13 +98,13 @@ async fn serve<T>(listener: TcpListener, args: DemoServerArgs, stop: impl Future
                 .header_read_timeout(HEAD_DEADLINE)
                 .serve_connection(TokioIo::new(stream), answer);
             tokio::pin!(connection);
-            // A client that breaks off is its own business.
+            // Ignore errors from clients that disconnect.
             tokio::select! {
                 _ = &mut connection => return,
                 _ = stopping.wait_for(|stopping| *stopping) => {}
             }
-            // Who has just come has not asked yet.
-            if tokio::time::timeout(LATE_QUESTION, connection.as_mut()).await.is_err() {
+            // A client that has just connected may not have sent its request yet.
+            if tokio::time::timeout(LATE_REQUEST, connection.as_mut()).await.is_err() {
                 connection.as_mut().graceful_shutdown();
                 let _ = connection.await;
             }
@@ -113,21 +113,21 @@ async fn serve<T>(listener: TcpListener, args: DemoServerArgs, stop: impl Future
     tokio::pin!(stop);
     let word = loop {
         let accepted = async {
-            let permit = room.clone().acquire_owned().await.ok();
+            let permit = permits.clone().acquire_owned().await.ok();
             (permit, listener.accept().await)
         };
         tokio::select! {
             (permit, accepted) = accepted => match accepted {
                 Ok((stream, peer)) => begin(stream, peer, permit),
-                // Out of file descriptors: it passes.
+                // Probably out of file descriptors, which is temporary.
                 Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
             },
             word = &mut stop => break word,
         }
     };
-    // Who is connected already is answered, too.
+    // Also serve the connections in the backlog.
     let until = tokio::time::Instant::now() + LAST_ARRIVALS;
-    while let Ok(permit) = room.clone().try_acquire_owned()
+    while let Ok(permit) = permits.clone().try_acquire_owned()
         && let Ok(Ok((stream, peer))) = tokio::time::timeout_at(until, listener.accept()).await
     {
         begin(stream, peer, Some(permit));
@@ -135,7 +135,7 @@ async fn serve<T>(listener: TcpListener, args: DemoServerArgs, stop: impl Future
     drop(listener);
     stopping.send_replace(true);
     let all = u32::try_from(CONNECTIONS_MAX).unwrap_or(u32::MAX);
-    let _ = tokio::time::timeout(LAST_REQUESTS, room.acquire_many(all)).await;
+    let _ = tokio::time::timeout(LAST_REQUESTS, permits.acquire_many(all)).await;
     word
 }
 
@@ -163,7 +163,7 @@ impl Service {
             (&Method::GET | &Method::HEAD, _) => (StatusCode::NOT_FOUND, "text/plain", "not found\n".to_owned()),
             _ => (StatusCode::METHOD_NOT_ALLOWED, "text/plain", "only GET\n".to_owned()),
         };
-        // Probes come every second: a log full of them would hide the rest.
+        // Do not log probes: they arrive every second and would hide everything else.
         if path != "/healthz" {
             let _ = println(&format!("{peer} {} {path} {}", request.method(), status.as_u16()));
         }
@@ -205,7 +205,7 @@ mod tests {
         assert!(json.contains("\"requests\":2") && json.contains(&format!("\"pid\":{}", std::process::id())), "{json}");
         assert!(ask(address, &get("/healthz")).await.starts_with("HTTP/1.1 200"));
         assert!(ask(address, &get("/nope")).await.starts_with("HTTP/1.1 404"));
-        // Who has come before the end is answered, also when the question is late.
+        // A client that connected before the shutdown is served, even if its request is late.
         let mut last = tokio::net::TcpStream::connect(address).await.expect("connect");
         stop.send(()).expect("it runs");
         while tokio::net::TcpStream::connect(address).await.is_ok() {

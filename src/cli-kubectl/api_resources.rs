@@ -1,4 +1,4 @@
-//! `phalanx api-resources`: the kinds of objects that the server serves.
+//! `phalanx api-resources`: lists the resource types that the server supports.
 
 use clap::{Args, ValueEnum};
 use phalanx_cli_base::client::ApiClient;
@@ -11,39 +11,39 @@ use serde_json::json;
 
 use crate::discovery::{Resource, Resources};
 
-/// Lists the kinds of objects that the server serves.
+/// Arguments of `phalanx api-resources`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx api-resources --namespaced=false        what lies in no namespace
+  phalanx api-resources --namespaced=false        List cluster-scoped resources
   phalanx api-resources --api-group apps
   phalanx api-resources --verbs list,delete -o name")]
 pub struct ApiResourcesArgs {
-    /// Only of this group; '' is the core group
+    /// List only this API group; '' is the core group
     #[arg(long, value_name = "GROUP")]
     pub api_group: Option<String>,
 
-    /// Only what lies in namespaces, or with =false what lies in none
+    /// List only namespaced resources, or with =false only cluster-scoped ones
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub namespaced: Option<bool>,
 
-    /// Only what can do all of these, such as list,delete
+    /// List only resources that support all of these verbs, such as list,delete
     #[arg(long, value_name = "VERB,...", value_delimiter = ',')]
     pub verbs: Vec<String>,
 
-    /// Only what belongs to all of these, such as all
+    /// List only resources in all of these categories, such as all
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     pub categories: Vec<String>,
 
-    /// In which order [default: by group]
+    /// Column to sort by [default: the API group]
     #[arg(long, value_name = "COLUMN")]
     pub sort_by: Option<SortBy>,
 
-    /// Print no header
+    /// Do not print headers
     #[arg(long)]
     pub no_headers: bool,
 }
 
-/// What decides the order.
+/// The column to sort by.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SortBy {
     /// The plural name.
@@ -60,7 +60,7 @@ impl ApiResourcesArgs {
             && self.categories.iter().all(|category| resource.categories.contains(category))
     }
 
-    /// What is wanted, in its order.
+    /// Filters and sorts the resources.
     fn chosen(&self, mut resources: Vec<Resource>) -> Vec<Resource> {
         resources.retain(|resource| self.wants(resource));
         resources.sort_by(|a, b| (&a.group, &a.plural, &a.version).cmp(&(&b.group, &b.plural, &b.version)));
@@ -75,7 +75,7 @@ impl ApiResourcesArgs {
 
 /// Runs the command.
 pub async fn run(args: ApiResourcesArgs, global: &Global) -> Result<(), CliError> {
-    let progress = Progress::start("Asking the server");
+    let progress = Progress::start("Querying the server");
     let client = ApiClient::connect(global).await?;
     let resources = args.chosen(Resources::discover(&client).await?.0);
     drop(progress);

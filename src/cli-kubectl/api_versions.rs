@@ -1,4 +1,4 @@
-//! `phalanx api-versions`: the versions of the API that the server serves.
+//! `phalanx api-versions`: lists the API versions that the server supports.
 
 use std::collections::BTreeSet;
 
@@ -10,13 +10,13 @@ use phalanx_cli_base::{CliError, Global};
 
 use crate::discovery::Resources;
 
-/// Lists the versions of the API that the server serves, as manifests name them.
+/// Arguments of `phalanx api-versions`.
 #[derive(Args, Clone, Debug)]
 pub struct ApiVersionsArgs {}
 
 /// Runs the command.
 pub async fn run(_args: ApiVersionsArgs, global: &Global) -> Result<(), CliError> {
-    let progress = Progress::start("Asking the server");
+    let progress = Progress::start("Querying the server");
     let client = ApiClient::connect(global).await?;
     let resources = Resources::discover(&client).await?.0;
     drop(progress);

@@ -1,8 +1,8 @@
-//! `phalanx apply`: what a manifest says becomes so, document by document.
+//! `phalanx apply`: creates or updates the objects in a manifest, one document at a time.
 //!
-//! As kubectl's client-side apply: what is missing is created with the last-applied annotation, what is there gets a
-//! three-way patch (see [`three_way`]). `--server-side` leaves that to the server; [`take_over`] is the way there. A document
-//! that fails does not stop those after it; all failures are named, and the exit code is 1.
+//! As in kubectl's client-side apply, a missing object is created with the last-applied annotation, and an existing one
+//! gets a three-way patch (see [`three_way`]). `--server-side` lets the server merge; [`take_over`] migrates field
+//! ownership to it. A failed document does not stop the others: each failure is reported, and the exit code is 1.
 
 use clap::Args;
 use phalanx_api::patch::three_way::{self, LAST_APPLIED};
@@ -22,7 +22,7 @@ use crate::replace::Removal;
 use crate::takeover::take_over;
 use crate::{last_applied, refusal, replace};
 
-/// Who owns the fields that are applied, if nobody else is named.
+/// The default field manager.
 const FIELD_MANAGER: &str = "phalanx-client-side-apply";
 const FIELD_MANAGER_SERVER_SIDE: &str = "phalanx";
 
@@ -38,71 +38,71 @@ pub(crate) const SERVERS_METADATA: [&str; 8] = [
     "uid",
 ];
 
-/// Creates what a manifest says, or changes what is there to match it.
+/// Arguments of `phalanx apply`.
 #[derive(Args, Clone, Debug)]
 #[command(
     args_conflicts_with_subcommands = true,
     after_help = "Examples:
-  phalanx apply -f web.yaml                     one file, any number of documents
-  phalanx apply -f deploy/ -R                   a directory and all below it
-  phalanx apply -k overlays/prod                what a kustomization makes
-  phalanx apply -f web.yaml --dry-run=server    what would change
-  phalanx apply -f deploy/ --prune -l app=web   deletes what was left out since
-  phalanx apply view-last-applied deploy/web    what was applied last; also edit-last-applied
-  cat web.yaml | phalanx apply -f -             standard input"
+  phalanx apply -f web.yaml                     Apply a file with any number of documents
+  phalanx apply -f deploy/ -R                   Apply a directory recursively
+  phalanx apply -k overlays/prod                Apply a kustomization
+  phalanx apply -f web.yaml --dry-run=server    Preview the changes
+  phalanx apply -f deploy/ --prune -l app=web   Also delete objects no longer in the manifests
+  phalanx apply view-last-applied deploy/web    Show the last-applied configuration
+  cat web.yaml | phalanx apply -f -             Read from standard input"
 )]
 pub struct ApplyArgs {
-    /// What else there is to do with what was applied
+    /// An operation on the last-applied configuration
     #[command(subcommand)]
     pub command: Option<Box<ApplyCommand>>,
 
     #[command(flatten)]
     pub manifests: Chosen,
 
-    /// Only say what would be done: `server` asks the server, `client` sends nothing
-    #[arg(long, value_enum, value_name = "WHERE", default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
+    /// Show what would happen without changing anything: `server` submits the request, `client` does not
+    #[arg(long, value_enum, value_name = "MODE", default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     pub dry_run: DryRun,
 
-    /// Let the server merge and own fields (server-side apply)
+    /// Use server-side apply, in which the server merges fields and tracks their owners
     #[arg(long)]
     pub server_side: bool,
 
-    /// Take over fields that others own; only with --server-side
+    /// Take ownership of conflicting fields; requires --server-side
     #[arg(long, requires = "server_side")]
     pub force_conflicts: bool,
 
-    /// Delete what cannot be changed in place, and create it anew
+    /// Delete and re-create objects that cannot be updated in place
     #[arg(long, conflicts_with = "server_side")]
     pub force: bool,
 
     #[command(flatten)]
     pub removal: Removal,
 
-    /// Apply only to a part of the objects, such as status; only with --server-side
-    #[arg(long, value_name = "PART", requires = "server_side")]
+    /// Subresource to apply to, such as status; requires --server-side
+    #[arg(long, value_name = "SUBRESOURCE", requires = "server_side")]
     pub subresource: Option<String>,
 
-    /// With -o json or yaml: also who owns which fields
+    /// Keep managedFields in JSON and YAML output
     #[arg(long)]
     pub show_managed_fields: bool,
 
-    /// Who owns the fields from now on [default: phalanx-client-side-apply; with --server-side phalanx]
+    /// Name of the field manager [default: phalanx-client-side-apply; phalanx with --server-side]
     #[arg(long, value_name = "NAME")]
     pub field_manager: Option<String>,
 
-    /// Delete what was applied before and is not in the manifest any more; with -l or --all
+    /// Delete previously applied objects that are no longer in the manifests; requires -l or --all
     #[arg(long)]
     pub prune: bool,
 
-    /// With --prune: only objects of these kinds, such as core/v1/ConfigMap; may be given several times
+    /// Prune only this kind, such as core/v1/ConfigMap; can be repeated
     #[arg(long, value_name = "GROUP/VERSION/KIND", requires = "prune")]
     pub prune_allowlist: Vec<String>,
 
-    /// With --prune: wait until what is deleted is gone
+    /// Wait until pruned objects are gone
     #[arg(long)]
     pub wait: bool,
 
-    /// --prune looks at all that was applied, whatever its labels
+    /// Prune among all applied objects, regardless of their labels
     #[arg(long, requires = "prune", conflicts_with = "selector")]
     pub all: bool,
 
@@ -116,15 +116,13 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
         return last_applied::run(command, global).await;
     }
     if args.manifests.files.is_empty() {
-        return Err(CliError::new("what to apply? Give a manifest with -f FILE, -f DIR, or -f - for standard input"));
+        return Err(CliError::new("no manifest to apply: specify -f FILE, -f DIR, or -f - for standard input"));
     }
     if args.server_side && args.dry_run == DryRun::Client {
-        return Err(CliError::new("only a server knows what --server-side would do: --dry-run=server asks it"));
+        return Err(CliError::new("--server-side cannot be combined with a client dry run: use --dry-run=server"));
     }
     if args.prune && args.manifests.selector.is_empty() && !args.all {
-        return Err(CliError::new(
-            "what may --prune delete? Give the labels of what belongs together with -l, or --all",
-        ));
+        return Err(CliError::new("--prune requires a label selector (-l) or --all"));
     }
     let documents = args.manifests.documents()?;
     if documents.is_empty() {
@@ -140,7 +138,7 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
         let result = match document {
             Err(error) => Err(CliError::new(error)),
             Ok(document) => {
-                // A definition applied before may have brought the kind.
+                // A CRD applied earlier may have added the kind.
                 if resources
                     .of_manifest(text::str_at(&document.object, "/apiVersion"), text::str_at(&document.object, "/kind"))
                     .is_none()
@@ -159,7 +157,7 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
             Err(error) => outcomes.failed(error),
         })?;
     }
-    // What could not be applied may be what would else be missed.
+    // After a failure, an object that was not applied would look like one to prune.
     if args.prune && outcomes.are_good() {
         prune::run(&client, &resources, &applied, &args, global, &progress, &mut outcomes).await?;
     }
@@ -178,7 +176,7 @@ async fn one(
     Ok((intent, object, done))
 }
 
-/// Applies one object: gives what it is now, and what was done.
+/// Applies one object. Returns the result and the action taken.
 pub async fn applied(
     client: &ApiClient,
     intent: &Intent,
@@ -187,7 +185,7 @@ pub async fn applied(
 ) -> Result<(Value, &'static str), CliError> {
     let named = |error| at(place, &format!("{} \"{}\"", intent.resource.kind, intent.name), error);
     if intent.name.is_empty() {
-        return Err(named(CliError::new("metadata.name is needed to apply; `phalanx create -f` can generate one")));
+        return Err(named(CliError::new("metadata.name is required by apply; `phalanx create -f` can generate one")));
     }
     let applied = match args.server_side {
         true => server_side(client, intent, args).await,
@@ -196,22 +194,22 @@ pub async fn applied(
     applied.map_err(|error| named(explained(error)))
 }
 
-/// What to do about refusals that come of the way in which `apply` works, and of nothing that a manifest says.
+/// Adds advice to errors that are caused by how `apply` works rather than by the manifest.
 fn explained(error: CliError) -> CliError {
     match error {
         CliError::Server { code, reason, message } if message.starts_with("Apply failed with ") => {
-            let help = "--force-conflicts takes over what others own; or leave it out of the manifest";
+            let help = "use --force-conflicts to take ownership, or remove these fields from the manifest";
             CliError::Server { code, reason, message: format!("{}; {help}", conflicts(&message)) }
         }
         CliError::Server { code, reason, message } if message.contains("metadata.annotations: Too long") => {
-            let help = "`apply` keeps a copy of the object there; `phalanx create -f` makes one without";
+            let help = "`apply` stores a copy of the object in an annotation; `phalanx create -f` does not";
             CliError::Server { code, reason, message: format!("{message}; {help}") }
         }
         other => other,
     }
 }
 
-/// The owners and their fields in one line, which a server writes one below the other.
+/// Joins the server's multi-line list of conflicts into one line.
 fn conflicts(message: &str) -> String {
     message.lines().fold(String::new(), |said, line| match line.strip_prefix("- ") {
         _ if said.is_empty() => line.to_owned(),
@@ -221,26 +219,26 @@ fn conflicts(message: &str) -> String {
     })
 }
 
-/// Creates or patches the object; says which.
+/// Creates or patches the object, and returns which it did.
 async fn client_side(client: &ApiClient, intent: &Intent, args: &ApplyArgs) -> Result<(Value, &'static str), CliError> {
     let wanted = Wanted::of(intent);
     let live = match client.find(&intent.path()).await? {
         Some(live) => live,
         None if args.dry_run == DryRun::Client => return Ok((wanted.object, "created")),
         None => match client.post(&format!("{}{}", intent.list_path(), parameters(args)), &wanted.object).await {
-            // Someone was faster: then it is there to be patched.
+            // The object was created concurrently, so patch it.
             Err(error) if error.is_already_exists() => client.get(&intent.path()).await?,
             other => return Ok((other?, "created")),
         },
     };
     match patch(client, intent, &wanted, live, args).await {
-        // The manifest is older than what is there (409 Conflict), or a field cannot be changed (422 Invalid). What is mistyped cannot be made anew
-        // either.
+        // The manifest is outdated (409 Conflict) or a field is immutable (422 Invalid). An object with a field of the
+        // wrong type could not be re-created either.
         Err(CliError::Server { code: 409 | 422, message, .. })
             if args.force && args.dry_run == DryRun::None && refusal::of_patch(&message).is_none() =>
         {
-            let anew = replace::anew(client, intent, &wanted.object, &parameters(args), &args.removal).await;
-            Ok((anew?, "configured"))
+            let recreate = replace::recreate(client, intent, &wanted.object, &parameters(args), &args.removal).await;
+            Ok((recreate?, "configured"))
         }
         patched => patched,
     }
@@ -256,28 +254,28 @@ fn parameters(args: &ApplyArgs) -> String {
     ])
 }
 
-/// What a manifest wants, without what the server alone writes.
+/// The desired state from a manifest, without server-managed fields.
 struct Wanted {
-    /// With the annotation of what is applied.
+    /// The object, with the last-applied annotation.
     object: Value,
-    /// The `resourceVersion` that the manifest names; empty if none. What is to be changed must not be newer.
+    /// The manifest's `resourceVersion`, or empty. The live object must not be newer.
     version: String,
 }
 
 impl Wanted {
-    /// A manifest that `get -o yaml` printed has more than its author wants: it may be applied again, and after a deletion.
+    /// Strips server-managed fields, so that the output of `get -o yaml` can be applied again, even after a deletion.
     fn of(intent: &Intent) -> Self {
         let mut object = intent.object.clone();
         let version = version(&object).to_owned();
-        // `null` and `{}` say nothing. kubectl remembers them, so they are remembered, and then left out, too.
-        let says_something = |value: &Value| !value.is_null() && value.as_object().is_none_or(|map| !map.is_empty());
-        drop_servers_part(&mut object, &intent.resource, says_something);
+        // kubectl keeps `null` and `{}` in the annotation, so drop those only after writing it.
+        let is_meaningful = |value: &Value| !value.is_null() && value.as_object().is_none_or(|map| !map.is_empty());
+        drop_servers_part(&mut object, &intent.resource, is_meaningful);
         object = three_way::with_last_applied(&object);
         drop_servers_part(&mut object, &intent.resource, |_| true);
         Self { object, version }
     }
 
-    /// A change, to be refused if the manifest is older than what is there.
+    /// Adds a precondition to a patch, so that it fails if the manifest is older than the live object.
     fn checked(&self, mut change: Value, live: &Value) -> Value {
         if !self.version.is_empty() && self.version != version(live) {
             change["metadata"]["resourceVersion"] = self.version.as_str().into();
@@ -286,12 +284,12 @@ impl Wanted {
     }
 }
 
-/// An object as `apply` creates it: with a note of what was applied.
+/// Returns an object as `apply` creates it, with the last-applied annotation.
 pub(crate) fn noted(intent: &Intent) -> Value {
     Wanted::of(intent).object
 }
 
-/// Leaves out what only the server writes, where `drops` says so of its value.
+/// Removes the server-managed fields whose values satisfy `drops`.
 fn drop_servers_part(object: &mut Value, resource: &Resource, drops: impl Fn(&Value) -> bool) {
     if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.retain(|name, value| !SERVERS_METADATA.contains(&name.as_str()) || !drops(value));
@@ -315,7 +313,7 @@ async fn patch(
         drop_servers_part(last, &intent.resource, |_| true);
     } else if args.dry_run == DryRun::None {
         warn(&format!(
-            "Warning: resource {}/{} is missing the {LAST_APPLIED} annotation, which apply needs to know what to remove; it is set now",
+            "Warning: resource {}/{} is missing the {LAST_APPLIED} annotation, which apply needs to detect removed fields; it has been added",
             intent.resource.plural, intent.name
         ));
     }
@@ -342,7 +340,7 @@ async fn patch(
         }
         other => other?,
     };
-    // A value may be written in another way than the server keeps it: `cpu: 0.5`, `hostNetwork: false`.
+    // The server normalizes values such as `cpu: 0.5` and `hostNetwork: false`, so a patch may change nothing.
     let is_same = if args.dry_run == DryRun::None { version(&changed) == version(&live) } else { changed == live };
     Ok((changed, if is_same { "unchanged" } else { "configured" }))
 }
@@ -360,14 +358,14 @@ async fn server_side(client: &ApiClient, intent: &Intent, args: &ApplyArgs) -> R
     let mut applied = send().await?;
     if args.dry_run == DryRun::None && args.subresource.is_none() {
         let manager = args.field_manager.as_deref().unwrap_or(FIELD_MANAGER_SERVER_SIDE);
-        // The server keeps the copy of what was applied last for the usual managers alone.
+        // The server maintains the last-applied annotation only for the default field managers.
         let keeps_note = args.field_manager.is_none();
         match take_over(client, &intent.path(), applied.clone(), manager, keeps_note).await {
             Ok(false) => {}
-            // Now what was left out since goes, too.
+            // Apply again to remove the fields that were dropped from the manifest.
             Ok(true) => applied = send().await?,
             Err(error) => warn(&format!(
-                "Warning: {} was applied, but fields that were applied without --server-side before may stay: {error}",
+                "Warning: {} was applied, but fields from an earlier client-side apply may remain: {error}",
                 intent.resource.display(&intent.name)
             )),
         }

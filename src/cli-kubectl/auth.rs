@@ -1,4 +1,4 @@
-//! `phalanx auth`: whom the server takes this user for, and what they may do; `reconcile` adds rights.
+//! `phalanx auth`: shows the user's identity and permissions, and reconciles RBAC objects.
 
 use clap::{Args, Subcommand};
 use phalanx_cli_base::client::ApiClient;
@@ -14,50 +14,50 @@ use crate::reconcile;
 const ACCESS: &str = "/apis/authorization.k8s.io/v1";
 const AUTHENTICATION: &str = "/apis/authentication.k8s.io/v1";
 
-/// Tells who this user is to the server, and what they may do; brings roles up to date
+/// Arguments of `phalanx auth`.
 #[derive(Args, Clone, Debug)]
 pub struct AuthArgs {
-    /// What to tell
+    /// The subcommand
     #[command(subcommand)]
     pub command: AuthCommand,
 }
 
-/// What to tell of a user.
+/// The subcommands of `phalanx auth`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum AuthCommand {
-    /// Whether something is allowed: yes or no, and exit code 0 or 1
+    /// Check whether an action is allowed; prints yes (exit code 0) or no (exit code 1)
     #[command(after_help = "Examples:
   phalanx auth can-i create pods
   phalanx auth can-i get secret/key -n shop
-  phalanx auth can-i '*' '*' -A               everything, everywhere?
+  phalanx auth can-i '*' '*' -A               Check for full access to all namespaces
   phalanx auth can-i get /phalanx/v1/status
-  phalanx auth can-i --list                   all that is allowed in the namespace")]
+  phalanx auth can-i --list                   List all allowed actions in the namespace")]
     CanI {
-        /// Such as get, list, create, delete
+        /// The verb, such as get, list, create or delete
         #[arg(value_name = "VERB", required_unless_present = "list")]
         verb: Option<String>,
-        /// TYPE, TYPE/NAME, or a path that begins with /
+        /// TYPE, TYPE/NAME, or a non-resource URL that starts with /
         #[arg(value_name = "WHAT", required_unless_present = "list")]
         what: Option<String>,
-        /// A part of the object, such as log or scale
-        #[arg(long, value_name = "PART", default_value = "", hide_default_value = true)]
+        /// Subresource to check, such as log or scale
+        #[arg(long, value_name = "SUBRESOURCE", default_value = "", hide_default_value = true)]
         subresource: String,
-        /// In all namespaces
+        /// Operate across all namespaces
         #[arg(short = 'A', long)]
         all_namespaces: bool,
-        /// Print nothing: the exit code tells
+        /// Print nothing; only set the exit code
         #[arg(short, long)]
         quiet: bool,
-        /// All that is allowed
+        /// List all allowed actions
         #[arg(long, conflicts_with_all = ["verb", "what", "subresource", "all_namespaces"])]
         list: bool,
-        /// With --list: print no header
+        /// Do not print headers; requires --list
         #[arg(long, requires = "list")]
         no_headers: bool,
     },
-    /// The name and the groups of this user
+    /// Show the current user's name and groups
     Whoami,
-    /// Adds to roles and bindings what a manifest has and they lack; makes those that are not there
+    /// Create or update RBAC roles and bindings to include the rules and subjects in a manifest
     Reconcile(reconcile::ReconcileArgs),
 }
 
@@ -84,7 +84,7 @@ pub async fn run(args: AuthArgs, global: &Global) -> Result<(), CliError> {
                     let resource = match kind {
                         "*" => any(),
                         _ => Resources::discover(&client).await?.resolve(kind).cloned().unwrap_or_else(|unknown| {
-                            // Roles may allow what the server does not have yet.
+                            // Roles may refer to resources that the server does not have yet.
                             warn(&format!("Warning: {unknown}"));
                             let (plural, group) = kind.split_once('.').unwrap_or((kind, ""));
                             let (plural, group) = (plural.to_owned(), group.to_owned());
@@ -123,7 +123,7 @@ fn show(review: &Value, table: &[Vec<String>], global: &Global) -> Result<(), Cl
     })
 }
 
-/// Several texts as kubectl shows them.
+/// Formats a list of strings as kubectl does.
 fn listed(value: &Value, path: &str) -> String {
     let texts: Vec<&str> = list_at(value, path).iter().filter_map(Value::as_str).collect();
     format!("[{}]", texts.join(" "))

@@ -1,4 +1,4 @@
-//! `phalanx autoscale`: a HorizontalPodAutoscaler for a workload.
+//! `phalanx autoscale`: creates a HorizontalPodAutoscaler for a workload.
 
 use clap::Args;
 use phalanx_api::patch::three_way;
@@ -10,44 +10,44 @@ use crate::discovery::{Resource, Resources, select_each};
 use crate::manifest::Filename;
 use crate::outcome::{Outcomes, Trial, place};
 
-/// Makes an autoscaler for a workload.
+/// Arguments of `phalanx autoscale`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx autoscale deploy/web --min 2 --max 10 --cpu 80%
   phalanx autoscale deploy/web --max 5 --memory 500Mi")]
 pub struct AutoscaleArgs {
-    /// TYPE NAME..., or TYPE/NAME...
+    /// The objects, as TYPE NAME... or TYPE/NAME...
     #[arg(value_name = "RESOURCE", required_unless_present = "manifests")]
     pub what: Vec<String>,
 
     #[command(flatten)]
     pub files: Filename,
 
-    /// Fewest replicas [default: 1]
+    /// Minimum number of replicas [default: 1]
     #[arg(long, value_name = "N")]
     pub min: Option<u32>,
 
-    /// Most replicas
+    /// Maximum number of replicas
     #[arg(long, value_name = "N")]
     pub max: u32,
 
-    /// Processor time to aim at: a share of what is requested, such as 80%, or a quantity, such as 500m
+    /// Target CPU usage: a percentage of the request, such as 80%, or a quantity, such as 500m
     #[arg(long, value_name = "TARGET")]
     pub cpu: Option<String>,
 
-    /// The same as --cpu, in percent
+    /// Target CPU usage in percent; same as --cpu N%
     #[arg(long, value_name = "PERCENT", conflicts_with = "cpu")]
     pub cpu_percent: Option<u32>,
 
-    /// Memory to aim at: a share, or a quantity
+    /// Target memory usage: a percentage of the request, or a quantity
     #[arg(long, value_name = "TARGET")]
     pub memory: Option<String>,
 
-    /// Name of the autoscaler [default: that of the workload]
+    /// Name of the autoscaler [default: the workload's name]
     #[arg(long)]
     pub name: Option<String>,
 
-    /// Keep in the autoscaler what it was made of, so that `apply` may go on with it
+    /// Save the configuration in the object's annotation, for later use with `apply`
     #[arg(long)]
     pub save_config: bool,
 
@@ -63,7 +63,7 @@ pub async fn run(args: AutoscaleArgs, global: &Global) -> Result<(), CliError> {
     let mut client = ApiClient::connect(global).await?;
     let resources = Resources::discover(&client).await?;
     let autoscalers = resources.of_manifest("autoscaling/v2", "HorizontalPodAutoscaler");
-    let autoscalers = autoscalers.ok_or_else(|| CliError::new("the server has no autoscaling/v2"))?;
+    let autoscalers = autoscalers.ok_or_else(|| CliError::new("the server does not support autoscaling/v2"))?;
     let targets = args.files.targets(&args.what, &resources, &mut client, global)?;
     let mut outcomes = Outcomes::new(args.trial, global.output());
     for found in select_each(&client, Some(&client.namespace), &targets, "", "", false).await? {
@@ -103,7 +103,7 @@ fn autoscaler(resource: &Resource, object: &Value, args: &AutoscaleArgs) -> Resu
     if let Some(min) = args.min {
         spec["minReplicas"] = min.into();
     }
-    // The server has a default for none.
+    // Without metrics, the server applies its default.
     if !metrics.is_empty() {
         spec["metrics"] = metrics.into();
     }
@@ -120,7 +120,9 @@ fn aim(name: &str, target: &str) -> Result<Value, CliError> {
         None if phalanx_api::quantity::Quantity::parse(target).is_ok() => {
             Ok(json!({"type": "AverageValue", "averageValue": target}))
         }
-        _ => Err(CliError::new(format!("invalid --{name}: {target}: expected a share such as 80%, or a quantity"))),
+        _ => {
+            Err(CliError::new(format!("invalid --{name}: {target}: expected a percentage such as 80%, or a quantity")))
+        }
     }
 }
 

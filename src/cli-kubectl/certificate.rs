@@ -1,4 +1,4 @@
-//! `phalanx certificate`: approves and denies requests for certificates (CertificateSigningRequests).
+//! `phalanx certificate`: approves or denies CertificateSigningRequests.
 
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
@@ -13,34 +13,34 @@ use crate::manifest::Filename;
 use crate::outcome::{Outcomes, Trial};
 
 const KIND: &str = "certificatesigningrequests";
-/// How often a request is looked at while others change it.
+/// Maximum number of attempts when an update conflicts.
 const TRIES_MAX: usize = 5;
 
-/// Approves and denies requests for certificates.
+/// Arguments of `phalanx certificate`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx get csr
   phalanx certificate approve eve
-  phalanx get csr eve -o jsonpath={.status.certificate}     in base64")]
+  phalanx get csr eve -o jsonpath={.status.certificate}     Print the certificate in base64")]
 pub struct CertificateArgs {
-    /// What to do
+    /// The subcommand
     #[command(subcommand)]
     pub command: CertificateCommand,
 }
 
-/// What to do with requests.
+/// The subcommands of `phalanx certificate`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum CertificateCommand {
-    /// The signer may issue the certificate
+    /// Approve certificate signing requests
     Approve(Requests),
-    /// There will be no certificate
+    /// Deny certificate signing requests
     Deny(Requests),
 }
 
-/// Which requests.
+/// The requests to approve or deny.
 #[derive(Args, Clone, Debug)]
 pub struct Requests {
-    /// Names of CertificateSigningRequests, with or without csr/
+    /// Names of CertificateSigningRequests, with or without the prefix csr/
     #[arg(required_unless_present = "manifests", value_name = "NAME")]
     pub names: Vec<String>,
 
@@ -63,7 +63,7 @@ pub async fn run(args: CertificateArgs, global: &Global) -> Result<(), CliError>
     }
     let targets = requests.files.targets(&words, &resources, &mut client, global)?;
     if let Some(other) = targets.iter().find(|target| target.resource.plural != KIND) {
-        return Err(CliError::new(format!("{} are no requests for certificates", other.resource.plural_group())));
+        return Err(CliError::new(format!("{} are not certificate signing requests", other.resource.plural_group())));
     }
     let mut outcomes = Outcomes::new(Trial::default(), global.output());
     for found in select_each(&client, None, &targets, "", "", false).await? {
@@ -79,7 +79,7 @@ pub async fn run(args: CertificateArgs, global: &Global) -> Result<(), CliError>
     outcomes.end()
 }
 
-/// Decides on one request; says which.
+/// Approves or denies one request, and returns its display name.
 async fn one(client: &ApiClient, resource: &Resource, mut request: Value, condition: &str) -> Result<String, CliError> {
     let path = resource.path_of(&request);
     let mut tries = 0;
@@ -97,7 +97,7 @@ async fn one(client: &ApiClient, resource: &Resource, mut request: Value, condit
     Ok(resource.display(text::name(&request)))
 }
 
-/// The request with the decision; nothing if that has been made.
+/// Returns the request with the condition added, or `None` if it already has it.
 fn decided(request: &Value, condition: &str, now: Timestamp) -> Option<Value> {
     let mut conditions = list_at(request, "/status/conditions").to_vec();
     if conditions.iter().any(|known| known["type"] == condition) {
@@ -124,7 +124,7 @@ mod tests {
         let approved = decided(&request, "Approved", now).expect("not yet");
         assert_eq!(approved["status"]["conditions"][0]["lastUpdateTime"], "2026-11-23T02:49:20Z");
         assert_eq!(decided(&approved, "Approved", now), None);
-        // The server says that one excludes the other.
+        // It is the server that rejects conflicting conditions.
         assert_eq!(decided(&approved, "Denied", now).expect("sent")["status"]["conditions"][1]["type"], "Denied");
     }
 }

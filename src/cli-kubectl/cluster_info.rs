@@ -1,4 +1,4 @@
-//! `phalanx cluster-info`: where the control plane and the cluster's own services answer; with `dump` all that helps to find a fault.
+//! `phalanx cluster-info`: shows the addresses of the control plane and cluster services; `dump` collects diagnostics.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::discovery::Resource;
 
 const SYSTEM: &str = "kube-system";
-/// What a dump has of each namespace: name of the file, group and resource. The last of them are the pods.
+/// The parts of a dump for each namespace: file name, API group and resource. Pods must come last.
 const PARTS: [(&str, &str, &str); 9] = [
     ("events", "", "events"),
     ("replication-controllers", "", "replicationcontrollers"),
@@ -27,37 +27,37 @@ const PARTS: [(&str, &str, &str); 9] = [
     ("pods", "", "pods"),
 ];
 
-/// Tells where the control plane and the cluster's own services answer
+/// Arguments of `phalanx cluster-info`.
 #[derive(Args, Clone, Debug)]
 pub struct ClusterInfoArgs {
-    /// More than that
+    /// The subcommand
     #[command(subcommand)]
     pub command: Option<ClusterInfoCommand>,
 }
 
-/// What more there is to tell.
+/// The subcommands of `phalanx cluster-info`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum ClusterInfoCommand {
-    /// Prints nodes, workloads, events and logs of a cluster, for who looks for a fault; no Secrets and no ConfigMaps
+    /// Dump nodes, workloads, events and logs for debugging; Secrets and ConfigMaps are excluded
     #[command(after_help = "Examples:
-  phalanx cluster-info dump > state.txt                   this namespace and kube-system
-  phalanx cluster-info dump -A --output-directory state   all namespaces, each kind in a file
+  phalanx cluster-info dump > state.txt                   Dump this namespace and kube-system
+  phalanx cluster-info dump -A --output-directory state   Dump all namespaces, one file per kind
   phalanx cluster-info dump --namespaces shop,kube-system -o yaml")]
     Dump(DumpArgs),
 }
 
-/// What to print, and where.
+/// Arguments of `phalanx cluster-info dump`.
 #[derive(Args, Clone, Debug)]
 pub struct DumpArgs {
-    /// Write files below this directory; `-` is standard output
+    /// Directory to write the files to; `-` is standard output
     #[arg(long, value_name = "DIR")]
     pub output_directory: Option<PathBuf>,
 
-    /// Only of these [default: kube-system and that of the kubeconfig]
+    /// Namespaces to dump [default: kube-system and the current namespace]
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub namespaces: Vec<String>,
 
-    /// Of all namespaces
+    /// Dump all namespaces
     #[arg(short = 'A', long)]
     pub all_namespaces: bool,
 }
@@ -94,7 +94,7 @@ fn resource(group: &str, plural: &str) -> Resource {
     Resource { group, version, plural, namespaced: true, ..Resource::default() }
 }
 
-/// Where a service is reached from outside the cluster: its load balancer, or else the server's proxy.
+/// Returns a Service's external address: its load balancer, or else the API server's proxy.
 fn address(server: &str, service: &Value) -> String {
     let ports = list_at(service, "/spec/ports");
     if let Some(balancer) = list_at(service, "/status/loadBalancer/ingress").first() {
@@ -115,7 +115,7 @@ async fn dump(args: DumpArgs, global: &Global) -> Result<(), CliError> {
     let is_yaml = match global.output() {
         Output::Yaml => true,
         Output::Json | Output::Text => false,
-        _ => return Err(CliError::new("a dump is JSON or YAML: give -o json or -o yaml")),
+        _ => return Err(CliError::new("dump supports only -o json and -o yaml")),
     };
     let extension = if is_yaml { "yaml" } else { "json" };
     let dir = args.output_directory.filter(|dir| !matches!(dir.to_str(), Some("" | "-")));
@@ -150,19 +150,19 @@ async fn dump(args: DumpArgs, global: &Global) -> Result<(), CliError> {
     }
 }
 
-/// Where a part of a dump goes: its file below the directory, or standard output.
+/// Opens the output for one part of a dump: a file in the directory, or standard output.
 fn open(dir: Option<&Path>, file: &str) -> Result<Box<dyn Write>, CliError> {
     let Some(dir) = dir else { return Ok(Box::new(io::stdout())) };
-    // Names come from a server, and lead nowhere else.
+    // The names come from the server and must not escape the directory.
     if file.split('/').any(|part| matches!(part, "" | "." | "..")) {
-        return Err(CliError::new(format!("{file:?} cannot be the name of a file")));
+        return Err(CliError::new(format!("{file:?} is not a valid file name")));
     }
     let path = dir.join(file);
     let made = path.parent().map_or(Ok(()), std::fs::create_dir_all).and_then(|()| std::fs::File::create(&path));
     Ok(Box::new(made.map_err(|error| CliError::new(format!("{}: {error}", path.display())))?))
 }
 
-/// What the containers of a pod have said. One that has said nothing yet, or cannot be asked, hides no other.
+/// Writes the logs of a pod's containers. A container whose log is unavailable does not stop the others.
 async fn logs(client: &ApiClient, pod: &Value, mut to: Box<dyn Write>) -> Result<(), CliError> {
     let (namespace, pod_name) = (text::namespace(pod), name(pod));
     let path = resource("", "pods").path(namespace, pod_name);

@@ -1,6 +1,6 @@
-//! `phalanx config`: which contexts, clusters and users a kubeconfig has, and which context counts.
+//! `phalanx config`: views and modifies the contexts, clusters and users in a kubeconfig.
 //!
-//! The file is changed as a value, so that what other programs keep there stays.
+//! The file is edited as an untyped value, which preserves the fields of other programs.
 
 mod files;
 mod property;
@@ -18,142 +18,142 @@ use serde_json::{Value, json};
 
 use self::files::Files;
 
-/// What a kubeconfig is that is not there yet.
+/// The contents of a new kubeconfig.
 const NEW: &str = "apiVersion: v1\nkind: Config\nclusters: []\ncontexts: []\nusers: []\ncurrent-context: ''\n";
 
-/// Shows and changes a kubeconfig: contexts, clusters and users
+/// Arguments of `phalanx config`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx config get-contexts
   phalanx config use-context prod
   phalanx config set-cluster prod --server https://prod.example:6443 --certificate-authority ca.crt
   phalanx config set-credentials robot --token TOKEN
-  phalanx config view --minify --flatten                    one context, to take along
-  phalanx config set-context --current --namespace shop     where commands look from now on")]
+  phalanx config view --minify --flatten                    Export the current context
+  phalanx config set-context --current --namespace shop     Change the default namespace")]
 pub struct ConfigArgs {
-    /// What to do
+    /// The subcommand
     #[command(subcommand)]
     pub command: ConfigCommand,
 }
 
-/// What to do with a kubeconfig.
+/// The subcommands of `phalanx config`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum ConfigCommand {
-    /// Lists the contexts
+    /// List the contexts
     GetContexts {
-        /// Only these
+        /// List only these contexts
         #[arg(value_name = "NAME")]
         names: Vec<String>,
-        /// Leave out the first line
+        /// Do not print headers
         #[arg(long)]
         no_headers: bool,
     },
-    /// Prints which context counts
+    /// Print the current context
     CurrentContext,
-    /// Has another context count from now on
+    /// Set the current context
     #[command(visible_alias = "use")]
     UseContext {
-        /// Which one
+        /// Name of the context
         #[arg(value_name = "NAME")]
         name: String,
     },
-    /// Changes a context, or makes one, with --cluster, --user and --namespace
+    /// Create or modify a context, using --cluster, --user and --namespace
     SetContext {
-        /// Which one
+        /// Name of the context
         #[arg(value_name = "NAME", required_unless_present = "current")]
         name: Option<String>,
-        /// The one that counts
+        /// Modify the current context
         #[arg(long, conflicts_with = "name")]
         current: bool,
-        /// Name of its cluster
+        /// Name of the context's cluster
         #[arg(long, value_name = "NAME")]
         cluster: Option<String>,
-        /// Name of its user
+        /// Name of the context's user
         #[arg(long, value_name = "NAME")]
         user: Option<String>,
     },
-    /// Gives a context another name
+    /// Rename a context
     RenameContext {
-        /// Which one
+        /// Current name of the context
         #[arg(value_name = "NAME")]
         name: String,
-        /// Its name from now on
+        /// New name of the context
         #[arg(value_name = "NEW_NAME")]
         new_name: String,
     },
-    /// Removes a context; its cluster and its user stay
+    /// Delete a context, but not its cluster or user
     DeleteContext {
-        /// Which one
+        /// Name of the context
         #[arg(value_name = "NAME")]
         name: String,
     },
-    /// Lists the clusters
+    /// List the clusters
     GetClusters,
-    /// Changes a cluster, or makes one
+    /// Create or modify a cluster
     SetCluster {
-        /// Which one
+        /// Name of the cluster
         #[arg(value_name = "NAME")]
         name: String,
-        /// Where it answers
+        /// Address of the API server
         #[arg(long, value_name = "URL")]
         server: Option<String>,
-        /// A file with the certificate of its authority
+        /// CA certificate file
         #[arg(long, value_name = "FILE")]
         certificate_authority: Option<PathBuf>,
-        /// Keep what is in the file, not where it is
+        /// Embed the file's contents instead of its path
         #[arg(long)]
         embed_certs: bool,
-        /// The name that its servers' certificates have, if it is not the host of the URL
+        /// Name to verify in the server's certificate, if it differs from the URL's host
         #[arg(long, value_name = "NAME")]
         tls_server_name: Option<String>,
-        /// A proxy that leads there
+        /// Proxy for connections to the cluster
         #[arg(long, value_name = "URL")]
         proxy_url: Option<String>,
-        /// Believe whoever answers there
+        /// Do not verify the server's certificate (insecure)
         #[arg(long, conflicts_with = "certificate_authority", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         insecure_skip_tls_verify: Option<bool>,
     },
-    /// Removes a cluster
+    /// Delete a cluster
     DeleteCluster {
-        /// Which one
+        /// Name of the cluster
         #[arg(value_name = "NAME")]
         name: String,
     },
-    /// Lists the users
+    /// List the users
     GetUsers,
-    /// Changes a user, or makes one
+    /// Create or modify a user
     SetCredentials {
-        /// Which one
+        /// Name of the user
         #[arg(value_name = "NAME")]
         name: String,
-        /// What they show to the server
+        /// Bearer token
         #[arg(long, value_name = "TOKEN", conflicts_with_all = ["username", "password"])]
         token: Option<String>,
-        /// Their name, for servers that want a password
+        /// User name for basic authentication
         #[arg(long, value_name = "NAME")]
         username: Option<String>,
-        /// Their password
+        /// Password for basic authentication
         #[arg(long, value_name = "PASSWORD")]
         password: Option<String>,
-        /// A file with their certificate
+        /// Client certificate file
         #[arg(long, value_name = "FILE")]
         client_certificate: Option<PathBuf>,
-        /// A file with its key
+        /// Client key file
         #[arg(long, value_name = "FILE")]
         client_key: Option<PathBuf>,
-        /// Keep what is in the files, not where they are
+        /// Embed the files' contents instead of their paths
         #[arg(long)]
         embed_certs: bool,
         #[command(flatten)]
         plugin: Plugin,
     },
-    /// Removes a user
+    /// Delete a user
     DeleteUser {
-        /// Which one
+        /// Name of the user
         #[arg(value_name = "NAME")]
         name: String,
     },
-    /// Sets one value by its path
+    /// Set a single value by its property path
     #[command(after_help = "Examples:
   phalanx config set clusters.prod.server https://prod.example:6443
   phalanx config set contexts.prod.namespace shop")]
@@ -161,57 +161,57 @@ pub enum ConfigCommand {
         /// current-context, or clusters.NAME.FIELD, contexts.NAME.FIELD, users.NAME.FIELD
         #[arg(value_name = "PROPERTY")]
         property: String,
-        /// Its value; of certificates and keys in base64
+        /// The value; certificates and keys in base64
         #[arg(value_name = "VALUE")]
         value: String,
-        /// The value is not in base64 yet
+        /// Encode the value as base64 before storing it
         #[arg(long)]
         set_raw_bytes: bool,
     },
-    /// Takes one value away by its path
+    /// Unset a single value by its property path
     Unset {
-        /// As of `set`, or clusters.NAME and its like for all of it
+        /// A property path as for `set`, or a whole entry such as clusters.NAME
         #[arg(value_name = "PROPERTY")]
         property: String,
     },
-    /// Shows the kubeconfig without its secrets
+    /// Show the kubeconfig, with secrets redacted
     View {
-        /// With them
+        /// Do not redact secrets
         #[arg(long)]
         raw: bool,
-        /// Only what the context that counts needs
+        /// Show only what the current context uses
         #[arg(long)]
         minify: bool,
-        /// With them, and with what is in the files that it names: one file that needs no other
+        /// Produce a self-contained file, with secrets and with referenced files embedded
         #[arg(long)]
         flatten: bool,
     },
 }
 
-/// A program that says who somebody is, as clouds have them.
+/// The flags that configure a credential plugin.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Plugin {
-    /// A program that prints their token
+    /// Command of a credential plugin
     #[arg(long, value_name = "PROGRAM")]
     pub exec_command: Option<String>,
 
-    /// In which version of its form [default: client.authentication.k8s.io/v1]
+    /// API version of the plugin [default: client.authentication.k8s.io/v1]
     #[arg(long, value_name = "GROUP/VERSION")]
     pub exec_api_version: Option<String>,
 
-    /// Its arguments
+    /// Arguments of the plugin
     #[arg(long, value_name = "ARGUMENT,...", value_delimiter = ',')]
     pub exec_arg: Vec<String>,
 
-    /// Its environment; NAME- removes one; may be given several times
+    /// Environment variable of the plugin; NAME- removes one; can be repeated
     #[arg(long, value_name = "NAME=VALUE")]
     pub exec_env: Vec<String>,
 
-    /// Whether it may ask somebody at the terminal [default: IfAvailable]
+    /// Whether the plugin may prompt on the terminal [default: IfAvailable]
     #[arg(long, value_name = "WHEN", value_parser = ["Never", "IfAvailable", "Always"])]
     pub exec_interactive_mode: Option<String>,
 
-    /// Tell it which cluster it is for
+    /// Pass cluster information to the plugin
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub exec_provide_cluster_info: Option<bool>,
 }
@@ -219,7 +219,7 @@ pub struct Plugin {
 impl Plugin {
     fn set(self, user: &mut Value) -> Result<(), CliError> {
         if let Some(program) = self.exec_command {
-            // What the one before was told is nothing for this one.
+            // A new command does not inherit the settings of the previous one.
             let mut exec = json!({"apiVersion": "client.authentication.k8s.io/v1", "interactiveMode": "IfAvailable"});
             exec["command"] = program.into();
             user["exec"] = exec;
@@ -231,7 +231,7 @@ impl Plugin {
                 || self.exec_interactive_mode.is_some()
                 || self.exec_provide_cluster_info.is_some();
             return match is_said {
-                true => Err(CliError::new("which program is that for? --exec-command names it")),
+                true => Err(CliError::new("the --exec-* flags require --exec-command")),
                 false => Ok(()),
             };
         }
@@ -301,7 +301,7 @@ pub async fn run(args: ConfigArgs, global: &Global) -> Result<(), CliError> {
             if flatten {
                 flattened(&mut config, path.parent().unwrap_or(Path::new("")))?;
             }
-            // What stands alone is to be used elsewhere.
+            // A flattened file is meant for use elsewhere, so it keeps its secrets.
             if !raw && !flatten {
                 without_secrets(&mut config);
             }
@@ -399,12 +399,12 @@ pub async fn run(args: ConfigArgs, global: &Global) -> Result<(), CliError> {
     println(&done)
 }
 
-/// The place in a list of what has this name.
+/// Returns the index of the named entry in a list.
 fn find(config: &Value, list: &str, name: &str) -> Option<usize> {
     list_at(config, &format!("/{list}")).iter().position(|one| one["name"] == name)
 }
 
-/// The `context`, `cluster` or `user` of this name, made if it is not there; and whether it is new.
+/// Returns the named `context`, `cluster` or `user`, creating it if needed, and whether it is new.
 fn entry<'a>(config: &'a mut Value, what: &str, name: &str) -> (&'a mut Value, bool) {
     let list = format!("{what}s");
     let known = find(config, &list, name);
@@ -417,7 +417,7 @@ fn entry<'a>(config: &'a mut Value, what: &str, name: &str) -> (&'a mut Value, b
     (&mut config[&list][at][what], known.is_none())
 }
 
-/// Removes the `context`, `cluster` or `user` of this name, and says so in kubectl's words.
+/// Deletes the named `context`, `cluster` or `user`, and returns kubectl's message.
 fn delete(config: &mut Value, what: &str, name: &str, path: &Path) -> Result<String, CliError> {
     let list = format!("{what}s");
     let at = find(config, &list, name);
@@ -428,7 +428,8 @@ fn delete(config: &mut Value, what: &str, name: &str, path: &Path) -> Result<Str
     }
 }
 
-/// Sets who may pass for a server of this cluster: whom an authority has signed, or everybody. The one ends the other, for no client takes both.
+/// Sets a cluster's CA or `insecure-skip-tls-verify`. Setting one clears the other, because clients reject both
+/// together.
 fn set_trust(
     cluster: &mut Value,
     authority: Option<&Path>,
@@ -448,7 +449,7 @@ fn set_trust(
     set_file(cluster, "certificate-authority", authority, embeds)
 }
 
-/// Sets what a cluster or a user has in a file: where that is, or what is in it.
+/// Sets a file field of a cluster or user, as a path or as embedded contents.
 fn set_file(of: &mut Value, field: &str, file: Option<&Path>, embeds: bool) -> Result<(), CliError> {
     let Some(file) = file else { return Ok(()) };
     let whole = std::path::absolute(file).map_err(|error| CliError::new(format!("{}: {error}", file.display())))?;
@@ -459,13 +460,13 @@ fn set_file(of: &mut Value, field: &str, file: Option<&Path>, embeds: bool) -> R
     if embeds { embed(of, field, Path::new("")) } else { Ok(()) }
 }
 
-/// Puts what is in a file in the place of its path, which begins at `dir`.
+/// Replaces a path, relative to `dir`, with the file's contents.
 fn embed(of: &mut Value, field: &str, dir: &Path) -> Result<(), CliError> {
     let Some(of) = of.as_object_mut() else { return Ok(()) };
     let file = of.remove(field);
     let Some(file) = file.as_ref().and_then(Value::as_str).filter(|file| !file.is_empty()) else { return Ok(()) };
     let data = format!("{field}-data");
-    // Where both are given, every client takes this one.
+    // Embedded data takes precedence over a path in all clients.
     if of.get(&data).and_then(Value::as_str).is_some_and(|known| !known.is_empty()) {
         return Ok(());
     }
@@ -474,7 +475,7 @@ fn embed(of: &mut Value, field: &str, dir: &Path) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Puts all files that it names in the place of their paths.
+/// Embeds all files that the kubeconfig refers to.
 fn flattened(config: &mut Value, dir: &Path) -> Result<(), CliError> {
     for (list, part, field) in [
         ("clusters", "cluster", "certificate-authority"),
@@ -490,7 +491,7 @@ fn flattened(config: &mut Value, dir: &Path) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Sets by which word a server knows a user: a token, or a password with a name. The one ends the other, for no client shows both.
+/// Sets a user's token or basic authentication. Setting one clears the other, because clients reject both together.
 fn set_word(user: &mut Value, token: Option<String>, by_name: [(&str, Option<String>); 2]) {
     let has_name = by_name.iter().any(|(_, value)| value.is_some());
     if let Some(user) = user.as_object_mut() {
@@ -507,7 +508,7 @@ fn set_word(user: &mut Value, token: Option<String>, by_name: [(&str, Option<Str
     }
 }
 
-/// Sets the fields that are given. Answers whether the context is a new one.
+/// Sets the given fields of a context. Returns whether the context is new.
 fn set_context(config: &mut Value, name: &str, fields: [(&str, Option<String>); 3]) -> bool {
     let (context, is_new) = entry(config, "context", name);
     for (field, value) in fields {
@@ -515,7 +516,7 @@ fn set_context(config: &mut Value, name: &str, fields: [(&str, Option<String>); 
             context[field] = value.into();
         }
     }
-    // As kubectl writes them. Without them no program reads any context of the file.
+    // kubectl always writes these fields, and a file without them cannot be parsed.
     for field in ["cluster", "user"] {
         if context[field].is_null() {
             context[field] = "".into();
@@ -560,7 +561,7 @@ fn minified(config: &mut Value, current: &str) {
     config["current-context"] = current.into();
 }
 
-/// In kubectl's words.
+/// Redacts secrets with kubectl's placeholders.
 fn without_secrets(config: &mut Value) {
     for (list, part, field, shown) in [
         ("clusters", "cluster", "certificate-authority-data", "DATA+OMITTED"),

@@ -1,4 +1,4 @@
-//! `phalanx cordon` and `phalanx uncordon`: `spec.unschedulable` of nodes.
+//! `phalanx cordon` and `phalanx uncordon`: set `spec.unschedulable` on nodes.
 
 use clap::Args;
 use phalanx_cli_base::client::{ApiClient, MERGE_PATCH};
@@ -11,17 +11,17 @@ use serde_json::json;
 use crate::discovery::{Resources, select};
 use crate::outcome::Trial;
 
-/// Which nodes.
+/// Arguments of `phalanx cordon` and `phalanx uncordon`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx cordon n1        no new pods on n1; those that run stay
+  phalanx cordon n1        Schedule no new pods on n1; running pods stay
   phalanx uncordon n1")]
 pub struct CordonArgs {
-    /// Names of nodes, with or without node/
+    /// Node names, with or without the prefix node/
     #[arg(value_name = "NODE", required_unless_present = "selector")]
     pub nodes: Vec<String>,
 
-    /// All nodes with these labels
+    /// Select nodes by label
     #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     pub selector: String,
 

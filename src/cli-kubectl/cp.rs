@@ -1,7 +1,7 @@
-//! `phalanx cp`: files between this machine and a container, as a tar archive through a command in it.
+//! `phalanx cp`: copies files to and from a container by running `tar` in it.
 //!
-//! The container is a stranger: what it sends is written below the destination and nowhere else, as plain files and directories. Links,
-//! devices and names with `..` are left out and named.
+//! The container is untrusted: only regular files and directories are extracted, and only below the destination. Links,
+//! devices and paths with `..` are skipped with a warning.
 
 use std::io::{self, Read, Write};
 use std::path::{Component, Path, PathBuf};
@@ -19,49 +19,51 @@ use crate::exec::pod_name;
 use crate::pod;
 use crate::session::{self, Wanted};
 
-/// Most of what a container complains about that is shown, in bytes.
+/// Maximum number of bytes of the container's standard error to show.
 const COMPLAINT_BYTES_MAX: usize = 2_000;
-/// What a file may be allowed: nothing that makes it run as somebody else.
+/// The permission bits to keep. This drops setuid and setgid.
 const MODE_MASK: u32 = 0o777;
 
-/// Copies files to and from containers.
+/// Arguments of `phalanx cp`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx cp notes.txt web-1:/srv/        into a directory of the container
-  phalanx cp web-1:/var/log/app logs      a directory out of it
-The container needs the program tar.")]
+  phalanx cp notes.txt web-1:/srv/        Copy a file into the container
+  phalanx cp web-1:/var/log/app logs      Copy a directory out of the container
+The container image must include tar.")]
 pub struct CpArgs {
-    /// A file or directory: PATH here, POD:PATH or NAMESPACE/POD:PATH there
+    /// Source file or directory: a local PATH, POD:PATH or NAMESPACE/POD:PATH
     #[arg(value_name = "FROM")]
     pub from: String,
 
-    /// Where to: PATH here, POD:PATH there
+    /// Destination: a local PATH or POD:PATH
     #[arg(value_name = "TO")]
     pub to: String,
 
-    /// Container [default: the one that the pod's annotation names, or its first]
+    /// Container name [default: the pod's default-container annotation, else its first container]
     #[arg(short, long, value_name = "NAME", default_value = "")]
     pub container: String,
 
-    /// What is copied into a container belongs to its user there, with that user's usual rights
+    /// Do not preserve ownership and permissions when copying into a container
     #[arg(long)]
     pub no_preserve: bool,
 
-    /// How often to go on where the connection broke off on the way out of a container, by sh and tail there; less than 0 is for ever
+    /// How often to resume a download after a lost connection (needs sh and tail in the container); negative means no
+    /// limit
     #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     pub retries: i64,
 }
 
-/// A place in a container.
+/// A path in a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Remote<'a> {
-    /// That of the command line, if it says none.
+    /// `None` means the namespace of the command.
     namespace: Option<&'a str>,
     pod: &'a str,
     path: &'a str,
 }
 
-/// `POD:PATH` or `NAMESPACE/POD:PATH`. What begins like a path, or with the name of a directory here, is a path of this machine.
+/// Parses `POD:PATH` or `NAMESPACE/POD:PATH`. Text that starts like a path, or with the name of a local directory, is
+/// local.
 fn remote(text: &str) -> Option<Remote<'_>> {
     let (pod, path) = text.split_once(':')?;
     let pod = pod_name(pod);
@@ -95,13 +97,15 @@ impl Place<'_> {
         }
         complaint.truncate(COMPLAINT_BYTES_MAX);
         let complaint = String::from_utf8_lossy(&complaint);
-        Err(CliError::new(format!("{} ended with exit code {code}: {}", command[0], complaint.trim())))
+        Err(CliError::new(format!("{} exited with code {code}: {}", command[0], complaint.trim())))
     }
 }
 
-/// Whether it was the connection that ended, and nothing that it carried.
+/// Returns whether the connection failed, as opposed to the remote command.
 fn is_broken(error: &CliError) -> bool {
-    error.to_string().contains(" broke off")
+    // The error may come from this client or, as text, from the server or the node.
+    let message = error.to_string();
+    message.contains("the connection to ") || message.contains(" broke off")
 }
 
 /// Runs the command.
@@ -109,13 +113,13 @@ pub async fn run(args: CpArgs, global: &Global) -> Result<(), CliError> {
     let client = ApiClient::connect(global).await?;
     let (from, to) = (remote(&args.from), remote(&args.to));
     let (Some(there), true) = (from.or(to), from.is_none() || to.is_none()) else {
-        return Err(CliError::new("one of the two must be POD:PATH, and the other a path of this machine"));
+        return Err(CliError::new("exactly one of source and destination must be POD:PATH"));
     };
     let namespace = there.namespace.unwrap_or(&client.namespace);
     let mut pod = None;
     if args.container.is_empty() {
         let path = format!("/api/v1/namespaces/{}/pods/{}", percent::encode(namespace), percent::encode(there.pod));
-        // To who may not look at it, or if it is not there, the server says what comes of that.
+        // If the pod is missing or cannot be read, the exec request reports the error.
         pod = client.get(&path).await.ok();
     }
     let container = match &pod {
@@ -135,7 +139,7 @@ async fn upload(place: &Place<'_>, from: &Path, to: &str, is_plain: bool) -> Res
     let to = if to.is_empty() { "." } else { to };
     let is_directory = match place.run(&["test", "-d", to], None, &mut sink()).await {
         Ok(()) => true,
-        // It ran, and said no.
+        // `test` ran and failed.
         Err(CliError::Message(_)) => false,
         Err(other) => return Err(other),
     };
@@ -151,7 +155,7 @@ async fn upload(place: &Place<'_>, from: &Path, to: &str, is_plain: bool) -> Res
     let plain: &[&str] = if is_plain { &["--no-same-permissions", "--no-same-owner"] } else { &[] };
     let command = [&["tar"][..], plain, &["-xmf", "-", "-C", directory][..]].concat();
     let ran = place.run(&command, Some(archive), &mut sink()).await;
-    // What went wrong here explains what went wrong there.
+    // A local error is the cause of the remote one, so report it first.
     match packing.await.map_err(CliError::new)? {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
         _ => ran,
@@ -168,17 +172,17 @@ fn pack(from: &Path, name: &str, into: impl Write) -> io::Result<()> {
     archive.into_inner()?.flush()
 }
 
-/// Packs a path there, but for the bytes of the archive that are here already.
+/// Returns the command that archives a remote path, skipping the bytes already received.
 fn pack_there(path: &str, here_bytes: usize) -> [String; 5] {
     let rest = format!("tar -cf - -- \"$1\" | tail -c +{}", here_bytes + 1);
-    // A name that begins with a dash is no option.
+    // `--` keeps a name that starts with a dash from being read as an option.
     let command = if here_bytes == 0 { ["tar", "-cf", "-", "--", path] } else { ["sh", "-c", &rest, "tar", path] };
     command.map(str::to_owned)
 }
 
 async fn download(place: &Place<'_>, from: &str, to: &Path, mut tries_left: i64) -> Result<(), CliError> {
     if from.trim_matches('/').is_empty() {
-        return Err(CliError::new("name a file or a directory of the container, not all of it"));
+        return Err(CliError::new("specify a file or directory in the container, not its root"));
     }
     let from = from.trim_end_matches('/').to_owned();
     let name = from.rsplit('/').next().unwrap_or_default().to_owned();
@@ -192,26 +196,26 @@ async fn download(place: &Place<'_>, from: &str, to: &Path, mut tries_left: i64)
         let command = pack_there(&from, here_bytes);
         let mut counted = InspectWriter::new(&mut into, |bytes: &[u8]| here_bytes += bytes.len());
         match place.run(&command.each_ref().map(String::as_str), None, &mut counted).await {
-            Err(error) if tries_left != 0 && is_broken(&error) => warn(&format!("warning: {error}; going on there")),
+            Err(error) if tries_left != 0 && is_broken(&error) => warn(&format!("warning: {error}; resuming")),
             ended => break ended,
         }
         tries_left -= 1;
     };
-    // The end of the archive, to who unpacks it.
+    // Signal the end of the archive to the extractor.
     drop(into);
     let unpacked = unpacking.await.map_err(CliError::new)?;
     match ran {
-        // We stopped reading, and know why.
+        // The extractor stopped reading, and its error is reported instead.
         Ok(()) | Err(CliError::BrokenPipe) => {}
         Err(other) => return Err(other),
     }
     for left_out in unpacked? {
-        warn(&format!("warning: left out {left_out}"));
+        warn(&format!("warning: skipped {left_out}"));
     }
     Ok(())
 }
 
-/// Writes the files below `prefix` in an archive to `to`. Returns what it left out, and why.
+/// Extracts the files below `prefix` to `to`. Returns the skipped entries with reasons.
 fn unpack(archive: impl Read, prefix: &Path, to: &Path) -> io::Result<Vec<String>> {
     let mut archive = tar::Archive::new(archive);
     let mut left_out = Vec::new();
@@ -220,7 +224,7 @@ fn unpack(archive: impl Read, prefix: &Path, to: &Path) -> io::Result<Vec<String
         let mut entry = entry?;
         let path = entry.path()?.into_owned();
         let Some(inside) = below(&path, prefix) else {
-            left_out.push(format!("{}: not below what was asked for", path.display()));
+            left_out.push(format!("{}: outside the requested path", path.display()));
             continue;
         };
         let target = if inside.as_os_str().is_empty() { to.to_owned() } else { to.join(inside) };
@@ -243,7 +247,7 @@ fn unpack(archive: impl Read, prefix: &Path, to: &Path) -> io::Result<Vec<String
         }
         any = true;
     }
-    // Read to the end, so that its sender can finish.
+    // Drain the input, so that the sender can finish.
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
     match any || !left_out.is_empty() {
         true => Ok(left_out),
@@ -251,7 +255,7 @@ fn unpack(archive: impl Read, prefix: &Path, to: &Path) -> io::Result<Vec<String
     }
 }
 
-/// The part of `path` below `prefix`; `None` for what leads anywhere else.
+/// Returns `path` relative to `prefix`, or `None` if it points anywhere else.
 fn below(path: &Path, prefix: &Path) -> Option<PathBuf> {
     let plain = |path: &Path| -> Option<PathBuf> {
         let mut plain = PathBuf::new();
@@ -283,7 +287,7 @@ mod tests {
     #[test]
     fn only_what_breaks_off_goes_on_and_where_it_was() {
         assert!(is_broken(&CliError::new(session::BROKE_OFF)));
-        assert!(!is_broken(&CliError::new("tar ended with exit code 2: a: No such file or directory")));
+        assert!(!is_broken(&CliError::new("tar exited with code 2: a: No such file or directory")));
 
         let dir = tempfile::tempdir().expect("tempdir");
         std::fs::write(dir.path().join("-it's $1"), "notes").expect("written");
@@ -308,7 +312,7 @@ mod tests {
             header.set_entry_type(kind);
             header.set_size(text.len() as u64);
             header.set_mode(0o4755);
-            // As bytes: the library itself refuses to write such names.
+            // Write the bytes directly, because the tar crate rejects such names.
             header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
             header.as_old_mut().linkname[..link.len()].copy_from_slice(link.as_bytes());
             header.set_cksum();
@@ -324,7 +328,7 @@ mod tests {
         let left_out = unpack(&archive[..], Path::new("data"), &to).expect("unpacked");
         assert_eq!(left_out.len(), 3, "{left_out:?}");
         assert_eq!(std::fs::read_to_string(to.join("good")).expect("there"), "fine");
-        // The link was not made, so what claims to lie behind it is a plain file below the destination.
+        // The link was not created, so a path through it is a regular file below the destination.
         assert_eq!(std::fs::read_to_string(to.join("link/evil")).expect("there"), "bad");
         use std::os::unix::fs::PermissionsExt;
         assert_eq!(to.join("good").metadata().expect("there").permissions().mode() & 0o7777, 0o755);

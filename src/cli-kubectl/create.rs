@@ -1,4 +1,4 @@
-//! `phalanx create`: what a manifest says, or an object from flags. What exists already is an error.
+//! `phalanx create`: creates objects from manifests or flags. An existing object is an error.
 
 pub mod data;
 mod ingress;
@@ -21,43 +21,43 @@ use crate::manifest::{Chosen, Document, DryRun, Intent, Validation, at};
 use crate::outcome::{self, Outcomes, Trial};
 use crate::raw;
 
-/// Creates what a manifest says, or an object from flags; fails where it exists.
+/// Arguments of `phalanx create`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx create -f web.yaml
-  phalanx create -f web.yaml --dry-run=server -o yaml   what the server would make of it
+  phalanx create -f web.yaml --dry-run=server -o yaml   Preview the object with its defaults
   phalanx create configmap settings --from-literal mode=fast
   phalanx create deployment web --image nginx --replicas 3
   phalanx create job once --image busybox -- echo done
-  phalanx create -f - -o name < job.yaml    prints the name, also one that the server generated")]
+  phalanx create -f - -o name < job.yaml    Print the name, even a generated one")]
 pub struct CreateArgs {
     #[command(flatten)]
     pub manifests: Chosen,
 
-    /// Only say what would be done: `server` asks the server, `client` sends nothing
-    #[arg(long, global = true, value_enum, value_name = "WHERE", default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
+    /// Show what would happen without changing anything: `server` submits the request, `client` does not
+    #[arg(long, global = true, value_enum, value_name = "MODE", default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     pub dry_run: DryRun,
 
     #[command(flatten)]
     pub validation: Validation,
 
-    /// Keep in the object what it was made of, so that `apply` may go on with it
+    /// Save the configuration in the object's annotation, for later use with `apply`
     #[arg(long, global = true)]
     pub save_config: bool,
 
-    /// Who owns the fields from now on [default: phalanx-create]
+    /// Name of the field manager [default: phalanx-create]
     #[arg(long, global = true, value_name = "NAME", value_parser = outcome::manager)]
     pub field_manager: Option<&'static str>,
 
-    /// With -o json or yaml: also who owns which fields
+    /// Keep managedFields in JSON and YAML output
     #[arg(long, global = true)]
     pub show_managed_fields: bool,
 
-    /// Send what the manifest says to this path of the server
+    /// Send the manifest to this raw API path
     #[arg(long, value_name = "PATH", requires = "manifests", conflicts_with_all = ["selector", "dry_run", "save_config"])]
     pub raw: Option<String>,
 
-    /// What to make from flags
+    /// The kind to create from flags
     #[command(subcommand)]
     pub made: Option<Made>,
 }
@@ -79,7 +79,7 @@ pub async fn run(args: CreateArgs, global: &Global) -> Result<(), CliError> {
         return from_flags(made, &args, global).await;
     }
     if args.manifests.files.is_empty() {
-        return Err(CliError::new("what to create? Give a manifest with -f FILE, -f DIR, or -f - for standard input"));
+        return Err(CliError::new("no manifest to create: specify -f FILE, -f DIR, or -f - for standard input"));
     }
     if let Some(path) = &args.raw {
         return raw::send("POST", path, &args.manifests.files, global).await;

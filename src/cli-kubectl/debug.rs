@@ -1,11 +1,11 @@
-//! `phalanx debug`: an image of one's own beside the containers of a pod, in a copy of it, or on a node.
+//! `phalanx debug`: runs a debugging container in a pod, in a copy of a pod, or on a node.
 //!
 //! ```text
-//! POD               an ephemeral container in the pod that runs: nothing of it is started anew
-//! POD --copy-to X   a new pod X, which no selector finds and no controller owns
-//! node/NAME         a new pod in the machine's own namespaces, its files at /host; gone when the session ends
+//! POD               an ephemeral container in the running pod; nothing restarts
+//! POD --copy-to X   a new pod X, which no selector matches and no controller owns
+//! node/NAME         a new pod in the host namespaces, with the host's files at /host; deleted after the session
 //! ```
-//! What they are given is made by pure functions; connecting is as in `run` and `attach`.
+//! Attaching works as in `run` and `attach`.
 
 use std::time::Duration;
 
@@ -24,21 +24,21 @@ use crate::run::{once, pairs, print_log, variables};
 use crate::session::{self, Wanted};
 use crate::{manifest, outcome};
 
-/// What of a container is not up to `--custom`, since flags say it, or since it makes no sense here.
+/// Container fields that `--custom` cannot set, because flags set them or they do not apply.
 const NOT_CUSTOM: [&str; 5] = ["name", "command", "image", "lifecycle", "volumeDevices"];
 
-/// What the container may do.
+/// The security profile of the debugging container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Profile {
-    /// Trace the processes that it sees
+    /// Allow tracing the visible processes
     General,
-    /// What any container may: for namespaces of the level `baseline`
+    /// No extra privileges, for the `baseline` Pod Security level
     Baseline,
-    /// The least: for namespaces of the level `restricted`
+    /// Minimal privileges, for the `restricted` Pod Security level
     Restricted,
-    /// Set up the network
+    /// Allow network administration
     Netadmin,
-    /// All that root may
+    /// Run privileged
     Sysadmin,
 }
 
@@ -58,129 +58,129 @@ impl Profile {
         }
     }
 
-    /// Whether a pod on a node sees the machine's processes, network and files.
+    /// Returns whether a pod on a node gets the host's processes, network and files.
     fn sees_the_machine(self) -> bool {
         !matches!(self, Self::Baseline | Self::Restricted)
     }
 }
 
-/// Looks into a pod, a copy of it, or a node, with an image of its own.
+/// Arguments of `phalanx debug`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx debug -it web-1 --image busybox                  beside the containers of a pod that runs
-  phalanx debug -it web-1 --image busybox --target web     among the processes of one of them
-  phalanx debug -it web-1 --copy-to look -c web -- sh      a copy of a pod, with a shell instead
-  phalanx debug web-1 --copy-to look --set-image '*=busybox'   a copy with other images
-  phalanx debug -it node/n2 --image busybox                on a machine, whose files are at /host")]
+  phalanx debug -it web-1 --image busybox                  Add a container to a running pod
+  phalanx debug -it web-1 --image busybox --target web     Share the processes of container web
+  phalanx debug -it web-1 --copy-to look -c web -- sh      Copy the pod and run a shell in web
+  phalanx debug web-1 --copy-to look --set-image '*=busybox'   Copy the pod with other images
+  phalanx debug -it node/n2 --image busybox                Debug a node; its files are at /host")]
 pub struct DebugArgs {
-    /// The pod, TYPE/NAME of something that has pods, or node/NAME
+    /// A pod, TYPE/NAME of a workload or Service, or node/NAME
     #[arg(value_name = "POD|TYPE/NAME")]
     pub what: String,
 
-    /// Image of the container
+    /// Image of the debugging container
     #[arg(long, required_unless_present = "copy_to")]
     pub image: Option<String>,
 
-    /// When the image is pulled: Always, IfNotPresent, Never
+    /// Image pull policy: Always, IfNotPresent or Never
     #[arg(long, value_name = "POLICY")]
     pub image_pull_policy: Option<String>,
 
-    /// Name of the container; with --copy-to also one that the pod has, which is changed then
+    /// Name of the debugging container; with --copy-to, an existing name modifies that container
     #[arg(short, long, value_name = "NAME")]
     pub container: Option<String>,
 
-    /// See the processes of this container of the pod
+    /// Share the process namespace of this container
     #[arg(long, value_name = "CONTAINER", conflicts_with = "copy_to")]
     pub target: Option<String>,
 
-    /// Leave the pod alone, and look into a copy of this name
+    /// Debug a copy of the pod with this name, leaving the original unchanged
     #[arg(long, value_name = "NAME")]
     pub copy_to: Option<String>,
 
     #[command(flatten)]
     pub copied: Copied,
 
-    /// A file with more fields of the container, as JSON or YAML
+    /// JSON or YAML file with additional container fields
     #[arg(long, value_name = "FILE")]
     pub custom: Option<std::path::PathBuf>,
 
-    /// What stands behind -- are arguments of the image's own command
+    /// Treat the words after -- as arguments to the image's entrypoint
     #[arg(long)]
     pub arguments_only: bool,
 
-    /// Print only what the container says
+    /// Print only the container's output
     #[arg(short, long)]
     pub quiet: bool,
 
-    /// Environment, as NAME=VALUE; may be given several times
+    /// Environment variable, as NAME=VALUE; can be repeated
     #[arg(long, value_name = "NAME=VALUE")]
     pub env: Vec<String>,
 
-    /// What the container may do
+    /// Security profile of the debugging container
     #[arg(long, value_enum, default_value_t = Profile::General)]
     pub profile: Profile,
 
-    /// Connect standard input
+    /// Pass standard input to the container
     #[arg(short = 'i', long)]
     pub stdin: bool,
 
-    /// Give the container a terminal
+    /// Allocate a TTY for the container
     #[arg(short, long)]
     pub tty: bool,
 
-    /// Connect to the container once it runs [default: with -i]
+    /// Attach to the container once it is running [default: true with -i]
     #[arg(long)]
     pub attach: bool,
 
-    /// How long to wait until it runs, such as 30s or 5m; only with -i or --attach
-    #[arg(long, value_name = "SPAN", default_value = "5m", value_parser = text::span_s)]
+    /// How long to wait for the container to run, such as 30s or 5m; applies with -i or --attach
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = text::span_s)]
     pub pod_running_timeout: u64,
 
-    /// The command and its arguments, behind -- [default: the image's]
+    /// The command and its arguments, after -- [default: the image's entrypoint]
     #[arg(value_name = "COMMAND", last = true)]
     pub command: Vec<String>,
 }
 
-/// What a copy of a pod has of it, and what becomes of the pod.
+/// The flags of `--copy-to`.
 #[derive(Args, Clone, Debug)]
 pub struct Copied {
-    /// Give the copy's containers other images; * is all of them
+    /// Change container images in the copy; * selects all containers
     #[arg(long, value_name = "CONTAINER=IMAGE,...", value_delimiter = ',', requires = "copy_to")]
     pub set_image: Vec<String>,
 
-    /// Put the copy on the same node
+    /// Schedule the copy on the same node
     #[arg(long, requires = "copy_to")]
     pub same_node: bool,
 
-    /// Delete the pod at once when there is the copy
+    /// Delete the original pod immediately once the copy exists
     #[arg(long, requires = "copy_to")]
     pub replace: bool,
 
-    /// Let the copy's containers see each other's processes [default: with a container more]
+    /// Share one process namespace in the copy [default: true if a container is added]
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", requires = "copy_to")]
     pub share_processes: Option<bool>,
 
-    /// The copy has the pod's labels: Services and controllers take it for one of theirs
+    /// Keep the pod's labels, so that Services and controllers select the copy
     #[arg(long, requires = "copy_to")]
     pub keep_labels: bool,
 
-    /// The copy has the pod's annotations
+    /// Keep the pod's annotations
     #[arg(long, default_value_t = true, hide_default_value = true, action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub keep_annotations: bool,
 
-    /// The copy has the pod's init containers
+    /// Keep the pod's init containers
     #[arg(long, default_value_t = true, hide_default_value = true, action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub keep_init_containers: bool,
 
-    /// The copy's containers are restarted when their liveness probes fail
+    /// Keep the liveness probes
     #[arg(long, requires = "copy_to")]
     pub keep_liveness: bool,
 
-    /// The copy's containers have their readiness probes
+    /// Keep the readiness probes
     #[arg(long, requires = "copy_to")]
     pub keep_readiness: bool,
 
-    /// The copy's containers have their startup probes
+    /// Keep the startup probes
     #[arg(long, requires = "copy_to")]
     pub keep_startup: bool,
 }
@@ -189,20 +189,20 @@ pub struct Copied {
 pub async fn run(args: DebugArgs, global: &Global) -> Result<(), CliError> {
     let attaches = args.attach || args.stdin;
     let container = container(&args)?;
-    let tell = |line: &str| if args.quiet { Ok(()) } else { println(line) };
+    let report = |line: &str| if args.quiet { Ok(()) } else { println(line) };
     if let Some(("node" | "nodes" | "no", node)) = args.what.split_once('/') {
         if args.target.is_some() || args.copy_to.is_some() {
-            return Err(CliError::new("--target and --copy-to are for pods, not for nodes"));
+            return Err(CliError::new("--target and --copy-to apply to pods, not to nodes"));
         }
         let client = ApiClient::connect(global).await?;
-        // A pod for a node that is not there would wait for ever.
+        // A pod for a nonexistent node would stay pending forever.
         client.get(&format!("/api/v1/nodes/{}", percent::encode(node))).await?;
         let made = client.post(&pods_path(&client), &on_node(node, &container, args.profile)).await?;
         let name = text::name(&made);
         if !attaches {
-            return tell(&format!("pod/{name} created on node/{node}"));
+            return report(&format!("pod/{name} created on node/{node}"));
         }
-        let ended = look(&client, name, text::str_at(&container, "/name"), &args).await;
+        let ended = attach_when_running(&client, name, text::str_at(&container, "/name"), &args).await;
         client.delete(&format!("{}/{}", pods_path(&client), percent::encode(name)), &json!({})).await?;
         return ended;
     }
@@ -224,14 +224,14 @@ pub async fn run(args: DebugArgs, global: &Global) -> Result<(), CliError> {
     };
     let name = text::name(&changed);
     let all = ["/spec/containers", "/spec/ephemeralContainers"].map(|list| text::list_at(&changed, list)).concat();
-    // A copy with other images alone has none more.
+    // A copy that only changes images has no debugging container.
     let own = match args.copy_to {
         Some(_) => all.iter().find(|known| known["name"] == container["name"]),
         None => Some(&container),
     };
     if !attaches {
-        return tell(&match own {
-            Some(own) => format!("pod/{name} has the container \"{}\" to look into it", text::str_at(own, "/name")),
+        return report(&match own {
+            Some(own) => format!("pod/{name} has the debugging container \"{}\"", text::str_at(own, "/name")),
             None => format!("pod/{name} created"),
         });
     }
@@ -239,7 +239,7 @@ pub async fn run(args: DebugArgs, global: &Global) -> Result<(), CliError> {
         Some(own) => text::str_at(own, "/name"),
         None => pod::container(&changed, "", args.quiet)?,
     };
-    look(&client, name, looked_at, &args).await
+    attach_when_running(&client, name, looked_at, &args).await
 }
 
 fn pods_path(client: &ApiClient) -> String {
@@ -266,7 +266,7 @@ fn container(args: &DebugArgs) -> Result<Value, CliError> {
     }
     if args.stdin {
         container["stdin"] = true.into();
-        // A shell whose user is gone ends.
+        // The shell exits when its user disconnects.
         container["stdinOnce"] = true.into();
     }
     if args.tty {
@@ -278,14 +278,14 @@ fn container(args: &DebugArgs) -> Result<Value, CliError> {
     }
 }
 
-/// A container with more fields, as a server would merge them.
+/// Merges additional fields into a container, as the server would.
 fn customized(container: &Value, fields: &str) -> Result<Value, CliError> {
     let mut fields = yaml::value(fields).map_err(|e| CliError::new(format!("--custom: {e}")))?;
     if let Some(field) = NOT_CUSTOM.iter().find(|field| fields.get(**field).is_some()) {
-        return Err(CliError::new(format!("--custom has {field}, which flags say, or which cannot be changed here")));
+        return Err(CliError::new(format!("--custom cannot set {field}: it is set by flags or does not apply here")));
     }
     if !fields.is_object() {
-        return Err(CliError::new("--custom must have fields, such as {\"securityContext\": {\"runAsUser\": 0}}"));
+        return Err(CliError::new("--custom must be an object, such as {\"securityContext\": {\"runAsUser\": 0}}"));
     }
     fields["name"] = container["name"].clone();
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "spec": {"containers": [container]}});
@@ -293,10 +293,10 @@ fn customized(container: &Value, fields: &str) -> Result<Value, CliError> {
     let pod = outcome::patched(&pod, &Payload { media_type: STRATEGIC_PATCH, body: with })?;
     // A patch may also delete.
     let made = text::list_at(&pod, "/spec/containers").first().cloned();
-    made.ok_or_else(|| CliError::new("--custom leaves nothing of the container"))
+    made.ok_or_else(|| CliError::new("--custom deletes the container"))
 }
 
-/// A pod on a node, whatever keeps others off it.
+/// Builds a pod for a node that tolerates all taints.
 fn on_node(node: &str, container: &Value, profile: Profile) -> Value {
     let name = generate_name(&format!("node-debugger-{node}-"), &mut rand::rng());
     let mut pod = json!({
@@ -320,7 +320,8 @@ fn on_node(node: &str, container: &Value, profile: Profile) -> Value {
     pod
 }
 
-/// A patch that puts a container behind those of a pod's list, where the first is meant if none is named, or says more of the one of its name.
+/// Builds a patch that updates the container of the same name, or appends it, so that the default container stays
+/// first.
 fn patch_with(pod: &Value, list: &str, container: &Value) -> Value {
     let known = text::list_at(pod, &format!("/spec/{list}"));
     let order = outcome::order_after(known, std::slice::from_ref(container));
@@ -328,7 +329,7 @@ fn patch_with(pod: &Value, list: &str, container: &Value) -> Value {
     json!({"spec": {set_order: order, list: [container]}})
 }
 
-/// A copy of a pod with this container: one more, or what is said of it over the pod's own of the same name.
+/// Builds a copy of a pod, with this container added or merged into the existing one of the same name.
 fn copy(pod: &Value, name: &str, container: &Value, copied: &Copied) -> Result<Value, CliError> {
     let mut spec = pod["spec"].clone();
     let mut is_new = true;
@@ -344,7 +345,7 @@ fn copy(pod: &Value, name: &str, container: &Value, copied: &Copied) -> Result<V
         ("startupProbe", copied.keep_startup),
     ];
     for of in spec["containers"].as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut) {
-        // Nobody restarts what is being looked into.
+        // Remove probes, so that a container is not restarted while it is being debugged.
         for (probe, _) in probes.iter().filter(|(_, is_kept)| !is_kept) {
             of.remove(*probe);
         }
@@ -393,12 +394,12 @@ fn copy(pod: &Value, name: &str, container: &Value, copied: &Copied) -> Result<V
     outcome::patched(&copy, &Payload { media_type: STRATEGIC_PATCH, body })
 }
 
-/// How far a container is, once there is something to say.
+/// The state of a container that is no longer just starting.
 #[derive(Debug, PartialEq, Eq)]
 enum Progressed {
     Runs,
     Ended,
-    /// It cannot begin, and this is why.
+    /// The container cannot start, for this reason.
     Stuck(String),
 }
 
@@ -418,29 +419,29 @@ fn progressed(pod: &Value, container: &str) -> Option<Progressed> {
     }
 }
 
-/// Connects as soon as the container runs; of one that is over by then the output is printed.
-async fn look(client: &ApiClient, pod: &str, container: &str, args: &DebugArgs) -> Result<(), CliError> {
+/// Attaches as soon as the container is running, or prints its log if it has already exited.
+async fn attach_when_running(client: &ApiClient, pod: &str, container: &str, args: &DebugArgs) -> Result<(), CliError> {
     let progress = Progress::start(format!("Waiting for container {container} of pod {pod} to run"));
     let pods = pods_path(client);
     let begun = once(client, &pods, pod, |pod| progressed(pod, container).is_some());
     let seconds = args.pod_running_timeout;
     let found = tokio::time::timeout(Duration::from_secs(seconds), begun).await.unwrap_or_else(|_| {
         Err(CliError::new(format!(
-            "container {container} does not run after {seconds} s; `phalanx describe pod {pod}` tells why"
+            "container {container} is not running after {seconds} s; see `phalanx describe pod {pod}`"
         )))
     })?;
     drop(progress);
     match progressed(&found, container) {
         Some(Progressed::Stuck(why)) => {
-            return Err(CliError::new(format!("container {container} of pod {pod} does not start: {why}")));
+            return Err(CliError::new(format!("container {container} of pod {pod} cannot start: {why}")));
         }
         Some(Progressed::Runs) => {
             let wanted = Wanted { stdin: args.stdin, tty: session::terminal(args.tty, args.stdin) };
             let path = session::path(&client.namespace, pod, container, None, &wanted);
             match session::interactive(client, &path, &wanted).await {
-                // It may have ended in the meantime.
+                // The container may have exited in the meantime.
                 Err(CliError::Server { message, .. }) => {
-                    warn(&format!("warning: couldn't attach to pod/{pod}, so this is its log: {message}"));
+                    warn(&format!("warning: couldn't attach to pod/{pod}, falling back to its log: {message}"));
                 }
                 ended => return ended,
             }

@@ -14,7 +14,7 @@ use crate::discovery::{Resource, Resources, select_each};
 use crate::manifest::{DryRun, Filename, Intent};
 use crate::raw;
 
-/// What `--raw` cannot do: it sends to a path what a manifest says, and nothing else.
+/// The flags that conflict with `--raw`.
 const UNKNOWN_TO_RAW: [&str; 11] = [
     "what",
     "selector",
@@ -29,18 +29,18 @@ const UNKNOWN_TO_RAW: [&str; 11] = [
     "dry_run",
 ];
 
-/// What happens to what the object owns.
+/// How to handle an object's dependents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Cascade {
-    /// Deleted afterwards.
+    /// Delete dependents after the object.
     Background,
-    /// Deleted first.
+    /// Delete dependents before the object.
     Foreground,
-    /// Left alone.
+    /// Keep the dependents.
     Orphan,
 }
 
-/// Deletes objects and waits until they are gone.
+/// Arguments of `phalanx delete`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx delete deploy/web
@@ -49,26 +49,26 @@ pub enum Cascade {
   phalanx delete pods -A --field-selector status.phase=Failed
   phalanx delete -f web.yaml")]
 pub struct DeleteArgs {
-    /// TYPE NAME..., or TYPE/NAME...
+    /// The objects, as TYPE NAME... or TYPE/NAME...
     #[arg(value_name = "RESOURCE", required_unless_present_any = ["manifests", "raw"], conflicts_with = "manifests")]
     pub what: Vec<String>,
 
     #[command(flatten)]
     pub files: Filename,
 
-    /// All objects with these labels
+    /// Select objects by label, such as app=web
     #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     pub selector: String,
 
-    /// All objects with these fields, such as status.phase=Failed
+    /// Select objects by field, such as status.phase=Failed
     #[arg(long, value_name = "FIELDS", default_value = "", hide_default_value = true, conflicts_with = "manifests")]
     pub field_selector: String,
 
-    /// All objects of the type
+    /// Select all objects of the given type
     #[arg(long)]
     pub all: bool,
 
-    /// In all namespaces
+    /// Operate across all namespaces
     #[arg(short = 'A', long, conflicts_with = "manifests")]
     pub all_namespaces: bool,
 
@@ -76,40 +76,40 @@ pub struct DeleteArgs {
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true")]
     pub wait: bool,
 
-    /// How long to wait, such as 30 (seconds) or 5m; 0 is for ever
-    #[arg(long, value_name = "SPAN", default_value = "0", value_parser = text::span_s)]
+    /// How long to wait, such as 30 (seconds) or 5m; 0 waits indefinitely
+    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = text::span_s)]
     pub timeout: u64,
 
-    /// Seconds that a pod gets to end by itself [default: its own]; 0 only with --force
+    /// Termination grace period in seconds [default: the pod's own]; 0 requires --force
     #[arg(long, value_name = "SECONDS")]
     pub grace_period: Option<u64>,
 
-    /// The same as --grace-period 1
+    /// Same as --grace-period 1
     #[arg(long, conflicts_with = "grace_period")]
     pub now: bool,
 
-    /// Delete at once, without waiting for the node to confirm
+    /// Delete immediately, without waiting for the node to confirm termination
     #[arg(long)]
     pub force: bool,
 
-    /// What happens to what the object owns
+    /// How to handle dependent objects
     #[arg(long, value_enum, default_value_t = Cascade::Background)]
     pub cascade: Cascade,
 
-    /// Show what would go, and ask before it does
+    /// List the objects and ask for confirmation
     #[arg(short, long)]
     pub interactive: bool,
 
-    /// An object that does not exist is no error
+    /// Do not fail if an object does not exist
     #[arg(long)]
     pub ignore_not_found: bool,
 
-    /// Delete what is at this path of the server
+    /// Delete the object at this raw API path
     #[arg(long, value_name = "PATH", conflicts_with_all = UNKNOWN_TO_RAW)]
     pub raw: Option<String>,
 
-    /// Only say what would be done: `server` asks the server, `client` sends nothing
-    #[arg(long, value_enum, value_name = "WHERE", default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
+    /// Show what would happen without changing anything: `server` submits the request, `client` does not
+    #[arg(long, value_enum, value_name = "MODE", default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     pub dry_run: DryRun,
 }
 
@@ -118,7 +118,7 @@ impl DeleteArgs {
         self.all || !self.selector.is_empty() || !self.field_selector.is_empty()
     }
 
-    /// Seconds that a pod gets, if not its own. It gets none only by force, as with kubectl: what it is writing could be lost.
+    /// Returns the grace period override. As in kubectl, zero requires `--force`, because the pod could lose data.
     fn grace_s(&self) -> Option<u64> {
         match (self.grace_period, self.force) {
             _ if self.now => Some(1),
@@ -129,7 +129,7 @@ impl DeleteArgs {
     }
 }
 
-struct Doomed {
+struct Selected {
     resource: Resource,
     namespace: String,
     name: String,
@@ -145,18 +145,18 @@ pub async fn run(args: DeleteArgs, global: &Global) -> Result<(), CliError> {
     let client = ApiClient::connect(global).await?;
     let resources = Resources::discover(&client).await?;
     let mut failed = false;
-    let mut doomed = Vec::new();
+    let mut selected = Vec::new();
     for document in documents {
         let intent = document
             .map_err(CliError::new)
             .and_then(|d| Intent::of(&d, &resources, global.namespace.as_deref(), &client.namespace));
         match intent {
-            // Only the server knows what it called the object.
+            // The name was generated by the server.
             Ok(i) if i.name.is_empty() => {
                 complain(&format!("{} has no metadata.name, so it cannot be deleted by its manifest", i.resource.kind));
                 failed = true;
             }
-            Ok(i) => doomed.push(Doomed { resource: i.resource, namespace: i.namespace, name: i.name }),
+            Ok(i) => selected.push(Selected { resource: i.resource, namespace: i.namespace, name: i.name }),
             Err(error) => {
                 complain(&error);
                 failed = true;
@@ -166,7 +166,7 @@ pub async fn run(args: DeleteArgs, global: &Global) -> Result<(), CliError> {
     if !args.what.is_empty() {
         for found in named(&client, &resources, &args).await? {
             match found {
-                Ok(found) => doomed.push(found),
+                Ok(found) => selected.push(found),
                 Err(error) => {
                     complain(&error);
                     failed = true;
@@ -174,9 +174,9 @@ pub async fn run(args: DeleteArgs, global: &Global) -> Result<(), CliError> {
             }
         }
     }
-    if args.interactive && !doomed.is_empty() {
+    if args.interactive && !selected.is_empty() {
         drop(progress);
-        if !is_confirmed(&doomed)? {
+        if !is_confirmed(&selected)? {
             return println("deletion is cancelled");
         }
         progress = Progress::start("Deleting");
@@ -187,12 +187,12 @@ pub async fn run(args: DeleteArgs, global: &Global) -> Result<(), CliError> {
              The resource may continue to run on the cluster indefinitely.",
         );
     }
-    if doomed.is_empty() && !failed {
+    if selected.is_empty() && !failed {
         warn("No resources found");
     }
     let options = options(&args);
     let mut going = Vec::new();
-    for d in doomed {
+    for d in selected {
         if args.dry_run == DryRun::Client {
             progress.suspend(|| println(&line(&d, &args, global.output())))?;
             continue;
@@ -202,7 +202,7 @@ pub async fn run(args: DeleteArgs, global: &Global) -> Result<(), CliError> {
                 progress.suspend(|| println(&line(&d, &args, global.output())))?;
                 going.push((d, uid(&answer)));
             }
-            // Of those that were found by a selector, one may be gone by now.
+            // An object found by a selector may already be gone.
             Err(error) if error.is_not_found() && (args.ignore_not_found || args.selects()) => {}
             Err(error @ CliError::Server { .. }) => {
                 progress.suspend(|| complain(&error));
@@ -229,10 +229,10 @@ pub async fn run(args: DeleteArgs, global: &Global) -> Result<(), CliError> {
     if failed { Err(CliError::Reported) } else { Ok(()) }
 }
 
-/// Asks on the terminal; no answer is a no.
-fn is_confirmed(doomed: &[Doomed]) -> Result<bool, CliError> {
-    let names: String = doomed.iter().map(|d| format!("{}\n", d.resource.display(&d.name))).collect();
-    let count = doomed.len();
+/// Asks for confirmation on the terminal. No answer means no.
+fn is_confirmed(selected: &[Selected]) -> Result<bool, CliError> {
+    let names: String = selected.iter().map(|d| format!("{}\n", d.resource.display(&d.name))).collect();
+    let count = selected.len();
     print(&format!(
         "You are about to delete the following {count} resource(s):\n{names}Do you want to continue? (y/n): "
     ))?;
@@ -241,42 +241,42 @@ fn is_confirmed(doomed: &[Doomed]) -> Result<bool, CliError> {
     Ok(answer.trim().eq_ignore_ascii_case("y"))
 }
 
-/// What the words mean. Who may not see all of one type may still delete those of others.
+/// Resolves the arguments to objects. A type that cannot be listed does not stop the others.
 async fn named(
     client: &ApiClient,
     resources: &Resources,
     args: &DeleteArgs,
-) -> Result<Vec<Result<Doomed, CliError>>, CliError> {
+) -> Result<Vec<Result<Selected, CliError>>, CliError> {
     let targets = resources.targets(&args.what)?;
-    let mut doomed = Vec::new();
+    let mut selected = Vec::new();
     for target in targets {
         if target.names.is_empty() {
             let namespace = (!args.all_namespaces).then_some(client.namespace.as_str());
             let (labels, fields) = (args.selector.as_str(), args.field_selector.as_str());
             if !args.selects() {
                 return Err(CliError::new(format!(
-                    "which {}? Give names, a selector (-l), or --all",
+                    "no {} selected: specify names, a selector (-l) or --all",
                     target.resource.plural_group()
                 )));
             }
             let found = select_each(client, namespace, std::slice::from_ref(&target), labels, fields, args.all).await?;
             let one = |(resource, object): (Resource, Value)| {
                 let (namespace, name) = (text::namespace(&object).to_owned(), text::name(&object).to_owned());
-                Doomed { resource, namespace, name }
+                Selected { resource, namespace, name }
             };
-            doomed.extend(found.into_iter().map(|found| found.map(one)));
+            selected.extend(found.into_iter().map(|found| found.map(one)));
         } else if args.all_namespaces && target.resource.namespaced {
             return Err(CliError::new("a resource cannot be retrieved by name across all namespaces"));
         } else if !args.selects() {
-            doomed.extend(target.names.into_iter().map(|name| {
+            selected.extend(target.names.into_iter().map(|name| {
                 let (resource, namespace) = (target.resource.clone(), client.namespace.clone());
-                Ok(Doomed { resource, namespace, name })
+                Ok(Selected { resource, namespace, name })
             }));
         } else {
             return Err(CliError::new("name cannot be provided when a selector is specified"));
         }
     }
-    Ok(doomed)
+    Ok(selected)
 }
 
 fn options(args: &DeleteArgs) -> Value {
@@ -297,7 +297,7 @@ fn options(args: &DeleteArgs) -> Value {
     options
 }
 
-fn line(d: &Doomed, args: &DeleteArgs, form: Output) -> String {
+fn line(d: &Selected, args: &DeleteArgs, form: Output) -> String {
     if form == Output::Name {
         return d.resource.display(&d.name);
     }
@@ -307,28 +307,28 @@ fn line(d: &Doomed, args: &DeleteArgs, form: Output) -> String {
     format!("{} \"{}\"{force} deleted{place}{remark}", d.resource.singular_group(), d.name)
 }
 
-/// From the object, or from the `Status` that stands for it.
+/// Returns the UID from the deleted object, or from the `Status` returned in its place.
 fn uid(answer: &Value) -> Option<String> {
     answer.pointer("/metadata/uid").or(answer.pointer("/details/uid"))?.as_str().map(str::to_owned)
 }
 
-/// Deletes an object as these `DeleteOptions` say, and returns when it is gone. One that is not there is no error.
+/// Deletes an object with these `DeleteOptions` and waits until it is gone. A missing object is not an error.
 pub(crate) async fn remove(client: &ApiClient, intent: &Intent, options: &Value) -> Result<(), CliError> {
     let (resource, namespace, name) = (intent.resource.clone(), intent.namespace.clone(), intent.name.clone());
     match client.delete(&intent.path(), options).await {
-        Ok(answer) => until_gone(client, &Doomed { resource, namespace, name }, uid(&answer).as_deref()).await,
+        Ok(answer) => until_gone(client, &Selected { resource, namespace, name }, uid(&answer).as_deref()).await,
         Err(error) if error.is_not_found() => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-/// Returns when the object does not exist any more, or another one of its name does.
-async fn until_gone(client: &ApiClient, d: &Doomed, uid: Option<&str>) -> Result<(), CliError> {
+/// Waits until the object is gone or has been replaced by another of the same name.
+async fn until_gone(client: &ApiClient, d: &Selected, uid: Option<&str>) -> Result<(), CliError> {
     let (path, objects) = (d.resource.path(&d.namespace, &d.name), d.resource.list_path(Some(&d.namespace)));
     let is_another = |now: &Value| uid.is_some_and(|uid| text::str_at(now, "/metadata/uid") != uid);
     let named = format!("metadata.name={}", d.name);
     loop {
-        // Most are gone at once, and who may get them need not list them for that.
+        // Most objects are gone immediately, and checking this way needs no permission to list.
         if client.find(&path).await?.as_ref().is_none_or(is_another) {
             return Ok(());
         }
@@ -339,11 +339,11 @@ async fn until_gone(client: &ApiClient, d: &Doomed, uid: Option<&str>) -> Result
         let parameters = query(&[("watch", "1"), ("fieldSelector", &named), ("resourceVersion", &version)]);
         let mut events = match client.watch(&format!("{objects}{parameters}"), JSON).await {
             Ok(events) => events,
-            // Too old a version: look again.
+            // The resource version is too old: list again.
             Err(CliError::Server { code: 410, .. }) => continue,
             Err(error) => return Err(error),
         };
-        // Ends with a DELETED event or with the watch; either way, look again.
+        // After a DELETED event or the end of the watch, check again.
         while let Some(Ok((kind, _))) = events.next().await {
             if kind == "DELETED" {
                 break;
@@ -386,7 +386,7 @@ mod tests {
         let client =
             crate::tests::compacted_server(json!({"metadata": {"name": "a", "uid": "1", "resourceVersion": "5"}}));
         let resource = crate::discovery::tests::some().resolve("po").expect("pods").clone();
-        let pod = Doomed { resource, namespace: "default".to_owned(), name: "a".to_owned() };
+        let pod = Selected { resource, namespace: "default".to_owned(), name: "a".to_owned() };
         until_gone(&client, &pod, Some("1")).await.expect("gone");
     }
 

@@ -1,7 +1,7 @@
-//! `phalanx diff`: what `apply` would change, or what has changed since a moment, as `diff -u` says it.
+//! `phalanx diff`: shows what `apply` would change, or what has changed since a revision or time, as a unified diff.
 //!
-//! The server says what each object would become (a server-side dry run). Exit code 0: nothing would change; 1: something would; more than 1: it failed.
-//! `$KUBECTL_EXTERNAL_DIFF` names another program than `diff -u -N`.
+//! The new state comes from a server-side dry run. The exit code is 0 without differences, 1 with differences, and
+//! greater on failure. `$KUBECTL_EXTERNAL_DIFF` replaces the default `diff -u -N`.
 
 use std::path::Path;
 
@@ -21,51 +21,51 @@ use crate::prune;
 use crate::replace::Removal;
 use crate::rollback::{Hidden, everything, objects};
 
-/// Exit code of a diff that failed; 1 says that something differs.
+/// Exit code on failure, since 1 means that there are differences.
 const EXIT_FAILED: u8 = 2;
 
-/// Shows what `apply` would change, or with --from what has changed.
+/// Arguments of `phalanx diff`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx diff -f web.yaml
   phalanx diff -f web.yaml || phalanx apply -f web.yaml
-  phalanx diff --from 1234 deploy/web         since a revision that `phalanx history` lists
-  phalanx diff --from 10m deploy/web cm/web   since ten minutes ago
-  phalanx diff --from 10m -l app=web          all kinds
+  phalanx diff --from 1234 deploy/web         Changes since a revision from `phalanx history`
+  phalanx diff --from 10m deploy/web cm/web   Changes in the last ten minutes
+  phalanx diff --from 10m -l app=web          Changes to objects of all kinds with this label
   KUBECTL_EXTERNAL_DIFF='diff -u --color' phalanx diff -f web.yaml")]
 pub struct DiffArgs {
     #[command(flatten)]
     pub manifests: Chosen,
 
-    /// With --from: TYPE/NAME..., or TYPE[,TYPE...] [NAME...]; all kinds with -l alone
+    /// The objects for --from, as TYPE/NAME... or TYPE[,TYPE...] [NAME...]; with only -l, all kinds
     #[arg(value_name = "RESOURCE", requires = "from")]
     pub what: Vec<String>,
 
-    /// Compare with what it was at this revision or time, or so long ago: 1234, 2026-01-31T12:00:00Z, 10m
+    /// Compare with the state at a revision, a time or a duration ago: 1234, 2026-01-31T12:00:00Z, 10m
     #[arg(long, value_name = "REV|TIME", value_parser = past::moment, group = "manifests", conflicts_with_all = ["filename", "kustomize", "recursive"])]
     pub from: Option<String>,
 
-    /// As if applied with apply --server-side
+    /// Compare as for apply --server-side
     #[arg(long)]
     pub server_side: bool,
 
-    /// Take over fields that others own; only with --server-side
+    /// Take ownership of conflicting fields; requires --server-side
     #[arg(long, requires = "server_side")]
     pub force_conflicts: bool,
 
-    /// Who would own the fields
+    /// Name of the field manager
     #[arg(long, value_name = "NAME")]
     pub field_manager: Option<String>,
 
-    /// Also who owns which fields
+    /// Include managedFields in the diff
     #[arg(long, requires = "manifests", conflicts_with = "from")]
     pub show_managed_fields: bool,
 
-    /// Also what apply --prune would delete
+    /// Include the objects that apply --prune would delete
     #[arg(long, requires = "manifests", conflicts_with = "from")]
     pub prune: bool,
 
-    /// Show the values of Secrets, not only whether they change
+    /// Show the values of Secrets instead of masking them
     #[arg(long, requires = "manifests", conflicts_with = "from")]
     pub show_secrets: bool,
 }
@@ -89,7 +89,7 @@ pub async fn run(args: DiffArgs, global: &Global) -> Result<(), CliError> {
 
 async fn differ(args: DiffArgs, global: &Global) -> Result<bool, CliError> {
     if args.manifests.files.is_empty() {
-        return Err(CliError::new("what to compare? Give a manifest with -f FILE, -f DIR, or -f - for standard input"));
+        return Err(CliError::new("no manifest to compare: specify -f FILE, -f DIR, or -f - for standard input"));
     }
     let documents = args.manifests.documents()?;
     let client = ApiClient::connect(global).await?;
@@ -135,7 +135,7 @@ async fn differ(args: DiffArgs, global: &Global) -> Result<bool, CliError> {
             outcomes.failed(error)?;
         }
     }
-    // What could not be compared may be what would else be missed.
+    // After a failure, an object that was not compared would look like one to prune.
     if args.prune && outcomes.are_good() {
         for (_, object) in prune::left_over(&client, &resources, &kept, &applied, global).await? {
             write(live.path(), &file_name(&object), own(hidden(None, without_note(object)).1))?;
@@ -148,7 +148,9 @@ async fn differ(args: DiffArgs, global: &Global) -> Result<bool, CliError> {
 /// Shows what has changed since a moment.
 async fn since(moment: &str, what: &[String], selector: &str, global: &Global) -> Result<bool, CliError> {
     if what.is_empty() && selector.is_empty() {
-        return Err(CliError::new("what to compare? Such as deploy/web, deployments -l app=web, or -l app=web"));
+        return Err(CliError::new(
+            "nothing to compare: specify objects, such as deploy/web, deployments -l app=web, or -l app=web",
+        ));
     }
     let client = ApiClient::connect(global).await?;
     let resources = Resources::discover(&client).await?;
@@ -161,7 +163,7 @@ async fn since(moment: &str, what: &[String], selector: &str, global: &Global) -
         let names: Vec<String> = match selector {
             "" if target.names.is_empty() => {
                 return Err(CliError::new(format!(
-                    "which {}? Give names, or a selector (-l)",
+                    "no {} selected: specify names or a selector (-l)",
                     target.resource.plural_group()
                 )));
             }
@@ -175,9 +177,9 @@ async fn since(moment: &str, what: &[String], selector: &str, global: &Global) -
                     Ok((then, later)) => {
                         then.iter().map(|(_, object)| text::name(object).to_owned()).chain(later).collect()
                     }
-                    // Of some kinds no versions are kept. Nobody has asked for those.
+                    // Skip kinds without history, since the user did not name them.
                     Err(CliError::Server { code: 405, .. }) if what.is_empty() => continue,
-                    // All others would say the same.
+                    // All other kinds would fail the same way.
                     Err(error @ CliError::Server { code: 400, .. }) => return Err(error),
                     Err(error) => {
                         outcomes.failed(error)?;
@@ -191,7 +193,7 @@ async fn since(moment: &str, what: &[String], selector: &str, global: &Global) -
             let path = target.resource.path(&client.namespace, name);
             let own = |object: Value| without_note(past::wanted(object));
             let then = match past.find(&path).await {
-                // One that has changed too often since must not hide the others.
+                // An object whose history has expired must not hide the others.
                 Err(error @ CliError::Server { code: 410, .. }) => {
                     outcomes.failed(error)?;
                     continue;
@@ -201,7 +203,7 @@ async fn since(moment: &str, what: &[String], selector: &str, global: &Global) -
             let now = client.find(&path).await?.map(own);
             let Some(file) = now.as_ref().or(then.as_ref()).map(file_name) else {
                 return Err(CliError::new(format!(
-                    "{} was not there then, nor is it now",
+                    "{} did not exist then and does not exist now",
                     target.resource.display(name)
                 )));
             };
@@ -231,7 +233,7 @@ fn folder(prefix: &str) -> Result<tempfile::TempDir, CliError> {
     Ok(tempfile::Builder::new().prefix(prefix).tempdir()?)
 }
 
-/// `apps.v1.Deployment.default.web`: what a reader of the diff sees.
+/// Returns the file name shown in the diff, such as `apps.v1.Deployment.default.web`.
 fn file_name(object: &Value) -> String {
     let of = |pointer: &str| text::str_at(object, pointer).replace('/', ".");
     [of("/apiVersion"), of("/kind"), of("/metadata/namespace"), of("/metadata/name")].join(".")
@@ -241,7 +243,7 @@ fn write(folder: &Path, name: &str, object: Value) -> Result<(), CliError> {
     Ok(std::fs::write(folder.join(name), text::yaml(&object)?)?)
 }
 
-/// Without the copy of what was applied last: it repeats each change, has secrets in clear text, and is no change of its own.
+/// Removes the last-applied annotation, which would repeat each change and expose Secret values.
 pub fn without_note(mut object: Value) -> Value {
     let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else { return object };
     if let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut) {
@@ -253,7 +255,7 @@ pub fn without_note(mut object: Value) -> Value {
     object
 }
 
-/// Secrets are not for terminals and logs: of each value stands only that it is there, and whether it changes.
+/// Masks the values of a Secret, showing only whether each one changes.
 fn masked(mut now: Option<Value>, mut then: Value) -> (Option<Value>, Value) {
     if then["kind"] != "Secret" || then["apiVersion"] != "v1" {
         return (now, then);
@@ -270,7 +272,7 @@ fn masked(mut now: Option<Value>, mut then: Value) -> (Option<Value>, Value) {
     (now, then)
 }
 
-/// Prints how the folders differ; says whether they do.
+/// Prints the differences between two directories, and returns whether there are any.
 async fn compare(live: &Path, merged: &Path) -> Result<bool, CliError> {
     let own = std::env::var("KUBECTL_EXTERNAL_DIFF").ok().filter(|program| !program.trim().is_empty());
     let program = own.unwrap_or_else(|| "diff -u -N".to_owned());
@@ -279,7 +281,7 @@ async fn compare(live: &Path, merged: &Path) -> Result<bool, CliError> {
     let status = command.args(words).arg(live).arg(merged).status().await;
     let status = status.map_err(|e| {
         CliError::new(format!(
-            "cannot run \"{program}\": {e}; KUBECTL_EXTERNAL_DIFF names another program that compares two directories"
+            "cannot run \"{program}\": {e}; set KUBECTL_EXTERNAL_DIFF to another program that compares two directories"
         ))
     })?;
     match status.code() {

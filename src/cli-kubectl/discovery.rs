@@ -1,6 +1,6 @@
-//! Which kinds the server serves, and what a user means by `po`, `deploy/web` or `deployments.apps`.
+//! API discovery, and resolving names such as `po`, `deploy/web` or `deployments.apps` to resources.
 //!
-//! Discovery is read anew for each command: two requests, always true.
+//! Discovery is not cached: it takes two requests per command and is never stale.
 
 use kube::core::discovery::v2::{ACCEPT_AGGREGATED_DISCOVERY_V2, APIGroupDiscoveryList};
 use phalanx_api::LabelSelector;
@@ -27,7 +27,7 @@ pub struct Resource {
 }
 
 impl Resource {
-    /// What an object says of its kind by itself: enough to name it, and not to ask for it.
+    /// Derives a resource from an object's own fields. This is enough to name the object, but not to request it.
     pub fn of(object: &Value) -> Self {
         let (group, version) = parse_group_version(text::str_at(object, "/apiVersion"));
         let kind = text::str_at(object, "/kind");
@@ -73,12 +73,12 @@ impl Resource {
         format!("{}/{}", self.list_path(Some(namespace)), percent::encode(name))
     }
 
-    /// The path of an object that the server gave.
+    /// Returns the path of an object from its metadata.
     pub fn path_of(&self, object: &Value) -> String {
         self.path(text::namespace(object), text::name(object))
     }
 
-    /// Whether it has this verb.
+    /// Returns whether the resource supports a verb.
     pub fn can(&self, verb: &str) -> bool {
         self.verbs.iter().any(|v| v == verb)
     }
@@ -94,18 +94,18 @@ impl Resource {
             return true;
         }
         let Some((name, rest)) = word.split_once('.') else { return false };
-        // Behind a version kubectl wants a dot, also where the group has no name: `pods.v1.`
+        // kubectl expects a dot after the version even for the core group: `pods.v1.`
         let rest = rest.trim_end_matches('.');
         named(name) && (rest == self.group || rest == format!("{}.{}", self.version, self.group).trim_end_matches('.'))
     }
 }
 
-/// All that is served, core first, preferred versions first.
+/// All served resources, core group first, preferred versions first.
 #[derive(Clone, Debug, Default)]
 pub struct Resources(pub Vec<Resource>);
 
 impl Resources {
-    /// Asks the server.
+    /// Fetches the discovery documents.
     pub async fn discover(client: &ApiClient) -> Result<Self, CliError> {
         let ask =
             async |path: &str| client.request("GET", path, ACCEPT_AGGREGATED_DISCOVERY_V2, Payload::default()).await;
@@ -143,18 +143,18 @@ impl Resources {
         Ok(Self(resources))
     }
 
-    /// What a user calls `word`.
+    /// Resolves a resource name as typed by a user.
     pub fn resolve(&self, word: &str) -> Result<&Resource, CliError> {
         let lower = word.to_lowercase();
         // Kubernetes' own groups win over others of the same name: discovery lists them first.
         self.0.iter().find(|r| r.is_called(&lower)).ok_or_else(|| {
             CliError::new(format!(
-                "the server doesn't have a resource type \"{word}\"; `phalanx api-resources` lists what it has"
+                "the server doesn't have a resource type \"{word}\"; `phalanx api-resources` lists the available types"
             ))
         })
     }
 
-    /// What a manifest means.
+    /// Finds the resource for a manifest's `apiVersion` and `kind`.
     pub fn of_manifest(&self, api_version: &str, kind: &str) -> Option<&Resource> {
         self.0.iter().find(|r| r.kind == kind && r.api_version() == api_version)
     }
@@ -170,8 +170,7 @@ impl Resources {
         members
     }
 
-    /// What `get`, `describe`, `delete` and their like are asked for:
-    /// `TYPE[,TYPE...] [NAME...]` or `TYPE/NAME...`.
+    /// Parses the arguments of commands such as `get`: `TYPE[,TYPE...] [NAME...]` or `TYPE/NAME...`.
     pub fn targets(&self, words: &[String]) -> Result<Vec<Target>, CliError> {
         if words.iter().any(|w| w.contains('/')) {
             return words
@@ -185,9 +184,11 @@ impl Resources {
                 .collect();
         }
         let Some((kinds, names)) = words.split_first().filter(|(kinds, _)| !kinds.trim_matches(',').is_empty()) else {
-            return Err(CliError::new("which resource? Such as: pods, deploy/web; `phalanx api-resources` lists all"));
+            return Err(CliError::new(
+                "specify a resource, such as pods or deploy/web; `phalanx api-resources` lists the available types",
+            ));
         };
-        // A path that ends behind the type means all objects: `delete pod "$NAME"` must not empty a namespace.
+        // An empty name would address the whole collection: `delete pod "$NAME"` must not empty a namespace.
         if names.iter().any(String::is_empty) {
             return Err(CliError::new("resource name may not be empty"));
         }
@@ -204,31 +205,31 @@ impl Resources {
     }
 }
 
-/// A resource, and the names of the objects meant; no names is all.
+/// A resource and the names of the selected objects. No names means all objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     pub resource: Resource,
     pub names: Vec<String>,
-    /// Whether manifests name them. Then labels choose among them; beside names that somebody typed they are an error.
+    /// Whether the names come from manifests. A selector then filters them; with typed names it is an error.
     pub in_manifest: bool,
 }
 
 impl Target {
-    /// What somebody typed.
+    /// Creates a target from command line arguments.
     pub fn new(resource: Resource, names: Vec<String>) -> Self {
         Self { resource, names, in_manifest: false }
     }
 }
 
-/// The labels that `-l` names. Servers look at them where they list; at those of objects that manifests name, this program does.
+/// Parses the selector of `-l`, for filtering objects from manifests locally.
 ///
 /// # Errors
-/// They cannot be read.
+/// The selector is invalid.
 pub fn selector(labels: &str) -> Result<LabelSelector, CliError> {
     LabelSelector::parse(labels).map_err(|status| CliError::new(status.message))
 }
 
-/// The objects meant by targets and a selector, with what they are. `all` allows a target without name and selector.
+/// Fetches the objects selected by targets and a selector. `all` allows a target with neither names nor a selector.
 pub async fn select(
     client: &ApiClient,
     targets: &[Target],
@@ -239,7 +240,7 @@ pub async fn select(
     select_in(client, Some(&client.namespace), targets, selector, field_selector, all).await
 }
 
-/// As [`select`], in a namespace or, with none, in all. Each object says its own: [`Resource::path_of`].
+/// Like [`select`], in one namespace or (with `None`) in all. See [`Resource::path_of`] for each object's path.
 pub async fn select_in(
     client: &ApiClient,
     namespace: Option<&str>,
@@ -251,7 +252,7 @@ pub async fn select_in(
     select_each(client, namespace, targets, selector, field_selector, all).await?.into_iter().collect()
 }
 
-/// As [`select_in`], for who does something to each: what cannot be had, one that is named or all of a type, keeps no other from its turn.
+/// Like [`select_in`], with one result per object or list, so that one failure does not stop the others.
 pub async fn select_each(
     client: &ApiClient,
     namespace: Option<&str>,
@@ -283,7 +284,7 @@ pub async fn select_each(
         }
         if selector.is_empty() && field_selector.is_empty() && !all {
             return Err(CliError::new(format!(
-                "which {}? Give names, a selector (-l), or --all",
+                "no {} selected: specify names, a selector (-l) or --all",
                 resource.plural_group()
             )));
         }
@@ -304,7 +305,7 @@ pub async fn select_each(
     Ok(found)
 }
 
-/// Items of a list carry no type of their own.
+/// Adds `apiVersion` and `kind`, which list items lack.
 pub fn with_type(mut object: Value, resource: &Resource) -> Value {
     if let Some(map) = object.as_object_mut() {
         map.entry("apiVersion").or_insert_with(|| resource.api_version().into());

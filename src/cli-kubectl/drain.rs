@@ -1,4 +1,4 @@
-//! `phalanx drain`: keeps new pods away from a node and evicts those that it has, within their disruption budgets.
+//! `phalanx drain`: cordons a node and evicts its pods, respecting disruption budgets.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -20,53 +20,53 @@ use crate::manifest::DryRun;
 use crate::outcome::{Outcomes, Trial};
 use crate::wait::{Wanted, until};
 
-/// How long to wait after an eviction that a disruption budget refused (kubectl's).
+/// Delay before retrying an eviction that a disruption budget blocked, as in kubectl.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// Takes a node's pods off it, before it is worked on.
+/// Arguments of `phalanx drain`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx drain n1 --ignore-daemonsets
   phalanx drain n1 --ignore-daemonsets --delete-emptydir-data --force --timeout 5m
-  phalanx uncordon n1                     when the work is done")]
+  phalanx uncordon n1                     Make n1 schedulable after the maintenance")]
 pub struct DrainArgs {
-    /// Names of nodes, with or without node/
+    /// Node names, with or without the prefix node/
     #[arg(value_name = "NODE", required_unless_present = "selector")]
     pub nodes: Vec<String>,
 
-    /// All nodes with these labels
+    /// Select nodes by label
     #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     pub selector: String,
 
-    /// Leave pods of DaemonSets, which would come back at once
+    /// Ignore DaemonSet-managed pods
     #[arg(long)]
     pub ignore_daemonsets: bool,
 
-    /// Also pods with data in an emptyDir, which is lost
+    /// Also evict pods with emptyDir volumes, whose data is lost
     #[arg(long)]
     pub delete_emptydir_data: bool,
 
-    /// Also pods that nobody makes anew
+    /// Also evict pods that no controller would replace
     #[arg(long)]
     pub force: bool,
 
-    /// Delete instead of evicting: disruption budgets do not count
+    /// Delete pods instead of evicting them, bypassing disruption budgets
     #[arg(long)]
     pub disable_eviction: bool,
 
-    /// Seconds that a pod gets to end by itself; -1 is its own
+    /// Termination grace period in seconds; -1 uses each pod's own
     #[arg(long, value_name = "SECONDS", default_value_t = -1, allow_negative_numbers = true)]
     pub grace_period: i64,
 
-    /// How long to try, such as 5m; 0 is for ever
-    #[arg(long, value_name = "SPAN", default_value = "0", value_parser = text::span_s)]
+    /// How long to keep trying, such as 5m; 0 waits indefinitely
+    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = text::span_s)]
     pub timeout: u64,
 
-    /// Only pods with these labels
+    /// Evict only pods with these labels
     #[arg(long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     pub pod_selector: String,
 
-    /// Do not wait for pods that were to end so many seconds ago; 0 waits for all
+    /// Do not wait for pods whose deletion timestamp is older than this many seconds; 0 waits for all
     #[arg(long, value_name = "SECONDS", default_value_t = 0, hide_default_value = true)]
     pub skip_wait_for_delete_timeout: i64,
 
@@ -74,40 +74,40 @@ pub struct DrainArgs {
     pub trial: Trial,
 }
 
-/// What becomes of a pod.
+/// What the drain does with a pod.
 #[derive(Debug, PartialEq, Eq)]
-enum Fate {
+enum Action {
     Stays,
-    /// Of a DaemonSet, left there.
+    /// The pod belongs to a DaemonSet and stays.
     Ignored,
     Goes,
-    /// Goes, and nothing brings it back.
-    GoesForGood,
+    /// The pod is evicted, and no controller replaces it.
+    Unreplaced,
     Refused(&'static str),
 }
 
-fn fate(pod: &Value, args: &DrainArgs, now: Timestamp) -> Fate {
+fn action(pod: &Value, args: &DrainArgs, now: Timestamp) -> Action {
     if !pod["metadata"]["annotations"][MIRROR].is_null() {
-        return Fate::Stays;
+        return Action::Stays;
     }
     let (patience_s, ends) = (args.skip_wait_for_delete_timeout, &pod["metadata"]["deletionTimestamp"]);
     if patience_s > 0 && text::parse_time(ends).is_some_and(|ends| now.as_second() - ends.as_second() > patience_s) {
-        return Fate::Stays;
+        return Action::Stays;
     }
     let is_over = pod_has_ended(str_at(pod, "/status/phase"));
     let controller = list_at(pod, "/metadata/ownerReferences").iter().find(|owner| owner["controller"] == true);
     if !is_over && controller.is_some_and(|owner| owner["kind"] == "DaemonSet") {
-        let refused = Fate::Refused("cannot delete DaemonSet-managed Pods (use --ignore-daemonsets to ignore)");
-        return if args.ignore_daemonsets { Fate::Ignored } else { refused };
+        let refused = Action::Refused("cannot delete DaemonSet-managed Pods (use --ignore-daemonsets to ignore)");
+        return if args.ignore_daemonsets { Action::Ignored } else { refused };
     }
     let has_data = list_at(pod, "/spec/volumes").iter().any(|volume| !volume["emptyDir"].is_null());
     if !is_over && has_data && !args.delete_emptydir_data {
-        return Fate::Refused("cannot delete Pods with local storage (use --delete-emptydir-data to override)");
+        return Action::Refused("cannot delete Pods with local storage (use --delete-emptydir-data to override)");
     }
     match (is_over || controller.is_some(), args.force) {
-        (true, _) => Fate::Goes,
-        (false, true) => Fate::GoesForGood,
-        (false, false) => Fate::Refused("cannot delete Pods that declare no controller (use --force to override)"),
+        (true, _) => Action::Goes,
+        (false, true) => Action::Unreplaced,
+        (false, false) => Action::Refused("cannot delete Pods that declare no controller (use --force to override)"),
     }
 }
 
@@ -128,7 +128,9 @@ pub async fn run(args: DrainArgs, global: &Global) -> Result<(), CliError> {
         let done = match args.timeout {
             0 => work.await,
             seconds => tokio::time::timeout(Duration::from_secs(seconds), work).await.unwrap_or_else(|_| {
-                Err(CliError::new(format!("unable to drain node \"{name}\": its pods did not end within {seconds} s")))
+                Err(CliError::new(format!(
+                    "unable to drain node \"{name}\": its pods did not terminate within {seconds} s"
+                )))
             }),
         };
         match done {
@@ -139,25 +141,25 @@ pub async fn run(args: DrainArgs, global: &Global) -> Result<(), CliError> {
     outcomes.end()
 }
 
-/// Nothing is evicted from a node unless all may go.
+/// Drains one node. No pod is evicted unless all can be.
 async fn one(client: &ApiClient, pods: &Resource, node: &str, args: &DrainArgs) -> Result<(), CliError> {
     let on_node = format!("spec.nodeName={node}");
     let parameters = query(&[("fieldSelector", &on_node), ("labelSelector", &args.pod_selector)]);
     let list = client.get(&format!("{}{parameters}", pods.list_path(None))).await?;
     let now = Timestamp::now();
     let (mut going, mut refused) = (Vec::new(), Vec::<(&str, Vec<String>)>::new());
-    let (mut ignored, mut for_good) = (Vec::new(), Vec::new());
+    let (mut ignored, mut unreplaced) = (Vec::new(), Vec::new());
     for pod in list_at(&list, "/items") {
         let shown = format!("{}/{}", text::namespace(pod), text::name(pod));
-        match fate(pod, args, now) {
-            Fate::Stays => {}
-            Fate::Ignored => ignored.push(shown),
-            Fate::Goes => going.push(pod),
-            Fate::GoesForGood => {
-                for_good.push(shown);
+        match action(pod, args, now) {
+            Action::Stays => {}
+            Action::Ignored => ignored.push(shown),
+            Action::Goes => going.push(pod),
+            Action::Unreplaced => {
+                unreplaced.push(shown);
                 going.push(pod);
             }
-            Fate::Refused(why) => match refused.iter_mut().find(|(known, _)| *known == why) {
+            Action::Refused(why) => match refused.iter_mut().find(|(known, _)| *known == why) {
                 Some((_, names)) => names.push(shown),
                 None => refused.push((why, vec![shown])),
             },
@@ -168,7 +170,7 @@ async fn one(client: &ApiClient, pods: &Resource, node: &str, args: &DrainArgs) 
         return Err(CliError::new(format!("unable to drain node \"{node}\": {}", why.join("; "))));
     }
     for (what, names) in
-        [("ignoring DaemonSet-managed Pods", ignored), ("deleting Pods that declare no controller", for_good)]
+        [("ignoring DaemonSet-managed Pods", ignored), ("deleting Pods that declare no controller", unreplaced)]
     {
         if !names.is_empty() {
             warn(&format!("Warning: {what}: {}", names.join(", ")));
@@ -182,9 +184,9 @@ async fn one(client: &ApiClient, pods: &Resource, node: &str, args: &DrainArgs) 
         return lines.collect();
     }
     let progress = &Progress::start(format!("Draining {node}"));
-    let is_told = &AtomicBool::new(false);
-    // As many at once as the node has: one whose budget lets it wait, or that cannot go, must not hold up the others.
-    let evictions = going.into_iter().map(|pod| evict(client, pods, pod, args, progress, is_told));
+    let has_warned = &AtomicBool::new(false);
+    // Evict all pods concurrently, so that a blocked one does not delay the others.
+    let evictions = going.into_iter().map(|pod| evict(client, pods, pod, args, progress, has_warned));
     let ended = futures::future::join_all(evictions).await;
     let mut left = Vec::new();
     for result in ended {
@@ -200,14 +202,14 @@ async fn one(client: &ApiClient, pods: &Resource, node: &str, args: &DrainArgs) 
     Err(CliError::new(format!("unable to drain node \"{node}\": {}", left.join("; "))))
 }
 
-/// What an answer to an eviction means.
+/// The outcome of an eviction request.
 #[derive(Debug, PartialEq, Eq)]
 enum Answer {
-    /// It ends.
+    /// The pod is terminating.
     Ends,
-    /// A budget does not allow it now.
+    /// A disruption budget blocks the eviction for now.
     Later,
-    /// Another pod has its name, or another write came between: only a look tells.
+    /// The pod was replaced or modified concurrently, and must be read again.
     Changed,
     Failed,
 }
@@ -217,13 +219,14 @@ fn answer_of(answer: &Result<Value, CliError>) -> Answer {
         Ok(_) | Err(CliError::Server { code: 404, .. }) => Answer::Ends,
         Err(CliError::Server { code: 429, .. }) => Answer::Later,
         Err(CliError::Server { code: 409, .. }) => Answer::Changed,
-        // Nothing is made in a namespace that ends, evictions neither; its pods end with it.
+        // A terminating namespace rejects evictions, but deletes its pods anyway.
         Err(CliError::Server { code: 403, message, .. }) if message.contains("being terminated") => Answer::Ends,
         Err(_) => Answer::Failed,
     }
 }
 
-/// Whether a pod can begin on the node of another one of its controller alone, for its volume is there.
+/// Returns whether `waiting` has the same controller as `pod` and can only start on its node, because of a local
+/// volume.
 fn is_tied(waiting: &Value, pod: &Value) -> bool {
     let makers = meta::controller(waiting).zip(meta::controller(pod));
     makers.is_some_and(|(one, other)| one["uid"] == other["uid"])
@@ -231,26 +234,26 @@ fn is_tied(waiting: &Value, pod: &Value) -> bool {
         && phalanx_why::tied_to(waiting) == Some(str_at(pod, "/spec/nodeName"))
 }
 
-/// Why the budget that lets a pod wait will do so for ever, as far as anybody can see.
+/// Returns a warning if the disruption budget that blocks a pod appears to do so permanently.
 async fn deadlock(client: &ApiClient, pods: &Resource, pod: &Value) -> Option<String> {
     let pending = query(&[("fieldSelector", "status.phase=Pending")]);
     let list = client.get(&format!("{}{pending}", pods.list_path(Some(text::namespace(pod))))).await.ok()?;
     let tied = text::name(list_at(&list, "/items").iter().find(|waiting| is_tied(waiting, pod))?);
     let node = str_at(pod, "/spec/nodeName");
     Some(format!(
-        "Warning: {node} cannot be drained as long as {tied} has its volume there: {tied} begins nowhere else, and the disruption \
-         budget waits for it; have the budget allow more, or add --disable-eviction"
+        "Warning: {node} cannot be drained while {tied} has its volume there: {tied} cannot start elsewhere, and the disruption \
+         budget waits for it; relax the budget, or add --disable-eviction"
     ))
 }
 
-/// `is_told`: people know of a [`deadlock`].
+/// Evicts one pod. `is_told` records that a [`deadlock`] warning was printed.
 async fn evict(
     client: &ApiClient,
     pods: &Resource,
     pod: &Value,
     args: &DrainArgs,
     progress: &Progress,
-    is_told: &AtomicBool,
+    has_warned: &AtomicBool,
 ) -> Result<(), CliError> {
     let (namespace, name) = (text::namespace(pod), text::name(pod));
     let path = pods.path(namespace, name);
@@ -284,9 +287,9 @@ async fn evict(
                 error
             }
             (Answer::Later, Err(error)) => {
-                if !is_told.load(Ordering::Relaxed)
+                if !has_warned.load(Ordering::Relaxed)
                     && let Some(why) = deadlock(client, pods, pod).await
-                    && !is_told.swap(true, Ordering::Relaxed)
+                    && !has_warned.swap(true, Ordering::Relaxed)
                 {
                     progress.suspend(|| warn(&why));
                 }
@@ -325,24 +328,24 @@ mod tests {
         let mirror = json!({"metadata": {"annotations": {MIRROR: "x"}}});
         let over = json!({"metadata": {}, "status": {"phase": "Succeeded"}});
         for (pod, usually, with_flags) in [
-            (owned("ReplicaSet"), Some(Fate::Goes), Fate::Goes),
-            (owned("DaemonSet"), None, Fate::Ignored),
-            (with_data, None, Fate::Goes),
-            (json!({"metadata": {}}), None, Fate::GoesForGood),
-            (mirror, Some(Fate::Stays), Fate::Stays),
-            (over, Some(Fate::Goes), Fate::Goes),
+            (owned("ReplicaSet"), Some(Action::Goes), Action::Goes),
+            (owned("DaemonSet"), None, Action::Ignored),
+            (with_data, None, Action::Goes),
+            (json!({"metadata": {}}), None, Action::Unreplaced),
+            (mirror, Some(Action::Stays), Action::Stays),
+            (over, Some(Action::Goes), Action::Goes),
         ] {
             match usually {
-                Some(fated) => assert_eq!(fate(&pod, &plain, now), fated, "{pod}"),
-                None => assert!(matches!(fate(&pod, &plain, now), Fate::Refused(_)), "{pod}"),
+                Some(fated) => assert_eq!(action(&pod, &plain, now), fated, "{pod}"),
+                None => assert!(matches!(action(&pod, &plain, now), Action::Refused(_)), "{pod}"),
             }
-            assert_eq!(fate(&pod, &all, now), with_flags, "{pod}");
+            assert_eq!(action(&pod, &all, now), with_flags, "{pod}");
         }
         let mut late = owned("ReplicaSet");
         late["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
-        for (patience_s, fated) in [("0", Fate::Goes), ("30", Fate::Stays), ("90", Fate::Goes)] {
+        for (patience_s, fated) in [("0", Action::Goes), ("30", Action::Stays), ("90", Action::Goes)] {
             let flags = args(&format!("phalanx drain n1 --skip-wait-for-delete-timeout {patience_s}"));
-            assert_eq!(fate(&late, &flags, now), fated, "{patience_s}");
+            assert_eq!(action(&late, &flags, now), fated, "{patience_s}");
         }
     }
 

@@ -1,7 +1,7 @@
-//! `phalanx edit`: objects as YAML in an editor; what was changed there is sent as a patch.
+//! `phalanx edit`: opens objects as YAML in an editor and sends the changes as a patch.
 //!
-//! Which editor? `$KUBE_EDITOR`, else `$EDITOR`, else `vi`. It opens again for who wrote what is invalid, until they mend it or give up. What is refused
-//! in the end stays in its file, and the file is named, so that no work is lost.
+//! The editor is `$KUBE_EDITOR`, else `$EDITOR`, else `vi`. It reopens after an invalid edit until the user fixes it or
+//! gives up. A rejected edit is kept in a file, whose path is printed.
 
 use std::path::Path;
 
@@ -22,33 +22,33 @@ const HELP: &str = "# Please edit the object below. Lines beginning with a '#' w
 #
 ";
 
-/// Opens objects in an editor, and applies what was changed.
+/// Arguments of `phalanx edit`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx edit deploy/web
   phalanx edit deploy/web --subresource status
   KUBE_EDITOR=nano phalanx edit svc/web")]
 pub struct EditArgs {
-    /// TYPE NAME..., or TYPE/NAME...
+    /// The objects, as TYPE NAME... or TYPE/NAME...
     #[arg(value_name = "RESOURCE", required_unless_present = "manifests")]
     pub what: Vec<String>,
 
     #[command(flatten)]
     pub files: Filename,
 
-    /// A part of the object, such as status or scale
-    #[arg(long, value_name = "PART")]
+    /// Subresource to operate on, such as status or scale
+    #[arg(long, value_name = "SUBRESOURCE")]
     pub subresource: Option<String>,
 
     /// Print the patch that is sent
     #[arg(long)]
     pub output_patch: bool,
 
-    /// Keep in the object what it is then, so that `apply` may go on with it
+    /// Save the configuration in the object's annotation, for later use with `apply`
     #[arg(long)]
     pub save_config: bool,
 
-    /// Who owns the fields from now on [default: phalanx-edit]
+    /// Name of the field manager [default: phalanx-edit]
     #[arg(long, value_name = "NAME", value_parser = outcome::manager)]
     pub field_manager: Option<&'static str>,
 }
@@ -77,7 +77,7 @@ async fn one(
     args: &EditArgs,
     global: &Global,
 ) -> Result<(), CliError> {
-    // Else a misspelt field would go, and all that it holds.
+    // Validate strictly: otherwise a misspelled field would be dropped with its contents.
     let trial = Trial { field_manager: args.field_manager, is_strict: true, ..Trial::default() };
     let patch = async |media_type: &str, change: &Value| {
         if args.output_patch {
@@ -105,10 +105,10 @@ async fn one(
     }
 }
 
-/// Has somebody change an object in an editor, and sends what has come of it. Gives nothing if nothing was changed.
+/// Opens an object in an editor and sends the result. Returns `None` if nothing changed.
 ///
 /// # Errors
-/// Those of the editor, and of whoever is sent it. What is invalid comes back into the editor, unless nobody changes that.
+/// The editor or the request fails. An invalid edit reopens the editor, unless it is saved unchanged.
 pub(crate) async fn edited(
     object: &Value,
     send: impl AsyncFn(Value) -> Result<Value, CliError>,
@@ -146,15 +146,15 @@ fn without_remarks(text: &str) -> String {
     text.lines().filter(|line| !line.starts_with('#')).map(|line| format!("{line}\n")).collect()
 }
 
-/// As YAML; as JSON, which is YAML too, if reading it back would give another object: what nobody touches stays as it is.
+/// Formats an object as YAML, or as JSON if the YAML would not parse back to the same object.
 fn editable(object: &Value) -> Result<String, CliError> {
     let shown = text::yaml(object)?;
     if yaml::value(&shown).is_ok_and(|back| back == *object) { Ok(shown) } else { text::json(object) }
 }
 
-/// What the object shall be; nothing if it is as before, or the file is empty.
+/// Parses the edited text. Returns `None` if it is unchanged or empty.
 fn changed(object: &Value, before: &str, after: &str) -> Result<Option<Value>, CliError> {
-    // A text with carriage returns of its own is shown with escapes: these are the editor's.
+    // Carriage returns in values are shown escaped, so these come from the editor.
     let after = &after.replace("\r\n", "\n");
     let has_text = after.lines().any(|line| !line.trim().is_empty() && !line.starts_with('#'));
     if before == after || !has_text {
@@ -169,7 +169,7 @@ fn changed(object: &Value, before: &str, after: &str) -> Result<Option<Value>, C
     Ok((wanted != *object).then_some(wanted))
 }
 
-/// Leaves the file where it is, unless nothing was written into it.
+/// Keeps the file, unless it has no changes.
 fn kept(file: tempfile::NamedTempFile, before: &str, error: CliError) -> CliError {
     if std::fs::read(file.path()).is_ok_and(|now| now == before.as_bytes()) {
         return error;
@@ -180,17 +180,18 @@ fn kept(file: tempfile::NamedTempFile, before: &str, error: CliError) -> CliErro
     error
 }
 
-/// An editor's program and arguments; the file stands behind them. As with kubectl, a shell reads what has blanks and also quotes or backslashes.
+/// Splits an editor command into program and arguments. As in kubectl, a command with spaces and also quotes or
+/// backslashes runs in a shell.
 fn words(editor: &str) -> Vec<String> {
     let editor = editor.trim();
     if editor.contains(' ') && editor.contains(['"', '\'', '\\']) {
-        // The name behind the command is that of the shell: what comes then are its arguments.
+        // The word after the script becomes `$0`; the file name follows it.
         return vec!["sh".to_owned(), "-c".to_owned(), format!("{editor} \"$@\""), "sh".to_owned()];
     }
     editor.split(' ').filter(|word| !word.is_empty()).map(str::to_owned).collect()
 }
 
-/// Returns when the editor has ended.
+/// Runs the editor until it exits.
 async fn open(file: &Path) -> Result<(), CliError> {
     let mut chosen = ["KUBE_EDITOR", "EDITOR"].into_iter().filter_map(|name| std::env::var(name).ok());
     let editor = chosen.find(|editor| !editor.trim().is_empty()).unwrap_or_else(|| "vi".to_owned());
@@ -199,7 +200,9 @@ async fn open(file: &Path) -> Result<(), CliError> {
     let program = words.next().unwrap_or_default();
     let status = tokio::process::Command::new(program).args(words).arg(file).status().await;
     let status = status.map_err(|e| {
-        CliError::new(format!("unable to launch the editor \"{editor}\": {e}; KUBE_EDITOR and EDITOR choose another"))
+        CliError::new(format!(
+            "unable to launch the editor \"{editor}\": {e}; set KUBE_EDITOR or EDITOR to use another"
+        ))
     })?;
     if status.success() { Ok(()) } else { Err(CliError::new(format!("the editor \"{editor}\" failed: {status}"))) }
 }

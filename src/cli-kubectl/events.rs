@@ -1,4 +1,4 @@
-//! `phalanx events`: what has happened, oldest first.
+//! `phalanx events`: lists events, oldest first.
 
 use clap::Args;
 use jiff::Timestamp;
@@ -15,33 +15,33 @@ use serde_json::{Value, json};
 
 use crate::discovery::Resources;
 
-/// The types that there are.
+/// The valid event types.
 const TYPES: [&str; 2] = ["Normal", "Warning"];
 
-/// Lists events, newest last.
+/// Arguments of `phalanx events`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx events -A -w
   phalanx events --for deploy/web
   phalanx events --types Warning")]
 pub struct EventsArgs {
-    /// Events of all namespaces
+    /// List events across all namespaces
     #[arg(short = 'A', long)]
     pub all_namespaces: bool,
 
-    /// Only those about one object
+    /// List only the events of this object
     #[arg(long = "for", value_name = "TYPE/NAME")]
     pub about: Option<String>,
 
-    /// Only these types: Normal, Warning
+    /// List only these event types: Normal, Warning
     #[arg(long, value_name = "TYPE", value_delimiter = ',')]
     pub types: Vec<String>,
 
-    /// After listing, print events as they come
+    /// After listing, watch for new events
     #[arg(short, long)]
     pub watch: bool,
 
-    /// Print no header
+    /// Do not print headers
     #[arg(long)]
     pub no_headers: bool,
 }
@@ -51,7 +51,7 @@ pub async fn run(args: EventsArgs, global: &Global) -> Result<(), CliError> {
     if args.types.iter().any(|wanted| TYPES.iter().all(|known| !known.eq_ignore_ascii_case(wanted))) {
         return Err(CliError::new(format!("valid --types are {}", TYPES.join(" or "))));
     }
-    let progress = Progress::start("Asking the server");
+    let progress = Progress::start("Querying the server");
     let client = ApiClient::connect(global).await?;
     let mut fields = String::new();
     if let Some(about) = &args.about {
@@ -72,7 +72,7 @@ pub async fn run(args: EventsArgs, global: &Global) -> Result<(), CliError> {
     };
     let mut events: Vec<Value> = text::list_at(&list, "/items").iter().filter(|e| wanted(e)).cloned().collect();
     for event in &mut events {
-        // Items of a list carry no type of their own.
+        // List items have no `apiVersion` and `kind`, so add them.
         event["apiVersion"] = "v1".into();
         event["kind"] = "Event".into();
     }
@@ -111,7 +111,7 @@ pub async fn run(args: EventsArgs, global: &Global) -> Result<(), CliError> {
         return Ok(());
     }
     let version = text::str_at(&list, "/metadata/resourceVersion").to_owned();
-    let tell = |event: &Value| {
+    let emit = |event: &Value| {
         if !wanted(event) {
             return Ok(());
         }
@@ -119,16 +119,16 @@ pub async fn run(args: EventsArgs, global: &Global) -> Result<(), CliError> {
         columns.fit(&row);
         print(&columns.line(&row))
     };
-    follow(&client, &base, &fields, version, tell).await
+    follow(&client, &base, &fields, version, emit).await
 }
 
-/// Tells what happens after this version, until `--request-timeout` or nobody reading any more ends it.
+/// Prints the events after this resource version, until `--request-timeout` elapses or the output is closed.
 async fn follow(
     client: &ApiClient,
     events: &str,
     fields: &str,
     mut version: String,
-    mut tell: impl FnMut(&Value) -> Result<(), CliError>,
+    mut emit: impl FnMut(&Value) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
     loop {
         let parameters = query(&[("watch", "1"), ("fieldSelector", fields), ("resourceVersion", &version), BOOKMARKS]);
@@ -138,10 +138,10 @@ async fn follow(
                     Some(Ok((kind, event))) => {
                         version = text::str_at(&event, "/metadata/resourceVersion").to_owned();
                         if matches!(kind.as_str(), "ADDED" | "MODIFIED") {
-                            tell(&event)?;
+                            emit(&event)?;
                         }
                     }
-                    // Servers say it as an event, too.
+                    // The error may also arrive as a watch event.
                     Some(Err(CliError::Server { code: 410, .. })) => break true,
                     Some(Err(error)) => return Err(error),
                     None if watch.is_over() => return Ok(()),
@@ -152,12 +152,12 @@ async fn follow(
             Err(error) => return Err(error),
         };
         if is_too_old {
-            // What came since is in a new list.
+            // List again to get the missed events.
             let list = client.get(&format!("{events}{}", query(&[("fieldSelector", fields)]))).await?;
             let since = text::list_at(&list, "/items").iter().filter(|event| is_newer(event, &version));
             let mut since: Vec<Value> = since.cloned().collect();
             sort(&mut since);
-            since.iter().try_for_each(&mut tell)?;
+            since.iter().try_for_each(&mut emit)?;
             version = text::str_at(&list, "/metadata/resourceVersion").to_owned();
         }
     }
@@ -220,14 +220,14 @@ mod tests {
     #[tokio::test]
     async fn a_server_that_does_not_remember_the_last_event_is_asked_for_what_came_since() {
         let event = json!({"metadata": {"name": "a", "resourceVersion": "5"}});
-        let mut told = Vec::new();
-        let tell = |event: &Value| {
-            told.push(text::name(event).to_owned());
+        let mut emitted = Vec::new();
+        let emit = |event: &Value| {
+            emitted.push(text::name(event).to_owned());
             Ok(())
         };
-        let ended = follow(&crate::tests::compacted_server(event), "/api/v1/events", "", "3".to_owned(), tell).await;
-        // It goes on until the server has had enough.
+        let ended = follow(&crate::tests::compacted_server(event), "/api/v1/events", "", "3".to_owned(), emit).await;
+        // The loop continues until the server starts failing.
         assert!(matches!(ended, Err(CliError::Server { code: 500, .. })), "{ended:?}");
-        assert_eq!(told, ["a"]);
+        assert_eq!(emitted, ["a"]);
     }
 }

@@ -1,4 +1,4 @@
-//! `phalanx exec` and `phalanx attach`: into a container.
+//! `phalanx exec` and `phalanx attach`: connect to a container.
 
 use std::time::Duration;
 
@@ -11,78 +11,78 @@ use serde_json::Value;
 use crate::pod::{self, Chosen, Search};
 use crate::session::{self, Wanted};
 
-/// How long a pod may take to tell how a container ended, and how often it is asked.
-const END_TOLD_MAX: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// How long to wait for a pod to report a container's exit code, and the polling interval.
+const EXIT_CODE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs a command in a container.
+/// Arguments of `phalanx exec`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx exec web-1 -- date              its exit code becomes this program's
-  phalanx exec -it deploy/web -- sh       a shell in one of its pods
-  phalanx exec -i web-1 -- cat < file     with input")]
+  phalanx exec web-1 -- date              Run a command and return its exit code
+  phalanx exec -it deploy/web -- sh       Open a shell in one of a Deployment's pods
+  phalanx exec -i web-1 -- cat < file     Pass a file as standard input")]
 pub struct ExecArgs {
-    /// The pod, or TYPE/NAME of something that has pods
+    /// A pod, or TYPE/NAME of a workload or Service
     #[arg(value_name = "POD|TYPE/NAME")]
     pub pod: String,
 
-    /// Container [default: the one that the pod's annotation names, or its first]
+    /// Container name [default: the pod's default-container annotation, else its first container]
     #[arg(short, long, value_name = "NAME", default_value = "")]
     pub container: String,
 
-    /// Connect standard input
+    /// Pass standard input to the container
     #[arg(short = 'i', long)]
     pub stdin: bool,
 
-    /// Give the command a terminal
+    /// Allocate a TTY for the command
     #[arg(short, long)]
     pub tty: bool,
 
-    /// Print only what the container says
+    /// Print only the container's output
     #[arg(short, long)]
     pub quiet: bool,
 
-    /// How long to wait until TYPE/NAME has a pod, such as 1m [default: not at all]
-    #[arg(long, value_name = "SPAN", default_value = "0", hide_default_value = true, value_parser = text::span_s)]
+    /// How long to wait for TYPE/NAME to have a pod, such as 1m [default: do not wait]
+    #[arg(long, value_name = "DURATION", default_value = "0", hide_default_value = true, value_parser = text::span_s)]
     pub pod_running_timeout: u64,
 
-    /// The command and its arguments, behind --
+    /// The command and its arguments, after --
     #[arg(value_name = "COMMAND", required = true, last = true)]
     pub command: Vec<String>,
 }
 
-/// Connects to the main process of a container.
+/// Arguments of `phalanx attach`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx attach web-1                    its output from now on
-  phalanx attach -it shell                its terminal, where its manifest says tty and stdin")]
+  phalanx attach web-1                    Stream new output
+  phalanx attach -it shell                Attach to a container that sets tty and stdin")]
 pub struct AttachArgs {
-    /// The pod, or TYPE/NAME of something that has pods
+    /// A pod, or TYPE/NAME of a workload or Service
     #[arg(value_name = "POD|TYPE/NAME")]
     pub pod: String,
 
-    /// Container [default: the one that the pod's annotation names, or its first]
+    /// Container name [default: the pod's default-container annotation, else its first container]
     #[arg(short, long, value_name = "NAME", default_value = "")]
     pub container: String,
 
-    /// Connect standard input
+    /// Pass standard input to the container
     #[arg(short = 'i', long)]
     pub stdin: bool,
 
-    /// It has a terminal
+    /// Use the container's TTY
     #[arg(short, long)]
     pub tty: bool,
 
-    /// Print only what the container says
+    /// Print only the container's output
     #[arg(short, long)]
     pub quiet: bool,
 
-    /// How long to wait until TYPE/NAME has a pod, such as 1m [default: not at all]
-    #[arg(long, value_name = "SPAN", default_value = "0", hide_default_value = true, value_parser = text::span_s)]
+    /// How long to wait for TYPE/NAME to have a pod, such as 1m [default: do not wait]
+    #[arg(long, value_name = "DURATION", default_value = "0", hide_default_value = true, value_parser = text::span_s)]
     pub pod_running_timeout: u64,
 }
 
-/// The name of a pod, which may be written as kubectl prints it.
+/// Strips an optional `pod/` prefix.
 pub fn pod_name(text: &str) -> &str {
     text.strip_prefix("pod/").or_else(|| text.strip_prefix("pods/")).unwrap_or(text)
 }
@@ -105,17 +105,17 @@ pub async fn attach(args: AttachArgs, global: &Global) -> Result<(), CliError> {
     let container = pod::container(&pod, &args.container, args.quiet)?;
     let path = session::path(&client.namespace, text::name(&pod), container, None, &wanted);
     session::interactive(&client, &path, &wanted).await?;
-    // The end of the connection does not tell the exit code.
-    let told = tokio::time::timeout(END_TOLD_MAX, exit_code(&client, &pod, container)).await;
-    let code = told.unwrap_or_else(|_| {
+    // The attach protocol does not report the exit code.
+    let reported = tokio::time::timeout(EXIT_CODE_TIMEOUT, exit_code(&client, &pod, container)).await;
+    let code = reported.unwrap_or_else(|_| {
         let name = text::name(&pod);
-        Err(CliError::new(format!("pod {name} does not tell the exit code of container {container}")))
+        Err(CliError::new(format!("pod {name} did not report the exit code of container {container}")))
     });
     pod::ended(code?)
 }
 
-/// The exit code of a container that has ended since its pod was as `before`, as soon as that tells it. The pod is asked again and again: who may
-/// attach may not always watch.
+/// Waits for the exit code of a container that has exited since the state `before`. This polls, because permission to
+/// attach does not imply permission to watch.
 async fn exit_code(client: &ApiClient, before: &Value, container: &str) -> Result<i64, CliError> {
     let (namespace, name) = (percent::encode(&client.namespace), percent::encode(text::name(before)));
     let path = format!("/api/v1/namespaces/{namespace}/pods/{name}");
@@ -123,6 +123,6 @@ async fn exit_code(client: &ApiClient, before: &Value, container: &str) -> Resul
         if let Some(code) = pod::exit_code(before, client.find(&path).await?.as_ref(), container) {
             return Ok(code);
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

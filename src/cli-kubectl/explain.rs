@@ -1,4 +1,4 @@
-//! `phalanx explain`: what the fields of a kind mean, as the server's OpenAPI document says.
+//! `phalanx explain`: documents the fields of a kind, from the server's OpenAPI document.
 
 use clap::Args;
 use phalanx_cli_base::client::ApiClient;
@@ -9,37 +9,37 @@ use serde_json::Value;
 
 use crate::discovery::{Resource, Resources};
 
-/// Longest line of a description, in letters, without what it is indented by (kubectl's).
+/// Width of a description in characters, excluding the indent, as in kubectl.
 const WIDTH: usize = 76;
-/// Most references that lead from one to the next without a field between.
+/// Maximum length of a chain of schema references.
 const REFERENCES_MAX: usize = 16;
-/// Most lists and maps around a type.
+/// Maximum nesting of lists and maps in a type name.
 const NESTING_MAX: usize = 16;
-/// Most levels of fields that are shown.
+/// Maximum depth of the fields shown.
 const DEPTH_MAX: usize = 64;
-/// Most possible values that are shown of a field among others (kubectl's).
+/// Maximum number of enum values shown in a field list, as in kubectl.
 const VALUES_MAX: usize = 4;
 
-/// Tells what the fields of a kind mean.
+/// Arguments of `phalanx explain`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx explain deploy.spec.strategy
-  phalanx explain pod --recursive          the names of all fields
+  phalanx explain pod --recursive          List all fields without descriptions
   phalanx explain hpa --api-version autoscaling/v2")]
 pub struct ExplainArgs {
     /// TYPE, or TYPE.FIELD.FIELD...
     #[arg(value_name = "TYPE[.FIELD...]")]
     pub what: String,
 
-    /// All fields below, without what they mean
+    /// List all nested fields, without descriptions
     #[arg(short = 'R', long)]
     pub recursive: bool,
 
-    /// With --recursive: at most so many levels of fields; 0 is all
+    /// Maximum depth for --recursive; 0 is unlimited
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub max_depth: usize,
 
-    /// Which version of the kind, such as apps/v1
+    /// API version of the kind, such as apps/v1
     #[arg(long, value_name = "GROUP/VERSION")]
     pub api_version: Option<String>,
 }
@@ -63,7 +63,7 @@ pub async fn run(args: ExplainArgs, global: &Global) -> Result<(), CliError> {
     print(&explained(&document, resource, &path, levels).map_err(CliError::new)?)
 }
 
-/// `levels`: of how many levels the names of all fields are shown, and not what they mean.
+/// Documents a field. With `levels`, lists field names to that depth instead of descriptions.
 fn explained(document: &Value, resource: &Resource, path: &[&str], levels: Option<usize>) -> Result<String, String> {
     let schemas = Schemas(&document["components"]["schemas"]);
     let mut schema = schemas
@@ -128,7 +128,7 @@ impl<'a> Schemas<'a> {
         reference.rsplit('/').next()
     }
 
-    /// What a schema is, wherever that stands.
+    /// Follows a schema's references.
     fn resolved(self, mut schema: &'a Value) -> &'a Value {
         for _ in 0..REFERENCES_MAX {
             match Self::reference(schema).and_then(|name| self.0.get(name)) {
@@ -139,7 +139,7 @@ impl<'a> Schemas<'a> {
         schema
     }
 
-    /// What has the fields: of a list its items, of a map its values.
+    /// Returns the schema that has the fields: a list's items or a map's values.
     fn element(self, schema: &'a Value) -> &'a Value {
         let mut schema = self.resolved(schema);
         for _ in 0..NESTING_MAX {
@@ -164,14 +164,14 @@ impl<'a> Schemas<'a> {
         }
         let kind = str_at(self.resolved(schema), "/type");
         match Self::reference(schema) {
-            // A time is a string; a type with fields has a name.
+            // A timestamp is shown as a string; only types with fields are shown by name.
             Some(name) if matches!(kind, "" | "object") => name.rsplit('.').next().unwrap_or(name).to_owned(),
             _ if matches!(kind, "" | "object") => "Object".to_owned(),
             _ => kind.to_owned(),
         }
     }
 
-    /// The fields of a schema. `around` has the schemas that they are in: one that is in itself is not followed.
+    /// Lists the fields of a schema. `around` holds the enclosing schemas, to stop at recursive types.
     fn fields(self, schema: &'a Value, levels: Option<usize>, around: &mut Vec<&'a Value>, out: &mut String) {
         let indent = "  ".repeat(around.len());
         let required = list_at(schema, "/required");
@@ -204,7 +204,7 @@ impl<'a> Schemas<'a> {
     }
 }
 
-/// A text in lines of at most [`WIDTH`], each behind four blanks.
+/// Wraps text at [`WIDTH`] and indents it by four spaces.
 fn indented(text: &str) -> String {
     let mut out = String::new();
     for paragraph in text.lines() {

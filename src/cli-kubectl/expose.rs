@@ -1,4 +1,4 @@
-//! `phalanx expose`: a Service for what a workload, a pod or another Service selects.
+//! `phalanx expose`: creates a Service for the pods of a workload, a pod or another Service.
 
 use clap::Args;
 use phalanx_api::patch::three_way;
@@ -12,14 +12,14 @@ use crate::manifest::Filename;
 use crate::outcome::{Outcomes, Trial, override_with, place, pod_spec_path};
 use crate::run::pairs;
 
-/// Makes a Service for a workload, a pod, or another Service.
+/// Arguments of `phalanx expose`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx expose deploy/web --port 80 --target-port 8080
   phalanx expose pod/db --port 5432 --name db
-  phalanx expose deploy/web --type NodePort      the ports that its containers name")]
+  phalanx expose deploy/web --type NodePort      Expose the ports that its containers declare")]
 pub struct ExposeArgs {
-    /// TYPE NAME, or TYPE/NAME
+    /// The object, as TYPE NAME or TYPE/NAME
     #[arg(value_name = "RESOURCE", required_unless_present = "manifests")]
     pub what: Vec<String>,
 
@@ -30,46 +30,46 @@ pub struct ExposeArgs {
     #[arg(long)]
     pub port: Option<u16>,
 
-    /// Number or name of the containers' port [default: the same as --port]
+    /// Number or name of the container port [default: same as --port]
     #[arg(long, value_name = "PORT")]
     pub target_port: Option<String>,
 
-    /// TCP, UDP or SCTP
+    /// Protocol: TCP, UDP or SCTP
     #[arg(long)]
     pub protocol: Option<String>,
 
-    /// Name of the Service [default: that of the object]
+    /// Name of the Service [default: the object's name]
     #[arg(long)]
     pub name: Option<String>,
 
-    /// ClusterIP, NodePort, LoadBalancer or ExternalName
+    /// Service type: ClusterIP, NodePort, LoadBalancer or ExternalName
     #[arg(long = "type", value_name = "TYPE")]
     pub kind: Option<String>,
 
-    /// Its address in the cluster; None for none
+    /// Cluster IP, or None for a headless Service
     #[arg(long, value_name = "ADDRESS")]
     pub cluster_ip: Option<String>,
 
-    /// An address outside of the cluster that leads to it
+    /// External IP address that routes to the Service
     #[arg(long, value_name = "ADDRESS")]
     pub external_ip: Option<String>,
 
-    /// None or ClientIP
+    /// Session affinity: None or ClientIP
     #[arg(long, value_name = "AFFINITY")]
     pub session_affinity: Option<String>,
 
-    /// Labels of the pods, as a=b,c=d [default: what the object selects]
+    /// Pod selector, as a=b,c=d [default: the object's selector]
     #[arg(long, value_name = "LABELS", value_delimiter = ',')]
     pub selector: Vec<String>,
 
-    /// Labels of the Service, as a=b,c=d [default: those of the object]
+    /// Labels of the Service, as a=b,c=d [default: the object's labels]
     #[arg(short = 'l', long, value_name = "LABELS", value_delimiter = ',')]
     pub labels: Vec<String>,
 
     #[command(flatten)]
     pub overrides: Option<crate::outcome::Overrides>,
 
-    /// Keep in the Service what it was made of, so that `apply` may go on with it
+    /// Save the configuration in the object's annotation, for later use with `apply`
     #[arg(long)]
     pub save_config: bool,
 
@@ -97,7 +97,7 @@ pub async fn run(args: ExposeArgs, global: &Global) -> Result<(), CliError> {
     outcomes.end()
 }
 
-/// The Service for an object, with all that the flags say.
+/// Builds the Service for an object from the flags.
 fn made(object: &Value, args: &ExposeArgs, global: &Global) -> Result<Value, CliError> {
     let mut service = service(object, args)?;
     place(&mut service, global);
@@ -112,7 +112,9 @@ fn service(object: &Value, args: &ExposeArgs) -> Result<Value, CliError> {
     let selector = match args.selector.is_empty() {
         false => pairs(&args.selector, "selector")?,
         true => selector(object).ok_or_else(|| {
-            CliError::new(format!("cannot expose {shown}: it selects no pods by labels alone; --selector says which"))
+            CliError::new(format!(
+                "cannot expose {shown}: it has no equality-based pod selector; specify one with --selector"
+            ))
         })?,
     };
     let target = args.target_port.as_ref().map(|port| port.parse::<u16>().map_or(json!(port), |port| json!(port)));
@@ -124,7 +126,7 @@ fn service(object: &Value, args: &ExposeArgs) -> Result<Value, CliError> {
         None => of_containers(object, args, target.as_ref()),
     };
     if ports.is_empty() {
-        return Err(CliError::new(format!("couldn't find a port for {shown}: --port says which")));
+        return Err(CliError::new(format!("couldn't find a port for {shown}: specify one with --port")));
     }
     let labels =
         if args.labels.is_empty() { object["metadata"]["labels"].clone() } else { pairs(&args.labels, "label")? };
@@ -149,7 +151,7 @@ fn service(object: &Value, args: &ExposeArgs) -> Result<Value, CliError> {
     Ok(service)
 }
 
-/// The labels by which the object finds its pods; a pod is found by its own.
+/// Returns the object's pod selector, or a pod's own labels.
 fn selector(object: &Value) -> Option<Value> {
     if object["kind"] == "Pod" {
         return Some(object["metadata"]["labels"].clone()).filter(Value::is_object);
@@ -162,7 +164,7 @@ fn selector(object: &Value) -> Option<Value> {
     Some(labels.clone()).filter(|labels| labels.as_object().is_some_and(|labels| !labels.is_empty()))
 }
 
-/// A port for each that the containers, or the Service, name.
+/// Returns one port for each that the containers or the Service declare.
 fn of_containers(object: &Value, args: &ExposeArgs, target: Option<&Value>) -> Vec<Value> {
     let mut ports: Vec<(Value, Value)> =
         list_at(object, "/spec/ports").iter().map(|port| (port["port"].clone(), port["protocol"].clone())).collect();

@@ -1,6 +1,6 @@
-//! Manifests from the web: `-f https://…`. One GET, with limits for size, time and redirects.
+//! Downloads manifests for `-f https://…`, with limits on size, time and redirects.
 //!
-//! Whoever can change a manifest on its way can do what its user may. So it comes over HTTPS, and over plain HTTP from this machine alone.
+//! A tampered manifest would run with the user's permissions, so plain HTTP is allowed only for loopback addresses.
 
 use std::time::Duration;
 
@@ -13,35 +13,35 @@ use reqwest::redirect::Policy;
 use crate::manifest::INPUT_BYTES_MAX;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// For the whole answer.
-const ANSWER_MAX: Duration = Duration::from_secs(60);
+/// Timeout for the whole download.
+const TIMEOUT: Duration = Duration::from_secs(60);
 const USER_AGENT: &str = concat!("phalanx/", env!("CARGO_PKG_VERSION"));
 
-/// Whether a source is on the web.
+/// Returns whether a source is an HTTP or HTTPS URL.
 pub fn is_url(source: &str) -> bool {
     ["https://", "http://"]
         .iter()
         .any(|start| source.get(..start.len()).is_some_and(|own| own.eq_ignore_ascii_case(start)))
 }
 
-/// What a URL answers with.
+/// Downloads a URL.
 ///
 /// # Errors
-/// A line that names the URL.
+/// The download fails or is not allowed. The message names the URL.
 pub fn get(source: &str) -> Result<Vec<u8>, CliError> {
     let failed = |what: String| CliError::new(format!("{source}: {what}"));
-    let url = Url::parse(source).map_err(|error| failed(format!("this is no URL: {error}")))?;
-    if !may_ask(&url) {
+    let url = Url::parse(source).map_err(|error| failed(format!("invalid URL: {error}")))?;
+    if !is_secure(&url) {
         return Err(failed(
-            "over http others can change a manifest on its way; use https, or save it and give the file".to_owned(),
+            "a manifest fetched over http can be tampered with; use https, or download it and pass the file".to_owned(),
         ));
     }
-    // Manifests are read where nothing else is awaited, as files are. A runtime cannot wait within another one, so this one has its own thread.
+    // Manifests are read synchronously. Runtimes cannot be nested, so this one gets its own thread.
     let answer = std::thread::scope(|scope| {
         let asking = scope.spawn(|| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::new)?;
-            let answer = runtime.block_on(ask(url));
-            // The system's search for an address cannot be broken off, and need not be awaited.
+            let answer = runtime.block_on(download(url));
+            // A DNS lookup cannot be canceled, so do not wait for it.
             runtime.shutdown_background();
             answer
         });
@@ -50,8 +50,8 @@ pub fn get(source: &str) -> Result<Vec<u8>, CliError> {
     answer.map_err(|error| failed(error.to_string()))
 }
 
-/// Whether nobody can change what comes from there on its way.
-fn may_ask(url: &Url) -> bool {
+/// Returns whether a URL is safe from tampering in transit.
+fn is_secure(url: &Url) -> bool {
     url.scheme() == "https" || (url.scheme() == "http" && is_here(url))
 }
 
@@ -61,53 +61,49 @@ fn is_here(url: &Url) -> bool {
     host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
-/// Others must not lead to what only this machine can reach. What began here stays here: who asks over plain HTTP knows no certificates.
+/// Checks a redirect. A remote server must not redirect to a local address, and a local request must stay local, since
+/// a plain HTTP client loads no CA certificates.
 fn may_follow(first: &Url, next: &Url) -> Result<(), String> {
-    if !may_ask(next) || is_here(next) != is_here(first) {
-        Err(format!("it leads to {next}, and manifests are not taken from there"))
+    if !is_secure(next) || is_here(next) != is_here(first) {
+        Err(format!("refusing to follow the redirect to {next}"))
     } else {
         Ok(())
     }
 }
 
-async fn ask(url: Url) -> Result<Vec<u8>, CliError> {
-    // It takes the provider of the process; a program has one already.
+async fn download(url: Url) -> Result<Vec<u8>, CliError> {
+    // reqwest needs a process-wide provider. The binary has already installed one.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = match url.scheme() {
-        // Without TLS no certificates are needed, and a small machine may have none.
+        // Plain HTTP needs no CA certificates, and a minimal host may have none.
         "http" => reqwest::Client::builder().tls_certs_only(Vec::<reqwest::Certificate>::new()).no_proxy(),
         _ => reqwest::Client::builder(),
     };
     let client = builder
         .connect_timeout(CONNECT_TIMEOUT)
-        .timeout(ANSWER_MAX)
+        .timeout(TIMEOUT)
         .redirect(Policy::none())
         .user_agent(USER_AGENT)
         .build()
         .map_err(CliError::new)?;
-    // The line names the URL already.
+    // The caller's message already names the URL.
     let plain = |error: reqwest::Error| CliError::new(error.without_url());
     let mut answer = redirects::send(client.get(url), may_follow).await.map_err(|error| match error {
         SendError::Http(error) => plain(error),
         SendError::Redirect(why) => CliError::new(why),
     })?;
     if !answer.status().is_success() {
-        return Err(CliError::new(format!("the server answers {}", answer.status())));
+        return Err(CliError::new(format!("the server returned {}", answer.status())));
     }
     let kind = answer.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     if kind.starts_with("text/html") {
-        return Err(CliError::new(
-            "this is a page for browsers; give the URL of the file itself, often called \"raw\"",
-        ));
+        return Err(CliError::new("this is an HTML page; use the URL of the raw file"));
     }
     let mut bytes = Vec::new();
     while let Some(more) = answer.chunk().await.map_err(plain)? {
         bytes.extend_from_slice(&more);
         if bytes.len() as u64 > INPUT_BYTES_MAX {
-            return Err(CliError::new(format!(
-                "more than {} MiB, the most that is read at once",
-                INPUT_BYTES_MAX >> 20
-            )));
+            return Err(CliError::new(format!("larger than the limit of {} MiB", INPUT_BYTES_MAX >> 20)));
         }
     }
     Ok(bytes)
@@ -120,7 +116,7 @@ mod tests {
 
     use super::*;
 
-    /// Answers one request after the other on loopback, and gives its URL.
+    /// Serves these responses in order on loopback, and returns the URL.
     fn serve(answers: Vec<String>) -> (String, std::thread::JoinHandle<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let url = format!("http://{}/a.yaml", listener.local_addr().expect("bound"));
@@ -158,10 +154,9 @@ mod tests {
     #[test]
     fn what_is_no_manifest_is_said_with_its_url() {
         let page = answer("200 OK", "Content-Type: text/html; charset=utf-8\r\n", "<html>");
-        for (sent, says) in [
-            (answer("404 Not Found", "", "no"), "the server answers 404 Not Found"),
-            (page, "this is a page for browsers"),
-        ] {
+        for (sent, says) in
+            [(answer("404 Not Found", "", "no"), "the server returned 404 Not Found"), (page, "this is an HTML page")]
+        {
             let (url, serving) = serve(vec![sent]);
             let error = get(&url).expect_err("no manifest").to_string();
             assert!(error.starts_with(&format!("{url}: {says}")), "{error}");
@@ -172,7 +167,7 @@ mod tests {
     #[test]
     fn manifests_come_over_https_or_from_here() {
         let url = |url: &str| Url::parse(url).expect("a URL");
-        let may = |address: &str| may_ask(&url(address));
+        let may = |address: &str| is_secure(&url(address));
         assert!(may("https://example.com/a.yaml") && may("http://localhost:1/a") && may("http://[::1]:1/a"));
         assert!(!may("http://example.com/a.yaml") && !may("ftp://example.com/a"));
         let led = |from: &str, to: &str| may_follow(&url(from), &url(to)).is_ok();

@@ -1,6 +1,6 @@
-//! `phalanx get`: lists objects, or one; watches them.
+//! `phalanx get`: lists or watches objects.
 //!
-//! Tables come from the server (`Accept: ...;as=Table`), so every kind has its own columns and this file knows none.
+//! The server renders the tables (`Accept: ...;as=Table`), so this module knows no kind's columns.
 
 mod printer;
 
@@ -22,105 +22,106 @@ use crate::discovery::{Resource, Resources, Target, selector, with_type};
 use crate::manifest::Filename;
 use crate::{order, raw};
 
-/// What has happened to objects that are there when a watch begins.
+/// The event type of objects that exist when a watch starts.
 const ADDED: &str = "ADDED";
 
-/// Lists objects, or one.
+/// Arguments of `phalanx get`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx get pods                      all pods of the namespace
-  phalanx get pods -A -o wide -w        all pods, more columns, as they change
-  phalanx get deploy/web -o yaml        one object, whole
+  phalanx get pods                      List the pods in the namespace
+  phalanx get pods -A -o wide -w        Watch all pods, with more columns
+  phalanx get deploy/web -o yaml        Print one object in full
   phalanx get deploy,rs,pods -l app=web several kinds, by label
-  phalanx get all                       what people mean by all
+  phalanx get all                       List the common workload and Service types
   phalanx get pods -L app --sort-by .metadata.creationTimestamp
-  phalanx get deploy --at 10m           as they were ten minutes ago, also those that are gone
+  phalanx get deploy --at 10m           List Deployments as they were ten minutes ago
   phalanx get --raw '/readyz?verbose'
   phalanx get pods -o jsonpath='{.items[*].metadata.name}'
   phalanx get pods -o custom-columns=NAME:.metadata.name,NODE:.spec.nodeName")]
 pub struct GetArgs {
-    /// TYPE[,TYPE...] [NAME...], or TYPE/NAME...
+    /// The objects, as TYPE[,TYPE...] [NAME...] or TYPE/NAME...
     #[arg(value_name = "RESOURCE", required_unless_present_any = ["raw", "manifests"], conflicts_with = "raw")]
     pub what: Vec<String>,
 
     #[command(flatten)]
     pub files: Filename,
 
-    /// What the server answers at this path, as it is
+    /// Print the response from this raw API path
     #[arg(long, value_name = "PATH")]
     pub raw: Option<String>,
 
-    /// Objects of all namespaces
+    /// List objects across all namespaces
     #[arg(short = 'A', long)]
     pub all_namespaces: bool,
 
-    /// Only objects with these labels: a=b, a!=b, 'a in (b,c)', a, !a
+    /// Select objects by label: a=b, a!=b, 'a in (b,c)', a, !a
     #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     pub selector: String,
 
-    /// Only objects with these fields, such as status.phase=Running
+    /// Select objects by field, such as status.phase=Running
     #[arg(long, value_name = "FIELDS", default_value = "", hide_default_value = true)]
     pub field_selector: String,
 
-    /// As it was at this revision or time, or so long ago: 1234, 2026-01-31T12:00:00Z, 10m. Status is not kept
+    /// Show the state at a revision, a time or a duration ago: 1234, 2026-01-31T12:00:00Z, 10m. Past states have no
+    /// status
     #[arg(long, value_name = "REV|TIME", value_parser = past::moment, conflicts_with_all = ["raw", "watch", "watch_only", "subresource"])]
     pub at: Option<String>,
 
-    /// After listing, print changes as they come
+    /// After listing, watch for changes
     #[arg(short, long)]
     pub watch: bool,
 
-    /// Print only changes, not what is there
+    /// Watch for changes without listing first
     #[arg(long)]
     pub watch_only: bool,
 
-    /// With --watch or --watch-only: also what has happened to each object, such as ADDED
+    /// Include the event type, such as ADDED; requires --watch or --watch-only
     #[arg(long)]
     pub output_watch_events: bool,
 
-    /// A part of the objects that are named, such as status or scale
-    #[arg(long, value_name = "PART")]
+    /// Subresource of the named objects, such as status or scale
+    #[arg(long, value_name = "SUBRESOURCE")]
     pub subresource: Option<String>,
 
-    /// Names with their kind
+    /// Prefix each name with its kind
     #[arg(long)]
     pub show_kind: bool,
 
-    /// With -o json or yaml: also who owns which fields
+    /// Keep managedFields in JSON and YAML output
     #[arg(long)]
     pub show_managed_fields: bool,
 
-    /// Print a column with all labels
+    /// Show all labels in an additional column
     #[arg(long)]
     pub show_labels: bool,
 
-    /// A column for each of these labels
+    /// Show each of these labels in its own column
     #[arg(short = 'L', long, value_name = "LABEL,...", value_delimiter = ',')]
     pub label_columns: Vec<String>,
 
-    /// Ask for lists in parts of so many objects; 0 is all at once
+    /// Fetch lists in chunks of this many objects; 0 fetches all at once
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub chunk_size: u32,
 
-    /// The same as -o go-template=TEMPLATE
+    /// Same as -o go-template=TEMPLATE
     #[arg(long, value_name = "TEMPLATE")]
     pub template: Option<String>,
 
-    /// In the order of this field, such as .metadata.name
+    /// Sort by this field, such as .metadata.name
     #[arg(long, value_name = "JSONPATH", conflicts_with = "watch")]
     pub sort_by: Option<String>,
 
-    /// Print no header
+    /// Do not print headers
     #[arg(long)]
     pub no_headers: bool,
 
-    /// A name that does not exist is no error
+    /// Do not fail if a named object does not exist
     #[arg(long)]
     pub ignore_not_found: bool,
 }
 
 impl GetArgs {
-    /// `form` is what `-o` says.
+    /// Returns the output format, given the value of `-o`.
     fn form(&self, form: Output) -> Output {
         let template = self.template.as_ref().and_then(|text| Template::of(&format!("go-template={text}")));
         template.map_or(form, Output::Template)
@@ -132,7 +133,7 @@ pub async fn run(args: GetArgs, global: &Global) -> Result<(), CliError> {
     if args.output_watch_events && !args.watch && !args.watch_only {
         return Err(CliError::new("--output-watch-events option can only be used with --watch or --watch-only"));
     }
-    let progress = Progress::start("Asking the server");
+    let progress = Progress::start("Querying the server");
     let mut client = ApiClient::connect(global).await?;
     if let Some(path) = &args.raw {
         drop(progress);
@@ -169,7 +170,7 @@ pub async fn run(args: GetArgs, global: &Global) -> Result<(), CliError> {
     }
 }
 
-/// Copies the answer, whatever it is.
+/// Copies the response to standard output unchanged.
 async fn copy(client: &ApiClient, path: &str) -> Result<(), CliError> {
     let mut answer = client.stream_in_time(raw::path(path)?, "*/*").await?;
     while let Some(bytes) = answer.next().await {
@@ -180,7 +181,7 @@ async fn copy(client: &ApiClient, path: &str) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The path of an object, or of the part that is asked for.
+/// Returns the path of an object or of the requested subresource.
 fn path_of(client: &ApiClient, resource: &Resource, name: &str, args: &GetArgs) -> String {
     let path = resource.path(&client.namespace, name);
     match &args.subresource {
@@ -197,7 +198,7 @@ fn list_path(client: &ApiClient, resource: &Resource, args: &GetArgs, more: &[(&
     format!("{}{}", resource.list_path(namespace), query(&parameters))
 }
 
-/// A list, in as many parts as `--chunk-size` asks for.
+/// Fetches a list in chunks of `--chunk-size`.
 async fn list_parts(
     client: &ApiClient,
     resource: &Resource,
@@ -219,7 +220,7 @@ async fn list_parts(
                     return Ok(parts);
                 }
             }
-            // The state that the first part was of is kept no more: all at once, then.
+            // The continue token has expired: fetch everything at once.
             Err(CliError::Server { code: 410, .. }) if !next.is_empty() => {
                 limit.clear();
                 next.clear();
@@ -233,7 +234,7 @@ async fn list_parts(
 fn check_names(target: &Target, args: &GetArgs) -> Result<(), CliError> {
     if target.names.is_empty() {
         return match args.subresource {
-            Some(_) => Err(CliError::new("--subresource needs the names of objects")),
+            Some(_) => Err(CliError::new("--subresource requires object names")),
             None => Ok(()),
         };
     }
@@ -247,14 +248,14 @@ fn check_names(target: &Target, args: &GetArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The labels of an object, or of the one that a table is about.
+/// Returns the labels of an object, or of the object in a table.
 fn labels(answer: &Value) -> Option<&Map<String, Value>> {
     let object = if answer["kind"] == "Table" { &answer["rows"][0]["object"] } else { answer };
     object["metadata"]["labels"].as_object()
 }
 
-/// Says what the server refuses: that keeps nothing else from being shown.
-fn tell(error: CliError, failed: &mut bool) -> Result<(), CliError> {
+/// Prints a server error and continues, so that the other objects are still shown.
+fn report_failure(error: CliError, failed: &mut bool) -> Result<(), CliError> {
     if !matches!(error, CliError::Server { .. }) {
         return Err(error);
     }
@@ -263,7 +264,7 @@ fn tell(error: CliError, failed: &mut bool) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Whole objects, and whether any was missing.
+/// Returns the full objects, and whether any was missing.
 async fn objects(client: &ApiClient, targets: &[Target], args: &GetArgs) -> Result<(Vec<Value>, bool), CliError> {
     let (mut items, mut failed) = (Vec::new(), false);
     let wanted = selector(&args.selector)?;
@@ -272,10 +273,10 @@ async fn objects(client: &ApiClient, targets: &[Target], args: &GetArgs) -> Resu
         if target.names.is_empty() {
             let parts = match list_parts(client, &target.resource, args, JSON, &[]).await {
                 Ok(parts) => parts,
-                // Then there is nothing to print, and no empty list either.
+                // With a single target, print nothing rather than an empty list.
                 Err(error) if targets.len() == 1 => return Err(error),
                 Err(error) => {
-                    tell(error, &mut failed)?;
+                    report_failure(error, &mut failed)?;
                     continue;
                 }
             };
@@ -291,7 +292,7 @@ async fn objects(client: &ApiClient, targets: &[Target], args: &GetArgs) -> Resu
                 Ok(object) if !wanted.matches(labels(&object)) => {}
                 Ok(object) => items.push(object),
                 Err(error) if error.is_not_found() && args.ignore_not_found => {}
-                Err(error) => tell(error, &mut failed)?,
+                Err(error) => report_failure(error, &mut failed)?,
             }
         }
     }
@@ -333,9 +334,9 @@ async fn tables(client: &ApiClient, targets: &[Target], args: &GetArgs, form: Ou
     let mut parts: Vec<String> = Vec::new();
     let mut failed = false;
     let wanted = selector(&args.selector)?;
-    // Rows carry their object's metadata alone, unless they are asked for more.
+    // Rows include only metadata unless the full object is requested.
     let whole = if args.sort_by.is_some() { "Object" } else { "" };
-    // `TYPE/NAME` words make a target each: those of one type share a table.
+    // Each `TYPE/NAME` is its own target. Those of one type share a table.
     let mut by_resource: Vec<(Resource, Vec<Value>)> = Vec::new();
     for target in targets {
         check_names(target, args)?;
@@ -343,7 +344,7 @@ async fn tables(client: &ApiClient, targets: &[Target], args: &GetArgs, form: Ou
         if target.names.is_empty() {
             match list_parts(client, &target.resource, args, ACCEPT_TABLE, &[("includeObject", whole)]).await {
                 Ok(parts) => answers = parts,
-                Err(error) => tell(error, &mut failed)?,
+                Err(error) => report_failure(error, &mut failed)?,
             }
         }
         for name in &target.names {
@@ -352,7 +353,7 @@ async fn tables(client: &ApiClient, targets: &[Target], args: &GetArgs, form: Ou
                 Ok(answer) if !wanted.matches(labels(&answer)) => {}
                 Ok(answer) => answers.push(answer),
                 Err(error) if error.is_not_found() && args.ignore_not_found => {}
-                Err(error) => tell(error, &mut failed)?,
+                Err(error) => report_failure(error, &mut failed)?,
             }
         }
         match by_resource.iter_mut().find(|(r, _)| r == &target.resource) {
@@ -388,7 +389,7 @@ async fn tables(client: &ApiClient, targets: &[Target], args: &GetArgs, form: Ou
     if failed { Err(CliError::Reported) } else { Ok(()) }
 }
 
-/// Lists and then follows one resource until the user, the reader of the output or `--request-timeout` ends it.
+/// Lists and then watches one resource, until the user interrupts, the output closes or `--request-timeout` elapses.
 async fn watch(client: &ApiClient, targets: &[Target], args: &GetArgs, form: Output) -> Result<(), CliError> {
     let [target] = targets else {
         return Err(CliError::new("you may only specify a single resource type with --watch"));
@@ -398,11 +399,11 @@ async fn watch(client: &ApiClient, targets: &[Target], args: &GetArgs, form: Out
     match target.names.as_slice() {
         [] => {}
         [name] => {
-            // Tells at once when the name is wrong.
+            // Fail immediately if the name is wrong.
             client.get(&target.resource.path(&client.namespace, name)).await?;
             args.field_selector = format!("metadata.name={name}");
         }
-        _ => return Err(CliError::new("you may only watch one name, or all")),
+        _ => return Err(CliError::new("you may only watch a single named object or all objects of a type")),
     }
     let resource = &target.resource;
     let tabular = matches!(form, Output::Text | Output::Wide);
@@ -434,7 +435,7 @@ async fn watch(client: &ApiClient, targets: &[Target], args: &GetArgs, form: Out
             let path = list_path(client, resource, &args, &[("watch", "1"), ("resourceVersion", &version), BOOKMARKS]);
             let mut events = match client.watch(&path, accept).await {
                 Ok(events) => events,
-                // The version is too old to start from: list anew (410 Gone).
+                // The resource version is too old (410 Gone): list again.
                 Err(CliError::Server { code: 410, .. }) => continue 'list,
                 Err(error) => return Err(error),
             };

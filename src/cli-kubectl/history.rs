@@ -1,4 +1,4 @@
-//! `phalanx history`: the versions of an object that the cluster keeps.
+//! `phalanx history`: lists the stored versions of an object.
 
 use clap::Args;
 use jiff::Timestamp;
@@ -11,25 +11,25 @@ use serde_json::Value;
 use crate::diff::without_note;
 use crate::discovery::Resources;
 
-/// As many changed fields are named.
+/// Maximum number of changed fields to list.
 const FIELDS_MAX: usize = 3;
 
-/// Shows which versions of an object the cluster keeps: what changed, when, and who did it.
+/// Arguments of `phalanx history`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx history deploy/web
-  phalanx get deploy/web --at 1234 -o yaml     a version, by its revision
-  phalanx diff --from 1234 deploy/web          what has changed since
-  phalanx rollback deploy/web --to 1234        go back to it
-  phalanx history secret/leaked --forget       keep none but the present one
+  phalanx get deploy/web --at 1234 -o yaml     Show a version by its revision
+  phalanx diff --from 1234 deploy/web          Show what has changed since
+  phalanx rollback deploy/web --to 1234        Restore that version
+  phalanx history secret/leaked --forget       Delete all earlier versions
 
-The last ten versions are kept, for 30 days. One ends when a user changes more than status, or when the object is deleted.")]
+The last ten versions are kept, for 30 days. A version is stored when a user changes anything but status, or deletes the object.")]
 pub struct HistoryArgs {
-    /// TYPE/NAME, or TYPE NAME
+    /// The object, as TYPE/NAME or TYPE NAME
     #[arg(value_name = "RESOURCE", required = true)]
     pub what: Vec<String>,
 
-    /// Forget all versions but the present one, such as those of a Secret
+    /// Delete all earlier versions, for example of a leaked Secret
     #[arg(long)]
     pub forget: bool,
 }
@@ -57,10 +57,10 @@ pub async fn run(args: HistoryArgs, global: &Global) -> Result<(), CliError> {
 }
 
 fn one_object() -> CliError {
-    CliError::new("whose history? Give one object, such as deploy/web")
+    CliError::new("specify exactly one object, such as deploy/web")
 }
 
-/// One for each change, oldest first, below a header.
+/// Returns a header and one row per change, oldest first.
 fn rows(versions: &[Value], now: Timestamp) -> Vec<Vec<String>> {
     let mut rows = vec![["REVISION", "AGE", "BY", "CHANGED"].map(str::to_owned).to_vec()];
     let mut row = |point: &Value, what: String| {
@@ -70,10 +70,10 @@ fn rows(versions: &[Value], now: Timestamp) -> Vec<Vec<String>> {
     let mut before: Option<&Value> = None;
     for version in versions {
         let what = match before {
-            None => "(the first that is known)".to_owned(),
+            None => "(first known version)".to_owned(),
             Some(before) if before["until"]["revision"] != version["revision"] => {
                 row(&before["until"], "(deleted)".to_owned());
-                "(made anew)".to_owned()
+                "(re-created)".to_owned()
             }
             Some(before) => changed(&before["object"], &version["object"]),
         };
@@ -89,7 +89,7 @@ fn rows(versions: &[Value], now: Timestamp) -> Vec<Vec<String>> {
 /// Some of the fields that differ.
 fn changed(before: &Value, after: &Value) -> String {
     if before.is_null() || after.is_null() {
-        return "(what it was is not kept)".to_owned();
+        return "(previous version not stored)".to_owned();
     }
     let own = |object: &Value| without_note(past::wanted(object.clone()));
     let mut fields = past::changes(&own(before), &own(after));
@@ -127,10 +127,10 @@ mod tests {
         let shown: Vec<String> = rows(&versions, now).iter().map(|row| row.join("|")).collect();
         let expected = [
             "REVISION|AGE|BY|CHANGED",
-            "5|5m|-|(the first that is known)",
+            "5|5m|-|(first known version)",
             "7|5m|ann|spec.image",
             "9|5m|-|(deleted)",
-            "12|5m|-|(made anew)",
+            "12|5m|-|(re-created)",
             "15|5m|bob|(deleted)",
         ];
         assert_eq!(shown, expected);

@@ -12,51 +12,51 @@ use crate::discovery::{Resources, select_each};
 use crate::manifest::Filename;
 use crate::outcome::{Outcomes, Trial};
 
-/// Sets and removes labels.
+/// Arguments of `phalanx label`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx label node n1 disk=ssd
   phalanx label pods -l app=web tier=front --overwrite
-  phalanx label pod web-1 tier-                remove
+  phalanx label pod web-1 tier-                Remove a label
   phalanx label pod web-1 --list
-  phalanx label --local -f web.yaml tier=front -o yaml     changes the text alone")]
+  phalanx label --local -f web.yaml tier=front -o yaml     Modify only the manifest")]
 pub struct LabelArgs {
-    /// TYPE NAME... KEY=VALUE... KEY-..., or TYPE/NAME...
+    /// The objects (TYPE NAME... or TYPE/NAME...), then KEY=VALUE to set or KEY- to remove
     #[arg(num_args = 1.., value_name = "RESOURCE|KEY=VALUE|KEY-", required_unless_present = "manifests")]
     pub words: Vec<String>,
 
     #[command(flatten)]
     pub files: Filename,
 
-    /// Replace values that are set already
+    /// Allow existing values to be overwritten
     #[arg(long)]
     pub overwrite: bool,
 
-    /// All objects with these labels
+    /// Select objects by label, such as app=web
     #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     pub selector: String,
 
-    /// All objects with these fields, such as spec.nodeName=n1
+    /// Select objects by field, such as spec.nodeName=n1
     #[arg(long, value_name = "FIELDS", default_value = "", hide_default_value = true)]
     pub field_selector: String,
 
-    /// All objects of the type
+    /// Select all objects of the given type
     #[arg(long)]
     pub all: bool,
 
-    /// In all namespaces
+    /// Operate across all namespaces
     #[arg(short = 'A', long)]
     pub all_namespaces: bool,
 
-    /// Print what is set, after the changes
+    /// Print the resulting entries
     #[arg(long)]
     pub list: bool,
 
-    /// Only if this is its version now; for one object
+    /// Update only if the object has this resource version; for a single object
     #[arg(long, value_name = "VERSION")]
     pub resource_version: Option<String>,
 
-    /// Change what the manifests say, and ask no server
+    /// Modify the manifests locally and print them, without contacting the server
     #[arg(long, requires = "manifests")]
     pub local: bool,
 
@@ -64,11 +64,11 @@ pub struct LabelArgs {
     pub trial: Trial,
 }
 
-/// Sets and removes annotations.
+/// Arguments of `phalanx annotate`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx annotate deploy/web owner=me
-  phalanx annotate deploy/web owner-           remove")]
+  phalanx annotate deploy/web owner-           Remove an annotation")]
 pub struct AnnotateArgs {
     #[command(flatten)]
     pub inner: LabelArgs,
@@ -87,7 +87,7 @@ pub async fn run_annotate(args: AnnotateArgs, global: &Global) -> Result<(), Cli
 async fn run(args: LabelArgs, field: &str, set: &str, removed: &str, global: &Global) -> Result<(), CliError> {
     let (what, changes) = split(&args.words)?;
     if changes.is_empty() && !args.list {
-        return Err(CliError::new("nothing to change: give KEY=VALUE to set, KEY- to remove"));
+        return Err(CliError::new("nothing to change: specify KEY=VALUE to set or KEY- to remove"));
     }
     let progress = Progress::start("Changing");
     let (client, found, is_one) = match args.local {
@@ -101,14 +101,17 @@ async fn run(args: LabelArgs, field: &str, set: &str, removed: &str, global: &Gl
             let resources = Resources::discover(&client).await?;
             let targets = args.files.targets(&what, &resources, &mut client, global)?;
             let namespace = (!args.all_namespaces).then_some(client.namespace.as_str());
-            // To look at all does no harm.
+            // Listing changes nothing, so it does not need `--all`.
             let all = args.all || (changes.is_empty() && targets.iter().all(|target| target.names.is_empty()));
             let found = select_each(&client, namespace, &targets, &args.selector, &args.field_selector, all).await?;
             (Some(client), found, matches!(targets.as_slice(), [one] if one.names.len() == 1))
         }
     };
     if args.resource_version.is_some() && found.len() > 1 {
-        return Err(CliError::new(format!("--resource-version is that of one object, and these are {}", found.len())));
+        return Err(CliError::new(format!(
+            "--resource-version requires a single object, but {} were selected",
+            found.len()
+        )));
     }
     let mut outcomes = Outcomes::new(args.trial, global.output());
     for found in found {
@@ -135,7 +138,7 @@ async fn run(args: LabelArgs, field: &str, set: &str, removed: &str, global: &Gl
         };
         progress.suspend(|| match changed {
             Ok((after, _)) if args.list => {
-                // Of one object programs read the pairs alone.
+                // For a single object, scripts expect only the pairs.
                 let head = (!is_one).then(|| format!("# {display}"));
                 let lines = head.into_iter().chain(text::pairs(&after["metadata"][field], "="));
                 print(&lines.map(|line| format!("{line}\n")).collect::<String>())
@@ -149,7 +152,7 @@ async fn run(args: LabelArgs, field: &str, set: &str, removed: &str, global: &Gl
 
 type Changes = Vec<(String, Option<String>)>;
 
-/// The resources, and what to set or remove. What holds `=` or ends in `-` is a change; so are all words after it.
+/// Splits the arguments into resources and changes. Changes start at the first word that contains `=` or ends in `-`.
 fn split(words: &[String]) -> Result<(Vec<String>, Changes), CliError> {
     let is_change = |w: &String| w.contains('=') || w.ends_with('-');
     let first = words.iter().position(is_change).unwrap_or(words.len());
@@ -174,7 +177,7 @@ fn split(words: &[String]) -> Result<(Vec<String>, Changes), CliError> {
     Ok((what.to_vec(), changes))
 }
 
-/// The merge patch; `None` when all is as wanted.
+/// Returns the merge patch, or `None` if nothing changes.
 fn change(now: &Value, changes: &Changes, overwrite: bool) -> Result<Option<Map<String, Value>>, String> {
     let mut patch = Map::new();
     for (key, value) in changes {

@@ -1,6 +1,7 @@
-//! What `apply` was told last, as the object keeps it: `phalanx apply view-last-applied`, `set-last-applied`, `edit-last-applied`.
+//! `phalanx apply view-last-applied`, `set-last-applied` and `edit-last-applied`: work on the last-applied annotation.
 //!
-//! `apply` deletes the fields that were there and are no more. Who changes what is noted, changes what goes next time, and nothing else of the object.
+//! `apply` removes the fields that are in the annotation but not in the manifest. Changing the annotation affects only
+//! what the next `apply` removes.
 
 use clap::{Args, Subcommand};
 use phalanx_api::patch::three_way::{self, LAST_APPLIED};
@@ -15,51 +16,51 @@ use crate::edit::edited;
 use crate::manifest::{Filename, Intent};
 use crate::outcome::{Outcomes, Trial};
 
-/// What else there is to do with what was applied.
+/// The subcommands of `phalanx apply`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum ApplyCommand {
-    /// Prints what was applied last, as YAML or with -o json
+    /// Print the last-applied configuration, as YAML or with -o json
     #[command(after_help = "Examples:
   phalanx apply view-last-applied deploy/web
   phalanx apply view-last-applied -f web.yaml -o json")]
     ViewLastApplied(ViewArgs),
-    /// Notes a manifest as what was applied last, and changes nothing else
+    /// Set the last-applied configuration from a manifest, without changing anything else
     #[command(after_help = "Examples:
   phalanx apply set-last-applied -f web.yaml
-  phalanx apply set-last-applied -f web.yaml --create-annotation     also if nothing was applied yet")]
+  phalanx apply set-last-applied -f web.yaml --create-annotation     Create it if it is missing")]
     SetLastApplied(SetArgs),
-    /// Opens what was applied last in an editor, and notes what was changed
+    /// Edit the last-applied configuration in a text editor
     #[command(after_help = "Example:
   phalanx apply edit-last-applied deploy/web")]
     EditLastApplied(EditArgs),
 }
 
-/// Of which objects.
+/// Arguments of `view-last-applied`.
 #[derive(Args, Clone, Debug)]
 pub struct ViewArgs {
-    /// TYPE NAME..., or TYPE/NAME...
+    /// The objects, as TYPE NAME... or TYPE/NAME...
     #[arg(value_name = "RESOURCE", required_unless_present = "manifests")]
     pub what: Vec<String>,
 
     #[command(flatten)]
     pub files: Filename,
 
-    /// All objects with these labels
+    /// Select objects by label, such as app=web
     #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     pub selector: String,
 
-    /// All objects of the type
+    /// Select all objects of the given type
     #[arg(long)]
     pub all: bool,
 }
 
-/// What is to be noted.
+/// Arguments of `set-last-applied`.
 #[derive(Args, Clone, Debug)]
 pub struct SetArgs {
     #[command(flatten)]
     pub files: Filename,
 
-    /// Also where nothing is noted yet
+    /// Create the annotation if it does not exist
     #[arg(long)]
     pub create_annotation: bool,
 
@@ -67,10 +68,10 @@ pub struct SetArgs {
     pub trial: Trial,
 }
 
-/// Of which objects.
+/// Arguments of `edit-last-applied`.
 #[derive(Args, Clone, Debug)]
 pub struct EditArgs {
-    /// TYPE NAME..., or TYPE/NAME...
+    /// The objects, as TYPE NAME... or TYPE/NAME...
     #[arg(value_name = "RESOURCE", required_unless_present = "manifests")]
     pub what: Vec<String>,
 
@@ -107,20 +108,20 @@ async fn view(args: &ViewArgs, global: &Global) -> Result<(), CliError> {
         let Some((resource, object)) = outcomes.had(found)? else { continue };
         match three_way::last_applied(&object) {
             Some(last) => outcomes.done(&resource, last, "")?,
-            // As for kubectl: to have none is no failure.
+            // As in kubectl, a missing annotation is not an error.
             None => warn(&format!("Warning: {}", missing(&resource, &object))),
         }
     }
     outcomes.end()
 }
 
-/// A patch that gives an object the note that `noted` has, and changes nothing else.
+/// Returns a patch that sets only the last-applied annotation, copied from `noted`.
 ///
 /// # Errors
-/// It has none: what somebody wrote has no place for it.
+/// `noted` has no such annotation, because its `metadata.annotations` is not a map.
 fn noting(noted: &Value) -> Result<Value, CliError> {
     match &noted["metadata"]["annotations"][LAST_APPLIED] {
-        Value::Null => Err(CliError::new("metadata.annotations must be a map: what was applied is noted there")),
+        Value::Null => Err(CliError::new("metadata.annotations must be a map, to hold the last-applied configuration")),
         note => Ok(json!({"metadata": {"annotations": {LAST_APPLIED: note}}})),
     }
 }
@@ -128,9 +129,7 @@ fn noting(noted: &Value) -> Result<Value, CliError> {
 async fn set(args: &SetArgs, global: &Global) -> Result<(), CliError> {
     let documents = args.files.documents()?;
     if documents.is_empty() {
-        return Err(CliError::new(
-            "what was applied last? Give a manifest with -f FILE, -f DIR, or -f - for standard input",
-        ));
+        return Err(CliError::new("no manifest given: specify -f FILE, -f DIR, or -f - for standard input"));
     }
     let client = ApiClient::connect(global).await?;
     let resources = Resources::discover(&client).await?;
@@ -140,7 +139,7 @@ async fn set(args: &SetArgs, global: &Global) -> Result<(), CliError> {
             let document = document.map_err(CliError::new)?;
             let intent = Intent::of(&document, &resources, global.namespace.as_deref(), &client.namespace)?;
             if intent.name.is_empty() {
-                return Err(CliError::new(format!("{}: there is no metadata.name", document.place)));
+                return Err(CliError::new(format!("{}: metadata.name is missing", document.place)));
             }
             let (path, patch) = (intent.path(), noting(&noted(&intent))?);
             let object = client.get(&path).await?;

@@ -1,4 +1,4 @@
-//! `phalanx logs`: what containers say, of one pod or of all that a selector finds.
+//! `phalanx logs`: prints the container logs of one pod or of all pods that match a selector.
 
 use std::pin::pin;
 
@@ -14,92 +14,92 @@ use serde_json::Value;
 
 use crate::pod::{self, Search};
 
-/// Lines of each container when a selector finds several pods and --tail says nothing (kubectl's default).
+/// The default `--tail` with a selector, as in kubectl.
 const SELECTOR_TAIL: i64 = 10;
-/// Containers read at once, unless --max-log-requests says another number (kubectl's default is 5).
+/// The default `--max-log-requests` (kubectl's is 5).
 const STREAMS_MAX: usize = 100;
-/// Lines that wait for the terminal; a stream waits when it is full.
+/// Capacity of the output queue, in lines. Streams wait while it is full.
 const LINES_QUEUE: usize = 1024;
 
-/// Prints what containers say.
+/// Arguments of `phalanx logs`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx logs web-1 -f                 follow
-  phalanx logs deploy/web --tail 20     of one pod of a Deployment
-  phalanx logs deploy/web --all-pods    of all its pods
-  phalanx logs -l app=web -f --prefix   of all pods with a label
+  phalanx logs web-1 -f                 Follow the log
+  phalanx logs deploy/web --tail 20     Show the last lines from one pod of a Deployment
+  phalanx logs deploy/web --all-pods    Show the logs of all its pods
+  phalanx logs -l app=web -f --prefix   Follow all pods with a label
   phalanx logs web-1 -c init --previous of a container's life before this one")]
 pub struct LogsArgs {
-    /// POD, or TYPE/NAME of something that has pods
+    /// A pod, or TYPE/NAME of a workload or Service
     #[arg(value_name = "POD|TYPE/NAME", required_unless_present = "selector", conflicts_with = "selector")]
     pub what: Option<String>,
 
-    /// Container, as with -c
+    /// Container name; same as -c
     #[arg(value_name = "CONTAINER", conflicts_with_all = ["selector", "container", "all_containers"])]
     pub container_word: Option<String>,
 
-    /// Container [default: the one that the pod's annotation names, or its first]
+    /// Container name [default: the pod's default-container annotation, else its first container]
     #[arg(short, long, value_name = "NAME")]
     pub container: Option<String>,
 
-    /// All containers of the pod
+    /// Print the logs of all containers in the pod
     #[arg(long, conflicts_with = "container")]
     pub all_containers: bool,
 
-    /// Print lines as they come
+    /// Follow the log
     #[arg(short, long)]
     pub follow: bool,
 
-    /// Only the last lines; -1 is all
+    /// Number of recent lines to print; -1 prints all
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     pub tail: Option<i64>,
 
-    /// Of the container's life before this one
+    /// Print the log of the previous container instance
     #[arg(short, long)]
     pub previous: bool,
 
-    /// Only lines younger than this, such as 30s, 5m, 1h30m; 0 is all
-    #[arg(long, value_name = "SPAN", value_parser = text::span_s, conflicts_with = "since_time")]
+    /// Print only lines newer than a duration, such as 30s, 5m or 1h30m; 0 prints all
+    #[arg(long, value_name = "DURATION", value_parser = text::span_s, conflicts_with = "since_time")]
     pub since: Option<u64>,
 
-    /// Only lines since then, such as 2026-01-31T18:00:00Z
+    /// Print only lines after a time, such as 2026-01-31T18:00:00Z
     #[arg(long, value_name = "TIME")]
     pub since_time: Option<jiff::Timestamp>,
 
-    /// Most bytes of each container
+    /// Maximum number of bytes per container
     #[arg(long, value_name = "N")]
     pub limit_bytes: Option<u64>,
 
-    /// Each line with its time
+    /// Include a timestamp on each line
     #[arg(long)]
     pub timestamps: bool,
 
-    /// Each line with its pod and container
+    /// Prefix each line with its pod and container
     #[arg(long)]
     pub prefix: bool,
 
-    /// Of all pods of TYPE/NAME, with --prefix
+    /// Print the logs of all pods of TYPE/NAME; implies --prefix
     #[arg(long, conflicts_with = "selector")]
     pub all_pods: bool,
 
-    /// Most containers at once
+    /// Maximum number of concurrent log streams
     #[arg(long, value_name = "N", default_value_t = STREAMS_MAX)]
     pub max_log_requests: usize,
 
-    /// With -f: one that cannot be followed is no failure
+    /// With -f, do not fail if a log cannot be followed
     #[arg(long)]
     pub ignore_errors: bool,
 
-    /// How long to wait until TYPE/NAME has a pod, such as 1m [default: not at all]
-    #[arg(long, value_name = "SPAN", default_value = "0", hide_default_value = true, value_parser = text::span_s)]
+    /// How long to wait for TYPE/NAME to have a pod, such as 1m [default: do not wait]
+    #[arg(long, value_name = "DURATION", default_value = "0", hide_default_value = true, value_parser = text::span_s)]
     pub pod_running_timeout: u64,
 
-    /// All pods with these labels
+    /// Select pods by label
     #[arg(short = 'l', long, value_name = "LABELS")]
     pub selector: Option<String>,
 }
 
-/// How many of the last lines of each container; nothing if all.
+/// Returns the number of lines to show per container, or `None` for all.
 fn tail(args: &LogsArgs) -> Result<Option<i64>, CliError> {
     match args.tail.or(args.selector.is_some().then_some(SELECTOR_TAIL)) {
         Some(..-1) => Err(CliError::new("--tail must be greater than or equal to -1")),
@@ -111,7 +111,7 @@ fn tail(args: &LogsArgs) -> Result<Option<i64>, CliError> {
 pub async fn run(mut args: LogsArgs, global: &Global) -> Result<(), CliError> {
     args.prefix |= args.all_pods;
     let tail = tail(&args)?;
-    let progress = Progress::start("Asking the server");
+    let progress = Progress::start("Querying the server");
     let client = ApiClient::connect(global).await?;
     let pods = pods(&client, &args).await?;
     if let [pod] = pods.as_slice()
@@ -119,7 +119,7 @@ pub async fn run(mut args: LogsArgs, global: &Global) -> Result<(), CliError> {
     {
         let name = text::name(pod);
         return Err(CliError::new(format!(
-            "pod {name} has no node yet, so it has said nothing; `phalanx describe pod {name}` tells why"
+            "pod {name} has no logs because it is not scheduled yet; see `phalanx describe pod {name}`"
         )));
     }
     let mut sources: Vec<Source> = Vec::new();
@@ -135,7 +135,7 @@ pub async fn run(mut args: LogsArgs, global: &Global) -> Result<(), CliError> {
     }
     if sources.len() > args.max_log_requests {
         return Err(CliError::new(format!(
-            "{}; at most {} at once: narrow the selector, or raise --max-log-requests",
+            "{}; the limit is {}: narrow the selector, or raise --max-log-requests",
             text::counted(sources.len(), "container"),
             args.max_log_requests
         )));
@@ -188,7 +188,7 @@ impl Source {
     }
 }
 
-/// The pods meant.
+/// Returns the selected pods.
 async fn pods(client: &ApiClient, args: &LogsArgs) -> Result<Vec<Value>, CliError> {
     let pods_path = format!("/api/v1/namespaces/{}/pods", percent::encode(&client.namespace));
     if let Some(selector) = &args.selector {
@@ -205,7 +205,7 @@ async fn pods(client: &ApiClient, args: &LogsArgs) -> Result<Vec<Value>, CliErro
     }
 }
 
-/// Which containers of a pod.
+/// Returns the selected containers of a pod.
 fn containers(pod: &Value, args: &LogsArgs) -> Result<Vec<String>, CliError> {
     if args.all_containers {
         let lists = ["/spec/initContainers", "/spec/containers", "/spec/ephemeralContainers"];
@@ -213,7 +213,7 @@ fn containers(pod: &Value, args: &LogsArgs) -> Result<Vec<String>, CliError> {
         return Ok(all.map(|container| text::str_at(container, "/name").to_owned()).collect());
     }
     let named = args.container.as_deref().or(args.container_word.as_deref()).unwrap_or_default();
-    // Of many pods nobody wants to be told one by one.
+    // With many pods, do not announce the default container of each.
     let is_quiet = args.all_pods || args.selector.is_some();
     pod::container(pod, named, is_quiet).map(|container| vec![container.to_owned()])
 }
@@ -243,7 +243,7 @@ async fn copy(
     Ok(())
 }
 
-/// Cuts bytes into lines.
+/// Splits a byte stream into lines.
 fn lines(
     stream: impl futures::Stream<Item = Result<bytes::Bytes, CliError>> + Unpin,
 ) -> impl futures::Stream<Item = Result<String, CliError>> {
@@ -270,7 +270,7 @@ fn text_of(line: &[u8]) -> String {
     String::from_utf8_lossy(line).trim_end_matches(['\n', '\r']).to_owned()
 }
 
-/// Follows all at once; lines stay whole. Ends when all have ended.
+/// Follows all logs concurrently without splitting lines, until all have ended.
 async fn follow_all(
     client: &ApiClient,
     sources: Vec<Source>,
@@ -303,7 +303,7 @@ async fn follow_all(
     while let Some(line) = receiver.recv().await {
         match line {
             Ok(line) => print(&line)?,
-            // One pod that goes does not end the others.
+            // The loss of one pod does not end the other streams.
             Err(error) => {
                 complain(&error);
                 failed = true;

@@ -1,7 +1,6 @@
-//! Manifests: files, directories, kustomizations, URLs, standard input; many documents in one, each an object.
+//! Reads manifests from files, directories, kustomizations, URLs and standard input. Each document is one object.
 //!
-//! A document that cannot be read is an error of that document alone, with file, document, line and column: those before
-//! and after it are still objects.
+//! An invalid document fails on its own, with its file, number, line and column. The other documents are still read.
 
 use std::path::{Path, PathBuf};
 
@@ -18,33 +17,33 @@ use serde_json::{Value, json};
 use crate::discovery::{Resource, Resources, Target, selector};
 use crate::{fetch, kustomize, refusal};
 
-/// Files that a directory is searched for.
+/// The file extensions read from a directory.
 const EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
 
-/// Where the objects come from.
+/// The flags that select manifests.
 #[derive(Args, Clone, Debug, Default)]
 #[group(id = "manifests")]
 pub struct Filename {
-    /// Manifest: a file, a directory, an https:// URL, or - for standard input; may be given several times
+    /// Manifest file, directory, https:// URL, or - for standard input; can be repeated
     #[arg(short, long = "filename", value_name = "FILE|DIR|URL|-")]
     pub filename: Vec<String>,
 
-    /// What the kustomization.yaml in this directory makes
+    /// Build the kustomization in this directory
     #[arg(short, long, value_name = "DIR", conflicts_with_all = ["filename", "recursive"])]
     pub kustomize: Option<String>,
 
-    /// Search directories below directories, too
+    /// Process directories recursively
     #[arg(short = 'R', long, requires = "filename")]
     pub recursive: bool,
 }
 
-/// Manifests, and which of their objects a verb is about. Verbs that find objects of the cluster by labels, too, have a flag of their own.
+/// Manifests with a label filter. Commands that also select live objects by label define their own `-l`.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Chosen {
     #[command(flatten)]
     pub files: Filename,
 
-    /// Only what has these labels
+    /// Use only the objects with these labels
     #[arg(
         short = 'l',
         long,
@@ -57,29 +56,29 @@ pub struct Chosen {
 }
 
 impl Chosen {
-    /// As [`Filename::documents_with`].
+    /// See [`Filename::documents_with`].
     pub fn documents(&self) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
         self.files.documents_with(&self.selector)
     }
 
-    /// The error of a command for which the manifests hold nothing.
+    /// Returns the error for manifests that contain no matching object.
     pub fn empty(&self, verb: &str) -> CliError {
         match self.selector.as_str() {
             "" => self.files.empty(verb),
-            labels => self.files.empty(&format!("{verb} that has the labels {labels}")),
+            labels => self.files.empty(&format!("{verb} with the labels {labels}")),
         }
     }
 }
 
-/// Whether anything is to change.
+/// The dry run mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum DryRun {
-    /// It is.
+    /// Make the changes.
     #[default]
     None,
-    /// The server checks and answers as if it were, and keeps nothing.
+    /// Let the server validate the request without persisting it.
     Server,
-    /// Nothing is sent.
+    /// Do not send the request.
     Client,
 }
 
@@ -89,7 +88,7 @@ impl DryRun {
         if self == Self::Server { "All" } else { "" }
     }
 
-    /// What a line says behind `created` and its like.
+    /// Returns the suffix for messages such as `created`.
     pub fn remark(self) -> &'static str {
         match self {
             Self::None => "",
@@ -99,25 +98,25 @@ impl DryRun {
     }
 }
 
-/// What becomes of fields that a kind does not have.
+/// How to handle unknown fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Validate {
-    /// The object is refused.
+    /// Reject the object.
     #[default]
     #[value(alias = "true")]
     Strict,
-    /// They are left out with a warning.
+    /// Drop unknown fields with a warning.
     Warn,
-    /// They are left out.
+    /// Drop unknown fields silently.
     #[value(alias = "false")]
     Ignore,
 }
 
-/// How strictly a server reads manifests.
+/// The `--validate` flag.
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub struct Validation {
-    /// What becomes of fields that a kind does not have; `true` is strict, `false` is ignore
-    #[arg(long, global = true, value_enum, value_name = "HOW", default_value = "strict", num_args = 0..=1, require_equals = true, default_missing_value = "strict")]
+    /// How to handle unknown fields; `true` means strict, `false` means ignore
+    #[arg(long, global = true, value_enum, value_name = "MODE", default_value = "strict", num_args = 0..=1, require_equals = true, default_missing_value = "strict")]
     pub validate: Validate,
 }
 
@@ -135,18 +134,18 @@ impl Validation {
 /// One document of a manifest.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Document {
-    /// Where it stands.
+    /// The document's location.
     pub place: Place,
-    /// What it says.
+    /// The parsed object.
     pub object: Value,
 }
 
-/// Where a document stands.
+/// The location of a document.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     /// The file as the user named it.
     pub file: String,
-    /// 1-based; documents that hold nothing count.
+    /// The document's number, from 1. Empty documents count.
     pub document: usize,
     /// Line of the file at which the document begins, 1-based.
     pub line: usize,
@@ -158,7 +157,7 @@ impl std::fmt::Display for Place {
     }
 }
 
-/// A document that is none.
+/// An invalid document.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{file}: document {document}, line {line}, column {column}: {message}")]
 pub struct ManifestError {
@@ -172,12 +171,12 @@ pub struct ManifestError {
 }
 
 impl Filename {
-    /// Whether none is named.
+    /// Returns whether no manifest was given.
     pub fn is_empty(&self) -> bool {
         self.filename.is_empty() && self.kustomize.is_none()
     }
 
-    /// All documents, in order. An unreadable file is an error of the whole; a bad document only of itself.
+    /// Returns all documents in order. An unreadable file fails the whole call; an invalid document fails only itself.
     pub fn documents(&self) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
         if let Some(directory) = &self.kustomize {
             return Ok(kustomize::documents(directory)?.into_iter().map(Ok).collect());
@@ -203,7 +202,7 @@ impl Filename {
                 let shown = file.display().to_string();
                 let reader = std::fs::File::open(&file).map_err(|e| match source.contains("://") {
                     true => CliError::new(format!(
-                        "{source}: manifests are fetched over https:// alone; save it and give the file"
+                        "{source}: manifests can be fetched only over https://; download it and pass the file"
                     )),
                     false => CliError::new(format!("{shown}: {e}")),
                 })?;
@@ -213,10 +212,11 @@ impl Filename {
         Ok(documents)
     }
 
-    /// The documents whose objects have the labels that `-l` names, in order. Those that cannot be read are among them: that has to be said.
+    /// Returns the documents that match a label selector, in order. Invalid documents are included, so that they are
+    /// reported.
     ///
     /// # Errors
-    /// As [`Filename::documents`], and when the labels cannot be read.
+    /// As for [`Filename::documents`], or the selector is invalid.
     pub fn documents_with(&self, labels: &str) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
         let wanted = selector(labels)?;
         let mut documents = self.documents()?;
@@ -227,11 +227,11 @@ impl Filename {
         Ok(documents)
     }
 
-    /// The objects that a verb is about: those that the manifests name, or `words`. The client asks in their namespace from then on, so there
-    /// may be one alone.
+    /// Returns the targets named by the manifests or by `words`. The client switches to the manifests' namespace, so
+    /// they must all use the same one.
     ///
     /// # Errors
-    /// Neither or both are given, a manifest cannot be read or names nothing, or the words mean nothing.
+    /// Both or neither are given, a manifest is invalid or empty, or `words` cannot be resolved.
     pub fn targets(
         &self,
         words: &[String],
@@ -243,23 +243,23 @@ impl Filename {
             return resources.targets(words);
         }
         if !words.is_empty() {
-            return Err(CliError::new("give names or manifests (-f), not both"));
+            return Err(CliError::new("specify either names or manifests (-f), not both"));
         }
         let (mut targets, mut within) = (Vec::new(), None);
         for document in self.documents()? {
             let document = document.map_err(CliError::new)?;
             let intent = Intent::of(&document, resources, global.namespace.as_deref(), &client.namespace)?;
             if intent.name.is_empty() {
-                return Err(CliError::new(format!("{}: there is no metadata.name", document.place)));
+                return Err(CliError::new(format!("{}: metadata.name is missing", document.place)));
             }
             if intent.resource.namespaced && *within.get_or_insert_with(|| intent.namespace.clone()) != intent.namespace
             {
-                return Err(CliError::new(format!("{}: give objects of one namespace at a time", document.place)));
+                return Err(CliError::new(format!("{}: all objects must be in the same namespace", document.place)));
             }
             targets.push(Target { resource: intent.resource, names: vec![intent.name], in_manifest: true });
         }
         if targets.is_empty() {
-            return Err(self.empty("look for"));
+            return Err(self.empty("look up"));
         }
         if let Some(namespace) = within {
             client.namespace = namespace;
@@ -267,13 +267,13 @@ impl Filename {
         Ok(targets)
     }
 
-    /// The objects as the manifests have them, for who asks no server: `--local`.
+    /// Returns the objects in the manifests without contacting a server, for `--local`.
     ///
     /// # Errors
-    /// None is given, or one cannot be read; one that holds nonsense fails alone.
+    /// No manifest is given, or one cannot be read. An invalid document fails only itself.
     pub fn local(&self, words: &[String]) -> Result<Vec<Local>, CliError> {
         if self.is_empty() || !words.is_empty() {
-            return Err(CliError::new("--local asks no server, so it changes manifests alone: give one with -f FILE"));
+            return Err(CliError::new("--local requires a manifest: specify -f FILE"));
         }
         let one = |document: Result<Document, ManifestError>| match document {
             Ok(document) => Ok((Resource::of(&document.object), document.object)),
@@ -282,17 +282,17 @@ impl Filename {
         Ok(self.documents()?.into_iter().map(one).collect())
     }
 
-    /// The error of a command whose manifests hold nothing.
+    /// Returns the error for manifests that contain no objects.
     pub fn empty(&self, verb: &str) -> CliError {
         let given: Vec<&str> = self.filename.iter().chain(&self.kustomize).map(String::as_str).collect();
-        CliError::new(format!("{}: there is no object in it to {verb}", given.join(", ")))
+        CliError::new(format!("{}: contains no object to {verb}", given.join(", ")))
     }
 }
 
 /// An object as its manifest has it.
 pub type Local = Result<(Resource, Value), CliError>;
 
-/// Several names may stand together with commas between. A file that is there is meant as it is called.
+/// Splits a comma-separated list of sources, unless a file with that exact name exists.
 fn named(source: &str) -> Vec<&str> {
     match source.contains(',') && !Path::new(source).exists() {
         true => source.split(',').filter(|name| !name.is_empty()).collect(),
@@ -311,7 +311,7 @@ fn files_below(dir: &Path, recursive: bool) -> Result<Vec<PathBuf>, CliError> {
     let mut files = Vec::new();
     for entry in entries {
         if entry.is_dir() {
-            // A link to a directory could lead in circles.
+            // A symbolic link to a directory could form a cycle.
             if recursive && !entry.is_symlink() {
                 files.extend(files_below(&entry, true)?);
             }
@@ -322,7 +322,7 @@ fn files_below(dir: &Path, recursive: bool) -> Result<Vec<PathBuf>, CliError> {
     Ok(files)
 }
 
-/// The documents of a text; one that is broken does not hide the others.
+/// Splits text into documents. An invalid one does not affect the others.
 pub fn split(file: &str, text: &str) -> Vec<Result<Document, ManifestError>> {
     let mut documents = Vec::new();
     for (i, result) in yaml::documents_each(text).into_iter().enumerate() {
@@ -338,7 +338,7 @@ pub fn split(file: &str, text: &str) -> Vec<Result<Document, ManifestError>> {
     documents
 }
 
-/// One document; the items of a list are documents of their own.
+/// Parses one document. The items of a list become separate documents.
 fn parse(object: Value, place: &Place) -> Vec<Result<Document, ManifestError>> {
     let failed = |message: &str| {
         let Place { file, document, line } = place.clone();
@@ -355,7 +355,7 @@ fn parse(object: Value, place: &Place) -> Vec<Result<Document, ManifestError>> {
     let (api_version, kind) = (object["apiVersion"].clone(), str_at(&object, "/kind").to_owned());
     let items = match object.get("items") {
         Some(Value::Array(items)) => Some(items.as_slice()),
-        // Nothing behind `items:`, as generators write it.
+        // Generators write an empty list as a null `items:`.
         Some(Value::Null) => Some(&[][..]),
         None if kind == "List" => Some(&[][..]),
         _ => None,
@@ -365,7 +365,7 @@ fn parse(object: Value, place: &Place) -> Vec<Result<Document, ManifestError>> {
             .iter()
             .flat_map(|item| {
                 let mut item = item.clone();
-                // What the API answers with says the kind of its items only once.
+                // In an API response, only the list has a kind.
                 if !of.is_empty() && item.is_object() && item["kind"].is_null() && item["apiVersion"].is_null() {
                     item["kind"] = of.into();
                     item["apiVersion"] = api_version.clone();
@@ -377,25 +377,25 @@ fn parse(object: Value, place: &Place) -> Vec<Result<Document, ManifestError>> {
     vec![Ok(Document { place: place.clone(), object })]
 }
 
-/// What a document means to this server: its resource, namespace and name.
+/// A document resolved against the server: its resource, namespace and name.
 pub struct Intent {
     pub resource: Resource,
     pub namespace: String,
-    /// Empty when the server is to generate it, or keeps nothing.
+    /// Empty if the server generates the name or does not store the object.
     pub name: String,
     /// The object, with its namespace.
     pub object: Value,
 }
 
 impl Intent {
-    /// Of a document. `flag` is what `-n` says; a document that says otherwise is an error.
+    /// Resolves a document. `flag` is the value of `-n`; a document with a different namespace is an error.
     pub fn of(document: &Document, resources: &Resources, flag: Option<&str>, default: &str) -> Result<Self, CliError> {
         let object = &document.object;
         let place = &document.place;
         let (api_version, kind) = (str_at(object, "/apiVersion"), str_at(object, "/kind"));
         let Some(resource) = resources.of_manifest(api_version, kind) else {
             return Err(CliError::new(format!(
-                "{place}: no matches for kind \"{kind}\" in version \"{api_version}\"; `phalanx api-resources` lists what the server has"
+                "{place}: no matches for kind \"{kind}\" in version \"{api_version}\"; `phalanx api-resources` lists the available types"
             )));
         };
         let mut object = object.clone();
@@ -411,18 +411,18 @@ impl Intent {
             (true, None) if own.is_empty() => default.to_owned(),
             (true, None) => own,
         };
-        // Reviews are answered at once: nobody can ask for one by its name.
+        // Reviews are not stored, so they need no name.
         let is_kept = resource.can("get");
         if !is_kept && object["metadata"].is_null() {
             object["metadata"] = json!({});
         }
         if !object["metadata"].is_object() {
-            return Err(CliError::new(format!("{place}: {kind} has no metadata: a name is needed")));
+            return Err(CliError::new(format!("{place}: {kind} has no metadata: a name is required")));
         }
         if resource.namespaced {
             object["metadata"]["namespace"] = namespace.clone().into();
         } else if let Some(metadata) = object["metadata"].as_object_mut() {
-            // Many manifests give one to everything, as generators do; there it means nothing.
+            // Generators often set a namespace on cluster-scoped objects too. Ignore it.
             metadata.remove("namespace");
         }
         let name = name(&object).to_owned();
@@ -437,7 +437,7 @@ impl Intent {
         self.resource.path(&self.namespace, &self.name)
     }
 
-    /// Path of a part of the object, such as `status`, or of the object.
+    /// Returns the path of a subresource such as `status`, or of the object itself.
     pub fn path_of(&self, part: Option<&str>) -> String {
         match part {
             Some(part) => format!("{}/{}", self.path(), percent::encode(part)),
@@ -451,12 +451,12 @@ impl Intent {
     }
 }
 
-/// A failure of one document, with its place and object, such as `Pod "web"`.
+/// Adds a document's location and object, such as `Pod "web"`, to an error.
 pub fn at(place: &Place, what: &str, error: CliError) -> CliError {
     match error {
         CliError::Server { code, reason, message } => {
             let said = refusal::of(what, &message);
-            // It begins with the object, as kubectl has it.
+            // As in kubectl, the message starts with the object.
             let message = if reason == "Invalid" { format!("{said}; see {place}") } else { format!("{place}: {said}") };
             CliError::Server { code, reason, message }
         }

@@ -1,6 +1,6 @@
-//! `--sort-by`: objects in the order of one of their fields.
+//! `--sort-by`: sorts objects by a field.
 //!
-//! Numbers and quantities (`1Gi`) go by their size, all else by its text; what lacks the field comes first. Pure.
+//! Numbers and quantities (`1Gi`) compare by value, and everything else as text. Objects without the field come first.
 
 use std::cmp::Ordering;
 
@@ -9,10 +9,10 @@ use phalanx_cli_base::CliError;
 use phalanx_cli_base::template::field_path;
 use serde_json::Value;
 
-/// Sorts by the field at a JSONPath; `object` says where an item has its object.
+/// Sorts items by the field at a JSONPath. `object` returns an item's object.
 ///
 /// # Errors
-/// That is no path, or no object has such a field.
+/// The path is invalid, or no object has the field.
 pub fn sort(items: &mut [Value], path: &str, object: impl Fn(&Value) -> &Value) -> Result<(), CliError> {
     let parsed = field_path(path).map_err(CliError::new)?;
     let key = |item: &Value| parsed.find(object(item)).first().map(|found| (*found).clone());
@@ -23,7 +23,7 @@ pub fn sort(items: &mut [Value], path: &str, object: impl Fn(&Value) -> &Value) 
     Ok(())
 }
 
-/// The server's tables as one, with its rows sorted. They must have been asked for with whole objects.
+/// Merges tables into one with sorted rows. The rows must include the full objects.
 pub fn sorted(mut answers: Vec<Value>, path: &str) -> Result<Vec<Value>, CliError> {
     let mut rows: Vec<Value> = Vec::new();
     for answer in &mut answers {
@@ -46,7 +46,7 @@ fn compare(a: Option<&Value>, b: Option<&Value>) -> Ordering {
         }
         (Value::String(a), Value::String(b)) => match (Quantity::parse(a), Quantity::parse(b)) {
             (Ok(a), Ok(b)) => a.cmp(&b),
-            // A sort needs one order among all.
+            // Sorting needs a total order.
             (Ok(_), Err(_)) => Ordering::Less,
             (Err(_), Ok(_)) => Ordering::Greater,
             _ => a.cmp(b),

@@ -1,5 +1,5 @@
-//! What the verbs that make or change objects have in common: `--dry-run`, who owns the fields, what is printed, and what a failure means for the
-//! objects behind it.
+//! Shared by the commands that create or change objects: `--dry-run`, the field manager, printing results, and
+//! continuing after a failure.
 
 use std::convert::Infallible;
 
@@ -17,45 +17,45 @@ use crate::manifest::{Document, DryRun, ManifestError};
 use crate::patch::Form;
 use crate::refusal;
 
-/// Whether it is done, or only said.
+/// The flags shared by commands that write objects.
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub struct Trial {
-    /// With -o json or yaml: also who owns which fields
+    /// Keep managedFields in JSON and YAML output
     #[arg(long)]
     pub show_managed_fields: bool,
 
-    /// Only say what would be done: `server` asks the server, `client` sends nothing
-    #[arg(long, value_enum, value_name = "WHERE", default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
+    /// Show what would happen without changing anything: `server` submits the request, `client` does not
+    #[arg(long, value_enum, value_name = "MODE", default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     pub dry_run: DryRun,
 
-    /// Who owns the fields from now on [default: phalanx- and the command]
+    /// Name of the field manager [default: phalanx-COMMAND]
     #[arg(long, value_name = "NAME", value_parser = manager)]
     pub field_manager: Option<&'static str>,
 
-    /// Whether fields that a kind does not have are refused, and not left out with a warning.
+    /// Whether unknown fields are rejected rather than dropped with a warning.
     #[arg(skip)]
     pub is_strict: bool,
 }
 
-/// One for each process, as what is to be done is copied about.
+/// Parses `--field-manager`. The name is leaked once per process, so that [`Trial`] can be `Copy`.
 pub fn manager(name: &str) -> Result<&'static str, Infallible> {
     Ok(Box::leak(name.to_owned().into_boxed_str()))
 }
 
 impl Trial {
-    /// Who owns the fields that this command writes.
+    /// Returns the field manager for this command.
     pub fn manager(self, verb: &str) -> String {
         self.field_manager.map_or_else(|| format!("phalanx-{verb}"), str::to_owned)
     }
 
-    /// The parameters of a request that writes.
+    /// Returns the query parameters of a write request.
     pub fn parameters(self, verb: &str) -> String {
         let validation = if self.is_strict { "Strict" } else { "" };
         let (manager, dry_run) = (self.manager(verb), self.dry_run.parameter());
         query(&[("fieldManager", &manager), ("fieldValidation", validation), ("dryRun", dry_run)])
     }
 
-    /// Makes the object, or only gives it back.
+    /// Creates the object. A client dry run returns it unchanged.
     pub async fn create(
         self,
         client: &ApiClient,
@@ -73,7 +73,7 @@ impl Trial {
         client.post(&format!("{}{}", resource.list_path(Some(namespace)), self.parameters(verb)), &object).await
     }
 
-    /// Changes the object by a patch, given with its media type. A dry run that asks nobody carries it out here.
+    /// Patches the object. A client dry run applies the patch locally.
     pub async fn patch(
         self,
         client: &ApiClient,
@@ -90,7 +90,7 @@ impl Trial {
         changed.map_err(|error| unfit(error, object))
     }
 
-    /// The same by nobody, where there is no client: for `--local`.
+    /// Like [`Self::patch`], but works without a client, for `--local`.
     pub async fn patch_by(
         self,
         client: Option<&ApiClient>,
@@ -105,9 +105,9 @@ impl Trial {
         }
     }
 
-    /// The object in the form asked for; for people that it is `done`, such as `created`.
+    /// Formats the object in the requested format. Text output reports the action `done`, such as `created`.
     pub fn shown(self, resource: &Resource, object: Value, done: &str, form: Output) -> Result<String, CliError> {
-        // Reviews have no name, and what the server is to name has none before.
+        // Reviews have no name, and a generated name is unknown in a dry run.
         let name = Some(text::name(&object)).filter(|name| !name.is_empty());
         let display = resource.display(name.unwrap_or(text::UNKNOWN));
         let object = if self.show_managed_fields { object } else { text::without_managed_fields(object) };
@@ -121,7 +121,7 @@ impl Trial {
     }
 }
 
-/// A server that is sent a value of a wrong type blames the patch, and does not say which object it was for.
+/// Rewords the error for a value of the wrong type, in which the server blames the patch without naming the object.
 fn unfit(error: CliError, object: &Value) -> CliError {
     match error {
         CliError::Server { code, reason, message } if refusal::of_patch(&message).is_some() => {
@@ -132,7 +132,8 @@ fn unfit(error: CliError, object: &Value) -> CliError {
     }
 }
 
-/// What has become of the objects that a verb goes through. Each is printed, and one that fails keeps no other from its turn.
+/// Collects the results of a command that processes several objects. Each is printed, and a failure does not stop the
+/// rest.
 pub struct Outcomes {
     trial: Trial,
     form: Output,
@@ -145,16 +146,16 @@ impl Outcomes {
         Outcomes { trial, form, has_printed: false, has_failed: false }
     }
 
-    /// Prints an object as [`Trial::shown`] has it.
+    /// Prints an object as formatted by [`Trial::shown`].
     pub fn done(&mut self, resource: &Resource, object: Value, done: &str) -> Result<(), CliError> {
         match self.trial.shown(resource, object, done, self.form) {
             Ok(shown) => print(&self.apart(shown)),
-            // It is done all the same, and the others are to be.
+            // The change itself succeeded, so continue with the others.
             Err(error) => self.failed(error),
         }
     }
 
-    /// What is printed of an object, apart from those before it: as a document of its own, or on lines of its own.
+    /// Separates an object's output from the previous one, as a new document or on a new line.
     fn apart(&mut self, mut shown: String) -> String {
         if std::mem::replace(&mut self.has_printed, true) && self.form == Output::Yaml {
             shown.insert_str(0, "---\n");
@@ -165,10 +166,10 @@ impl Outcomes {
         shown
     }
 
-    /// Says why an object has failed.
+    /// Reports the failure of one object.
     ///
     /// # Errors
-    /// The same error, if it [ends all](CliError::ends_all).
+    /// Returns the error if it [affects all objects](CliError::ends_all).
     pub fn failed(&mut self, error: CliError) -> Result<(), CliError> {
         if error.ends_all() {
             return Err(error);
@@ -178,10 +179,10 @@ impl Outcomes {
         Ok(())
     }
 
-    /// An object that could be had; of one that could not, it says why.
+    /// Returns a successful result, or reports its error and returns `None`.
     ///
     /// # Errors
-    /// As [`Outcomes::failed`].
+    /// See [`Outcomes::failed`].
     pub fn had<T>(&mut self, found: Result<T, CliError>) -> Result<Option<T>, CliError> {
         match found {
             Ok(found) => Ok(Some(found)),
@@ -189,17 +190,17 @@ impl Outcomes {
         }
     }
 
-    /// Whether all went well so far.
+    /// Returns whether nothing has failed so far.
     pub fn are_good(&self) -> bool {
         !self.has_failed
     }
 
-    /// The end of the command.
+    /// Returns the overall result of the command.
     pub fn end(self) -> Result<(), CliError> {
         if self.has_failed { Err(CliError::Reported) } else { Ok(()) }
     }
 
-    /// Goes through manifests. `work` gives the object as it is then, and what was done.
+    /// Runs `work` on each document. It returns the resulting object and the action taken.
     pub async fn of_documents(
         mut self,
         documents: Vec<Result<Document, ManifestError>>,
@@ -220,7 +221,7 @@ impl Outcomes {
     }
 }
 
-/// Where an object has the specification of its pods: fields from the object down.
+/// Returns the field path of an object's pod spec.
 pub fn pod_spec_path(object: &Value) -> Result<&'static [&'static str], CliError> {
     let paths: [&[&str]; 3] =
         [&["spec", "jobTemplate", "spec", "template", "spec"], &["spec", "template", "spec"], &["spec"]];
@@ -231,44 +232,45 @@ pub fn pod_spec_path(object: &Value) -> Result<&'static [&'static str], CliError
     })
 }
 
-/// A value with these fields around it.
+/// Nests a value within these fields.
 pub fn within(path: &[&str], value: Value) -> Value {
     path.iter().rev().fold(value, |value, name| serde_json::json!({*name: value}))
 }
 
-/// Says in which namespace an object belongs that flags make, if one is named. Else `apply` may put what a dry run prints into any.
+/// Sets the namespace of an object built from flags, only if `-n` was given. Otherwise dry run output can be applied to
+/// any namespace.
 pub fn place(object: &mut Value, global: &Global) {
     if let Some(namespace) = &global.namespace {
         object["metadata"]["namespace"] = namespace.as_str().into();
     }
 }
 
-/// What `--overrides` says, over what the flags made (RFC 7386).
+/// Applies `--overrides` to an object built from flags.
 pub fn override_with(object: &mut Value, by: &Overrides) -> Result<(), CliError> {
     let patch = yaml::value(by.overrides.as_deref().unwrap_or_default());
     let patch = patch.map_err(|e| CliError::new(format!("--overrides: {e}")))?;
     let form = by.override_type.unwrap_or(Form::Merge);
     if !patch.is_object() && form != Form::Json {
-        return Err(CliError::new("--overrides must have fields, such as {\"spec\": {\"hostNetwork\": true}}"));
+        return Err(CliError::new("--overrides must be an object, such as {\"spec\": {\"hostNetwork\": true}}"));
     }
     *object = patched(object, &Payload { media_type: form.media_type(), body: serde_json::to_vec(&patch)? })?;
     Ok(())
 }
 
-/// What no flag has.
+/// The flags that set fields without a flag of their own.
 #[derive(Args, Clone, Debug)]
 pub struct Overrides {
-    /// Fields that no flag has, as JSON or YAML
+    /// JSON or YAML patch to apply to the generated object
     #[arg(long, value_name = "PATCH")]
     pub overrides: Option<String>,
 
-    /// The form of --overrides [default: merge]
-    #[arg(long, value_enum, value_name = "FORM", requires = "overrides")]
+    /// Patch type of --overrides [default: merge]
+    #[arg(long, value_enum, value_name = "TYPE", requires = "overrides")]
     pub override_type: Option<Form>,
 }
 
-/// The order that a list which is merged by name has after these changes, for `$setElementOrder`: what is new comes last. A server that is not told
-/// so puts it first.
+/// Returns the `$setElementOrder` of a list merged by name, with new items last. Without it, the server puts them
+/// first.
 pub fn order_after(known: &[Value], changes: &[Value]) -> Vec<Value> {
     let is_removed = |name: &Value| changes.iter().any(|of| of["name"] == *name && of["$patch"] == "delete");
     let mut order: Vec<Value> = Vec::new();
@@ -280,19 +282,19 @@ pub fn order_after(known: &[Value], changes: &[Value]) -> Vec<Value> {
     order
 }
 
-/// What a server would make of a patch, before defaults and checks.
+/// Applies a patch locally, without defaulting or validation.
 pub fn patched(object: &Value, payload: &Payload<'_>) -> Result<Value, CliError> {
     let refused = |status: Status| CliError::new(status.to_string());
     let patch = parse_patch(payload.media_type, &payload.body).map_err(refused)?;
     let kinds = Kinds::builtin();
     let kind = match kinds.of(object) {
         None if matches!(patch, Patch::Strategic(_)) => None,
-        // The other patches are the same for every kind.
+        // The other patch types are independent of the kind.
         known => known.or(kinds.iter().next()),
     };
     let kind = kind.ok_or_else(|| {
         let kind = text::str_at(object, "/kind");
-        CliError::new(format!("only a server knows how to merge the lists of a {kind}: --dry-run=server asks it"))
+        CliError::new(format!("cannot merge the lists of a {kind} locally: use --dry-run=server"))
     })?;
     apply_patch(kind, object, &patch).map_err(refused)
 }

@@ -1,4 +1,4 @@
-//! `phalanx patch`: changes fields of objects, by any of Kubernetes' three patches.
+//! `phalanx patch`: updates objects with a strategic merge patch, a JSON merge patch or a JSON patch.
 
 use clap::{Args, ValueEnum};
 use phalanx_api::yaml;
@@ -10,14 +10,14 @@ use crate::discovery::{Resources, select_each};
 use crate::manifest::{self, DryRun, Filename};
 use crate::outcome::{Outcomes, Trial, patched};
 
-/// The form of a patch.
+/// The type of a patch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Form {
-    /// RFC 6902.
+    /// JSON patch (RFC 6902).
     Json,
-    /// RFC 7386.
+    /// JSON merge patch (RFC 7386).
     Merge,
-    /// Kubernetes' own: lists are merged by key.
+    /// Strategic merge patch, which merges lists by key.
     #[default]
     Strategic,
 }
@@ -32,7 +32,7 @@ impl Form {
     }
 }
 
-/// Changes fields of objects by a patch.
+/// Arguments of `phalanx patch`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx patch deploy/web -p '{\"spec\": {\"replicas\": 3}}'
@@ -40,7 +40,7 @@ impl Form {
   phalanx patch deploy/web --type json -p '[{\"op\": \"remove\", \"path\": \"/spec/paused\"}]'
   phalanx patch deploy/web --subresource scale --type merge -p '{\"spec\": {\"replicas\": 2}}'")]
 pub struct PatchArgs {
-    /// TYPE NAME..., or TYPE/NAME...
+    /// The objects, as TYPE NAME... or TYPE/NAME...
     #[arg(value_name = "RESOURCE", required_unless_present = "manifests")]
     pub what: Vec<String>,
 
@@ -51,19 +51,19 @@ pub struct PatchArgs {
     #[arg(short, long, value_name = "PATCH", required_unless_present = "patch_file", conflicts_with = "patch_file")]
     pub patch: Option<String>,
 
-    /// A file with the patch
+    /// File that contains the patch
     #[arg(long, value_name = "FILE")]
     pub patch_file: Option<std::path::PathBuf>,
 
-    /// The form of the patch
+    /// Type of the patch
     #[arg(long = "type", value_enum, default_value_t = Form::Strategic)]
     pub form: Form,
 
-    /// A part of the object, such as status or scale
-    #[arg(long, value_name = "PART")]
+    /// Subresource to operate on, such as status or scale
+    #[arg(long, value_name = "SUBRESOURCE")]
     pub subresource: Option<String>,
 
-    /// Change what the manifests say, and ask no server
+    /// Modify the manifests locally and print them, without contacting the server
     #[arg(long, requires = "manifests")]
     pub local: bool,
 
@@ -99,15 +99,15 @@ pub async fn run(args: PatchArgs, global: &Global) -> Result<(), CliError> {
                 let unfit = Some(&patch).filter(|_| args.form == Form::Json && args.subresource.is_none());
                 let unfit = unfit.and_then(|patch| unfit_operation(&object, patch));
                 outcomes.failed(unfit.map_or(error, |operation| {
-                    let whom = resource.display(text::name(&object));
+                    let display = resource.display(text::name(&object));
                     CliError::new(format!(
-                        "{whom}: this cannot be done, as its path is not there or has another value: {operation}"
+                        "{display}: this operation failed because its path is missing or has a different value: {operation}"
                     ))
                 }))?;
                 continue;
             }
         };
-        // A dry run has no new version, whatever it would change.
+        // A dry run never changes the resource version.
         let is_same = match args.trial.dry_run {
             DryRun::None if !args.local => {
                 object["metadata"]["resourceVersion"] == changed["metadata"]["resourceVersion"]
@@ -131,7 +131,7 @@ fn read(args: &PatchArgs) -> Result<Value, CliError> {
     parse(&text, args.form)
 }
 
-/// The first operation of a JSON patch that cannot be done with an object. Servers only say that there is one.
+/// Finds the first operation of a JSON patch that fails on an object. Servers do not report which one it is.
 fn unfit_operation<'a>(object: &Value, patch: &'a Value) -> Option<&'a Value> {
     let mut object = object.clone();
     patch.as_array()?.iter().find(|operation| {
@@ -147,9 +147,9 @@ fn unfit_operation<'a>(object: &Value, patch: &'a Value) -> Option<&'a Value> {
 fn parse(text: &str, form: Form) -> Result<Value, CliError> {
     let patch = yaml::value(text).map_err(|e| CliError::new(format!("unable to parse the patch: {e}")))?;
     match form {
-        Form::Json if !patch.is_array() => Err(CliError::new("a patch of --type json is a list of operations")),
+        Form::Json if !patch.is_array() => Err(CliError::new("a patch of --type json must be a list of operations")),
         Form::Merge | Form::Strategic if !patch.is_object() => {
-            Err(CliError::new("the patch must have fields, such as {\"spec\": {\"replicas\": 3}}"))
+            Err(CliError::new("the patch must be an object, such as {\"spec\": {\"replicas\": 3}}"))
         }
         _ => Ok(patch),
     }

@@ -1,6 +1,6 @@
-//! The pod that a person means: `web-1`, `pod/web-1`, or something that has pods, such as `deploy/web` and `svc/web`; and which of its containers.
+//! Resolves `web-1`, `pod/web-1`, `deploy/web` or `svc/web` to a pod, and selects one of its containers.
 //!
-//! Used by `logs`, `exec`, `attach`, `cp`, `run`, `debug` and `port-forward`, so that each takes the names that the others take.
+//! Shared by `logs`, `exec`, `attach`, `cp`, `run`, `debug` and `port-forward`, so that all accept the same names.
 
 use std::time::Duration;
 
@@ -15,27 +15,27 @@ use tokio::time::Instant;
 
 use crate::discovery::{Resources, Target, select};
 
-/// How often to look whether something has pods by now.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Annotation of a pod that names the container that people mean by it (kubectl's).
+/// Polling interval while waiting for a pod.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// kubectl's annotation for a pod's default container.
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
-/// Where a pod has containers, and what kubectl writes behind their names.
+/// A pod's container lists, with the suffixes that kubectl adds to their names.
 const CONTAINERS: [(&str, &str); 3] =
     [("/spec/containers", ""), ("/spec/ephemeralContainers", " (ephem)"), ("/spec/initContainers", " (init)")];
-/// Where a pod tells of them.
+/// A pod's lists of container statuses.
 const STATUSES: [&str; 3] =
     ["/status/containerStatuses", "/status/ephemeralContainerStatuses", "/status/initContainerStatuses"];
 
-/// How to look for a pod.
+/// Options for finding a pod.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Search {
-    /// How long to wait until there is one, in seconds.
+    /// How long to wait for a pod, in seconds.
     pub patience_s: u64,
-    /// Whether nobody wants to know which of several it is.
+    /// Whether to suppress the message about which pod was chosen.
     pub is_quiet: bool,
 }
 
-/// A pod, and by what it was named.
+/// A pod, and the object that it was found through.
 pub struct Chosen {
     pub pod: Value,
     /// The object that was named: the pod itself, a Deployment, a Service.
@@ -49,7 +49,7 @@ pub async fn connect(global: &Global, what: &str, search: Search) -> Result<(Api
     Ok((client, chosen))
 }
 
-/// The pod that POD or TYPE/NAME means: of several, one that serves.
+/// Resolves POD or TYPE/NAME to one pod, preferring a ready one.
 pub async fn choose(client: &ApiClient, what: &str, search: Search) -> Result<Chosen, CliError> {
     let begun = Instant::now();
     let (pods, named) = loop {
@@ -57,16 +57,16 @@ pub async fn choose(client: &ApiClient, what: &str, search: Search) -> Result<Ch
         if !found.0.is_empty() || begun.elapsed().as_secs() >= search.patience_s {
             break found;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     if pods.len() > 1 && !search.is_quiet {
         warn(&format!("Found {} pods, using pod/{}", pods.len(), text::name(&pods[0])));
     }
-    let pod = pods.into_iter().next().ok_or_else(|| CliError::new(format!("{what} has no pods now")))?;
+    let pod = pods.into_iter().next().ok_or_else(|| CliError::new(format!("{what} currently has no pods")))?;
     Ok(Chosen { pod, named })
 }
 
-/// All pods that POD or TYPE/NAME means, those that serve first, and the object that was named.
+/// Returns all pods of POD or TYPE/NAME, ready ones first, and the named object.
 pub async fn all(client: &ApiClient, what: &str) -> Result<(Vec<Value>, Value), CliError> {
     if what.is_empty() || what.ends_with('/') {
         return Err(CliError::new("resource name may not be empty"));
@@ -79,23 +79,22 @@ pub async fn all(client: &ApiClient, what: &str) -> Result<(Vec<Value>, Value), 
     let resources = Resources::discover(client).await?;
     let target = Target::new(resources.resolve(kind)?.clone(), vec![name.to_owned()]);
     let mut found = select(client, std::slice::from_ref(&target), "", "", false).await?;
-    let Some((resource, named)) = found.pop() else { return Err(CliError::new(format!("{what} is not there"))) };
+    let Some((resource, named)) = found.pop() else { return Err(CliError::new(format!("{what} not found"))) };
     if resource.kind == "Pod" {
         return Ok((vec![named.clone()], named));
     }
     let selector = selector_text(&named["spec"]["selector"])
-        .ok_or_else(|| CliError::new(format!("{what} is nothing that has pods")))?;
+        .ok_or_else(|| CliError::new(format!("{what} does not select pods")))?;
     let list = client.get(&format!("{pods_path}{}", query(&[("labelSelector", &selector)]))).await?;
     let mut pods = text::list_at(&list, "/items").to_vec();
     pods.sort_by_key(usefulness);
     Ok((pods, named))
 }
 
-/// The container that is meant. Where none is named, it is the one that the pod's annotation names, or its first, and people are told if there are
-/// others.
+/// Selects a container: the named one, else the annotated default, else the first (with a notice if there are others).
 ///
 /// # Errors
-/// The pod has none of this name.
+/// The pod has no container of this name.
 pub fn container<'a>(pod: &'a Value, named: &'a str, is_quiet: bool) -> Result<&'a str, CliError> {
     let of = |(list, mark): (&'static str, &'static str)| {
         text::list_at(pod, list).iter().map(move |container| (text::str_at(container, "/name"), mark))
@@ -113,11 +112,11 @@ pub fn container<'a>(pod: &'a Value, named: &'a str, is_quiet: bool) -> Result<&
             }
             Ok(first)
         }
-        _ => Err(CliError::new(format!("container {named} is not in pod {}; it has {}", text::name(pod), shown()))),
+        _ => Err(CliError::new(format!("container {named} is not in pod {}; available: {}", text::name(pod), shown()))),
     }
 }
 
-/// Ends this program as a command in a container did, and says so.
+/// Reports a remote command's exit code and makes it this program's.
 ///
 /// # Errors
 /// [`CliError::Exit`], unless the exit code is 0.
@@ -129,22 +128,22 @@ pub fn ended(code: i64) -> Result<(), CliError> {
     Err(CliError::Exit(u8::try_from(code).unwrap_or(u8::MAX)))
 }
 
-/// The exit code of a container that has ended since its pod was as `before`; of the first time, if it has been started again. Of a pod that is gone
-/// nobody tells it any more: it ended because it was to, which is a success, as for kubectl.
+/// Returns the code of a container's first exit since the state `before`. A deleted pod counts as a success, as in
+/// kubectl.
 pub fn exit_code(before: &Value, now: Option<&Value>, container: &str) -> Option<i64> {
-    // Another one may have its name by now.
+    // Another pod may have taken its name.
     let Some(now) = now.filter(|now| now["metadata"]["uid"] == before["metadata"]["uid"]) else { return Some(0) };
     let is_new = |end: &&Value| ends(before, container).all(|known| known["containerID"] != end["containerID"]);
     ends(now, container).find(is_new).map(|end| text::int_at(end, "/exitCode"))
 }
 
-/// What a pod tells of the last two ends of a container, the earlier one first.
+/// Returns a container's last two terminations, the earlier one first.
 fn ends<'a>(pod: &'a Value, container: &str) -> impl Iterator<Item = &'a Value> {
     let status = STATUSES.iter().flat_map(|list| text::list_at(pod, list)).find(|status| status["name"] == container);
     ["/lastState/terminated", "/state/terminated"].into_iter().filter_map(move |end| status?.pointer(end))
 }
 
-/// Smaller is better: one that runs says more than one that does not, and one that is ready more than one that begins.
+/// Returns a sort key that puts running pods before others, and ready pods before starting ones.
 fn usefulness(pod: &Value) -> (bool, bool, bool) {
     let is_ready =
         text::list_at(pod, "/status/conditions").iter().any(|c| c["type"] == "Ready" && c["status"] == "True");
@@ -166,7 +165,7 @@ mod tests {
         for named in ["b", "i", "debugger"] {
             assert_eq!(of(&pod, named), Ok(named.to_owned()));
         }
-        let missing = "container x is not in pod p; it has a, b, debugger (ephem), i (init)";
+        let missing = "container x is not in pod p; available: a, b, debugger (ephem), i (init)";
         assert_eq!(of(&pod, "x"), Err(missing.to_owned()));
         for (annotated, expected) in [("b", "b"), ("gone", "a")] {
             pod["metadata"]["annotations"][DEFAULT_CONTAINER] = annotated.into();

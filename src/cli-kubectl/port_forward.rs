@@ -1,7 +1,7 @@
-//! `phalanx port-forward`: local ports that lead into a pod.
+//! `phalanx port-forward`: forwards local ports to a pod.
 //!
-//! Each local connection has a connection to the server of its own, so that none waits for another. It speaks SPDY/3.1, the only one
-//! of Kubernetes' protocols for ports in which each direction has an end.
+//! Each local connection gets its own connection to the server, so that none blocks another. It uses SPDY/3.1, the only
+//! Kubernetes port forwarding protocol that supports half-closed connections.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -21,40 +21,40 @@ use crate::pod::{self, Chosen, Search};
 const ERROR_STREAM: u32 = 1;
 const DATA_STREAM: u32 = 3;
 const READ_BYTES: usize = 32 * 1024;
-/// How long a port rests after it could not take a connection: most often for want of descriptors.
+/// Delay after a failed `accept`, which usually means too many open files.
 const ACCEPT_RETRY: std::time::Duration = std::time::Duration::from_millis(100);
 
-/// Forwards local ports to a pod.
+/// Arguments of `phalanx port-forward`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx port-forward web-1 8080         localhost:8080 is the pod's port 8080
-  phalanx port-forward web-1 9000:80      localhost:9000 is its port 80
-  phalanx port-forward web-1 :80          a free local port, which is printed
-  phalanx port-forward svc/web 8080:http  port http of a service, at one of its pods")]
+  phalanx port-forward web-1 8080         Forward localhost:8080 to the pod's port 8080
+  phalanx port-forward web-1 9000:80      Forward localhost:9000 to port 80
+  phalanx port-forward web-1 :80          Pick a free local port and print it
+  phalanx port-forward svc/web 8080:http  Forward to one pod behind a Service's port http")]
 pub struct PortForwardArgs {
-    /// The pod, or TYPE/NAME of something that has pods, such as svc/web or deploy/web
+    /// A pod, or TYPE/NAME of a workload or Service, such as deploy/web or svc/web
     #[arg(value_name = "POD|TYPE/NAME")]
     pub pod: String,
 
-    /// Ports: REMOTE, LOCAL:REMOTE or :REMOTE; REMOTE is a number or a name, of a service its own
+    /// Ports, as REMOTE, LOCAL:REMOTE or :REMOTE. REMOTE is a number or a name; for a Service, it is a Service port
     #[arg(value_name = "[LOCAL:]REMOTE", required = true, value_parser = parse_ports)]
     pub ports: Vec<Ports>,
 
-    /// Where to listen: addresses, or localhost (127.0.0.1 and ::1)
+    /// Addresses to listen on; localhost means 127.0.0.1 and ::1
     #[arg(long, value_name = "ADDRESS", default_value = LOCALHOST, value_delimiter = ',', value_parser = parse_address)]
     pub address: Vec<String>,
 
-    /// How long to wait until TYPE/NAME has a pod, such as 1m [default: not at all]
-    #[arg(long, value_name = "SPAN", default_value = "0", hide_default_value = true, value_parser = text::span_s)]
+    /// How long to wait for TYPE/NAME to have a pod, such as 1m [default: do not wait]
+    #[arg(long, value_name = "DURATION", default_value = "0", hide_default_value = true, value_parser = text::span_s)]
     pub pod_running_timeout: u64,
 }
 
 const LOCALHOST: &str = "localhost";
 
-/// A local port and the port there.
+/// A local port and a remote port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ports {
-    /// 0 is any that is free; `None` is the same as there.
+    /// 0 picks a free port; `None` uses the remote port's number.
     pub local: Option<u16>,
     /// A number, or a name.
     pub remote: String,
@@ -82,7 +82,7 @@ fn parse_address(text: &str) -> Result<String, String> {
     }
 }
 
-/// Where to listen, and whether it matters when that is not possible: a machine need not know IPv6.
+/// Returns the addresses to listen on, and whether each is required. A machine may lack IPv6.
 fn addresses(words: &[String]) -> Vec<(IpAddr, bool)> {
     let mut addresses: Vec<(IpAddr, bool)> = Vec::new();
     for word in words {
@@ -99,7 +99,7 @@ fn addresses(words: &[String]) -> Vec<(IpAddr, bool)> {
     addresses
 }
 
-/// The local port (0 is any), and the port of the pod.
+/// Returns the local port (0 for any) and the pod's port.
 fn resolve(ports: &Ports, chosen: &Chosen) -> Result<(u16, u16), CliError> {
     let Chosen { pod, named } = chosen;
     let unknown = || CliError::new(format!("{} has no TCP port {}", text::name(named), ports.remote));
@@ -114,7 +114,7 @@ fn resolve(ports: &Ports, chosen: &Chosen) -> Result<(u16, u16), CliError> {
                 .ok_or_else(unknown)?;
             let own = port_number(&port["port"]).ok_or_else(unknown)?;
             let target = match &port["targetPort"] {
-                // A service without an address of its own leads straight to its pods.
+                // A headless Service routes directly to its pods.
                 _ if text::str_at(named, "/spec/clusterIP") == "None" => Some(own),
                 Value::String(name) => container_port(pod, name),
                 target => port_number(target).or(Some(own)),
@@ -128,12 +128,15 @@ fn resolve(ports: &Ports, chosen: &Chosen) -> Result<(u16, u16), CliError> {
     };
     let target = target.ok_or_else(|| {
         let name = text::name(pod);
-        CliError::new(format!("pod {name} has no port with the name that port {own} of {} leads to", text::name(named)))
+        CliError::new(format!(
+            "pod {name} does not have the named port that port {own} of {} targets",
+            text::name(named)
+        ))
     })?;
     Ok((ports.local.unwrap_or(own), target))
 }
 
-/// The ports that a connection can be forwarded to.
+/// Returns the TCP ports, the only ones that can be forwarded.
 fn tcp(ports: &[Value]) -> impl Iterator<Item = &Value> {
     ports.iter().filter(|port| matches!(text::str_at(port, "/protocol"), "" | "TCP"))
 }
@@ -151,11 +154,11 @@ fn container_port(pod: &Value, name: &str) -> Option<u16> {
 /// Runs the command, until it is interrupted.
 pub async fn run(args: PortForwardArgs, global: &Global) -> Result<(), CliError> {
     let search = Search { patience_s: args.pod_running_timeout, is_quiet: false };
-    // One that is not there, or not yet anywhere, says so before anybody connects.
+    // Fail before listening if the pod is missing or not scheduled.
     let (client, chosen) = pod::connect(global, &args.pod, search).await?;
     let (name, phase) = (text::name(&chosen.pod), text::str_at(&chosen.pod, "/status/phase"));
     if phase != "Running" {
-        return Err(CliError::new(format!("pod {name} does not run: it is {phase}")));
+        return Err(CliError::new(format!("pod {name} is not running: it is {phase}")));
     }
     let ports: Vec<_> = args.ports.iter().map(|ports| resolve(ports, &chosen)).collect::<Result<_, _>>()?;
     let (namespace, pod) = (percent::encode(&client.namespace), percent::encode(name));
@@ -168,7 +171,7 @@ pub async fn run(args: PortForwardArgs, global: &Global) -> Result<(), CliError>
             match TcpListener::bind(address).await {
                 Ok(listener) => {
                     let bound = listener.local_addr()?;
-                    // One port at all addresses, also when any will do.
+                    // Use the same port on all addresses, even if it was picked freely.
                     local = bound.port();
                     println(&format!("Forwarding from {bound} -> {remote}"))?;
                     listening.push(accept(client.clone(), path.clone(), listener, remote));
@@ -224,7 +227,8 @@ async fn forward(client: &ApiClient, path: &str, port: u16, local: TcpStream) ->
                 to.write_all(&bytes.split()).await?;
                 to.flush().await
             };
-            // The pod may still have something to say, and a server that takes no more is about to say why.
+            // Keep reading: the pod may have more data, and a server that stops accepting input is about to send an
+            // error.
             if sent.await.is_err() || !open {
                 return std::future::pending().await;
             }
@@ -241,7 +245,7 @@ async fn forward(client: &ApiClient, path: &str, port: u16, local: TcpStream) ->
         while ended != [true; 2] {
             let count = from.read(&mut piece).await?;
             if count == 0 {
-                return Err(CliError::new("the connection to the pod broke off"));
+                return Err(CliError::new("the connection to the pod was lost"));
             }
             decoder.push(&piece[..count]);
             while let Some(frame) = decoder.next_frame().map_err(CliError::new)? {
@@ -257,7 +261,7 @@ async fn forward(client: &ApiClient, path: &str, port: u16, local: TcpStream) ->
                         refusal.extend_from_slice(&bytes);
                         ended[1] |= fin;
                     }
-                    Frame::Reset { .. } => return Err(CliError::new("the pod broke the connection off")),
+                    Frame::Reset { .. } => return Err(CliError::new("the pod reset the connection")),
                     _ => {}
                 }
             }
@@ -315,7 +319,7 @@ mod tests {
         }
         assert_eq!(of(&headless, "81"), Ok((81, 81)));
         assert!(of(&web, "84").is_err() && of(&web, "1").is_err());
-        assert!(of(&web, "83").is_err_and(|why| why.contains("pod web-1 has no port with the name")));
+        assert!(of(&web, "83").is_err_and(|why| why.contains("pod web-1 does not have the named port")));
     }
 
     #[test]

@@ -1,8 +1,9 @@
-//! `phalanx proxy`: the API of the cluster on loopback, with the rights of the caller's kubeconfig and without certificates.
+//! `phalanx proxy`: serves the cluster's API over plain HTTP on loopback, with the credentials of the user's
+//! kubeconfig.
 //!
-//! For scripts and programs that speak plain HTTP alone. Whoever gets an answer has the caller's rights: so it must never listen elsewhere than on
-//! loopback, or at a socket of the caller's own, nor answer pages of other sites, nor let a page that comes through it do anything. The way to the
-//! cluster is the console's.
+//! Any client of the proxy acts as that user. It therefore listens only on loopback or on a private Unix socket,
+//! rejects requests from other websites, and sandboxes the pages that it relays. The console shares its forwarding
+//! code.
 
 pub mod forward;
 pub mod http;
@@ -25,51 +26,53 @@ use phalanx_cli_base::{CliError, Global};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::either::Either;
 
-use self::forward::Way;
-use self::http::{refusal, refuse_others};
+use self::forward::Forwarder;
+use self::http::{check_origin, error_response};
 
-/// What runs in pods has pages, too, and they can be asked for here. A browser shows them, and runs nothing of them.
+/// Headers that stop a browser from running scripts in pages that pods serve through the proxy.
 const INERT: [(HeaderName, &str); 2] =
     [(header::CONTENT_SECURITY_POLICY, "sandbox"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
 
-/// Serves the API of the cluster on this machine, without certificates.
+/// Arguments of `phalanx proxy`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx proxy                           then: curl localhost:8001/api/v1/nodes
-  phalanx proxy --port 0                  at a free port, which is printed
-  phalanx proxy -u api.sock               then: curl --unix-socket api.sock http://localhost/api
+  phalanx proxy                           Then: curl localhost:8001/api/v1/nodes
+  phalanx proxy --port 0                  Pick a free port and print it
+  phalanx proxy -u api.sock               Then: curl --unix-socket api.sock http://localhost/api
 
-Every program on this machine, whoever runs it, has your rights in the cluster through this port.
-A socket can only be opened by you.
-`phalanx port-forward` shows the pages of what runs in pods.")]
+Every user on this machine can use the port to act with your permissions in the cluster.
+A Unix socket can be opened only by you.
+To browse web pages served by pods, use `phalanx port-forward`.")]
 pub struct ProxyArgs {
-    /// Port on loopback; 0 takes a free one
+    /// Port to listen on; 0 picks a free port
     #[arg(short, long, value_name = "PORT", default_value_t = 8001)]
     pub port: u16,
 
-    /// Which of the addresses that only this machine has
+    /// Loopback address to listen on
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1", value_parser = own)]
     pub address: IpAddr,
 
-    /// Listen at a socket that is made at this path, and at no port
+    /// Listen on a Unix socket at this path instead of a port
     #[arg(short, long, value_name = "PATH", conflicts_with_all = ["port", "address"])]
     pub unix_socket: Option<PathBuf>,
 }
 
 fn own(text: &str) -> Result<IpAddr, String> {
     let own = text.parse().ok().filter(IpAddr::is_loopback);
-    own.ok_or_else(|| "expected 127.0.0.1 or ::1: whoever reaches another address would have your rights".to_owned())
+    own.ok_or_else(|| {
+        "expected 127.0.0.1 or ::1: anyone who can reach another address would have your permissions".to_owned()
+    })
 }
 
-struct Door {
-    way: Way,
-    /// What a program on this machine may call it.
+struct ProxyState {
+    forwarder: Forwarder,
+    /// The accepted values of the `Host` header.
     hosts: [String; 2],
 }
 
 /// Runs the command, until it is interrupted.
 pub async fn run(args: ProxyArgs, global: &Global) -> Result<(), CliError> {
-    let way = Way::open(global).await?;
+    let forwarder = Forwarder::open(global).await?;
     let (clients, place, hosts) = match &args.unix_socket {
         Some(path) => {
             let hosts = ["127.0.0.1", "localhost"].map(str::to_owned);
@@ -85,13 +88,13 @@ pub async fn run(args: ProxyArgs, global: &Global) -> Result<(), CliError> {
     };
     let mut interrupts = Interrupts::listen()?;
     println(&format!("Starting to serve on {place}"))?;
-    let router = Router::new().fallback(answer).with_state(Arc::new(Door { way, hosts }));
+    let router = Router::new().fallback(answer).with_state(Arc::new(ProxyState { forwarder, hosts }));
     let ended = tokio::select! {
         ended = serve(clients, router) => ended.map_err(CliError::from),
         () = interrupts.next() => Ok(()),
     };
     if let Some(path) = &args.unix_socket {
-        // Nobody answers there any more.
+        // Remove the socket, which is no longer served.
         let _ = std::fs::remove_file(path);
     }
     ended
@@ -99,22 +102,22 @@ pub async fn run(args: ProxyArgs, global: &Global) -> Result<(), CliError> {
 
 /// A socket that only this user can open.
 fn socket(path: &Path) -> Result<UnixListener, CliError> {
-    // Others could come in before its mode is changed.
+    // Set the mode at creation: other users could connect before a later chmod.
     let usual = umask(Mode::S_IRWXG | Mode::S_IRWXO);
     let listener = UnixListener::bind(path);
     umask(usual);
     listener.map_err(|error| {
-        let left = if error.kind() == io::ErrorKind::AddrInUse { "; delete it if nobody answers there" } else { "" };
+        let left = if error.kind() == io::ErrorKind::AddrInUse { "; delete it if it is no longer in use" } else { "" };
         CliError::new(format!("cannot listen at {}: {error}{left}", path.display()))
     })
 }
 
-/// Answers whoever comes, until it is dropped.
+/// Serves requests until the future is dropped.
 pub async fn serve(clients: Clients, router: Router) -> io::Result<()> {
     axum::serve(clients, router).await
 }
 
-/// Where clients come in. Their connections are what a server's are, too: what speaks HTTP with clients is compiled once.
+/// A listener on a TCP port or a Unix socket.
 pub enum Clients {
     Port(TcpListener),
     Socket(UnixListener),
@@ -137,10 +140,10 @@ impl Listener for Clients {
     }
 }
 
-async fn answer(State(door): State<Arc<Door>>, request: Request) -> Response {
-    let mut response = match refuse_others(request.headers(), &door.hosts, &[""]) {
-        Ok(()) => door.way.carry(request).await,
-        Err(status) => refusal(&status),
+async fn answer(State(door): State<Arc<ProxyState>>, request: Request) -> Response {
+    let mut response = match check_origin(request.headers(), &door.hosts, &[""]) {
+        Ok(()) => door.forwarder.carry(request).await,
+        Err(status) => error_response(&status),
     };
     for (name, value) in INERT {
         response.headers_mut().insert(name, HeaderValue::from_static(value));
@@ -171,7 +174,7 @@ mod tests {
         std::fs::write(&file, "kept").expect("written");
         for taken in [&path, &file] {
             let error = socket(taken).expect_err("taken").to_string();
-            assert!(error.ends_with("; delete it if nobody answers there"), "{error}");
+            assert!(error.ends_with("; delete it if it is no longer in use"), "{error}");
         }
         assert_eq!(std::fs::read_to_string(&file).expect("there"), "kept");
     }

@@ -1,7 +1,7 @@
-//! `phalanx apply --prune`: what was applied before and is in no manifest any more goes.
+//! `phalanx apply --prune`: deletes previously applied objects that are no longer in the manifests.
 //!
-//! As with kubectl: objects of [`KINDS`], in the namespaces of what was applied now, with the labels that `-l` names. Only what somebody has applied
-//! counts, so that nothing goes which controllers or `create` have made.
+//! As in kubectl, it considers a fixed list of kinds, in the namespaces just applied to, with the labels of `-l`.
+//! Objects made by controllers or by `create` were never applied and are not deleted.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -19,7 +19,7 @@ use crate::manifest::{DryRun, Intent};
 use crate::outcome::Outcomes;
 use crate::wait::{Wanted, until};
 
-/// What may go, in this order.
+/// The kinds to prune, in order.
 const KINDS: [&str; 16] = [
     "configmaps",
     "endpoints",
@@ -38,10 +38,10 @@ const KINDS: [&str; 16] = [
     "persistentvolumes",
     "namespaces",
 ];
-/// Who applies through the server, if nobody else is named: this program and kubectl.
+/// The default field managers of server-side apply: this program's and kubectl's.
 const APPLIERS: [&str; 2] = ["phalanx", "kubectl"];
 
-/// Deletes what is left over of earlier applications.
+/// Deletes the objects left over from earlier runs of `apply`.
 pub async fn run(
     client: &ApiClient,
     resources: &Resources,
@@ -72,7 +72,7 @@ pub async fn run(
                 let line = match global.output() {
                     Output::Text | Output::Wide => format!("{name} pruned{}", args.dry_run.remark()),
                     Output::Name => name,
-                    // What was applied is printed whole, and this is no more.
+                    // These formats print whole objects, and this one no longer exists.
                     _ => continue,
                 };
                 progress.suspend(|| println(&line))?;
@@ -84,10 +84,10 @@ pub async fn run(
     Ok(())
 }
 
-/// What was applied once, and is not among what is applied now.
+/// Returns the previously applied objects that were not applied now.
 ///
 /// # Errors
-/// When not all can be looked through, or an allowed kind is none.
+/// A list fails, or an allowed kind is unknown.
 pub async fn left_over(
     client: &ApiClient,
     resources: &Resources,
@@ -98,7 +98,7 @@ pub async fn left_over(
     let kept: HashSet<String> = applied.iter().map(Intent::path).collect();
     let of_namespaces = applied.iter().filter(|intent| intent.resource.namespaced);
     let namespaces: BTreeSet<&str> = of_namespaces.map(|intent| intent.namespace.as_str()).collect();
-    // Who has not named the kinds cannot help it that one of them is deprecated.
+    // Suppress deprecation warnings for kinds that the user did not name.
     let unwarned = client.unwarned();
     let asker = if args.prune_allowlist.is_empty() { &unwarned } else { client };
     let mut all = Vec::new();
@@ -106,7 +106,7 @@ pub async fn left_over(
         let target = Target::new(resource, Vec::new());
         let places: Vec<Option<&str>> = match target.resource.namespaced {
             true => namespaces.iter().copied().map(Some).collect(),
-            // Who names a namespace means nothing beside it.
+            // With an explicit namespace, leave cluster-scoped objects alone.
             false if global.namespace.is_some() => Vec::new(),
             false => vec![None],
         };
@@ -122,7 +122,7 @@ pub async fn left_over(
     Ok(all)
 }
 
-/// The kinds of which something may go: those that are named as GROUP/VERSION/KIND, or the usual ones.
+/// Returns the kinds to prune: those given as GROUP/VERSION/KIND, or the defaults.
 fn allowed(resources: &Resources, named: &[String]) -> Result<Vec<Resource>, CliError> {
     if named.is_empty() {
         return KINDS.iter().map(|kind| resources.resolve(kind).cloned()).collect();
@@ -132,14 +132,14 @@ fn allowed(resources: &Resources, named: &[String]) -> Result<Vec<Resource>, Cli
         let found = resources.of_manifest(api_version.trim_start_matches("core/"), kind);
         found.cloned().ok_or_else(|| {
             CliError::new(format!(
-                "--prune-allowlist {name}: the server has no such kind; expected core/v1/ConfigMap or the like"
+                "--prune-allowlist {name}: the server has no such kind; expected a value such as core/v1/ConfigMap"
             ))
         })
     };
     named.iter().map(one).collect()
 }
 
-/// Whether somebody has applied an object, and it is not going already.
+/// Returns whether an object was applied and is not already being deleted.
 fn is_left_over(object: &Value, manager: Option<&str>) -> bool {
     let metadata = &object["metadata"];
     let mut managers = metadata["managedFields"].as_array().into_iter().flatten();

@@ -1,5 +1,5 @@
-//! `phalanx auth reconcile`: adds what the roles and bindings of a manifest have, and those of the cluster lack. What these have beside goes only if
-//! that is asked for.
+//! `phalanx auth reconcile`: adds missing rules and subjects from a manifest to the cluster's roles and bindings. Extra
+//! ones are removed only on request.
 
 use clap::Args;
 use phalanx_api::rbac::defaults::{AUTO_UPDATE, updated};
@@ -15,24 +15,24 @@ use crate::discovery::{Resource, Resources};
 use crate::manifest::{Document, DryRun, Filename, Intent, at};
 use crate::outcome::{Outcomes, Trial};
 
-/// How often it is tried anew when somebody else writes at the same time.
+/// Maximum number of attempts when an update conflicts.
 const TRIES: u32 = 3;
 const SELECTORS: &str = "/aggregationRule/clusterRoleSelectors";
 
-/// Adds to roles and bindings what a manifest has and they lack; makes those that are not there
+/// Arguments of `phalanx auth reconcile`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx auth reconcile -f roles.yaml --dry-run    what would change
+  phalanx auth reconcile -f roles.yaml --dry-run    Preview the changes
   phalanx auth reconcile -f roles.yaml --remove-extra-permissions --remove-extra-subjects")]
 pub struct ReconcileArgs {
     #[command(flatten)]
     pub files: Filename,
 
-    /// Take from roles what the manifest does not have
+    /// Remove permissions that are not in the manifest
     #[arg(long)]
     pub remove_extra_permissions: bool,
 
-    /// Take from bindings whom the manifest does not name
+    /// Remove subjects that are not in the manifest
     #[arg(long)]
     pub remove_extra_subjects: bool,
 
@@ -43,9 +43,7 @@ pub struct ReconcileArgs {
 /// Runs the command.
 pub async fn run(client: &ApiClient, args: ReconcileArgs, global: &Global) -> Result<(), CliError> {
     if args.files.is_empty() {
-        return Err(CliError::new(
-            "what to reconcile? Give a manifest with -f FILE, -f DIR, or -f - for standard input",
-        ));
+        return Err(CliError::new("no manifest to reconcile: specify -f FILE, -f DIR, or -f - for standard input"));
     }
     let documents = args.files.documents()?;
     let resources = Resources::discover(client).await?;
@@ -53,7 +51,7 @@ pub async fn run(client: &ApiClient, args: ReconcileArgs, global: &Global) -> Re
     for document in documents {
         let done = match document {
             Err(error) => Err(CliError::new(error)),
-            // As kubectl does: a manifest may have other things, too.
+            // As in kubectl, skip other kinds.
             Ok(document) if !is_of_roles(&document.object) => continue,
             Ok(document) => one(client, &resources, &document, &args, global).await,
         };
@@ -82,20 +80,20 @@ async fn one(
 ) -> Result<(Resource, Plan), CliError> {
     let intent = Intent::of(document, resources, global.namespace.as_deref(), &client.namespace)?;
     if intent.name.is_empty() {
-        return Err(CliError::new(format!("{}: there is no metadata.name", document.place)));
+        return Err(CliError::new(format!("{}: metadata.name is missing", document.place)));
     }
     let what = format!("{} \"{}\"", intent.resource.kind, intent.name);
-    let plan = carried_out(client, &intent, args).await.map_err(|error| at(&document.place, &what, error))?;
+    let plan = execute(client, &intent, args).await.map_err(|error| at(&document.place, &what, error))?;
     Ok((intent.resource, plan))
 }
 
-/// What is to be done to a role or a binding.
+/// The changes to make to a role or binding.
 #[derive(Debug, PartialEq)]
 struct Plan {
     step: Step,
-    /// What it is then.
+    /// The resulting object.
     object: Value,
-    /// For people, as kubectl words them.
+    /// The messages to print, worded as in kubectl.
     remarks: Vec<String>,
 }
 
@@ -109,7 +107,7 @@ enum Step {
 }
 
 impl Plan {
-    /// `removes`: also takes away what only the present state has.
+    /// Computes the plan. With `removes`, it also removes what is not in `wanted`.
     fn of(present: Option<&Value>, wanted: &Value, removes: bool) -> Plan {
         let field = if wanted["roleRef"].is_object() { "subjects" } else { "rules" };
         let remarks = |step: &str, added: Vec<String>, removed: Vec<String>| {
@@ -128,7 +126,7 @@ impl Plan {
             return Plan { step: Step::Create, object: wanted.clone(), remarks };
         };
         if meta::annotation(present, AUTO_UPDATE) == Some("false") {
-            let remarks = vec![format!("\tit is left as it is, since it says so ({AUTO_UPDATE}: false)")];
+            let remarks = vec![format!("\tleft unchanged because of its annotation ({AUTO_UPDATE}: false)")];
             return Plan { step: Step::Nothing, object: present.clone(), remarks };
         }
         if present["roleRef"] != wanted["roleRef"] {
@@ -160,7 +158,7 @@ impl Plan {
     }
 }
 
-/// As kubectl shows a rule.
+/// Formats a rule as kubectl does.
 fn in_words(rule: &PolicyRule) -> String {
     let lists = [
         ("Verbs", &rule.verbs),
@@ -172,7 +170,7 @@ fn in_words(rule: &PolicyRule) -> String {
     format!("{{{}}}", lists.map(|(name, list)| format!("{name}:[{}]", list.join(" "))).join(" "))
 }
 
-/// What `wanted` has that `own` lacks: rights of a role, or subjects of a binding.
+/// Returns the permissions or subjects that `wanted` has and `own` lacks.
 fn lacking(own: &Value, wanted: &Value) -> Vec<String> {
     if !wanted["roleRef"].is_object() {
         let rules = PolicyRule::all_of(wanted);
@@ -189,16 +187,16 @@ fn lacking(own: &Value, wanted: &Value) -> Vec<String> {
     .collect()
 }
 
-/// Does what is to be done, and says what that was.
-async fn carried_out(client: &ApiClient, intent: &Intent, args: &ReconcileArgs) -> Result<Plan, CliError> {
+/// Computes and executes the plan, and returns it.
+async fn execute(client: &ApiClient, intent: &Intent, args: &ReconcileArgs) -> Result<Plan, CliError> {
     let mut wanted = intent.object.clone();
     if let Some(metadata) = wanted["metadata"].as_object_mut() {
-        // A manifest that `get -o yaml` printed has those of another object.
+        // In the output of `get -o yaml`, these belong to another object.
         metadata.retain(|field, _| !matches!(field.as_str(), "resourceVersion" | "uid"));
     }
     let kinds = Kinds::builtin();
     if let Some(kind) = kinds.of(&wanted) {
-        // As the cluster has them, so that equal ones are equal.
+        // Apply the defaults, so that equal objects compare equal.
         set_defaults(kind, &mut wanted);
     }
     let is_binding = wanted["roleRef"].is_object();
@@ -235,17 +233,17 @@ async fn carried_out(client: &ApiClient, intent: &Intent, args: &ReconcileArgs) 
     }
 }
 
-/// Whoever may not make the new binding must not lose the old one.
+/// Checks that the new binding can be created before the old one is deleted.
 async fn may_be_made(client: &ApiClient, intent: &Intent, object: &Value) -> Result<(), CliError> {
     let trial = Trial { dry_run: DryRun::Server, ..Trial::default() };
     match client.post(&format!("{}{}", intent.list_path(), trial.parameters("reconcile")), object).await {
-        // Only the old one is in the way.
+        // A conflict with the old binding is expected.
         Err(error) if !error.is_already_exists() => Err(error),
         _ => Ok(()),
     }
 }
 
-/// Makes it, and its namespace if there is none.
+/// Creates the object, and its namespace if that is missing.
 async fn create(client: &ApiClient, intent: &Intent, args: &ReconcileArgs, object: &Value) -> Result<Value, CliError> {
     let path = format!("{}{}", intent.list_path(), args.trial.parameters("reconcile"));
     match client.post(&path, object).await {

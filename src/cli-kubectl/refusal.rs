@@ -1,9 +1,9 @@
-//! What a server says of an object, in words for people.
+//! Rewords a server's error about an object for users.
 //!
-//! Kubernetes' servers name the object themselves, and speak of Go's types. Here the object is named once, and a value of a wrong type
-//! is said with its field. What is not understood stays as it is. Pure.
+//! Kubernetes' messages repeat the object's name and mention Go types. Here the object is named once, and a type
+//! mismatch names the field. Unrecognized messages are unchanged.
 
-/// The message about `what`, such as `ConfigMap "settings"`: it names that once.
+/// Rewords a message about `what`, such as `ConfigMap "settings"`, so that it names the object once.
 pub fn of(what: &str, message: &str) -> String {
     let name = what.split_once(' ').map_or(what, |(_, name)| name);
     let is_patched = of_patch(message).is_some();
@@ -19,13 +19,14 @@ pub fn of(what: &str, message: &str) -> String {
     if name != "\"\"" && message.contains(name) { message } else { format!("{what}: {message}") }
 }
 
-/// Why a patch makes no object of its kind, if that is what a server says. Kubernetes quotes before it what was patched.
+/// Extracts the reason from an error about a patch that yields an invalid object. Kubernetes quotes the patched object
+/// first.
 pub fn of_patch(message: &str) -> Option<&str> {
     let said = message.trim_start().strip_prefix("\"\" is invalid: patch: Invalid value: ")?;
     said.strip_prefix("\"\": ").or_else(|| said.rsplit_once("\": ").map(|(_, why)| why))
 }
 
-/// Without what a decoder says of itself.
+/// Strips the decoder's prefixes.
 fn decoding(message: &str) -> String {
     let of_body = || message.split_once(" cannot be handled as a ").and_then(|(_, rest)| rest.split_once(": "));
     let why = of_patch(message).or_else(|| of_body().map(|(_, why)| why)).unwrap_or(message);
@@ -37,23 +38,23 @@ fn decoding(message: &str) -> String {
 fn mistyped(message: &str) -> Option<String> {
     let (found, rest) = message.strip_prefix("json: cannot unmarshal ")?.split_once(" into Go struct field ")?;
     let (field, wanted) = rest.split_once(" of type ")?;
-    // The type that has the field comes first.
+    // The first segment is the name of the Go type.
     let (_, path) = field.split_once('.')?;
     let is_text = wanted == "string";
     let found = match found {
         "bool" => "true or false",
-        "string" => "a text",
+        "string" => "a string",
         "array" => "a list",
         "object" => "a map",
         number if number.starts_with("number") => "a number",
         _ => return None,
     };
     let wanted = match wanted {
-        "string" => "a text",
+        "string" => "a string",
         "bool" => "true or false",
-        "int32" | "int64" => "a whole number",
+        "int32" | "int64" => "an integer",
         "float64" => "a number",
-        "intstr.IntOrString" => "a whole number or a text",
+        "intstr.IntOrString" => "an integer or a string",
         list if list.starts_with("[]") => "a list",
         map if map.starts_with("map[") || map.contains('.') => "a map",
         _ => return None,
@@ -95,11 +96,11 @@ mod tests {
         };
         assert_eq!(
             says("bool", "ConfigMap.data", "string"),
-            "data is true or false, but must be a text; put it in quotes"
+            "data is true or false, but must be a string; put it in quotes"
         );
         assert_eq!(
             says("number 3.5", "DeploymentSpec.spec.replicas", "int32"),
-            "spec.replicas is a number, but must be a whole number"
+            "spec.replicas is a number, but must be an integer"
         );
         assert_eq!(
             says("string", "PodSpec.spec.containers", "[]v1.Container"),
@@ -108,7 +109,7 @@ mod tests {
         let mistyped = "json: cannot unmarshal string into Go struct field DeploymentSpec.spec.replicas of type int32";
         for patched in ["", r#"{\"spec\":{\"replicas\":\"abc\"}}"#] {
             let message = format!(" \"\" is invalid: patch: Invalid value: \"{patched}\": {mistyped}");
-            let said = "Deployment \"web\" is invalid: spec.replicas is a text, but must be a whole number";
+            let said = "Deployment \"web\" is invalid: spec.replicas is a string, but must be an integer";
             assert_eq!(of("Deployment \"web\"", &message), said);
         }
         let unknown = says("chan", "A.b", "string");

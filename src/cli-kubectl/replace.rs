@@ -1,4 +1,5 @@
-//! `phalanx replace`: makes objects what a manifest says, whole. What it leaves out goes, whoever wrote it.
+//! `phalanx replace`: replaces whole objects with the contents of a manifest. Omitted fields are removed, whoever set
+//! them.
 
 use std::time::Duration;
 
@@ -17,35 +18,35 @@ use crate::manifest::{Document, DryRun, Filename, Intent, Validation, at};
 use crate::outcome::{Outcomes, Trial};
 use crate::{delete, raw};
 
-/// How often an object is read again that somebody else changed before it was replaced.
+/// Maximum number of attempts when an update conflicts.
 const TRIES: u32 = 3;
 
-/// Replaces objects by what a manifest says, whole; fails where there is none.
+/// Arguments of `phalanx replace`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx replace -f web.yaml
   phalanx get deploy/web -o yaml | sed 's/nginx:1.28/nginx:1.29/' | phalanx replace -f -
-  phalanx replace -f job.yaml --force     delete it first: its fields cannot be changed")]
+  phalanx replace -f job.yaml --force     Delete and re-create an immutable object")]
 pub struct ReplaceArgs {
     #[command(flatten)]
     pub files: Filename,
 
-    /// Delete what is there, wait until it is gone, and create it anew
+    /// Delete the object, wait until it is gone, and re-create it
     #[arg(long)]
     pub force: bool,
 
     #[command(flatten)]
     pub removal: Removal,
 
-    /// Replace only a part of the objects, such as status or scale
-    #[arg(long, value_name = "PART", conflicts_with = "force")]
+    /// Subresource to replace, such as status or scale
+    #[arg(long, value_name = "SUBRESOURCE", conflicts_with = "force")]
     pub subresource: Option<String>,
 
-    /// Keep in the object what it was made of, so that `apply` may go on with it
+    /// Save the configuration in the object's annotation, for later use with `apply`
     #[arg(long)]
     pub save_config: bool,
 
-    /// Send what the manifest says to this path of the server
+    /// Send the manifest to this raw API path
     #[arg(long, value_name = "PATH", requires = "manifests", conflicts_with_all = ["force", "dry_run", "subresource", "save_config"])]
     pub raw: Option<String>,
 
@@ -56,26 +57,26 @@ pub struct ReplaceArgs {
     pub trial: Trial,
 }
 
-/// How an object goes that is in the way, or that is left over.
+/// The options for deleting an object that is re-created or pruned.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct Removal {
-    /// With --force: seconds that a pod gets to end
+    /// Termination grace period in seconds; requires --force
     #[arg(long, value_name = "SECONDS", requires = "force")]
     pub grace_period: Option<u64>,
 
-    /// How long to wait until what is deleted is gone, such as 30s or 5m; 0 is for ever
-    #[arg(long, value_name = "SPAN", default_value = "0", hide_default_value = true, value_parser = text::span_s)]
+    /// How long to wait for a deletion, such as 30s or 5m; 0 waits indefinitely
+    #[arg(long, value_name = "DURATION", default_value = "0", hide_default_value = true, value_parser = text::span_s)]
     pub timeout: u64,
 
-    /// What happens to what a deleted object owns
+    /// How to handle the dependents of a deleted object
     #[arg(long, value_enum, default_value_t = Cascade::Background)]
     pub cascade: Cascade,
 }
 
 impl Removal {
-    /// What a server is told with the deletion.
+    /// Returns the `DeleteOptions`.
     pub fn options(&self) -> Value {
-        // They are called as in Kubernetes.
+        // The variants have the names of Kubernetes' propagation policies.
         let policy = format!("{:?}", self.cascade);
         let mut options = json!({"apiVersion": "v1", "kind": "DeleteOptions", "propagationPolicy": policy});
         if let Some(seconds) = self.grace_period {
@@ -84,16 +85,16 @@ impl Removal {
         options
     }
 
-    /// Waits until an object is gone, if that does not take too long.
+    /// Waits until an object is gone.
     ///
     /// # Errors
-    /// It does, or nobody knows.
+    /// The timeout elapses, or `gone` fails.
     pub async fn wait(&self, gone: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
-        // For ever is longer than any machine runs.
+        // This is over a century, which stands in for no timeout.
         let seconds = if self.timeout == 0 { u64::from(u32::MAX) } else { self.timeout };
         let late = |_| {
-            let why = format!("it is deleted, but not gone after {seconds} s (--timeout)");
-            Err(CliError::new(format!("{why}; run the command again when it is")))
+            let why = format!("the object was deleted but still exists after {seconds} s (--timeout)");
+            Err(CliError::new(format!("{why}; run the command again once it is gone")))
         };
         tokio::time::timeout(Duration::from_secs(seconds), gone).await.unwrap_or_else(late)
     }
@@ -102,14 +103,16 @@ impl Removal {
 /// Runs the command.
 pub async fn run(args: ReplaceArgs, global: &Global) -> Result<(), CliError> {
     if args.force && args.trial.dry_run == DryRun::Server {
-        return Err(CliError::new("--dry-run=server cannot try --force: the object would have to be gone"));
+        return Err(CliError::new(
+            "--dry-run=server cannot be combined with --force, which has to delete the object first",
+        ));
     }
     if let Some(path) = &args.raw {
         return raw::send("PUT", path, &args.files, global).await;
     }
     let documents = args.files.documents()?;
     if documents.is_empty() {
-        return Err(CliError::new("what to replace? Give a manifest with -f FILE, -f DIR, or -f - for standard input"));
+        return Err(CliError::new("no manifest to replace: specify -f FILE, -f DIR, or -f - for standard input"));
     }
     let progress = Progress::start("Replacing");
     let client = ApiClient::connect(global).await?;
@@ -128,23 +131,23 @@ async fn one(
 ) -> Result<(Resource, Value, &'static str), CliError> {
     let intent = Intent::of(document, resources, global.namespace.as_deref(), &client.namespace)?;
     if intent.name.is_empty() {
-        return Err(CliError::new(format!("{}: there is no metadata.name", document.place)));
+        return Err(CliError::new(format!("{}: metadata.name is missing", document.place)));
     }
     let what = format!("{} \"{}\"", intent.resource.kind, intent.name);
     let replaced = replaced(client, &intent, args).await.map_err(|error| at(&document.place, &what, error))?;
     Ok((intent.resource, replaced, "replaced"))
 }
 
-/// Deletes an object, and creates another one in its place when it is gone. If the server does not take that, the old one is created again.
-/// `parameters` are those of the creation.
-pub(crate) async fn anew(
+/// Deletes an object and creates its replacement once it is gone. If the server rejects the replacement, the old object
+/// is re-created. `parameters` apply to the create request.
+pub(crate) async fn recreate(
     client: &ApiClient,
     intent: &Intent,
     object: &Value,
     parameters: &str,
     removal: &Removal,
 ) -> Result<Value, CliError> {
-    // What somebody else deletes is not to come back.
+    // Do not bring back an object that was already being deleted.
     let old = client.find(&intent.path()).await?.filter(|old| old["metadata"]["deletionTimestamp"].is_null());
     removal.wait(delete::remove(client, intent, &removal.options())).await?;
     let path = format!("{}{parameters}", intent.list_path());
@@ -152,8 +155,8 @@ pub(crate) async fn anew(
     match client.post(&path, object).await {
         Err(CliError::Server { code, reason, message }) => {
             let then = match client.post(&path, &without_servers_part(old)).await {
-                Ok(_) => "what was there before is created again".to_owned(),
-                Err(error) => format!("what was there before is gone, and cannot be created again: {error}"),
+                Ok(_) => "the previous object was restored".to_owned(),
+                Err(error) => format!("the previous object was deleted and cannot be restored: {error}"),
             };
             Err(CliError::Server { code, reason, message: format!("{message}; {then}") })
         }
@@ -161,7 +164,7 @@ pub(crate) async fn anew(
     }
 }
 
-/// A live object as it may be created.
+/// Strips the server-managed fields of a live object, so that it can be created again.
 fn without_servers_part(mut object: Value) -> Value {
     if let Some(metadata) = object["metadata"].as_object_mut() {
         metadata.retain(|field, _| !SERVERS_METADATA.contains(&field.as_str()));
@@ -182,18 +185,18 @@ async fn replaced(client: &ApiClient, intent: &Intent, args: &ReplaceArgs) -> Re
     let manager = args.trial.manager("replace");
     let parameters = query(&[("fieldManager", &manager), ("fieldValidation", validation), ("dryRun", dry_run)]);
     if args.force {
-        // These were the old one's.
+        // These belong to the old object.
         if let Some(metadata) = object["metadata"].as_object_mut() {
             metadata.retain(|field, _| !matches!(field.as_str(), "resourceVersion" | "uid"));
         }
-        return anew(client, intent, &object, &parameters, &args.removal).await;
+        return recreate(client, intent, &object, &parameters, &args.removal).await;
     }
     let path = format!("{}{parameters}", intent.path_of(args.subresource.as_deref()));
-    // Many kinds are replaced only by who names a version. A manifest without one is for whatever is there.
+    // Many kinds require a resource version for an update. A manifest without one replaces the current version.
     let is_for_any = object["metadata"]["resourceVersion"].as_str().unwrap_or_default().is_empty();
     let mut tries_left = TRIES;
     loop {
-        // Who may write it and not read it sends it as it is.
+        // Without read permission, send the manifest unchanged.
         if is_for_any && let Ok(present) = client.get(&intent.path()).await {
             object["metadata"]["resourceVersion"] = present["metadata"]["resourceVersion"].clone();
         }

@@ -1,6 +1,7 @@
-//! `phalanx rollback`: makes objects what they were, also those that are gone.
+//! `phalanx rollback`: restores objects, including deleted ones, to an earlier state.
 //!
-//! It reads what the cluster has kept and writes it as the user who asks, so it does nothing that he may not do by hand. What did not exist then stays.
+//! It reads the stored history and writes as the calling user, so it needs no extra permissions. Objects created since
+//! then are left alone.
 
 use std::collections::HashSet;
 
@@ -15,36 +16,37 @@ use crate::discovery::{Resource, Resources, Target, select};
 use crate::manifest::DryRun;
 use crate::outcome::{Outcomes, Trial};
 
-/// How often an object is looked at while others write it.
+/// Maximum number of attempts when an update conflicts.
 const TRIES_MAX: usize = 5;
 
-/// What others need to come back, in this order: a binding is refused where its role is missing, and the token of a missing account is removed.
+/// Resources to restore first, in order. A binding is rejected without its role, and a token without its account is
+/// deleted.
 const FIRST: [&str; 4] = ["namespaces", "clusterroles", "roles", "serviceaccounts"];
 
-/// Makes objects what they were at a revision or a time, also those that were deleted since.
+/// Arguments of `phalanx rollback`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx rollback deploy/web --to 1234              `phalanx history deploy/web` lists revisions
+  phalanx rollback deploy/web --to 1234              Restore a revision from `phalanx history`
   phalanx rollback cm/a secret/b --to 2026-01-31T12:00:00Z
-  phalanx rollback -l app=web --to 10m               all kinds, as ten minutes ago
-  phalanx rollback --all --to 10m --dry-run=server   what would happen to the whole namespace
+  phalanx rollback -l app=web --to 10m               Restore all kinds to ten minutes ago
+  phalanx rollback --all --to 10m --dry-run=server   Preview a rollback of the whole namespace
 
-What did not exist then stays as it is. What a controller owns follows its owner.
-Jobs that are gone run again only if they or their type are named.")]
+Objects created since then are left unchanged. Objects owned by a controller follow their owner.
+Deleted Jobs run again only if you name them or their type.")]
 pub struct RollbackArgs {
-    /// TYPE/NAME..., or TYPE[,TYPE...] [NAME...]; all kinds with -l or --all alone
+    /// The objects, as TYPE/NAME... or TYPE[,TYPE...] [NAME...]; with only -l or --all, all kinds
     #[arg(value_name = "RESOURCE")]
     pub what: Vec<String>,
 
-    /// The revision, the time, or how long ago: 1234, 2026-01-31T12:00:00Z, 10m
+    /// Revision, time or duration ago to restore: 1234, 2026-01-31T12:00:00Z, 10m
     #[arg(long, value_name = "REV|TIME", value_parser = past::moment)]
     pub to: String,
 
-    /// All objects that had these labels
+    /// Select the objects that had these labels
     #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     pub selector: String,
 
-    /// All objects of the namespace
+    /// Select all objects in the namespace
     #[arg(long)]
     pub all: bool,
 
@@ -56,7 +58,9 @@ pub struct RollbackArgs {
 pub async fn run(args: RollbackArgs, global: &Global) -> Result<(), CliError> {
     let is_broad = args.all || !args.selector.is_empty();
     if args.what.is_empty() && !is_broad {
-        return Err(CliError::new("what shall go back? Such as deploy/web, deployments -l app=web, or --all"));
+        return Err(CliError::new(
+            "nothing to roll back: specify objects, such as deploy/web, deployments -l app=web, or --all",
+        ));
     }
     let progress = Progress::start("Rolling back");
     let client = ApiClient::connect(global).await?;
@@ -74,9 +78,9 @@ pub async fn run(args: RollbackArgs, global: &Global) -> Result<(), CliError> {
         }
         let (then, later) = match found {
             Ok(found) => found,
-            // Of some kinds no versions are kept. Nobody has asked for those.
+            // Skip kinds without history, since the user did not name them.
             Err(CliError::Server { code: 405, .. }) if args.what.is_empty() => continue,
-            // The moment is in the future, or the selector is none: all others would say the same.
+            // A future time or an invalid selector would fail for all other kinds too.
             Err(error @ CliError::Server { code: 400, .. }) => return Err(error),
             Err(error) => {
                 has_found = true;
@@ -87,11 +91,11 @@ pub async fn run(args: RollbackArgs, global: &Global) -> Result<(), CliError> {
         has_found |= !then.is_empty() || !later.is_empty();
         for name in later {
             let display = target.resource.display(&name);
-            // What was there and is kept no longer is not in the list either.
+            // An object whose history has expired is also missing from the list.
             let was = past.find(&target.resource.path(&client.namespace, &name)).await;
             progress.suspend(|| match was {
                 Ok(_) => {
-                    warn(&format!("{display} was not there then, and stays as it is"));
+                    warn(&format!("{display} did not exist then and is left unchanged"));
                     Ok(())
                 }
                 Err(error) => outcomes.failed(error),
@@ -103,13 +107,13 @@ pub async fn run(args: RollbackArgs, global: &Global) -> Result<(), CliError> {
             progress.suspend(|| match restored {
                 Ok(Some((after, done))) => outcomes.done(&resource, after, done),
                 Ok(None) => {
-                    warn(&format!("{display} of then is gone, and does not run again; name it if it is to"));
+                    warn(&format!("{display} was deleted since then and is not run again; name it explicitly to run it"));
                     Ok(())
                 }
                 Err(error) if error.ends_all() => Err(error),
-                // All others that were in it would say the same.
+                // All other objects in the namespace would fail the same way.
                 Err(error) if lacks_namespace(&error, &client.namespace) => Err(CliError::new(format!(
-                    "the namespace {0} is gone; `phalanx rollback ns/{0} --to {1}` brings it back, then repeat this with the same --to",
+                    "namespace {0} was deleted; restore it with `phalanx rollback ns/{0} --to {1}`, then run this command again with the same --to",
                     client.namespace, args.to
                 ))),
                 Err(error) => outcomes.failed(CliError::Message(format!("{display}: {error}"))),
@@ -123,7 +127,7 @@ pub async fn run(args: RollbackArgs, global: &Global) -> Result<(), CliError> {
     outcomes.end()
 }
 
-/// All that a user writes in a namespace, each resource in one version.
+/// Returns all user-writable namespaced resources, one version each.
 pub fn everything(resources: &Resources) -> Vec<Target> {
     let mut seen = HashSet::new();
     let own = resources.0.iter().filter(|resource| {
@@ -133,15 +137,15 @@ pub fn everything(resources: &Resources) -> Vec<Target> {
     own.map(|resource| Target::new(resource.clone(), Vec::new())).collect()
 }
 
-/// The kinds of a namespace that a user may not list. He has not asked for them by name, so they are no failure.
+/// The kinds that the user is not allowed to list. They were not named explicitly, so they are not a failure.
 #[derive(Default)]
 pub struct Hidden(Vec<String>);
 
 impl Hidden {
-    /// Whether a kind could not be read because it is one of them.
+    /// Records and returns whether a kind failed because the user cannot list it.
     pub async fn has(&mut self, client: &ApiClient, target: &Target, error: Option<&CliError>) -> bool {
         let Some(CliError::Server { code: 403, .. }) = error else { return false };
-        // Who may see what is there now, and not what was there then, has to know that.
+        // A user who can list the current state but not the history must see that error.
         let now = format!("{}?limit=1", target.resource.list_path(Some(&client.namespace)));
         let is_hidden = matches!(client.get(&now).await, Err(CliError::Server { code: 403, .. }));
         if is_hidden {
@@ -150,20 +154,22 @@ impl Hidden {
         is_hidden
     }
 
-    /// Names them in one line. Who may list none of so many `kinds` has got nothing.
+    /// Prints the skipped kinds. Fails if all `kinds` were skipped.
     pub fn tell(&self, kinds: usize) -> Result<(), CliError> {
         if self.0.is_empty() {
             return Ok(());
         }
         if self.0.len() == kinds {
-            return Err(CliError::new("you may not list anything in this namespace; -n names another one"));
+            return Err(CliError::new(
+                "you are not allowed to list anything in this namespace; select another with -n",
+            ));
         }
-        warn(&format!("left out, as you may not list them: {}", self.0.join(", ")));
+        warn(&format!("skipped because you are not allowed to list them: {}", self.0.join(", ")));
         Ok(())
     }
 }
 
-/// One that is missing must not keep the others from going back.
+/// Splits a target by name, so that one missing object does not stop the others.
 fn one_by_one(target: Target) -> Vec<Target> {
     if target.names.is_empty() {
         return vec![target];
@@ -172,7 +178,7 @@ fn one_by_one(target: Target) -> Vec<Target> {
     names.into_iter().map(|name| Target::new(resource.clone(), vec![name])).collect()
 }
 
-/// The objects as they were, and the names of those that have come since.
+/// Returns the past objects, and the names of those created since.
 pub async fn objects(
     past: &ApiClient,
     client: &ApiClient,
@@ -202,18 +208,20 @@ fn is_owned(object: &Value) -> bool {
     text::list_at(object, "/metadata/ownerReferences").iter().any(|owner| owner["controller"] == true)
 }
 
-/// Whether this was a run that is over, or was ended. One that was made since under its name is another.
+/// Returns whether the object was a run that has finished or was stopped. A newer one of the same name is a different
+/// run.
 fn is_past_run(resource: &Resource, then: &Value, now: Option<&Value>) -> bool {
     let is_there = now.is_some_and(|now| now["metadata"]["uid"] == then["metadata"]["uid"]);
     resource.group == "batch" && resource.kind == "Job" && !is_there
 }
 
-/// Whether a server made nothing because there is no such namespace.
+/// Returns whether a create failed because the namespace does not exist.
 fn lacks_namespace(error: &CliError, namespace: &str) -> bool {
     error.is_not_found() && error.to_string().ends_with(&format!("namespaces {namespace:?} not found"))
 }
 
-/// Makes an object what it was; answers with it, and with what was done. `None`: it would do its work a second time, and nobody has asked for that.
+/// Restores one object, and returns it with the action taken. Returns `None` if it would run again without having been
+/// named.
 async fn restore(
     client: &ApiClient,
     args: &RollbackArgs,
@@ -224,14 +232,14 @@ async fn restore(
     loop {
         tries += 1;
         match write(client, args, resource, then.clone()).await {
-            // Controllers write status all the time, and make some objects of a new namespace themselves.
+            // Conflicts are common: controllers update status, and create some objects of a new namespace.
             Err(CliError::Server { code: 409, .. }) if tries < TRIES_MAX => {}
             written => return written,
         }
     }
 }
 
-/// As [`restore`], unless somebody else writes the object meanwhile.
+/// One attempt of [`restore`].
 async fn write(
     client: &ApiClient,
     args: &RollbackArgs,
@@ -245,18 +253,18 @@ async fn write(
     }
     if let Some(name) = past::account_of(&then) {
         let accounts = Resource { plural: "serviceaccounts".to_owned(), ..resource.clone() };
-        // Who may not see accounts writes the Secret as it was.
+        // Without permission to read accounts, write the Secret as it was.
         if let Ok(Some(account)) = client.find(&accounts.path(text::namespace(&then), name)).await {
             past::give_to(text::str_at(&account, "/metadata/uid"), now.as_ref(), &mut then);
         }
     }
     let Some(now) = now else {
-        let made = trial.create(client, resource, past::anew(then), "rollback").await?;
+        let made = trial.create(client, resource, past::as_new_object(then), "rollback").await?;
         return Ok(Some((made, "created")));
     };
-    // What is written to it now goes with it.
+    // Changes to a terminating object would be lost.
     if !now["metadata"]["deletionTimestamp"].is_null() {
-        let why = format!("it is being deleted; once it is gone, repeat this with --to {}", args.to);
+        let why = format!("the object is being deleted; once it is gone, run this command again with --to {}", args.to);
         return Err(CliError::new(why));
     }
     let next = past::back(&now, then);
@@ -266,7 +274,7 @@ async fn write(
     if trial.dry_run == DryRun::Client {
         return Ok(Some((next, "rolled back")));
     }
-    // With the resourceVersion that was just read: what somebody else writes meanwhile is not lost.
+    // Keep the resource version just read, so that a concurrent write is not lost.
     let payload = Payload { media_type: JSON, body: serde_json::to_vec(&next)? };
     let after = client.request("PUT", &format!("{path}{}", trial.parameters("rollback")), JSON, payload).await?;
     Ok(Some((after, "rolled back")))
@@ -290,7 +298,7 @@ mod tests {
         };
         let is_written = Arc::new(AtomicBool::new(false));
         let server = axum::Router::new().fallback(move |method: Method, body: String| {
-            // Somebody else is faster than the first write.
+            // The first write conflicts with a concurrent one.
             std::future::ready(if method == Method::GET {
                 let version = if is_written.load(Ordering::Relaxed) { "6" } else { "5" };
                 (StatusCode::OK, object(version, "new").to_string())

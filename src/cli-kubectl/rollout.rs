@@ -1,4 +1,4 @@
-//! `phalanx rollout`: shows and steers the rollouts of Deployments, DaemonSets and StatefulSets, worded as kubectl words it.
+//! `phalanx rollout`: manages the rollouts of Deployments, DaemonSets and StatefulSets, with kubectl's messages.
 
 mod revisions;
 mod status;
@@ -22,79 +22,79 @@ use crate::discovery::{Resource, Resources, select_each, with_type};
 use crate::manifest::Filename;
 use crate::outcome::{Outcomes, Trial};
 
-/// Who owns what a rollout changes, behind `phalanx-`.
+/// The field manager, after the prefix `phalanx-`.
 const MANAGER: &str = "rollout";
 const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
-/// What has rollouts.
+/// The kinds that have rollouts.
 const KINDS: [&str; 3] = ["Deployment", "DaemonSet", "StatefulSet"];
 
-/// Shows and steers the rollout of a Deployment, a DaemonSet or a StatefulSet.
+/// Arguments of `phalanx rollout`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx rollout status deploy/web              wait until it is done
-  phalanx rollout restart deploy/web             new pods, a few at a time
-  phalanx rollout restart daemonset              all of the namespace
+  phalanx rollout status deploy/web              Wait until the rollout completes
+  phalanx rollout restart deploy/web             Replace its pods gradually
+  phalanx rollout restart daemonset              Restart all DaemonSets in the namespace
   phalanx rollout history deploy/web
   phalanx rollout undo deploy/web --to-revision 2")]
 pub struct RolloutArgs {
-    /// What to do
+    /// The subcommand
     #[command(subcommand)]
     pub command: RolloutCommand,
 }
 
-/// What to do with a rollout.
+/// The subcommands of `phalanx rollout`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum RolloutCommand {
-    /// Follows the rollout until it is done or has failed
+    /// Watch a rollout until it completes or fails
     Status {
         #[command(flatten)]
         what: What,
-        /// Only say how it stands
+        /// Print the current status without waiting
         #[arg(long)]
         no_wait: bool,
-        /// Wait until it is done; --watch=false is --no-wait
+        /// Wait until the rollout completes; --watch=false is the same as --no-wait
         #[arg(short, long, default_value_t = true, action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         watch: bool,
-        /// How long to wait, such as 30 (seconds) or 5m; 0 is for ever
-        #[arg(long, value_name = "SPAN", default_value = "0", value_parser = text::span_s)]
+        /// How long to wait, such as 30 (seconds) or 5m; 0 waits indefinitely
+        #[arg(long, value_name = "DURATION", default_value = "0", value_parser = text::span_s)]
         timeout: u64,
-        /// Of a Deployment: fail when another revision than this one is rolled out; 0 is any
+        /// Fail if a Deployment rolls out a different revision; 0 accepts any
         #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
         revision: u64,
     },
-    /// Lists the revisions, or shows one
+    /// List the revisions, or show one
     History {
         #[command(flatten)]
         what: What,
-        /// Show this one
+        /// Show the details of this revision
         #[arg(long, value_name = "N")]
         revision: Option<u64>,
     },
-    /// Goes back to an earlier revision
+    /// Roll back to an earlier revision
     Undo {
         #[command(flatten)]
         what: What,
-        /// Which one [default: the one before]
+        /// Revision to roll back to [default: the previous one]
         #[arg(long, value_name = "N")]
         to_revision: Option<u64>,
         #[command(flatten)]
         trial: Trial,
     },
-    /// Replaces all pods, a few at a time
+    /// Restart all pods with a rolling update
     Restart {
         #[command(flatten)]
         what: What,
         #[command(flatten)]
         trial: Trial,
     },
-    /// Changes start no rollout until it is resumed
+    /// Pause a Deployment, so that changes start no rollout
     Pause {
         #[command(flatten)]
         what: What,
         #[command(flatten)]
         trial: Trial,
     },
-    /// Ends a pause
+    /// Resume a paused Deployment
     Resume {
         #[command(flatten)]
         what: What,
@@ -103,24 +103,24 @@ pub enum RolloutCommand {
     },
 }
 
-/// Which workloads.
+/// The selected workloads.
 #[derive(Args, Clone, Debug)]
 pub struct What {
-    /// TYPE NAME..., or TYPE/NAME...
+    /// The objects, as TYPE NAME... or TYPE/NAME...
     #[arg(value_name = "RESOURCE", required_unless_present = "manifests")]
     pub words: Vec<String>,
 
     #[command(flatten)]
     pub files: Filename,
 
-    /// All with these labels
+    /// Select workloads by label
     #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     pub selector: String,
 }
 
 /// Runs the command.
 pub async fn run(args: RolloutArgs, global: &Global) -> Result<(), CliError> {
-    let progress = Progress::start("Asking the server");
+    let progress = Progress::start("Querying the server");
     let mut client = ApiClient::connect(global).await?;
     let what = match &args.command {
         RolloutCommand::Status { what, .. }
@@ -132,7 +132,7 @@ pub async fn run(args: RolloutArgs, global: &Global) -> Result<(), CliError> {
     };
     let resources = Resources::discover(&client).await?;
     let targets = what.files.targets(&what.words, &resources, &mut client, global)?;
-    // To go back or to stand still is asked for by name.
+    // `undo` and `pause` need explicit names.
     let may_mean_all = !matches!(
         args.command,
         RolloutCommand::Undo { .. } | RolloutCommand::Pause { .. } | RolloutCommand::Resume { .. }
@@ -142,7 +142,7 @@ pub async fn run(args: RolloutArgs, global: &Global) -> Result<(), CliError> {
         let kind = &target.resource;
         if kind.group != "apps" || !KINDS.contains(&kind.kind.as_str()) {
             let have = KINDS.join("s, ");
-            return Err(CliError::new(format!("{} have no rollouts; {have}s have", kind.plural_group())));
+            return Err(CliError::new(format!("{} do not support rollouts; only {have}s do", kind.plural_group())));
         }
         let all = may_mean_all && target.names.is_empty();
         let namespace = Some(client.namespace.as_str());
@@ -164,7 +164,7 @@ pub async fn run(args: RolloutArgs, global: &Global) -> Result<(), CliError> {
     outcomes.end()
 }
 
-/// Does to one workload what is to be done, and says so.
+/// Runs the subcommand on one workload and prints the result.
 async fn one(
     client: &ApiClient,
     resource: &Resource,
@@ -200,13 +200,13 @@ async fn one(
             return Err(CliError::new(done("is paused; resume it first (phalanx rollout resume)")));
         }
         RolloutCommand::Restart { trial, .. } => {
-            // One second is Kubernetes' resolution here: two restarts within it are one.
+            // The annotation has a resolution of one second, so two restarts within a second count as one.
             let now = Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
             let patch = json!({"spec": {"template": {"metadata": {"annotations": {RESTARTED_AT: now}}}}});
             patched(trial, STRATEGIC_PATCH, patch, "restarted").await?
         }
         RolloutCommand::Pause { .. } | RolloutCommand::Resume { .. } if resource.kind != "Deployment" => {
-            return Err(CliError::new(done("cannot be paused; Deployments can")));
+            return Err(CliError::new(done("cannot be paused; only Deployments can")));
         }
         RolloutCommand::Pause { .. } if paused(object) => return Err(CliError::new(done("is already paused"))),
         RolloutCommand::Pause { trial, .. } => {
@@ -220,7 +220,7 @@ async fn one(
     progress.suspend(|| println(&line))
 }
 
-/// Whether a Deployment is at this revision, if one is named.
+/// Checks that a Deployment is at the given revision, if there is one.
 fn check_revision(workload: &Value, wanted: u64) -> Result<(), String> {
     let now = workload["metadata"]["annotations"][REVISION].as_str().and_then(|now| now.parse::<u64>().ok());
     match now {
@@ -231,7 +231,7 @@ fn check_revision(workload: &Value, wanted: u64) -> Result<(), String> {
     }
 }
 
-/// Says how it stands, each time that this changes, until it is done.
+/// Prints each change of the rollout's status until it completes.
 async fn follow(
     client: &ApiClient,
     resource: &Resource,
@@ -242,21 +242,21 @@ async fn follow(
 ) -> Result<(), CliError> {
     let (objects, name) = (resource.list_path(Some(&client.namespace)), text::name(&object).to_owned());
     let mut version = text::str_at(&object, "/metadata/resourceVersion").to_owned();
-    let (mut said, named) = (String::new(), format!("metadata.name={name}"));
+    let (mut last_status, named) = (String::new(), format!("metadata.name={name}"));
     loop {
-        if say(&object, revision, &mut said, progress)? || no_wait {
+        if print_status(&object, revision, &mut last_status, progress)? || no_wait {
             return Ok(());
         }
         let parameters = query(&[("watch", "1"), ("fieldSelector", &named), ("resourceVersion", &version)]);
         match client.watch(&format!("{objects}{parameters}"), JSON).await {
             Ok(mut events) => {
-                // Ends when the server ends it, or with a version that is too old: then look again.
+                // When the watch ends or its version is too old, list again.
                 while let Some(Ok((kind, changed))) = events.next().await {
                     if kind == "DELETED" {
                         return Err(CliError::new("object has been deleted"));
                     }
                     object = changed;
-                    if say(&object, revision, &mut said, progress)? || no_wait {
+                    if print_status(&object, revision, &mut last_status, progress)? || no_wait {
                         return Ok(());
                     }
                 }
@@ -270,13 +270,18 @@ async fn follow(
     }
 }
 
-/// Says how the rollout stands, if that is new; true when it is done.
-fn say(workload: &Value, revision: u64, said: &mut String, progress: &Progress) -> Result<bool, CliError> {
+/// Prints the rollout's status if it has changed. Returns whether the rollout is complete.
+fn print_status(
+    workload: &Value,
+    revision: u64,
+    last_status: &mut String,
+    progress: &Progress,
+) -> Result<bool, CliError> {
     check_revision(workload, revision).map_err(CliError::new)?;
     let (line, done) = status_of(workload).map_err(CliError::new)?;
-    if line != *said {
+    if line != *last_status {
         progress.suspend(|| println(&line))?;
-        *said = line;
+        *last_status = line;
     }
     Ok(done)
 }

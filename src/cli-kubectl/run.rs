@@ -1,4 +1,4 @@
-//! `phalanx run`: an image in a pod, made from flags.
+//! `phalanx run`: creates a pod from flags.
 
 use std::time::Duration;
 
@@ -16,46 +16,46 @@ use crate::discovery::Resources;
 use crate::manifest::DryRun;
 use crate::outcome::{self, Outcomes, Trial};
 
-/// What happens when a container ends.
+/// The restart policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 #[value(rename_all = "PascalCase")]
 pub enum Restart {
-    /// It is started again.
+    /// Always restart the container.
     Always,
-    /// It is started again if it failed.
+    /// Restart the container if it fails.
     OnFailure,
-    /// Nothing.
+    /// Never restart the container.
     Never,
 }
 
-/// Runs an image in a pod.
+/// Arguments of `phalanx run`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx run web --image nginx --port 80 --expose
   phalanx run job --image busybox --restart Never -- sh -c 'echo done'
-  phalanx run shell --rm -it --image busybox -- sh      a shell, gone when it ends
+  phalanx run shell --rm -it --image busybox -- sh      Open a shell in a temporary pod
   phalanx run web --image nginx --dry-run=client -o yaml")]
 pub struct RunArgs {
     /// Name of the pod
     pub name: String,
 
-    /// Image of its container
+    /// Container image
     #[arg(long)]
     pub image: String,
 
-    /// When the image is pulled: Always, IfNotPresent, Never
+    /// Image pull policy: Always, IfNotPresent or Never
     #[arg(long, value_name = "POLICY")]
     pub image_pull_policy: Option<String>,
 
-    /// Port that it listens on
+    /// Port that the container listens on
     #[arg(long)]
     pub port: Option<u16>,
 
-    /// Make a Service for the port, too
+    /// Also create a Service for the port
     #[arg(long, requires = "port")]
     pub expose: bool,
 
-    /// Environment, as NAME=VALUE; may be given several times
+    /// Environment variable, as NAME=VALUE; can be repeated
     #[arg(long, value_name = "NAME=VALUE")]
     pub env: Vec<String>,
 
@@ -67,57 +67,57 @@ pub struct RunArgs {
     #[arg(long, value_name = "NAME=VALUE")]
     pub annotations: Vec<String>,
 
-    /// What happens when the container ends
+    /// Restart policy of the pod
     #[arg(long, value_enum, default_value_t = Restart::Always)]
     pub restart: Restart,
 
     #[command(flatten)]
     pub overrides: Option<outcome::Overrides>,
 
-    /// What stands behind -- is the command, not its arguments
+    /// Treat the words after -- as the command instead of its arguments
     #[arg(long)]
     pub command: bool,
 
-    /// Let the container do all that root may on its node
+    /// Run the container in privileged mode
     #[arg(long)]
     pub privileged: bool,
 
-    /// Connect standard input
+    /// Pass standard input to the container
     #[arg(short = 'i', long)]
     pub stdin: bool,
 
-    /// Give the container a terminal
+    /// Allocate a TTY for the container
     #[arg(short, long)]
     pub tty: bool,
 
-    /// Connect to the container once it runs [default: with -i]
+    /// Attach to the container once it is running [default: true with -i]
     #[arg(long)]
     pub attach: bool,
 
-    /// How long to wait until it runs, such as 30s or 5m; only with -i or --attach
-    #[arg(long, value_name = "SPAN", default_value = "1m", value_parser = text::span_s)]
+    /// How long to wait for the container to run, such as 30s or 5m; applies with -i or --attach
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = text::span_s)]
     pub pod_running_timeout: u64,
 
-    /// Go on reading when who has connected first goes away
+    /// Keep standard input open after the first attached client disconnects
     #[arg(long, requires = "stdin")]
     pub leave_stdin_open: bool,
 
-    /// Keep in the pod what it was made of, so that `apply` may go on with it
+    /// Save the configuration in the object's annotation, for later use with `apply`
     #[arg(long)]
     pub save_config: bool,
 
-    /// Delete the pod when the command ends; needs --attach or -i
+    /// Delete the pod when the command exits; requires --attach or -i
     #[arg(long)]
     pub rm: bool,
 
-    /// With --rm: print only what the container says
+    /// With --rm, print only the container's output
     #[arg(short, long)]
     pub quiet: bool,
 
     #[command(flatten)]
     pub trial: Trial,
 
-    /// Arguments of the container, behind --
+    /// Arguments of the container, after --
     #[arg(value_name = "ARGUMENT", last = true)]
     pub arguments: Vec<String>,
 }
@@ -153,20 +153,18 @@ pub async fn run(args: RunArgs, global: &Global) -> Result<(), CliError> {
     ended
 }
 
-/// Connects as soon as the container runs; of one that is over by then the output is printed.
+/// Attaches as soon as the container is running, or prints its log if it has already exited.
 async fn attached(client: &ApiClient, args: &RunArgs) -> Result<(), CliError> {
     let progress = Progress::start(format!("Waiting for pod {} to run", args.name));
     let path = format!("/api/v1/namespaces/{}/pods", percent::encode(&client.namespace));
     let begun = in_phase(client, &path, &args.name, &["Running", "Succeeded", "Failed"]);
-    let patience = Duration::from_secs(args.pod_running_timeout);
-    let pod = tokio::time::timeout(patience, begun).await.unwrap_or_else(|_| {
+    let max_wait = Duration::from_secs(args.pod_running_timeout);
+    let pod = tokio::time::timeout(max_wait, begun).await.unwrap_or_else(|_| {
         let (seconds, name) = (args.pod_running_timeout, &args.name);
-        Err(CliError::new(format!(
-            "pod {name} does not run after {seconds} s; `phalanx describe pod {name}` tells why"
-        )))
+        Err(CliError::new(format!("pod {name} is not running after {seconds} s; see `phalanx describe pod {name}`")))
     })?;
     drop(progress);
-    // Others may have put more containers into it: webhooks, and --overrides.
+    // Webhooks and --overrides may have added containers.
     let container = crate::pod::container(&pod, "", args.quiet)?;
     #[cfg(unix)]
     if text::str_at(&pod, "/status/phase") == "Running" {
@@ -174,9 +172,9 @@ async fn attached(client: &ApiClient, args: &RunArgs) -> Result<(), CliError> {
         let wanted = Wanted { stdin: args.stdin, tty: session::terminal(args.tty, args.stdin) };
         let way = session::path(&client.namespace, &args.name, container, None, &wanted);
         match session::interactive(client, &way, &wanted).await {
-            // It may have ended in the meantime.
+            // The container may have exited in the meantime.
             Err(CliError::Server { message, .. }) => {
-                warn(&format!("warning: couldn't attach to pod/{}, so this is its log: {message}", args.name));
+                warn(&format!("warning: couldn't attach to pod/{}, falling back to its log: {message}", args.name));
             }
             ended => {
                 ended?;
@@ -187,12 +185,12 @@ async fn attached(client: &ApiClient, args: &RunArgs) -> Result<(), CliError> {
     logged(client, &path, args, container).await
 }
 
-/// Prints what the command says until it ends, and ends as it does.
+/// Prints the command's log until it ends, and returns its exit code.
 async fn logged(client: &ApiClient, pods: &str, args: &RunArgs, container: &str) -> Result<(), CliError> {
     let which = text::query(&[("container", container), ("follow", "true")]);
     print_log(client, &format!("{pods}/{}/log{which}", percent::encode(&args.name))).await?;
     match args.restart {
-        // One that fails each time never comes to its end.
+        // A container that always fails would never complete.
         Restart::OnFailure => outcome_soon(client, pods, args, container).await,
         Restart::Always | Restart::Never => outcome(client, pods, args, container).await,
     }
@@ -204,14 +202,14 @@ pub async fn print_log(client: &ApiClient, path: &str) -> Result<(), CliError> {
     while let Some(bytes) = log.next().await {
         match bytes {
             Ok(bytes) => print(&String::from_utf8_lossy(&bytes))?,
-            // The command goes on without somebody who listens.
-            Err(error) => warn(&format!("warning: the rest of the log is left out: {error}")),
+            // The command keeps running even though its log is lost.
+            Err(error) => warn(&format!("warning: the rest of the log is unavailable: {error}")),
         }
     }
     Ok(())
 }
 
-/// What the command made of it becomes this program's exit code. One that is always started again has none.
+/// Makes the container's exit code this program's. A container that always restarts has none.
 async fn outcome(client: &ApiClient, pods: &str, args: &RunArgs, container: &str) -> Result<(), CliError> {
     if args.restart == Restart::Always {
         return Ok(());
@@ -220,33 +218,33 @@ async fn outcome(client: &ApiClient, pods: &str, args: &RunArgs, container: &str
     crate::pod::ended(exit_code(&ended, container).unwrap_or_default())
 }
 
-/// The same of a command that is over, or is started again: its pod tells that in a moment.
+/// Like `outcome`, with a short timeout, for a command that has already exited or restarted.
 async fn outcome_soon(client: &ApiClient, pods: &str, args: &RunArgs, container: &str) -> Result<(), CliError> {
     let (seconds, name) = (args.pod_running_timeout, &args.name);
-    let told = tokio::time::timeout(Duration::from_secs(seconds), outcome(client, pods, args, container)).await;
-    told.unwrap_or_else(|_| Err(CliError::new(format!("pod {name} has not come to its end within {seconds} s"))))
+    let reported = tokio::time::timeout(Duration::from_secs(seconds), outcome(client, pods, args, container)).await;
+    reported.unwrap_or_else(|_| Err(CliError::new(format!("pod {name} did not complete within {seconds} s"))))
 }
 
-/// The exit code of a container, once its pod tells it and does not start it again.
+/// Returns a container's exit code once the pod reports it and will not restart the container.
 fn exit_code(pod: &Value, container: &str) -> Option<i64> {
     let statuses = text::list_at(pod, "/status/containerStatuses");
     let own = statuses.iter().find(|status| status["name"] == container);
     let code = own.and_then(|own| own.pointer("/state/terminated/exitCode")?.as_i64());
     match text::str_at(pod, "/status/phase") {
         "Succeeded" => Some(0),
-        // A pod may also fail without its container: evicted, or past its deadline.
+        // A pod can also fail without its container failing: by eviction or a deadline.
         "Failed" => Some(code.filter(|code| *code != 0).unwrap_or(1)),
-        // What others have put into the pod may run on.
+        // Injected containers may keep running.
         _ => code.filter(|code| *code == 0 || text::str_at(pod, "/spec/restartPolicy") == "Never"),
     }
 }
 
-/// The pod, as soon as it is in one of these phases.
+/// Waits until the pod is in one of these phases, and returns it.
 async fn in_phase(client: &ApiClient, pods: &str, name: &str, phases: &[&str]) -> Result<Value, CliError> {
     once(client, pods, name, |pod| phases.contains(&text::str_at(pod, "/status/phase"))).await
 }
 
-/// The pod, as soon as this is true of it. `pods`: the path of those of its namespace.
+/// Waits until the pod satisfies a condition, and returns it. `pods` is the path of its namespace's pods.
 pub async fn once(
     client: &ApiClient,
     pods: &str,
@@ -263,7 +261,7 @@ pub async fn once(
         let parameters = text::query(&[("watch", "1"), ("fieldSelector", &named), ("resourceVersion", &version)]);
         let mut events = match client.watch(&format!("{pods}{parameters}"), phalanx_cli_base::client::JSON).await {
             Ok(events) => events,
-            // Too old a version: look again.
+            // The resource version is too old: list again.
             Err(CliError::Server { code: 410, .. }) => continue,
             Err(error) => return Err(error),
         };
@@ -278,7 +276,7 @@ pub async fn once(
     }
 }
 
-/// `a=b` each.
+/// Parses `a=b` pairs into a map.
 pub fn pairs(texts: &[String], what: &str) -> Result<Value, CliError> {
     let pair = |text: &String| match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), Value::from(value))),
@@ -287,7 +285,7 @@ pub fn pairs(texts: &[String], what: &str) -> Result<Value, CliError> {
     Ok(Value::Object(texts.iter().map(pair).collect::<Result<_, _>>()?))
 }
 
-/// The environment of a container, from `NAME=VALUE` each.
+/// Parses `NAME=VALUE` pairs into a container's environment.
 pub fn variables(texts: &[String]) -> Result<Value, CliError> {
     let variables = pairs(texts, "env")?;
     let variables = variables.as_object().into_iter().flatten();
@@ -317,7 +315,7 @@ fn pod(args: &RunArgs, global: &Global) -> Result<Value, CliError> {
     }
     if args.stdin {
         container["stdin"] = true.into();
-        // It ends with the one who came first.
+        // Standard input closes when the first client disconnects.
         container["stdinOnce"] = (!args.leave_stdin_open).into();
     }
     if args.tty {
@@ -428,6 +426,6 @@ mod tests {
             (ApiClient::in_memory(server), args("phalanx run a --image i --attach --restart OnFailure"));
         let ended = tokio::time::timeout(Duration::from_secs(3600), logged(&client, pods, &args, "a")).await;
         let why = ended.expect("an end").expect_err("it has failed").to_string();
-        assert!(why.contains("has not come to its end within 60 s"), "{why}");
+        assert!(why.contains("did not complete within 60 s"), "{why}");
     }
 }

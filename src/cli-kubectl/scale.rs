@@ -1,4 +1,4 @@
-//! `phalanx scale`: sets how many replicas a workload has, through its `scale` subresource.
+//! `phalanx scale`: sets a workload's replica count through its `scale` subresource.
 
 use std::time::Duration;
 
@@ -14,44 +14,44 @@ use crate::discovery::{Resource, Resources, select_each};
 use crate::manifest::{DryRun, Filename};
 use crate::outcome::{Outcomes, Trial};
 
-/// How often to look whether there are as many as wanted. The subresource cannot be watched.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// Polling interval for the replica count. The subresource cannot be watched.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Sets how many replicas a workload has.
+/// Arguments of `phalanx scale`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx scale deploy/web --replicas 5
-  phalanx scale deploy/web --replicas 5 --timeout 1m           wait until it has 5
-  phalanx scale deploy/web --current-replicas 5 --replicas 2   only if it has 5")]
+  phalanx scale deploy/web --replicas 5 --timeout 1m           Wait until it has 5 replicas
+  phalanx scale deploy/web --current-replicas 5 --replicas 2   Scale only if it has 5 replicas")]
 pub struct ScaleArgs {
-    /// TYPE NAME..., or TYPE/NAME...
+    /// The objects, as TYPE NAME... or TYPE/NAME...
     #[arg(value_name = "RESOURCE", required_unless_present = "manifests")]
     pub what: Vec<String>,
 
     #[command(flatten)]
     pub files: Filename,
 
-    /// How many there shall be
+    /// Desired number of replicas
     #[arg(long, value_name = "N")]
     pub replicas: u32,
 
-    /// Only if there are as many now
+    /// Scale only if this is the current number of replicas
     #[arg(long, value_name = "N")]
     pub current_replicas: Option<u32>,
 
-    /// Only if this is its version now
+    /// Scale only if the object has this resource version
     #[arg(long, value_name = "VERSION")]
     pub resource_version: Option<String>,
 
-    /// How long to wait until there are as many, such as 30s or 5m; 0 does not wait
-    #[arg(long, value_name = "SPAN", default_value = "0", value_parser = text::span_s)]
+    /// How long to wait for the new count, such as 30s or 5m; 0 does not wait
+    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = text::span_s)]
     pub timeout: u64,
 
-    /// All objects with these labels
+    /// Select objects by label, such as app=web
     #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     pub selector: String,
 
-    /// All objects of the type
+    /// Select all objects of the given type
     #[arg(long)]
     pub all: bool,
 
@@ -75,7 +75,7 @@ pub async fn run(args: ScaleArgs, global: &Global) -> Result<(), CliError> {
     }
     let found = select_each(&client, Some(&client.namespace), &targets, &args.selector, "", args.all).await?;
     if found.is_empty() {
-        // For kubectl that is a failure. Scripts count on it that here it is none, as for `delete` and `rollback`.
+        // kubectl fails here, but existing scripts rely on success, as with `delete` and `rollback`.
         progress.suspend(|| warn("No resources found to scale"));
     }
     let mut outcomes = Outcomes::new(args.trial, global.output());
@@ -85,16 +85,16 @@ pub async fn run(args: ScaleArgs, global: &Global) -> Result<(), CliError> {
             Err(error) => Err(error),
         };
         progress.suspend(|| match scaled {
-            Ok(whom) => println(&format!("{whom} scaled{}", args.trial.dry_run.remark())),
+            Ok(display) => println(&format!("{display} scaled{}", args.trial.dry_run.remark())),
             Err(error) => outcomes.failed(error),
         })?;
     }
     outcomes.end()
 }
 
-/// Scales one object; says which.
+/// Scales one object and returns its display name.
 async fn one(client: &ApiClient, resource: &Resource, name: &str, args: &ScaleArgs) -> Result<String, CliError> {
-    let whom = resource.display(name);
+    let display = resource.display(name);
     let path = format!("{}/scale", resource.path(&client.namespace, name));
     let mut patch = json!({"spec": {"replicas": args.replicas}});
     if let Some(version) = &args.resource_version {
@@ -104,9 +104,9 @@ async fn one(client: &ApiClient, resource: &Resource, name: &str, args: &ScaleAr
         let scale = client.get(&path).await?;
         let now = text::int_at(&scale, "/spec/replicas");
         if now != i64::from(expected) {
-            return Err(CliError::new(format!("{whom}: expected replicas to be {expected}, was {now}")));
+            return Err(CliError::new(format!("{display}: expected replicas to be {expected}, was {now}")));
         }
-        // Nobody may scale it between the look and the change.
+        // Guard against a concurrent change between the check and the update.
         if args.resource_version.is_none() {
             patch["metadata"] = json!({"resourceVersion": scale["metadata"]["resourceVersion"]});
         }
@@ -118,16 +118,16 @@ async fn one(client: &ApiClient, resource: &Resource, name: &str, args: &ScaleAr
         let scaled = until_scaled(client, &path, args.replicas);
         tokio::time::timeout(Duration::from_secs(args.timeout), scaled).await.unwrap_or_else(|_| {
             let wanted = text::counted(args.replicas, "replica");
-            Err(CliError::new(format!("timed out after {} s waiting until {whom} has {wanted}", args.timeout)))
+            Err(CliError::new(format!("timed out after {} s waiting until {display} has {wanted}", args.timeout)))
         })?;
     }
-    Ok(whom)
+    Ok(display)
 }
 
-/// Returns when there are as many. `path` is that of the subresource, which every kind has that can be scaled.
+/// Waits until the replica count is reached. `path` is the `scale` subresource.
 async fn until_scaled(client: &ApiClient, path: &str, replicas: u32) -> Result<(), CliError> {
     while text::int_at(&client.get(path).await?, "/status/replicas") != i64::from(replicas) {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

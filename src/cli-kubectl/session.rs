@@ -1,6 +1,7 @@
-//! The client's end of a command in a container: its streams over a WebSocket (`v5.channel.k8s.io`), and the local terminal.
+//! The client side of `exec`, `attach` and `cp`: streams over a WebSocket (`v5.channel.k8s.io`), and the local
+//! terminal.
 //!
-//! Must never leave a terminal in raw mode: [`RawTerminal`] gives it back however the command ends. Used by `exec`, `attach`, `cp`.
+//! The terminal leaves raw mode however the command ends.
 use std::io::IsTerminal;
 
 use futures::{SinkExt, StreamExt};
@@ -15,19 +16,20 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::pod;
 
-/// What is read of stdin at once.
+/// Size of the read buffer for standard input.
 const READ_BYTES: usize = 32 * 1024;
-/// A session is carried by one server, and cannot go on at another one.
-pub const BROKE_OFF: &str = "the connection to the container broke off";
+/// The error for a lost session, which cannot resume on another server.
+pub const BROKE_OFF: &str = "the connection to the container was lost";
 
-/// What a command is to be connected to, beside its output.
+/// The streams to connect in addition to the output.
 #[derive(Clone, Debug, Default)]
 pub struct Wanted {
     pub stdin: bool,
     pub tty: bool,
 }
 
-/// The path of `pods/NAME/exec` for a command, or of `pods/NAME/attach`. An empty container is the server's choice.
+/// Returns the path of `pods/NAME/exec` for a command, or of `pods/NAME/attach`. An empty container lets the server
+/// choose.
 pub fn path(namespace: &str, pod: &str, container: &str, command: Option<&[String]>, wanted: &Wanted) -> String {
     let on = |flag: bool| if flag { "true" } else { "" };
     let what = if command.is_some() { "exec" } else { "attach" };
@@ -43,10 +45,10 @@ pub fn path(namespace: &str, pod: &str, container: &str, command: Option<&[Strin
     format!("/api/v1/namespaces/{namespace}/pods/{pod}/{what}{}", text::query(&parameters))
 }
 
-/// Runs a session to its end. Returns the exit code of its command; 0 for one of `attach`, where servers do not tell it.
+/// Runs a session and returns the command's exit code. For `attach` it returns 0, because servers report none.
 ///
 /// # Errors
-/// When the server refuses it, or the connection breaks off.
+/// The server rejects the session, or the connection is lost.
 pub async fn run(
     client: &ApiClient,
     path: &str,
@@ -63,7 +65,7 @@ pub async fn run(
         let mut stdin = stdin;
         let mut next = if tty { window() } else { None };
         loop {
-            // A server that takes no more is about to say why.
+            // A server that stops accepting input is about to send an error.
             if let Some(message) = next.take()
                 && to.send(message.into()).await.is_err()
             {
@@ -130,17 +132,17 @@ fn exit_code(status: &Value) -> Result<i32, CliError> {
     }
 }
 
-/// The message that tells the size of this terminal.
+/// Returns the resize message for the local terminal.
 fn window() -> Option<Vec<u8>> {
     let (width, height) = crossterm::terminal::size().ok()?;
     let size = json!({"Width": width, "Height": height}).to_string();
     Some([&[Channel::Resize as u8], size.as_bytes()].concat())
 }
 
-/// Runs a session with this program's own streams, and ends as its command does.
+/// Runs a session on this process's standard streams.
 ///
 /// # Errors
-/// As [`run`]; an exit code that is not 0 is [`CliError::Exit`].
+/// See [`run`]. A non-zero exit code becomes [`CliError::Exit`].
 pub async fn interactive(client: &ApiClient, path: &str, wanted: &Wanted) -> Result<(), CliError> {
     let stdin = wanted.stdin.then(tokio::io::stdin);
     let terminal = if wanted.tty { Some(RawTerminal::begin()?) } else { None };
@@ -154,7 +156,7 @@ pub async fn interactive(client: &ApiClient, path: &str, wanted: &Wanted) -> Res
     pod::ended(ended?.into())
 }
 
-/// Whether a terminal can be had; says so when one was asked for in vain.
+/// Returns whether a TTY can be used, and warns if one was requested but is unavailable.
 pub fn terminal(asked: bool, stdin: bool) -> bool {
     let there = std::io::stdin().is_terminal();
     if asked && stdin && !there {
@@ -178,7 +180,7 @@ impl RawTerminal {
 
 impl Drop for RawTerminal {
     fn drop(&mut self) {
-        // Nobody can be told but through this very terminal.
+        // An error could only be reported on this same terminal.
         let _ = crossterm::terminal::disable_raw_mode();
     }
 }

@@ -1,4 +1,5 @@
-//! `phalanx set`: image, environment, resources and service account of a workload's pods; whom a Service selects, and whom a binding names.
+//! `phalanx set`: changes a workload's images, environment, resources or service account, a Service's selector, or a
+//! binding's subjects.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -15,29 +16,29 @@ use crate::discovery::{Resource, Resources, select, select_each};
 use crate::manifest::Filename;
 use crate::outcome::{Outcomes, Trial, order_after, pod_spec_path, within};
 
-/// Changes image, environment or resources of a workload's containers, a Service's selector, or a binding's subjects.
+/// Arguments of `phalanx set`.
 #[derive(Args, Clone, Debug)]
 pub struct SetArgs {
-    /// What to change
+    /// The subcommand
     #[command(subcommand)]
     pub command: SetCommand,
 }
 
-/// Which objects.
+/// The flags that select the objects.
 #[derive(Args, Clone, Debug)]
 pub struct Where {
     #[command(flatten)]
     pub files: Filename,
 
-    /// All objects with these labels
+    /// Select objects by label, such as app=web
     #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     pub selector: String,
 
-    /// All objects of the type
+    /// Select all objects of the given type
     #[arg(long)]
     pub all: bool,
 
-    /// Change what the manifests say, and ask no server
+    /// Modify the manifests locally and print them, without contacting the server
     #[arg(long, requires = "manifests")]
     pub local: bool,
 
@@ -45,101 +46,101 @@ pub struct Where {
     pub trial: Trial,
 }
 
-/// What to change.
+/// The subcommands of `phalanx set`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum SetCommand {
-    /// The images of containers
+    /// Set container images
     #[command(after_help = "Examples:
   phalanx set image deploy/web nginx=nginx:1.29
   phalanx set image deploy --all '*=registry.example/app:2'
-  phalanx set image --local -f web.yaml nginx=nginx:1.29 -o yaml     changes the text alone")]
+  phalanx set image --local -f web.yaml nginx=nginx:1.29 -o yaml     Modify only the manifest")]
     Image {
-        /// TYPE/NAME..., then CONTAINER=IMAGE...; * is all containers
+        /// The objects (TYPE/NAME...), then CONTAINER=IMAGE...; * selects all containers
         #[arg(required = true, num_args = 1.., value_name = "RESOURCE|CONTAINER=IMAGE")]
         words: Vec<String>,
         #[command(flatten)]
         place: Where,
     },
-    /// The environment of containers
+    /// Set or list environment variables
     #[command(after_help = "Examples:
-  phalanx set env deploy/web MODE=fast OLD-      set one, remove one
+  phalanx set env deploy/web MODE=fast OLD-      Set MODE and remove OLD
   phalanx set env deploy/web --from configmap/settings --prefix APP_
   phalanx set env deploy/web --list")]
     Env {
-        /// TYPE/NAME..., then NAME=VALUE..., NAME-...
+        /// The objects (TYPE/NAME...), then NAME=VALUE to set or NAME- to remove
         #[arg(required_unless_present = "manifests", num_args = 1.., value_name = "RESOURCE|NAME=VALUE|NAME-")]
         words: Vec<String>,
-        /// The same as NAME=VALUE behind the objects; may be given several times
+        /// Variable to set, as NAME=VALUE; can be repeated
         #[arg(short, long, value_name = "NAME=VALUE")]
         env: Vec<String>,
-        /// Container; * is all
+        /// Container name, or * for all
         #[arg(short, long, value_name = "NAME", default_value = "*")]
         containers: String,
-        /// A variable for each key of this object: configmap/NAME or secret/NAME
+        /// Add a variable for each key of configmap/NAME or secret/NAME
         #[arg(long, value_name = "TYPE/NAME")]
         from: Option<String>,
-        /// Only these keys of --from
+        /// Import only these keys with --from
         #[arg(long, value_name = "KEY,...", value_delimiter = ',', requires = "from")]
         keys: Vec<String>,
-        /// Goes before the names of --from
+        /// Prefix for the names of variables imported with --from
         #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
         prefix: String,
-        /// Print the environment, change nothing
+        /// List the environment without changing it
         #[arg(long, conflicts_with = "from")]
         list: bool,
-        /// With --list: also the values that come from ConfigMaps and Secrets
+        /// With --list, also show values from ConfigMaps and Secrets
         #[arg(long, requires = "list")]
         resolve: bool,
-        /// With --overwrite=false what is set stays as it is
+        /// Allow existing variables to be overwritten [default: true]
         #[arg(long, default_value_t = true, hide_default_value = true, action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         overwrite: bool,
         #[command(flatten)]
         place: Where,
     },
-    /// What containers request, and their limits
+    /// Set resource requests and limits
     #[command(after_help = "Examples:
   phalanx set resources deploy/web --requests cpu=100m,memory=64Mi --limits memory=256Mi
-  phalanx set resources deploy/web --limits cpu=0      no limit")]
+  phalanx set resources deploy/web --limits cpu=0      Remove the CPU limit")]
     Resources {
-        /// TYPE/NAME...
+        /// The objects, as TYPE/NAME...
         #[arg(required_unless_present = "manifests", value_name = "RESOURCE")]
         what: Vec<String>,
-        /// Container; * is all
+        /// Container name, or * for all
         #[arg(short, long, value_name = "NAME", default_value = "*")]
         containers: String,
-        /// Most that a container gets
+        /// Resource limits of each container
         #[arg(long, value_name = "NAME=QUANTITY,...", value_delimiter = ',', required_unless_present = "requests")]
         limits: Vec<String>,
-        /// What a container needs
+        /// Resource requests of each container
         #[arg(long, value_name = "NAME=QUANTITY,...", value_delimiter = ',')]
         requests: Vec<String>,
         #[command(flatten)]
         place: Where,
     },
-    /// The service account of pods
+    /// Set the service account of a workload's pods
     #[command(visible_alias = "sa")]
     Serviceaccount {
-        /// TYPE/NAME..., then the service account
+        /// The objects (TYPE/NAME...), then the service account
         #[arg(required = true, num_args = 1.., value_name = "RESOURCE|ACCOUNT")]
         words: Vec<String>,
         #[command(flatten)]
         place: Where,
     },
-    /// Which pods a Service is for
+    /// Set the selector of a Service
     #[command(after_help = "Example:
   phalanx set selector svc/web app=web,track=stable")]
     Selector {
-        /// TYPE/NAME..., then NAME=VALUE,...
+        /// The objects (TYPE/NAME...), then NAME=VALUE,...
         #[arg(required = true, num_args = 1.., value_name = "RESOURCE|NAME=VALUE")]
         words: Vec<String>,
         #[command(flatten)]
         place: Where,
     },
-    /// Who else gets the role of a RoleBinding or ClusterRoleBinding
+    /// Add subjects to a RoleBinding or ClusterRoleBinding
     #[command(after_help = "Example:
   phalanx set subject rolebinding/readers --user ann --serviceaccount shop:robot")]
     Subject {
-        /// TYPE/NAME...
+        /// The objects, as TYPE/NAME...
         #[arg(required_unless_present = "manifests", value_name = "RESOURCE")]
         what: Vec<String>,
         #[command(flatten)]
@@ -162,14 +163,14 @@ impl SetCommand {
     }
 }
 
-/// A change of the specification of pods, or of what is no workload.
+/// The change to make to each object.
 #[derive(Debug)]
 enum Change {
-    /// None: the environment of these containers is printed, with what it has from elsewhere or without.
+    /// No change: list the environment of these containers, optionally resolving references.
     Listed(String, bool),
-    /// By container.
+    /// The image for each container.
     Images(Vec<(String, String)>),
-    /// What each of these containers gets.
+    /// The fields to merge into each matching container.
     Containers(String, Value),
     Account(String),
     Selector(Map<String, Value>),
@@ -190,7 +191,7 @@ pub async fn run(args: SetArgs, global: &Global) -> Result<(), CliError> {
             let (what, images) = split(&words, |word| word.contains('='));
             let image = |word: &String| match word.split_once('=') {
                 Some((name, image)) if !name.is_empty() && !image.is_empty() => Ok((name.to_owned(), image.to_owned())),
-                _ => Err(CliError::new(format!("\"{word}\": expected CONTAINER=IMAGE behind the objects"))),
+                _ => Err(CliError::new(format!("\"{word}\": expected CONTAINER=IMAGE after the objects"))),
             };
             let images = images.iter().map(image).collect::<Result<Vec<_>, _>>()?;
             if images.is_empty() {
@@ -199,7 +200,7 @@ pub async fn run(args: SetArgs, global: &Global) -> Result<(), CliError> {
             (what, Change::Images(images), "image updated", place)
         }
         SetCommand::Env { resolve: true, .. } if server.is_none() => {
-            return Err(CliError::new("--resolve asks a server for the values, and --local asks none"));
+            return Err(CliError::new("--resolve needs a server and cannot be combined with --local"));
         }
         SetCommand::Env { words, containers, list: true, resolve, place, .. } => {
             let (what, _) = split(&words, |word| word.contains('=') || word.ends_with('-'));
@@ -212,7 +213,7 @@ pub async fn run(args: SetArgs, global: &Global) -> Result<(), CliError> {
             let mut variables = variables(&changes)?;
             if let Some(from) = from {
                 let Some((client, resources)) = &server else {
-                    return Err(CliError::new("--from asks a server for the object, and --local asks none"));
+                    return Err(CliError::new("--from needs a server and cannot be combined with --local"));
                 };
                 variables.extend(variables_of(client, resources, &from, &keys, &prefix).await?);
             }
@@ -229,26 +230,26 @@ pub async fn run(args: SetArgs, global: &Global) -> Result<(), CliError> {
         }
         SetCommand::Serviceaccount { mut words, place } => {
             let account = words.pop().filter(|_| !words.is_empty() || !place.files.is_empty());
-            let account = account.ok_or_else(|| CliError::new("which account? Give its name behind the objects"))?;
+            let account = account.ok_or_else(|| CliError::new("specify a service account after the objects"))?;
             (words, Change::Account(account), "serviceaccount updated", place)
         }
         SetCommand::Selector { words, place } => {
             let (what, labels) = split(&words, |word| word.contains('='));
             let label = |pair: &str| match pair.split_once('=') {
                 Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), Value::from(value))),
-                _ => Err(CliError::new(format!("\"{pair}\": expected NAME=VALUE behind the objects"))),
+                _ => Err(CliError::new(format!("\"{pair}\": expected NAME=VALUE after the objects"))),
             };
             let labels: Map<String, Value> =
                 labels.iter().flat_map(|word| word.split(',')).map(label).collect::<Result<_, _>>()?;
             if labels.is_empty() {
-                return Err(CliError::new("which pods? Give their labels behind the objects, as NAME=VALUE"));
+                return Err(CliError::new("specify a selector after the objects, as NAME=VALUE"));
             }
             (what, Change::Selector(labels), "selector updated", place)
         }
         SetCommand::Subject { what, subjects, place } => {
             let subjects = subjects.list()?;
             if subjects.is_empty() {
-                return Err(CliError::new("who? Give --user, --group or --serviceaccount"));
+                return Err(CliError::new("specify --user, --group or --serviceaccount"));
             }
             (what, Change::Subjects(subjects), "subjects updated", place)
         }
@@ -285,7 +286,7 @@ pub async fn run(args: SetArgs, global: &Global) -> Result<(), CliError> {
     outcomes.end()
 }
 
-/// The objects, and from the first word that is one on the changes.
+/// Splits the arguments into objects and changes, at the first change.
 fn split(words: &[String], is_change: impl Fn(&str) -> bool) -> (Vec<String>, Vec<String>) {
     let first = words.iter().position(|word| is_change(word)).unwrap_or(words.len());
     (words[..first].to_vec(), words[first..].to_vec())
@@ -294,7 +295,7 @@ fn split(words: &[String], is_change: impl Fn(&str) -> bool) -> (Vec<String>, Ve
 /// Entries of a strategic patch of `env`, which is merged by name.
 fn variables(changes: &[String]) -> Result<Vec<Value>, CliError> {
     let variable = |change: &String| match (change.split_once('='), change.strip_suffix('-')) {
-        // What came from elsewhere so far does so no more.
+        // A literal value replaces any `valueFrom`.
         (Some((name, value)), _) if !name.is_empty() => Ok(json!({"name": name, "value": value, "valueFrom": null})),
         (None, Some(name)) if !name.is_empty() => Ok(json!({"name": name, "$patch": "delete"})),
         _ => Err(CliError::new(format!("\"{change}\": expected NAME=VALUE, or NAME- to remove"))),
@@ -302,7 +303,7 @@ fn variables(changes: &[String]) -> Result<Vec<Value>, CliError> {
     changes.iter().map(variable).collect()
 }
 
-/// A variable for each key of a ConfigMap or a Secret, or for those that are named.
+/// Returns a variable for each key of a ConfigMap or Secret, or for the selected keys.
 async fn variables_of(
     client: &ApiClient,
     resources: &Resources,
@@ -341,24 +342,24 @@ fn quantities(pairs: &[String]) -> Result<Value, CliError> {
         let Some((name, value)) = quantity else {
             return Err(CliError::new(format!("\"{pair}\": expected NAME=QUANTITY, such as cpu=200m or memory=512Mi")));
         };
-        // Nothing is no limit.
+        // Zero removes the entry.
         map.insert(name.to_owned(), if value == "0" { Value::Null } else { value.into() });
     }
     Ok(Value::Object(map))
 }
 
-/// Whether a name is meant by what a user wrote for containers.
-fn is_meant(wanted: &str, name: &str) -> bool {
+/// Returns whether a container name matches the user's pattern.
+fn matches_name(wanted: &str, name: &str) -> bool {
     wanted == "*" || wanted.split(',').any(|wanted| wanted == name)
 }
 
-/// A patch of a container. Its new variables come behind those that it has: only to these can they refer.
+/// Builds the patch for one container. New variables go last, because a variable can refer only to earlier ones.
 fn change_of(container: &Value, fields: &Value) -> Value {
     let mut change = fields.clone();
     change["name"] = container["name"].clone();
     if let Some(variables) = change.get_mut("env").and_then(Value::as_array_mut) {
         let order = order_after(list_at(container, "/env"), variables);
-        // Kubernetes refuses a patch whose own order is another.
+        // Kubernetes rejects a patch whose items are not in the declared order.
         variables.sort_by_key(|new| order.iter().position(|of| of["name"] == new["name"]));
         change["$setElementOrder/env"] = order.into();
     }
@@ -381,7 +382,7 @@ fn patch(object: &Value, change: &Change) -> Result<Value, CliError> {
             return Ok(json!({"subjects": all}));
         }
         Change::Selector(_) => return Err(CliError::new(format!("{kind}: only the selector of a Service can be set"))),
-        Change::Subjects(_) => return Err(CliError::new(format!("{kind}: only bindings of roles have subjects"))),
+        Change::Subjects(_) => return Err(CliError::new(format!("{kind}: only role bindings have subjects"))),
         _ => {}
     }
     let path = pod_spec_path(object)?;
@@ -413,8 +414,8 @@ fn patch(object: &Value, change: &Change) -> Result<Value, CliError> {
         Change::Containers(wanted, fields) => {
             for field in ["containers", "initContainers"] {
                 let all = list_at(spec, &format!("/{field}")).iter();
-                let meant = all.filter(|container| is_meant(wanted, str_at(container, "/name")));
-                let changed: Vec<Value> = meant.map(|container| change_of(container, fields)).collect();
+                let matching = all.filter(|container| matches_name(wanted, str_at(container, "/name")));
+                let changed: Vec<Value> = matching.map(|container| change_of(container, fields)).collect();
                 if !changed.is_empty() {
                     patched[field] = changed.into();
                 }
@@ -429,7 +430,7 @@ fn patch(object: &Value, change: &Change) -> Result<Value, CliError> {
         return Ok(within(path, patched));
     }
     Err(CliError::new(format!(
-        "unable to find container named \"{}\" in {} \"{}\"; it has {}",
+        "unable to find container named \"{}\" in {} \"{}\"; available: {}",
         unknown.join("\", \""),
         str_at(object, "/kind"),
         text::name(object),
@@ -437,22 +438,22 @@ fn patch(object: &Value, change: &Change) -> Result<Value, CliError> {
     )))
 }
 
-/// The containers of an object that are meant.
-fn meant<'a>(object: &'a Value, wanted: &str) -> Result<Vec<&'a Value>, CliError> {
+/// Returns the matching containers of an object.
+fn matching<'a>(object: &'a Value, wanted: &str) -> Result<Vec<&'a Value>, CliError> {
     let spec = pod_spec_path(object)?.iter().fold(object, |value, name| &value[*name]);
     let all = list_at(spec, "/containers").iter().chain(list_at(spec, "/initContainers"));
-    Ok(all.filter(|container| is_meant(wanted, str_at(container, "/name"))).collect())
+    Ok(all.filter(|container| matches_name(wanted, str_at(container, "/name"))).collect())
 }
 
-/// Whether no variable of a change is set already. What is to be removed may be.
+/// Checks that a change overwrites no existing variable. Removals are allowed.
 fn check_new(object: &Value, change: &Change) -> Result<(), CliError> {
     let Change::Containers(wanted, fields) = change else { return Ok(()) };
     let is_set = |known: &&Value| {
         let is_it = |new: &Value| new["name"] == known["name"] && new["$patch"].is_null();
         list_at(fields, "/env").iter().any(is_it)
     };
-    match meant(object, wanted)?.into_iter().flat_map(|container| list_at(container, "/env")).find(is_set) {
-        // kubectl's words.
+    match matching(object, wanted)?.into_iter().flat_map(|container| list_at(container, "/env")).find(is_set) {
+        // Same wording as kubectl.
         Some(known) => Err(CliError::new(format!(
             "'{}' already has a value ({}), and --overwrite is false",
             str_at(known, "/name"),
@@ -462,14 +463,14 @@ fn check_new(object: &Value, change: &Change) -> Result<(), CliError> {
     }
 }
 
-/// With somebody to ask, also what comes from ConfigMaps and Secrets.
+/// Prints the environment. With a client, it also resolves values from ConfigMaps and Secrets.
 async fn print_environment(
     resource: &Resource,
     object: &Value,
     wanted: &str,
     asked: Option<&ApiClient>,
 ) -> Result<(), CliError> {
-    for container in meant(object, wanted)? {
+    for container in matching(object, wanted)? {
         println(&format!("# {} {}, container {}", resource.kind, text::name(object), str_at(container, "/name")))?;
         for variable in list_at(container, "/env") {
             let from = &variable["valueFrom"];
@@ -490,7 +491,7 @@ async fn print_environment(
     Ok(())
 }
 
-/// What an object beside this one has at a key.
+/// Reads a key of a ConfigMap or Secret in the namespace of `beside`.
 async fn value_of(client: &ApiClient, beside: &Value, plural: &str, key: &Value) -> Result<String, CliError> {
     let (namespace, name) = (percent::encode(text::namespace(beside)), percent::encode(str_at(key, "/name")));
     let found = client.get(&format!("/api/v1/namespaces/{namespace}/{plural}/{name}")).await?;

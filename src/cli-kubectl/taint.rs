@@ -10,29 +10,29 @@ use crate::discovery::{Resource, Resources, select_each};
 use crate::outcome::{Outcomes, Trial};
 
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
-/// How often a node is looked at while others change it.
+/// Maximum number of attempts when an update conflicts.
 const TRIES_MAX: usize = 5;
 
-/// Sets and removes taints of nodes.
+/// Arguments of `phalanx taint`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx taint nodes n1 dedicated=db:NoSchedule
-  phalanx taint nodes n1 dedicated:NoSchedule-     remove one
+  phalanx taint nodes n1 dedicated:NoSchedule-     Remove a taint
   phalanx taint nodes -l gpu=yes gpu=yes:NoExecute --overwrite")]
 pub struct TaintArgs {
-    /// node NAME... KEY[=VALUE]:EFFECT... KEY[:EFFECT]-...
+    /// `node NAME...`, then KEY[=VALUE]:EFFECT to add or KEY[:EFFECT]- to remove
     #[arg(required = true, num_args = 1.., value_name = "NODE|TAINT")]
     pub words: Vec<String>,
 
-    /// Replace values that are set already
+    /// Allow existing values to be overwritten
     #[arg(long)]
     pub overwrite: bool,
 
-    /// All nodes with these labels
+    /// Select nodes by label
     #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     pub selector: String,
 
-    /// All nodes
+    /// Select all nodes
     #[arg(long)]
     pub all: bool,
 
@@ -43,7 +43,7 @@ pub struct TaintArgs {
 #[derive(Debug, PartialEq)]
 enum Change {
     Set(Value),
-    /// With any effect if it is empty.
+    /// Removes by key and effect. An empty effect matches any.
     Remove(String, String),
 }
 
@@ -76,8 +76,8 @@ pub async fn run(args: TaintArgs, global: &Global) -> Result<(), CliError> {
     outcomes.end()
 }
 
-/// Carries the changes out on one node. Its list is replaced whole, so nobody may have changed the node since: where somebody has, as
-/// nodes themselves often do, it is looked at again.
+/// Applies the changes to one node. The whole list is replaced, so a concurrent update (common for nodes) causes a
+/// retry.
 async fn tainted(
     client: &ApiClient,
     resource: &Resource,
@@ -101,7 +101,8 @@ async fn tainted(
     }
 }
 
-/// The nodes, and what to change. What has a colon, or ends in `-` behind a type and no `/`, is a taint.
+/// Splits the arguments into nodes and changes. A word is a taint if it has a colon, or follows the type and ends in
+/// `-` without a `/`.
 fn split(words: &[String]) -> Result<(Vec<String>, Vec<Change>), CliError> {
     let first = words.iter().position(|word| word.contains(':') || word.ends_with('-')).unwrap_or(words.len());
     let (what, rest) = words.split_at(first);
@@ -125,7 +126,7 @@ fn change(word: &str) -> Result<Change, CliError> {
     let is_any = removes && effect.is_empty();
     if !is_any && !EFFECTS.contains(&effect) {
         return Err(CliError::new(format!(
-            "invalid taint effect: \"{effect}\" in {word}; there are {}",
+            "invalid taint effect: \"{effect}\" in {word}; valid effects: {}",
             EFFECTS.join(", ")
         )));
     }

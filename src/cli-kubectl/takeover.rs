@@ -1,7 +1,8 @@
-//! From `apply` to `apply --server-side`: what the client applied by itself so far belongs to who applies now.
+//! Migrates field ownership from client-side to server-side apply.
 //!
-//! Otherwise two would own each field, and one that is left out of the manifest would stay for ever. As kubectl does it
-//! (k8s.io/client-go/util/csaupgrade): who wrote the annotation of what was applied last applied by himself.
+//! Otherwise each field would have two owners, and removing it from the manifest would never remove it from the object.
+//! As in kubectl (k8s.io/client-go/util/csaupgrade), the client-side managers are those that own the last-applied
+//! annotation.
 
 use phalanx_api::patch::three_way::LAST_APPLIED;
 use phalanx_cli_base::CliError;
@@ -9,17 +10,17 @@ use phalanx_cli_base::client::{APPLY_PATCH, ApiClient, JSON, JSON_PATCH, Payload
 use phalanx_cli_base::text::{list_at, query, str_at};
 use serde_json::{Map, Value, json};
 
-/// Who owns the annotation from then on, so that a client can go back to applying by itself (kubectl's name).
+/// The manager that keeps the annotation, so that a client can return to client-side apply (kubectl's name).
 const KEEPER: &str = "kubectl-last-applied";
-/// How often it is tried while others write (kubectl's).
+/// Maximum number of attempts when an update conflicts, as in kubectl.
 const TRIES_MAX: usize = 5;
 
-/// Gives the fields to `manager`, who has just applied; `object` is the answer to that. Says whether there were any: then he must
-/// apply once more, which removes what he has left out since. `keeps_note`: the server keeps the annotation right for this
-/// manager, so it shall stay.
+/// Transfers the fields to `manager`, whose apply has just returned `object`. Returns whether any were transferred; the
+/// caller must then apply again to remove the fields dropped since. With `keeps_note`, the annotation is kept, because
+/// the server maintains it for this manager.
 ///
 /// # Errors
-/// The server refuses, or others write all the time. What was applied stays applied.
+/// The server rejects the update, or it keeps conflicting. The apply itself stays in effect.
 pub async fn take_over(
     client: &ApiClient,
     path: &str,
@@ -42,7 +43,7 @@ pub async fn take_over(
         };
         let patch = json!([
             {"op": "replace", "path": "/metadata/managedFields", "value": entries},
-            // Nobody may have written since.
+            // Fail if the object was modified in the meantime.
             {"op": "replace", "path": "/metadata/resourceVersion", "value": object["metadata"]["resourceVersion"]},
         ]);
         match client.patch(&format!("{path}{}", by(manager)), JSON_PATCH, &patch).await {
@@ -51,7 +52,7 @@ pub async fn take_over(
             Err(error) => return Err(error),
         }
     }
-    Err(CliError::new("others write the object all the time"))
+    Err(CliError::new("the object keeps being modified concurrently"))
 }
 
 fn by(manager: &str) -> String {
@@ -71,7 +72,8 @@ fn keeps(entry: &Value) -> bool {
     is_of_object(entry, "Apply") && has_note(entry)
 }
 
-/// The owners when `manager` has taken over from those who applied by themselves; nothing if there are none.
+/// Returns the managed fields after `manager` has taken over from the client-side managers, or `None` if there are
+/// none.
 fn entries_after(entries: &[Value], manager: &str) -> Option<Vec<Value>> {
     let name = |entry: &Value| str_at(entry, "/manager").to_owned();
     let clients: Vec<String> =
@@ -82,7 +84,7 @@ fn entries_after(entries: &[Value], manager: &str) -> Option<Vec<Value>> {
     let mut own = entries.iter().find(|entry| is_own(entry)).unwrap_or(first).clone();
     own["manager"] = manager.into();
     own["operation"] = "Apply".into();
-    // Fields may be called otherwise in another version of the kind.
+    // Field names may differ between API versions.
     let version = own["apiVersion"].clone();
     for more in entries.iter().filter(|entry| is_clients(entry) && entry["apiVersion"] == version) {
         if let (Some(fields), Some(more)) = (own["fieldsV1"].as_object_mut(), more["fieldsV1"].as_object()) {
@@ -94,13 +96,13 @@ fn entries_after(entries: &[Value], manager: &str) -> Option<Vec<Value>> {
     Some(after)
 }
 
-/// Adds fields to fields, both as trees of names (`FieldsV1`).
+/// Merges two `FieldsV1` trees.
 fn add(fields: &mut Map<String, Value>, more: &Map<String, Value>) {
     for (name, below) in more {
         if let Some(below) = below.as_object()
             && let Some(known) = fields.get_mut(name).and_then(Value::as_object_mut)
         {
-            // A name with nothing below it is the field itself; beside others below it, that is a dot.
+            // An empty map stands for the field itself. Next to child entries, that is written as `.`.
             if known.is_empty() != below.is_empty() {
                 known.insert(".".to_owned(), json!({}));
             }
@@ -139,7 +141,7 @@ mod tests {
         assert_eq!(after, [other.clone(), status, entry("phalanx", "Apply", all)]);
         assert_eq!(entries_after(&after, "phalanx"), None, "once is enough");
         assert_eq!(entries_after(std::slice::from_ref(&other), "phalanx"), None);
-        // Who applied nothing before gets the entry itself.
+        // A manager without an entry takes over the existing one.
         let after = entries_after(&[client, other], "phalanx").expect("there is one");
         assert_eq!((&after[1]["manager"], &after[1]["operation"]), (&json!("phalanx"), &json!("Apply")));
     }

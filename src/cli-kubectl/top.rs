@@ -1,4 +1,4 @@
-//! `phalanx top`: what nodes and pods use now, in kubectl's columns.
+//! `phalanx top`: shows the current resource usage of nodes and pods, in kubectl's columns.
 
 use std::collections::HashMap;
 
@@ -15,78 +15,78 @@ use serde_json::Value;
 
 pub const METRICS: &str = "/apis/metrics.k8s.io/v1beta1";
 
-/// Shows what nodes or pods use.
+/// Arguments of `phalanx top`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx top nodes                    CPU and memory of each machine
-  phalanx top pods -A --containers     of every container
+  phalanx top nodes                    Show the usage of each node
+  phalanx top pods -A --containers     Show the usage of every container
   phalanx top pods -l app=web --sort-by cpu")]
 pub struct TopArgs {
-    /// Of what.
+    /// The subcommand.
     #[command(subcommand)]
     pub what: What,
 }
 
-/// What is shown.
+/// The subcommands of `phalanx top`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum What {
-    /// CPU and memory that nodes use
+    /// Show the CPU and memory usage of nodes
     #[command(visible_aliases = ["node", "no"])]
     Nodes {
-        /// Which nodes.
+        /// The selected nodes.
         #[command(flatten)]
         which: Which,
 
-        /// Shares of all that the machine has, not only of what pods may use
+        /// Compute percentages from each node's capacity instead of its allocatable resources
         #[arg(long)]
         show_capacity: bool,
     },
-    /// CPU and memory that pods use
+    /// Show the CPU and memory usage of pods
     #[command(visible_aliases = ["pod", "po"])]
     Pods {
-        /// Which pods.
+        /// The selected pods.
         #[command(flatten)]
         which: Which,
 
-        /// Pods of all namespaces
+        /// List pods across all namespaces
         #[arg(short = 'A', long)]
         all_namespaces: bool,
 
-        /// Only those with these fields, such as spec.nodeName=n1
+        /// Select pods by field, such as spec.nodeName=n1
         #[arg(long, value_name = "FIELDS", default_value = "", hide_default_value = true, conflicts_with = "name")]
         field_selector: String,
 
-        /// Each container for itself
+        /// Show each container separately
         #[arg(long)]
         containers: bool,
 
-        /// Below them all what they use together
+        /// Add a row with the total usage
         #[arg(long)]
         sum: bool,
     },
 }
 
-/// Which objects, and how they are shown.
+/// The flags shared by `top nodes` and `top pods`.
 #[derive(Args, Clone, Debug)]
 pub struct Which {
-    /// One of them; all without it
+    /// Show only the object with this name
     #[arg(value_name = "NAME", conflicts_with = "selector")]
     pub name: Option<String>,
 
-    /// Only those with these labels
+    /// Select objects by label
     #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     pub selector: String,
 
-    /// Those that use most first
+    /// Sort by usage, highest first
     #[arg(long, value_name = "WHAT")]
     pub sort_by: Option<SortBy>,
 
-    /// Without the line of headings
+    /// Do not print headers
     #[arg(long)]
     pub no_headers: bool,
 }
 
-/// What decides the order.
+/// The resource to sort by.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SortBy {
     /// CPU time.
@@ -121,10 +121,10 @@ impl Amount {
     }
 }
 
-/// CPU and memory by namespace and name, as they are shown.
+/// Formatted CPU and memory usage, by namespace and name.
 pub type Used = HashMap<(String, String), [String; 2]>;
 
-/// What the nodes or pods of a list use.
+/// Returns the usage of the nodes or pods in a metrics list.
 pub fn used(list: &Value) -> Used {
     let one = |item: &Value| {
         let uses = if item["usage"].is_object() { Amount::of(&item["usage"]) } else { total(item) };
@@ -133,13 +133,13 @@ pub fn used(list: &Value) -> Used {
     text::list_at(list, "/items").iter().map(one).collect()
 }
 
-/// What all containers of a pod use.
+/// Returns the total usage of a pod's containers.
 fn total(pod: &Value) -> Amount {
     let each = text::list_at(pod, "/containers").iter().map(|of| Amount::of(&of["usage"]));
     each.fold(Amount::of(&Value::Null), Amount::plus)
 }
 
-/// What was measured, in the order in which it is shown.
+/// Returns the items with their usage, in display order.
 fn sorted(items: &[Value], sort_by: Option<SortBy>, of: impl Fn(&Value) -> Amount) -> Vec<(&Value, Amount)> {
     let mut rows: Vec<(&Value, Amount)> = items.iter().map(|item| (item, of(item))).collect();
     rows.sort_by(|(a, uses_a), (b, uses_b)| {
@@ -154,11 +154,11 @@ fn sorted(items: &[Value], sort_by: Option<SortBy>, of: impl Fn(&Value) -> Amoun
 }
 
 fn percent(part: i64, whole: i64) -> String {
-    // Whole per cents, cut off as kubectl does.
+    // Truncate to whole percent, as kubectl does.
     if whole > 0 { format!("{}%", i128::from(part) * 100 / i128::from(whole)) } else { UNKNOWN.to_owned() }
 }
 
-/// One row a node; those that did not answer last. `whole` is the field of its status that 100 % are.
+/// Returns one row per node, those without metrics last. `whole` is the status field that counts as 100%.
 fn node_rows(metrics: &[Value], nodes: &[Value], sort_by: Option<SortBy>, whole: &str) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     for (item, uses) in sorted(metrics, sort_by, |item| Amount::of(&item["usage"])) {
@@ -199,7 +199,7 @@ fn pod_rows(metrics: &[Value], sort_by: Option<SortBy>, namespaces: bool, contai
     rows
 }
 
-/// What pods use together, below the columns of [`pod_rows`].
+/// Returns the rows with the total, aligned with [`pod_rows`].
 fn sum_rows(metrics: &[Value], columns: usize) -> [Vec<String>; 2] {
     let sum = metrics.iter().map(total).fold(Amount::of(&Value::Null), Amount::plus);
     let line = || "________".to_owned();
@@ -210,8 +210,8 @@ fn sum_rows(metrics: &[Value], columns: usize) -> [Vec<String>; 2] {
     })
 }
 
-/// All objects of a path, or the one that was named.
-async fn ask(client: &ApiClient, path: &str, which: &Which, fields: &str) -> Result<Vec<Value>, CliError> {
+/// Fetches all objects at a path, or the named one.
+async fn fetch(client: &ApiClient, path: &str, which: &Which, fields: &str) -> Result<Vec<Value>, CliError> {
     if let Some(name) = &which.name {
         return Ok(vec![client.get(&format!("{path}/{}", percent::encode(name))).await?]);
     }
@@ -227,7 +227,7 @@ pub async fn run(args: TopArgs, global: &Global) -> Result<(), CliError> {
     let (which, metrics, mut rows, headers) = match &args.what {
         What::Nodes { which, show_capacity } => {
             let path = format!("{METRICS}/nodes");
-            let (metrics, nodes) = (ask(&client, &path, which, ""), ask(&client, "/api/v1/nodes", which, ""));
+            let (metrics, nodes) = (fetch(&client, &path, which, ""), fetch(&client, "/api/v1/nodes", which, ""));
             let (metrics, nodes) = futures::future::try_join(metrics, nodes).await?;
             let whole = if *show_capacity { "capacity" } else { "allocatable" };
             let rows = node_rows(&metrics, &nodes, which.sort_by, whole);
@@ -238,7 +238,7 @@ pub async fn run(args: TopArgs, global: &Global) -> Result<(), CliError> {
                 true => format!("{METRICS}/pods"),
                 false => format!("{METRICS}/namespaces/{}/pods", client.namespace),
             };
-            let metrics = ask(&client, &path, which, field_selector).await?;
+            let metrics = fetch(&client, &path, which, field_selector).await?;
             let mut rows = pod_rows(&metrics, which.sort_by, *all_namespaces, *containers);
             if let Some(columns) = rows.first().map(Vec::len).filter(|_| *sum) {
                 rows.extend(sum_rows(&metrics, columns));

@@ -1,4 +1,4 @@
-//! `phalanx version`: of this program and of the server.
+//! `phalanx version`: prints the client and server versions.
 
 use clap::Args;
 use phalanx_cli_base::client::ApiClient;
@@ -8,10 +8,10 @@ use phalanx_cli_base::text;
 use phalanx_cli_base::{CliError, Global, Output};
 use serde_json::json;
 
-/// Prints the versions of this program and of the server.
+/// Arguments of `phalanx version`.
 #[derive(Args, Clone, Debug)]
 pub struct VersionArgs {
-    /// Only that of this program; needs no server
+    /// Print only the client version, without contacting a server
     #[arg(long)]
     pub client: bool,
 }
@@ -22,7 +22,7 @@ pub async fn run(args: VersionArgs, global: &Global) -> Result<(), CliError> {
     let server = if args.client {
         None
     } else {
-        let _progress = Progress::start("Asking the server");
+        let _progress = Progress::start("Querying the server");
         let ask = async { ApiClient::connect(global).await?.get("/version").await };
         Some(ask.await)
     };

@@ -1,4 +1,4 @@
-//! `phalanx wait`: waits until objects have a condition, a value, are there, or are gone.
+//! `phalanx wait`: waits for a condition, a field value, or the creation or deletion of objects.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::discovery::{Resource, Resources, select_each};
 use crate::manifest::{Filename, Intent};
 use crate::outcome::{Outcomes, Trial};
 
-/// Waits until objects are as wanted.
+/// Arguments of `phalanx wait`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx wait pod/web-1 --for=condition=Ready
@@ -24,56 +24,56 @@ use crate::outcome::{Outcomes, Trial};
   phalanx wait pod/web-1 --for=jsonpath='{.status.phase}'=Running
   phalanx wait pods -l app=web --for=delete")]
 pub struct WaitArgs {
-    /// TYPE NAME..., or TYPE/NAME...
+    /// The objects, as TYPE NAME... or TYPE/NAME...
     #[arg(value_name = "RESOURCE", required_unless_present = "manifests", conflicts_with = "manifests")]
     pub what: Vec<String>,
 
     #[command(flatten)]
     pub files: Filename,
 
-    /// condition=NAME[=VALUE], jsonpath='{PATH}'[=VALUE], create, or delete
+    /// What to wait for: condition=NAME[=VALUE], jsonpath='{PATH}'[=VALUE], create or delete
     #[arg(long = "for", value_name = "WHAT", value_parser = parse_for)]
     pub wanted: Wanted,
 
-    /// How long to wait for each, such as 30s or 5m; 0 looks once, less than 0 is a week
-    #[arg(long, value_name = "SPAN", default_value = "30s", value_parser = patience_s)]
+    /// How long to wait for each object, such as 30s or 5m; 0 checks once, and a negative value waits a week
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_timeout)]
     pub timeout: u64,
 
-    /// All objects with these labels
+    /// Select objects by label, such as app=web
     #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     pub selector: String,
 
-    /// Only objects with these fields
+    /// Select objects by field
     #[arg(long, value_name = "FIELDS", default_value = "", hide_default_value = true, conflicts_with = "manifests")]
     pub field_selector: String,
 
-    /// All objects of the type
+    /// Select all objects of the given type
     #[arg(long)]
     pub all: bool,
 
-    /// In all namespaces
+    /// Operate across all namespaces
     #[arg(short = 'A', long, conflicts_with = "manifests")]
     pub all_namespaces: bool,
 }
 
-/// Seconds; kubectl takes a negative span for a week.
-fn patience_s(text: &str) -> Result<u64, String> {
+/// Parses the timeout into seconds. As in kubectl, a negative value means a week.
+fn parse_timeout(text: &str) -> Result<u64, String> {
     match text.strip_prefix('-') {
         Some(span) => text::span_s(span).map(|_| 7 * 24 * 3600),
         None => text::span_s(text),
     }
 }
 
-/// What is waited for.
+/// The state to wait for.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Wanted {
-    /// It exists.
+    /// The object exists.
     Create,
-    /// It is gone, or another object has its name.
+    /// The object is gone or has been replaced.
     Delete,
     /// A condition of its status, by type and status, in lower case.
     Condition(String, String),
-    /// A field, with this value if there is one.
+    /// A field exists, optionally with this value.
     Field(JsonPath, Option<String>),
 }
 
@@ -83,7 +83,7 @@ fn parse_for(text: &str) -> Result<Wanted, String> {
         return Ok(Wanted::Condition(name.to_lowercase(), value.to_lowercase()));
     }
     if let Some(field) = text.strip_prefix("jsonpath=") {
-        // An equals sign may also stand in a filter of the path.
+        // A filter in the path may also contain `=`.
         let (path, value) = match field.rfind('}') {
             Some(end) => (&field[..=end], field[end + 1..].strip_prefix('=')),
             None => match field.split_once('=') {
@@ -92,7 +92,7 @@ fn parse_for(text: &str) -> Result<Wanted, String> {
             },
         };
         if value == Some("") {
-            return Err("jsonpath wait has to have a value behind =".to_owned());
+            return Err("jsonpath wait has to have a value after =".to_owned());
         }
         return Ok(Wanted::Field(field_path(path)?, value.map(str::to_owned)));
     }
@@ -104,14 +104,14 @@ fn parse_for(text: &str) -> Result<Wanted, String> {
 }
 
 impl Wanted {
-    /// Whether the object, or that there is none, is what was waited for. `uid` is that of the object at the beginning.
+    /// Returns whether the object, or its absence, meets the condition. `uid` is the object's initial UID.
     fn is_met(&self, object: Option<&Value>, uid: &str) -> bool {
         let Some(object) = object else { return *self == Self::Delete };
         match self {
             Self::Create => true,
             Self::Delete => !uid.is_empty() && str_at(object, "/metadata/uid") != uid,
             Self::Condition(name, value) => list_at(object, "/status/conditions").iter().any(|condition| {
-                // What was observed of an older specification says nothing of this one.
+                // Ignore conditions that were observed for an older generation.
                 let observed =
                     condition["observedGeneration"].as_i64().or(object["status"]["observedGeneration"].as_i64());
                 let is_old = observed.is_some_and(|seen| seen < text::int_at(object, "/metadata/generation"));
@@ -129,10 +129,10 @@ impl Wanted {
     }
 }
 
-/// What is waited for: its kind, namespace, name, and the uid that it had at the beginning.
+/// An awaited object: its resource, namespace, name and initial UID.
 type Awaited = (Resource, String, String, String);
 
-/// One that is named; nothing if it is to go, and is not there.
+/// Looks up a named object. Returns `None` if it is already gone and deletion is awaited.
 async fn named(
     client: &ApiClient,
     resource: &Resource,
@@ -146,7 +146,7 @@ async fn named(
         None if *wanted == Wanted::Delete => return Ok(None),
         None => {
             let kind = resource.plural_group();
-            return Err(CliError::new(format!("{kind} \"{name}\" not found; --for=create waits for it")));
+            return Err(CliError::new(format!("{kind} \"{name}\" not found; use --for=create to wait for it")));
         }
     };
     Ok(Some((resource.clone(), namespace.to_owned(), name.to_owned(), uid)))
@@ -163,7 +163,7 @@ pub async fn run(args: WaitArgs, global: &Global) -> Result<(), CliError> {
         let document = document.map_err(CliError::new)?;
         let intent = Intent::of(&document, &resources, global.namespace.as_deref(), &client.namespace)?;
         if intent.name.is_empty() {
-            return Err(CliError::new(format!("{}: metadata.name is needed to wait", document.place)));
+            return Err(CliError::new(format!("{}: metadata.name is required by wait", document.place)));
         }
         let found = named(&client, &intent.resource, &intent.namespace, &intent.name, &args.wanted).await;
         waiting.extend(progress.suspend(|| outcomes.had(found))?.flatten());
@@ -214,7 +214,7 @@ pub async fn run(args: WaitArgs, global: &Global) -> Result<(), CliError> {
     outcomes.end()
 }
 
-/// Returns when the object is as wanted.
+/// Waits until the object meets the condition.
 pub async fn until(
     client: &ApiClient,
     resource: &Resource,
@@ -232,11 +232,11 @@ pub async fn until(
         let parameters = query(&[("watch", "1"), ("fieldSelector", &named), ("resourceVersion", &version)]);
         let mut events = match client.watch(&format!("{objects}{parameters}"), JSON).await {
             Ok(events) => events,
-            // Too old a version: look again.
+            // The resource version is too old: list again.
             Err(CliError::Server { code: 410, .. }) => continue,
             Err(error) => return Err(error),
         };
-        // Ends with the watch; then look again.
+        // When the watch ends, list again.
         while let Some(Ok((kind, object))) = events.next().await {
             let now = (kind != "DELETED").then_some(&object);
             if kind != "BOOKMARK" && wanted.is_met(now, uid) {
@@ -272,8 +272,8 @@ mod tests {
         }
         assert!(Wanted::Delete.is_met(None, "1") && Wanted::Delete.is_met(Some(&pod), "2"));
         assert!(!Wanted::Create.is_met(None, ""));
-        assert_eq!((patience_s("0"), patience_s("5m"), patience_s("-1s")), (Ok(0), Ok(300), Ok(604_800)));
-        // A shell takes quotes away: if they come, they are part of the path.
+        assert_eq!((parse_timeout("0"), parse_timeout("5m"), parse_timeout("-1s")), (Ok(0), Ok(300), Ok(604_800)));
+        // The shell strips quotes, so any that arrive are part of the path.
         for text in ["", "ready", "jsonpath={.a}=", "jsonpath='{.status.phase}'=Running"] {
             assert!(parse_for(text).is_err(), "{text}");
         }

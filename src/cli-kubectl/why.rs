@@ -1,6 +1,6 @@
-//! `phalanx why`: what stands in the way of an object, and what would help, in one to a few sentences.
+//! `phalanx why`: explains in a few sentences why an object is not ready and how to fix it.
 //!
-//! What is asked and said is in `phalanx-why`, which the console's pages use, too.
+//! The diagnosis is in `phalanx-why`, which the console also uses.
 
 use clap::Args;
 use phalanx_cli_base::client::ApiClient;
@@ -12,23 +12,23 @@ use serde_json::Value;
 
 use crate::discovery::Resources;
 
-/// Says what stands in the way of an object, and what would help.
+/// Arguments of `phalanx why`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx why web-1             a pod that waits, crashes, does not answer, or left its node
-  phalanx why deploy/web        its pods, why some are not made, and what happened before
-  phalanx why svc/web           who stands behind it, by which port, and whom policies let in
-  phalanx why node/n1           whether it is lost, and who keeps a drain waiting
-  phalanx why namespace/shop    what holds it while it is deleted")]
+  phalanx why web-1             Why a pod is pending, crashing, unresponsive or was moved
+  phalanx why deploy/web        Why a Deployment lacks pods, and what happened earlier
+  phalanx why svc/web           A Service's endpoints and ports, and the policies that apply
+  phalanx why node/n1           Whether a node is lost, and what blocks its drain
+  phalanx why namespace/shop    What blocks the deletion of a namespace")]
 pub struct WhyArgs {
-    /// POD, TYPE/NAME..., or TYPE NAME...
+    /// The objects, as POD, TYPE/NAME... or TYPE NAME...
     #[arg(value_name = "OBJECT", required = true)]
     pub what: Vec<String>,
 }
 
 /// Runs the command.
 pub async fn run(args: WhyArgs, global: &Global) -> Result<(), CliError> {
-    let progress = Progress::start("Asking the server");
+    let progress = Progress::start("Querying the server");
     let client = ApiClient::connect(global).await?;
     let mut what = args.what;
     if let [pod] = what.as_mut_slice()
@@ -38,7 +38,10 @@ pub async fn run(args: WhyArgs, global: &Global) -> Result<(), CliError> {
     }
     let targets = Resources::discover(&client).await?.targets(&what)?;
     if let Some(all) = targets.iter().find(|target| target.names.is_empty()) {
-        return Err(CliError::new(format!("which {}? Such as: {}/NAME", all.resource.plural, all.resource.singular)));
+        return Err(CliError::new(format!(
+            "no {} selected: specify a name, such as {}/NAME",
+            all.resource.plural, all.resource.singular
+        )));
     }
     let mut answers: Vec<Facts> = Vec::new();
     for target in &targets {

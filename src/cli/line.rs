@@ -1,6 +1,7 @@
-//! The command line as people write it for kubectl, where a switch may be told its value: `--ignore-not-found=true`, `-A=true`, `-v=8`.
+//! Parses the command line, including kubectl's forms for boolean flags: `--ignore-not-found=true`, `-A=true`, `-v=8`.
 //!
-//! Pure. What a switch is stands in the commands alone: a line is read as it is, and only what clap cannot read is looked at here.
+//! The arguments go to clap unchanged. Only an argument that clap rejects is rewritten, so no second list of boolean
+//! flags is needed.
 
 use std::ffi::OsString;
 
@@ -10,11 +11,11 @@ use clap::{CommandFactory, FromArgMatches};
 use super::reach::{self, Reach};
 use super::{Cli, Output};
 
-/// From this level on kubectl says what goes to the server and back.
+/// The verbosity level from which kubectl logs requests and responses.
 const VERY_VERBOSE: u8 = 6;
 
-/// What kubectl's flags may say that is so anyway, each behind its command; the last is behind many.
-const SO_ANYWAY: [(&str, &str); 6] = [
+/// kubectl flags that are accepted and ignored because they name the only behavior, by command (empty: any).
+const IGNORED_FLAGS: [(&str, &str); 6] = [
     ("apply", "--openapi-patch=true"),
     ("apply", "--overwrite=true"),
     ("diff", "--concurrency=1"),
@@ -23,23 +24,23 @@ const SO_ANYWAY: [(&str, &str); 6] = [
     ("", "--allow-missing-template-keys=true"),
 ];
 
-/// All commands with all their flags.
+/// Returns the command tree with all flags.
 pub fn command() -> clap::Command {
     reach::known_to(Cli::command())
 }
 
-/// Reads a command line, the program's name first.
+/// Parses a command line that starts with the program name.
 ///
 /// # Errors
-/// Clap's, which help and version are, too.
+/// Returns clap's error, also for `--help` and `--version`.
 pub fn parse(mut words: Vec<OsString>) -> Result<Cli, clap::Error> {
     loop {
         let error = match read(&words) {
             Ok(cli) => return Ok(cli),
             Err(error) => error,
         };
-        // Each turn takes one value away, so there are no more of them than words.
-        match told(&error, &words) {
+        // Each iteration removes one value, so the loop ends.
+        match rewrite_flag(&error, &words) {
             Some((at, Some(switch))) => words[at] = switch.into(),
             Some((at, None)) => drop(words.remove(at)),
             None => return Err(error),
@@ -65,26 +66,26 @@ fn context(error: &clap::Error, kind: ContextKind) -> Option<&str> {
     }
 }
 
-/// Which word tells a switch its value, and what means the same: the switch alone, or nothing.
-fn told(error: &clap::Error, words: &[OsString]) -> Option<(usize, Option<String>)> {
+/// Finds the argument that gives a boolean flag a value. Returns its index and its replacement (`None`: remove it).
+fn rewrite_flag(error: &clap::Error, words: &[OsString]) -> Option<(usize, Option<String>)> {
     let switch = context(error, ContextKind::InvalidArg)?;
     match (error.kind(), switch) {
         (ErrorKind::TooManyValues, _) => {
             let value = context(error, ContextKind::InvalidValue)?;
             let word = OsString::from(format!("{switch}={value}"));
             let at = words.iter().position(|known| *known == word)?;
-            Some((at, is_on(value)?.then(|| switch.to_owned())))
+            Some((at, parse_bool(value)?.then(|| switch.to_owned())))
         }
-        // Behind a letter that takes no value, clap takes the equals sign for another one.
+        // After a short flag without a value, clap parses `=` as another short flag.
         (ErrorKind::UnknownArgument, "-=") => {
-            let is_it = |at: &usize| {
-                // There may be thousands of words, and each look costs as much as reading the line.
+            let is_culprit = |at: &usize| {
+                // Filter first: there may be thousands of arguments, and each check parses the line again.
                 let word = words[*at].to_string_lossy();
                 word.starts_with('-')
                     && word.contains('=')
                     && read(&words[..=*at]).is_err_and(|error| context(&error, ContextKind::InvalidArg) == Some("-="))
             };
-            let at = (0..words.len()).find(is_it)?;
+            let at = (0..words.len()).find(is_culprit)?;
             let (letters, value) = words[at].to_str()?.strip_prefix('-')?.split_once('=')?;
             Some((at, short(letters, value)?))
         }
@@ -94,21 +95,21 @@ fn told(error: &clap::Error, words: &[OsString]) -> Option<(usize, Option<String
             Some((at, short("v", &level)?))
         }
         (ErrorKind::UnknownArgument, flag) => {
-            let said = |word: &OsString| {
+            let given = |word: &OsString| {
                 let word = word.to_str()?;
                 let (name, value) = word.split_once('=').unwrap_or((word, "true"));
                 (name == flag).then(|| format!("{name}={value}"))
             };
-            let (at, said) = words.iter().enumerate().find_map(|(at, word)| Some((at, said(word)?)))?;
-            let is_behind = |command: &str| command.is_empty() || words[..at].iter().any(|word| word == command);
-            SO_ANYWAY.iter().any(|(command, so)| *so == said && is_behind(command)).then_some((at, None))
+            let (at, given) = words.iter().enumerate().find_map(|(at, word)| Some((at, given(word)?)))?;
+            let follows = |command: &str| command.is_empty() || words[..at].iter().any(|word| word == command);
+            IGNORED_FLAGS.iter().any(|(command, so)| *so == given && follows(command)).then_some((at, None))
         }
         _ => None,
     }
 }
 
-/// Go's words for it.
-fn is_on(value: &str) -> Option<bool> {
+/// Parses a boolean as Go does.
+fn parse_bool(value: &str) -> Option<bool> {
     match value.to_lowercase().as_str() {
         "true" | "t" | "1" => Some(true),
         "false" | "f" | "0" => Some(false),
@@ -116,18 +117,18 @@ fn is_on(value: &str) -> Option<bool> {
     }
 }
 
-/// What `-LETTERS=VALUE` means, where the last letter is that of a switch: these letters, or nothing. `-v` has levels, of which we know two.
+/// Rewrites `-LETTERS=VALUE`, whose last letter is a boolean flag. The levels of `-v` map to `-v` and `-vv`.
 fn short(letters: &str, value: &str) -> Option<Option<String>> {
     let (before, last) = letters.split_at_checked(letters.len().checked_sub(1)?)?;
     let last = match (last, value.parse::<u8>()) {
         ("v", Ok(0)) => "",
         ("v", Ok(VERY_VERBOSE..)) => "vv",
         ("v", Ok(_)) => "v",
-        _ if is_on(value)? => last,
+        _ if parse_bool(value)? => last,
         _ => "",
     };
-    let meant = format!("{before}{last}");
-    Some((!meant.is_empty()).then(|| format!("-{meant}")))
+    let rewritten = format!("{before}{last}");
+    Some((!rewritten.is_empty()).then(|| format!("-{rewritten}")))
 }
 
 #[cfg(all(test, feature = "kubectl"))]

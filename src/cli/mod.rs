@@ -1,9 +1,9 @@
-//! The commands: what a person types, and what a script reads.
+//! The `phalanx` command line: the command tree, dispatch and logging setup.
 //!
-//! A command is one file or folder with an argument struct and `run(args, &Global) -> Result<(), CliError>`, and one line in
-//! [`Command`] and in `dispatch`. Nothing here decides anything about a cluster: the verbs talk to the API server as any
-//! client does, the commands that run a cluster call `cluster`. Must never panic on what a user, a file or a server
-//! says. Called by `main`; a failure becomes one line on standard error ([`error::report`]).
+//! The commands live in the `phalanx-cli-*` crates and are re-exported here. Each has an argument struct, a function
+//! `run(args, &Global) -> Result<(), CliError>`, a variant in [`Command`] and a line in `dispatch`. A command must
+//! never panic on input from a user, a file or a server. A failure becomes one line on standard error
+//! ([`error::report`]).
 
 mod line;
 
@@ -48,22 +48,22 @@ use tracing_subscriber::util::SubscriberInitExt as _;
     disable_help_subcommand = false,
     max_term_width = 110,
     after_help = "Examples:
-  phalanx demo                           see a cluster of five nodes heal itself
-  phalanx up --nodes 5 --servers 3       a cluster on this machine; Ctrl-C stops it
-  phalanx apply -f web.yaml              create or change what a manifest says
-  phalanx get pods -o wide -w            what runs where, as it changes
-  phalanx tree                           every actor of the cluster
-  phalanx options                        flags of all verbs, such as --server and --token
-  phalanx completions bash               for your shell's completion directory
+  phalanx demo                           Watch a five-node cluster recover from failures
+  phalanx up --nodes 5 --servers 3       Start a local cluster; Ctrl-C stops it
+  phalanx apply -f web.yaml              Create or update the objects in a manifest
+  phalanx get pods -o wide -w            Watch pods and their nodes
+  phalanx tree                           Show every actor in the cluster
+  phalanx options                        List shared flags, such as --server and --token
+  phalanx completions bash               Print the completion script for bash
 
-Exit code: 0 done, 1 failed, 2 the command line cannot be understood, 130 ended by Ctrl-C before it was done, \
-143 likewise by SIGTERM, 129 by a closed terminal; of exec and attach, that of the command."
+Exit codes: 0 success, 1 failure, 2 invalid command line, 129 terminal closed, 130 interrupted by Ctrl-C, \
+143 terminated by SIGTERM. exec and attach return the exit code of the remote command."
 )]
 pub struct Cli {
-    /// Flags of every command.
+    /// The global flags.
     #[command(flatten)]
     pub global: Global,
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -72,189 +72,189 @@ pub struct Cli {
 #[derive(Subcommand, Debug)]
 #[allow(clippy::large_enum_variant, reason = "a process has one")]
 pub enum Command {
-    /// Shows a cluster that heals itself: starts five nodes, kills one, kills the leader, measures
+    /// Start five nodes, kill one, kill the leader, and measure the recovery
     #[cfg(feature = "demo")]
     Demo(demo::DemoArgs),
-    /// Starts a whole cluster of separate processes on this machine
+    /// Start a local cluster, with one process per node
     Up(up::UpArgs),
-    /// Stops the cluster that `up` started, with everything it runs
+    /// Stop a cluster started by `up`, including its pods
     Down(down::DownArgs),
-    /// Shows the nodes of the cluster, its leader, and their leases
+    /// Show the cluster's nodes, leader and leases
     Status(status::StatusArgs),
-    /// Shows the live supervision tree of the whole cluster
+    /// Show the live supervision tree of the cluster
     Tree(tree::TreeArgs),
-    /// Shows the cluster in the browser: machines, pods, logs, objects, and how fast it heals
+    /// Open the web console: nodes, pods, logs, objects and recovery times
     #[cfg(feature = "ui")]
     Console(console::ConsoleArgs),
-    /// Shows the same in the terminal, with the keys of k9s
+    /// Open the terminal UI, with k9s key bindings
     #[cfg(feature = "ui")]
     Watch(watch::WatchArgs),
-    /// Does harm on purpose: kills, stops, cuts off or slows down nodes, crashes pods; and mends it
+    /// Inject faults (kill, stop, partition, delay, crash) and heal them
     Chaos(chaos::ChaosArgs),
-    /// Prints how to reach the cluster, for kubectl and other clients
+    /// Print the cluster's kubeconfig
     Kubeconfig(kubeconfig::KubeconfigArgs),
-    /// Makes tokens with which machines join the cluster
+    /// Manage join tokens
     Token(token::TokenArgs),
-    /// Takes nodes out of the cluster for good
+    /// Remove nodes from the cluster permanently
     Node(node::NodeArgs),
-    /// Gives the cluster another authority and another key for tokens at once, after a server was stolen
+    /// Replace the cluster's CA or its service account signing key
     Authority(authority::AuthorityArgs),
-    /// Writes the state of the cluster to a file or to S3, while it runs
+    /// Back up the running cluster to a file or to S3
     Backup(backup::BackupArgs),
-    /// Shows what the cluster encrypts before it stores it, and with which key
+    /// Show the status of encryption at rest
     Encryption(encryption::EncryptionArgs),
-    /// Makes a first server from a backup, in a new directory, when all servers are lost
+    /// Restore a server from a backup after all servers were lost
     Restore(backup::RestoreArgs),
-    /// Lets the last server go on alone, where more than half of all are lost for good
+    /// Restart from one surviving server after quorum was lost permanently
     Recover(backup::RecoverArgs),
-    /// Runs one server of a cluster, or a witness, in this process; promotes, demotes and removes others
+    /// Run a server or a witness; promote, demote or remove servers
     Server(server::ServerArgs),
-    /// Runs one agent of a cluster in this process
+    /// Run an agent (a worker node)
     Agent(agent::AgentArgs),
-    /// Ends the pods of a machine in order, before it is switched off
+    /// Terminate a node's pods gracefully before its machine powers off
     Shutdown(shutdown::ShutdownArgs),
-    /// Keeps images on this machine: loads, shows, removes them
+    /// Manage the container images on this machine
     #[cfg(target_os = "linux")]
     Image(image::ImageArgs),
 
-    /// Lists objects, or one
+    /// Display one or more objects
     #[cfg(feature = "kubectl")]
     Get(get::GetArgs),
-    /// Tells all about objects, with their events
+    /// Show details of objects, including their events
     #[cfg(feature = "kubectl")]
     Describe(describe::DescribeArgs),
-    /// Says what stands in the way of an object, and what would help
+    /// Explain why an object is not ready and how to fix it
     #[cfg(feature = "kubectl")]
     Why(why::WhyArgs),
-    /// Creates what a manifest says, or changes what is there to match it
+    /// Create or update objects from manifests
     #[cfg(feature = "kubectl")]
     Apply(apply::ApplyArgs),
-    /// Creates what a manifest says, or an object from flags; fails where it exists
+    /// Create objects from manifests or flags
     #[cfg(feature = "kubectl")]
     Create(create::CreateArgs),
-    /// Runs an image in a pod
+    /// Run an image in a pod
     #[cfg(feature = "kubectl")]
     Run(run::RunArgs),
-    /// Makes a Service for a workload, a pod, or another Service
+    /// Expose a workload, a pod or a Service as a new Service
     #[cfg(feature = "kubectl")]
     Expose(expose::ExposeArgs),
-    /// Changes fields of objects by a patch
+    /// Update fields of objects with a patch
     #[cfg(feature = "kubectl")]
     Patch(patch::PatchArgs),
-    /// Replaces objects by what a manifest says, whole
+    /// Replace objects with the contents of manifests
     #[cfg(feature = "kubectl")]
     Replace(replace::ReplaceArgs),
-    /// Opens objects in an editor, and applies what was changed
+    /// Edit objects in a text editor
     #[cfg(feature = "kubectl")]
     Edit(edit::EditArgs),
-    /// Changes image, environment or resources of a workload's containers
+    /// Set images, environment variables, resources and other fields of objects
     #[cfg(feature = "kubectl")]
     Set(set::SetArgs),
-    /// Shows what `apply` would change, or what has changed since a revision or a time
+    /// Show what `apply` would change, or what changed since a revision or time
     #[cfg(feature = "kubectl")]
     Diff(diff::DiffArgs),
-    /// Prints the objects that a kustomization makes
+    /// Build a kustomization and print its objects
     #[cfg(feature = "kubectl")]
     Kustomize(kustomize::KustomizeArgs),
-    /// Shows which versions of an object the cluster keeps
+    /// List the stored versions of an object
     #[cfg(feature = "kubectl")]
     History(history::HistoryArgs),
-    /// Brings objects back to what they were at a revision or a time, also deleted ones
+    /// Restore objects, including deleted ones, to a revision or time
     #[cfg(feature = "kubectl")]
     Rollback(rollback::RollbackArgs),
-    /// Waits until objects are as wanted
+    /// Wait for objects to meet a condition
     #[cfg(feature = "kubectl")]
     Wait(wait::WaitArgs),
-    /// Deletes objects and waits until they are gone
+    /// Delete objects and wait until they are gone
     #[cfg(feature = "kubectl")]
     Delete(delete::DeleteArgs),
-    /// Sets how many replicas a workload has
+    /// Set the number of replicas of a workload
     #[cfg(feature = "kubectl")]
     Scale(scale::ScaleArgs),
-    /// Makes an autoscaler for a workload
+    /// Create a HorizontalPodAutoscaler for a workload
     #[cfg(feature = "kubectl")]
     Autoscale(autoscale::AutoscaleArgs),
-    /// Shows and steers the rollouts of Deployments, DaemonSets and StatefulSets
+    /// Manage the rollouts of Deployments, DaemonSets and StatefulSets
     #[cfg(feature = "kubectl")]
     Rollout(rollout::RolloutArgs),
-    /// Prints what containers say
+    /// Print container logs
     #[cfg(feature = "kubectl")]
     Logs(logs::LogsArgs),
-    /// Runs a command in a container
+    /// Execute a command in a container
     #[cfg(feature = "kubectl")]
     Exec(exec::ExecArgs),
-    /// Connects to the main process of a container
+    /// Attach to the main process of a container
     #[cfg(feature = "kubectl")]
     Attach(exec::AttachArgs),
-    /// Looks into a pod, a copy of it, or a node, with an image of its own
+    /// Debug a pod, a copy of a pod, or a node with an additional container
     #[cfg(feature = "kubectl")]
     Debug(debug::DebugArgs),
-    /// Forwards local ports to a pod
+    /// Forward local ports to a pod
     #[cfg(feature = "kubectl")]
     PortForward(port_forward::PortForwardArgs),
-    /// Serves the API of the cluster on this machine, without certificates
+    /// Run a local HTTP proxy to the API server
     #[cfg(feature = "kubectl")]
     Proxy(proxy::ProxyArgs),
-    /// Copies files to and from containers
+    /// Copy files to and from containers
     #[cfg(feature = "kubectl")]
     Cp(cp::CpArgs),
-    /// Shows what nodes and pods use
+    /// Show the CPU and memory usage of nodes and pods
     #[cfg(feature = "kubectl")]
     Top(top::TopArgs),
-    /// Lists events, newest last
+    /// List events, newest last
     #[cfg(feature = "kubectl")]
     Events(events::EventsArgs),
-    /// Sets and removes labels
+    /// Add, update or remove labels
     #[cfg(feature = "kubectl")]
     Label(label::LabelArgs),
-    /// Sets and removes annotations
+    /// Add, update or remove annotations
     #[cfg(feature = "kubectl")]
     Annotate(label::AnnotateArgs),
-    /// Keeps new pods away from nodes
+    /// Mark nodes as unschedulable
     #[cfg(feature = "kubectl")]
     Cordon(cordon::CordonArgs),
-    /// Lets new pods onto nodes again
+    /// Mark nodes as schedulable
     #[cfg(feature = "kubectl")]
     Uncordon(cordon::CordonArgs),
-    /// Takes a node's pods off it, before it is worked on
+    /// Evict the pods from nodes in preparation for maintenance
     #[cfg(feature = "kubectl")]
     Drain(drain::DrainArgs),
-    /// Sets and removes taints of nodes
+    /// Add, update or remove node taints
     #[cfg(feature = "kubectl")]
     Taint(taint::TaintArgs),
-    /// Tells who this user is to the server, and what they may do; brings roles up to date
+    /// Inspect identity and permissions, and reconcile RBAC objects
     #[cfg(feature = "kubectl")]
     Auth(auth::AuthArgs),
-    /// Tells where the control plane and the cluster's own services answer; `dump` prints all that helps to find a fault
+    /// Show the addresses of the control plane and cluster services, or dump diagnostics
     #[cfg(feature = "kubectl")]
     ClusterInfo(cluster_info::ClusterInfoArgs),
-    /// Shows and changes a kubeconfig: contexts, clusters and users
+    /// View and modify kubeconfig files
     #[cfg(feature = "kubectl")]
     Config(config::ConfigArgs),
-    /// Approves and denies requests for certificates
+    /// Approve or deny certificate signing requests
     #[cfg(feature = "kubectl")]
     Certificate(certificate::CertificateArgs),
-    /// Lists the kinds of objects that the server serves
+    /// List the resource types that the server supports
     #[cfg(feature = "kubectl")]
     ApiResources(api_resources::ApiResourcesArgs),
-    /// Lists the versions of the API that the server serves
+    /// List the API versions that the server supports
     #[cfg(feature = "kubectl")]
     ApiVersions(api_versions::ApiVersionsArgs),
-    /// Tells what the fields of a kind mean
+    /// Show the documentation of a resource type and its fields
     #[cfg(feature = "kubectl")]
     Explain(explain::ExplainArgs),
-    /// Prints the versions of this program and of the server
+    /// Print the client and server versions
     #[cfg(feature = "kubectl")]
     Version(version::VersionArgs),
-    /// Lists the flags that all verbs take: which server, as whom, how long
+    /// List the flags shared by all commands that use the API server
     Options,
 
-    /// Measures how fast a cluster recovers, and what its API and its scheduler can do
+    /// Benchmark failover, the API server and the scheduler
     #[cfg(feature = "demo")]
     Bench(bench::BenchArgs),
-    /// Adds nodes that only say that they run their pods, until Ctrl-C
+    /// Add simulated nodes, which report pods as running without running them
     Simulate(simulate::SimulateArgs),
-    /// Prints the completion script of a shell
+    /// Print a shell completion script
     #[command(
         visible_alias = "completion",
         after_help = "Examples:
@@ -263,21 +263,21 @@ pub enum Command {
   phalanx completions fish > ~/.config/fish/completions/phalanx.fish"
     )]
     Completions {
-        /// Which shell
+        /// The shell to generate completions for
         shell: clap_complete::Shell,
     },
-    /// Serves HTTP: the small service of the demo
+    /// Run the HTTP server that the demo deploys
     #[cfg(feature = "demo")]
     DemoServer(demo_server::DemoServerArgs),
 }
 
-/// What a command needs around it.
+/// The runtime and log level that a command needs.
 enum Setting {
-    /// Threads for many things at once; logs at `info`.
+    /// A multi-threaded runtime; logs at `info`.
     Member,
-    /// Threads; quiet unless asked.
+    /// A multi-threaded runtime; logs only with `-v`.
     Client,
-    /// As small as can be.
+    /// A single-threaded runtime.
     #[cfg_attr(not(feature = "demo"), allow(dead_code))]
     Small,
 }
@@ -292,8 +292,8 @@ impl Command {
         }
     }
 
-    /// Whether what it starts may go on for longer than who started it: nodes, and pods.
-    fn starts_others(&self) -> bool {
+    /// Returns whether the command starts nodes or pods, which may outlive its caller.
+    fn starts_processes(&self) -> bool {
         match self {
             Self::Up(_) | Self::Chaos(_) => true,
             #[cfg(feature = "demo")]
@@ -304,14 +304,14 @@ impl Command {
 }
 
 impl Command {
-    /// What records and sends the traces of a member, if somebody wants them.
+    /// Creates the trace recorder and sender if the command runs a node with tracing enabled.
     fn traces(&self, global: &Global) -> Option<Result<(traces::Recorder, traces::Sender), CliError>> {
         let member = match self {
             Self::Server(args) if args.command.is_none() => &args.member,
             Self::Agent(args) => &args.member,
             _ => return None,
         };
-        // An empty variable is none.
+        // An empty environment variable counts as unset.
         let url = member.traces.as_deref().filter(|url| !url.is_empty())?;
         Some(member.node(&NodeDir(global.directory_of_member())).and_then(|node| traces::open(url, &node)))
     }
@@ -319,8 +319,9 @@ impl Command {
 
 #[cfg(target_os = "linux")]
 impl Command {
-    /// Whether it has to do with the pods of an ordinary user, who needs to be root among them; true: also before there are any.
-    fn joins_pods(&self) -> Option<bool> {
+    /// Returns `Some` if the command must enter the user namespace of rootless pods, and `Some(true)` if it should also
+    /// create that namespace.
+    fn user_namespace(&self) -> Option<bool> {
         let runtime = match self {
             Self::Server(args) if args.command.is_some() => return None,
             Self::Server(args) => args.member.runtime,
@@ -333,7 +334,7 @@ impl Command {
         (runtime != DefaultRuntime::Process).then_some(true)
     }
 
-    /// The directory whose pods those are.
+    /// Returns the directory that identifies that user namespace.
     fn directory(&self, global: &Global) -> PathBuf {
         let dir = match self {
             Self::Server(_) | Self::Agent(_) => global.directory_of_member(),
@@ -344,18 +345,18 @@ impl Command {
     }
 }
 
-/// Parses the command line, runs the command, says what failed.
+/// Parses the command line, runs the command and reports any error.
 pub fn main() -> ExitCode {
     let cli = match line::parse(std::env::args_os().collect()) {
         Ok(cli) => cli,
         Err(error) => {
-            // Help and version are "errors" to clap, of exit code 0. A reader who has gone away is none.
+            // clap returns help and version as errors with exit code 0. A closed pipe is ignored.
             let _ = error.print();
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2));
         }
     };
     let setting = cli.command.setting();
-    if cli.command.starts_others() {
+    if cli.command.starts_processes() {
         phalanx_sys::keep_files();
     }
     let (recorder, sender) = match cli.command.traces(&cli.global).transpose() {
@@ -367,14 +368,14 @@ pub fn main() -> ExitCode {
         phalanx_sys::keep_little();
     }
     #[cfg(target_os = "linux")]
-    if let Some(make) = cli.command.joins_pods() {
-        // Before there are threads: the kernel demands that. Nodes say why their pods are not isolated.
+    if let Some(make) = cli.command.user_namespace() {
+        // The kernel requires a single-threaded process here. On failure, nodes report why their pods are not isolated.
         let dir = cli.command.directory(&cli.global);
         if let Err(why) = phalanx_rootless::enter(&phalanx_cluster::layout::pod_host(&dir), make) {
-            tracing::info!(why, "this user cannot have a network for pods");
+            tracing::info!(why, "cannot set up a rootless pod network");
         }
     }
-    // Fails when a provider is installed already, which serves as well.
+    // Fails only if a provider is already installed, which is fine.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let mut builder = match setting {
         Setting::Small => tokio::runtime::Builder::new_current_thread(),
@@ -383,26 +384,26 @@ pub fn main() -> ExitCode {
     let runtime = match builder.enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            return error::report(Err(CliError::new(format!("the system gives no threads or events: {error}"))));
+            return error::report(Err(CliError::new(format!("cannot start the async runtime: {error}"))));
         }
     };
     let result = runtime.block_on(async {
         let sending = sender.map(traces::Sender::begin);
         let reach = cli.global.reach.clone();
-        let result = reach.judged(dispatch(cli).await);
+        let result = reach.check_warnings(dispatch(cli).await);
         if let Some(sending) = sending {
             sending.finish().await;
         }
         result
     });
-    // A read of standard input that never returns must not keep the process.
+    // A blocked read of standard input must not keep the process alive.
     runtime.shutdown_background();
     error::report(result)
 }
 
 async fn dispatch(cli: Cli) -> Result<(), CliError> {
     let global = &cli.global;
-    // Before anything is done that could not be shown then.
+    // Reject a missing output template before the command changes anything.
     match (&cli.command, global.output()) {
         #[cfg(feature = "kubectl")]
         (Command::Get(args), _) if args.template.is_some() => {}
@@ -534,10 +535,10 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
     }
 }
 
-/// Logs go to standard error. `PHALANX_LOG` decides (the syntax of `tracing_subscriber::EnvFilter`), else the command
-/// and `-v`. A filter that cannot be read is said so and ignored. Spans go to `recorder`, if there is one.
+/// Sets up logging to standard error. The filter is `PHALANX_LOG` (in `EnvFilter` syntax), or else depends on the
+/// command and `-v`. An invalid filter is reported and ignored. Spans go to `recorder`, if there is one.
 fn trace(setting: &Setting, verbose: u8, recorder: Option<traces::Recorder>) {
-    let usual = match (setting, verbose) {
+    let default = match (setting, verbose) {
         (Setting::Member, 0) => "info,openraft=error,hickory_server=warn",
         (Setting::Member, 1) => {
             "info,openraft=warn,hickory_server=warn,phalanx=debug,phalanx_actors=debug,phalanx_transport=debug"
@@ -548,18 +549,18 @@ fn trace(setting: &Setting, verbose: u8, recorder: Option<traces::Recorder>) {
     };
     let filter = match std::env::var("PHALANX_LOG") {
         Ok(text) if !text.is_empty() => tracing_subscriber::EnvFilter::try_new(&text).unwrap_or_else(|why| {
-            error::warn(&format!("warning: PHALANX_LOG={text} is no filter ({why}); using {usual}"));
-            tracing_subscriber::EnvFilter::new(usual)
+            error::warn(&format!("warning: PHALANX_LOG={text} is not a valid filter ({why}); using {default}"));
+            tracing_subscriber::EnvFilter::new(default)
         }),
-        _ => tracing_subscriber::EnvFilter::new(usual),
+        _ => tracing_subscriber::EnvFilter::new(default),
     };
-    // Fails when an embedding program has set a subscriber already: then that one it is.
+    // If an embedding program has already set a subscriber, that one stays.
     let _ = match recorder {
         None => tracing_subscriber::fmt()
             .with_env_filter(filter)
             .with_writer(std::io::stderr)
             .with_ansi(error::draws(&std::io::stderr()))
-            // Else a line that finds no room on a full disk is complained of at the same place, and that ends whoever wrote it.
+            // Otherwise a failed write to a full disk is reported on the same stream, which panics.
             .log_internal_errors(false)
             .try_init()
             .is_ok(),
@@ -588,14 +589,14 @@ mod tests {
     #[test]
     fn examples_fit_into_a_terminal() {
         const COLUMNS: usize = 100;
-        fn look(command: &clap::Command) {
+        fn check_examples(command: &clap::Command) {
             let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
             for line in help.lines().filter(|line| line.starts_with("  ")) {
                 assert!(line.chars().count() <= COLUMNS, "{}: {line}", command.get_name());
             }
-            command.get_subcommands().for_each(look);
+            command.get_subcommands().for_each(check_examples);
         }
-        look(&Cli::command());
+        check_examples(&Cli::command());
     }
 
     #[test]
@@ -606,7 +607,7 @@ mod tests {
             let option = server.get_arguments().find(|option| *option.get_id() == id).expect("the option");
             option.get_help_heading()
         };
-        assert_eq!(heading("eviction_hard"), Some("When the machine runs short"));
+        assert_eq!(heading("eviction_hard"), Some("Eviction options"));
         assert_eq!(heading("api"), None);
     }
 

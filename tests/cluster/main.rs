@@ -182,7 +182,7 @@ fn a_frozen_server_holds_up_no_command_and_is_shown_as_such() {
     let table = at_once(cluster, &["status"]);
     assert_eq!(table.status.code(), Some(1), "the exit status says so");
     let table = String::from_utf8_lossy(&table.stdout).into_owned();
-    assert!(table.contains(",NotAnswering") && table.contains(&format!("{frozen} does not answer")), "{table}");
+    assert!(table.contains(",NotAnswering") && table.contains(&format!("{frozen} does not respond")), "{table}");
     let status = cluster.until("a new leader", |s| s["leader"].as_str().is_some_and(|l| l != frozen));
     let silent = |node: &&Value| node["answers"] == false;
     assert_eq!(status["nodes"].as_array().expect("nodes").iter().filter(silent).count(), 1, "{status:#}");
@@ -295,7 +295,7 @@ fn who_waits_since_nobody_leads_is_told_so() {
     get.args(["get", "configmaps", "--dir"]).arg(cluster.dir()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut get = get.spawn().expect("spawned");
     let mut said = BufReader::new(get.stderr.take().expect("stderr")).lines().map(|line| line.expect("UTF-8"));
-    assert!(said.any(|line| line.starts_with("no server leads: 1 of 3 servers answers")), "it says nothing of that");
+    assert!(said.any(|line| line.starts_with("no leader: 1 of 3 servers is responding")), "it says nothing of that");
     get.kill().expect("killed");
     get.wait().expect("reaped");
     // So is who knows the address that all servers share, as kubectl does. The first answer comes long after the last server has noticed.

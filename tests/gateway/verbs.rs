@@ -148,9 +148,9 @@ async fn apply_creates_configures_and_leaves_unchanged() {
     phalanx.fails("apply -f fixed.yaml", "immutable").await;
     phalanx.says("apply -f fixed.yaml --force", "configmap/fixed configured\n").await;
     phalanx.file("fixed.yaml", &CONFIG_MAP.replace("cm1", "fixed").replace("a: b", "'no key': c"));
-    phalanx.fails("apply -f fixed.yaml --force", "what was there before is created again").await;
+    phalanx.fails("apply -f fixed.yaml --force", "the previous object was restored").await;
     phalanx.file("fixed.yaml", &CONFIG_MAP.replace("cm1", "fixed").replace("a: b", "a: 1"));
-    let says = "The ConfigMap \"fixed\" is invalid: data is a number, but must be a text; put it in quotes; see fixed.yaml: document 1 (line 1)\n";
+    let says = "The ConfigMap \"fixed\" is invalid: data is a number, but must be a string; put it in quotes; see fixed.yaml: document 1 (line 1)\n";
     phalanx.fails("apply -f fixed.yaml --force", says).await;
     phalanx.says("get cm fixed -o jsonpath={.data.a}", "c").await;
 
@@ -249,7 +249,7 @@ async fn what_is_too_large_or_mistyped_is_said_in_words_for_people() {
     for (size, says) in [
         (
             20_000_000,
-            "large.yaml: document 1 (line 1): ConfigMap \"cm1\": too large: the API takes at most 3 MiB in one request",
+            "large.yaml: document 1 (line 1): ConfigMap \"cm1\": request too large: the API accepts at most 3 MiB",
         ),
         (1_100_000, "The ConfigMap \"cm1\" is invalid: data: Too long: may not be more than 1048576 bytes; see large"),
     ] {
@@ -257,7 +257,7 @@ async fn what_is_too_large_or_mistyped_is_said_in_words_for_people() {
         phalanx.fails("create -f large.yaml", says).await;
     }
     phalanx.file("typed.yaml", &with("{a: yes}"));
-    let says = "Error from server (BadRequest): typed.yaml: document 1 (line 1): ConfigMap \"cm1\": data is true or false, but must be a text; put it in quotes";
+    let says = "Error from server (BadRequest): typed.yaml: document 1 (line 1): ConfigMap \"cm1\": data is true or false, but must be a string; put it in quotes";
     phalanx.fails("apply -f typed.yaml", says).await;
     server.end().await;
 }
@@ -352,7 +352,7 @@ async fn what_is_not_there_is_said_so() {
     assert_eq!((said.code, said.err.as_str()), (0, "No resources found in default namespace.\n"));
     phalanx.fails("delete cm nope", "configmaps \"nope\" not found").await;
     phalanx.fails("certificate approve csr/nope", "\"nope\" not found").await;
-    phalanx.fails("get pods --request-timeout=1ns", "did not answer within 1ns (--request-timeout)").await;
+    phalanx.fails("get pods --request-timeout=1ns", "did not respond within 1ns (--request-timeout)").await;
     phalanx.fails("get pods --kubeconfig nowhere", "there is no kubeconfig at nowhere").await;
     let dead = std::fs::read_to_string(&phalanx.config).unwrap();
     let port = server.address.port().to_string();
@@ -425,7 +425,7 @@ async fn objects_are_changed_and_deleted() {
     phalanx.says("label cm -A -l x=z x- --dry-run=server", "configmap/cm1 unlabeled (server dry run)\n").await;
     phalanx.says("label cm cm1 x-", "configmap/cm1 unlabeled\n").await;
     phalanx.says("get --raw /readyz", "ok").await;
-    phalanx.fails("get --raw readyz", "expected a path of the server").await;
+    phalanx.fails("get --raw readyz", "expected an API path").await;
     assert!(phalanx.ok("get cm cm1 --show-kind --no-headers").await.starts_with("configmap/cm1 "));
     assert!(phalanx.ok("get cm cm1 -o yaml --show-managed-fields").await.contains("managedFields:"));
     phalanx.says("get deploy web --subresource scale -o jsonpath={.spec.replicas}", "4").await;
@@ -434,7 +434,7 @@ async fn objects_are_changed_and_deleted() {
     phalanx.says("uncordon n1", "node/n1 uncordoned\n").await;
     assert_eq!(phalanx.json("get node n1 -o json").await["spec"]["unschedulable"], Value::Null);
     phalanx.says("delete cm/cm1 deploy/web", "configmap \"cm1\" deleted from default namespace\ndeployment.apps \"web\" deleted from default namespace\n").await;
-    phalanx.fails("delete cm", "which configmaps? Give names, a selector (-l), or --all").await;
+    phalanx.fails("delete cm", "no configmaps selected: specify names, a selector (-l) or --all").await;
     // A variable that is not set, or a name that only the server knows, does not mean all.
     phalanx.says("create cm kept", "configmap/kept created\n").await;
     phalanx.file("unnamed.yaml", &CONFIG_MAP.replace("name: cm1", "generateName: cm"));
@@ -476,8 +476,8 @@ async fn logs_come_from_the_right_container() {
     phalanx.says("logs p1 -c c --tail 5", "n1 p1 c Some(5)\n").await;
     phalanx.says("logs p1 c --since=0s", "n1 p1 c None\n").await;
     phalanx.says("logs pod/p1 --all-pods", "[pod/p1/c] n1 p1 c None\n").await;
-    phalanx.fails("logs p1 --max-log-requests 0", "1 container; at most 0 at once").await;
-    phalanx.fails("logs p1 -c nope", "container nope is not in pod p1; it has c").await;
+    phalanx.fails("logs p1 --max-log-requests 0", "1 container; the limit is 0").await;
+    phalanx.fails("logs p1 -c nope", "container nope is not in pod p1; available: c").await;
     phalanx.fails("logs nope", "pods \"nope\" not found").await;
     let mut child = phalanx.command("logs -f p1").stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
@@ -570,7 +570,7 @@ async fn a_rollout_is_paused_resumed_and_restarted() {
     let image = "get ds/web -o jsonpath={.spec.template.spec.containers[0].image}";
     phalanx.says(image, "nginx:0").await;
     phalanx.fails("rollout pause ds/web", "cannot be paused").await;
-    phalanx.fails("rollout status cm", "configmaps have no rollouts").await;
+    phalanx.fails("rollout status cm", "configmaps do not support rollouts").await;
     server.end().await;
 }
 
@@ -600,7 +600,7 @@ async fn a_user_learns_who_they_are_and_what_they_may_do() {
     assert!(list.contains("*.*") && !list.contains("VERBS"), "{list}");
     let bob = phalanx.ok("auth whoami --as bob --as-group ops").await;
     assert!(bob.contains("bob") && bob.contains("[ops system:authenticated]"), "{bob}");
-    phalanx.fails("auth whoami --as-group ops", "--as-group needs a user").await;
+    phalanx.fails("auth whoami --as-group ops", "--as-group requires --as").await;
 
     let eve = server.authority.issue_client("eve", &["devs".to_owned()]).unwrap();
     let text = render_kubeconfig(&Kubeconfig {
@@ -649,7 +649,7 @@ async fn objects_are_made_and_changed_from_flags() {
     assert_eq!(phalanx.json("get svc/web -o json").await["spec"]["selector"], json!({"app": "web"}));
     phalanx.says("patch deploy/web -p {\"spec\":{\"replicas\":3}}", "deployment.apps/web patched\n").await;
     phalanx.says("patch deploy/web -p {\"spec\":{\"replicas\":3}}", "deployment.apps/web patched (no change)\n").await;
-    let says = "The Deployment \"web\" is invalid: spec.replicas is a text, but must be a whole number\n";
+    let says = "The Deployment \"web\" is invalid: spec.replicas is a string, but must be an integer\n";
     phalanx.fails("patch deploy/web -p {\"spec\":{\"replicas\":\"abc\"}}", says).await;
     phalanx.says("set image deploy/web nginx=nginx:2", "deployment.apps/web image updated\n").await;
     phalanx.fails("set image deploy/web db=nginx:2", "unable to find container named \"db\"").await;

@@ -21,7 +21,7 @@ fn a_machine_that_is_switched_off_hands_over_its_pods_and_drops_no_request() {
 
     let callers = Callers::start(&world, 0, &Page::at(&address));
     let said = world.phalanx(1, &["shutdown"]);
-    assert_eq!(said, "2 pods have ended; the machine can be switched off\n");
+    assert_eq!(said, "2 pods have terminated; the machine can be powered off\n");
     world.wait_for("replaced", |world| ready(world).len() == 4 && on(world, &victim) == 0);
     let (asked, failed) = callers.finish(&world, 20);
     assert!(failed.is_empty(), "{} of {asked} failed: {:?}", failed.len(), &failed[..failed.len().min(5)]);

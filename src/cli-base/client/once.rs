@@ -1,5 +1,5 @@
-//! Has a request carried out once, also when the server that was asked is lost before it answers. `repeat` decides, from what another server says of
-//! the object in question.
+//! Executes a request exactly once, even if its server is lost before it responds. `repeat` decides whether to retry,
+//! based on the state of the object on another server.
 
 use std::time::Duration;
 
@@ -10,22 +10,22 @@ use kube::client::Body;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::repeat::{self, Again, Deletion};
+use super::repeat::{self, Deletion, RetryEffect};
 use super::servers::Lost;
 use super::{ApiClient, JSON};
 use crate::CliError;
 
-/// A write that no server has answered for so long is given up.
-const DOUBT_MAX: Duration = Duration::from_secs(30);
+/// A write fails if no server has responded to it within this time.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl ApiClient {
-    /// Has a request carried out once, by whichever server is there.
-    pub(super) async fn carry_out(&self, mut request: Request<Bytes>) -> Result<(usize, Response<Body>), CliError> {
+    /// Executes a request exactly once, on any available server.
+    pub(super) async fn execute(&self, mut request: Request<Bytes>) -> Result<(usize, Response<Body>), CliError> {
         let begun = Instant::now();
         let again = repeat::again(&request);
         let mut is_doubtful = false;
         loop {
-            let answer = self.servers.ask(&request, again == Again::Harmless).await;
+            let answer = self.servers.ask(&request, again == RetryEffect::Harmless).await;
             let lost = match answer {
                 Ok((at, answer)) if is_doubtful => return self.second_answer(at, answer, &again, request.body()).await,
                 Ok(answer) => return Ok(answer),
@@ -33,20 +33,22 @@ impl ApiClient {
                 Err(Lost { error, .. }) => return Err(error),
             };
             is_doubtful = true;
-            if begun.elapsed() >= DOUBT_MAX {
-                return Err(doubt(lost));
+            if begun.elapsed() >= WRITE_TIMEOUT {
+                return Err(outcome_unknown(lost));
             }
             match &again {
-                Again::Harmless => return Err(lost),
-                Again::Harmful => return Err(doubt(lost)),
-                Again::Made { path } => {
-                    let Ok((at, _, found)) = self.look(path).await else { return Err(doubt(lost)) };
+                RetryEffect::Harmless => return Err(lost),
+                RetryEffect::Harmful => return Err(outcome_unknown(lost)),
+                RetryEffect::Made { path } => {
+                    let Ok((at, _, found)) = self.current_object(path).await else { return Err(outcome_unknown(lost)) };
                     if let Some(found) = found.filter(|found| repeat::is_made(found, request.body())) {
                         return Ok((at, answer_of(&found)?));
                     }
                 }
-                Again::Deleted { path, uid } => {
-                    let Ok((at, date, found)) = self.look(path).await else { return Err(doubt(lost)) };
+                RetryEffect::Deleted { path, uid } => {
+                    let Ok((at, date, found)) = self.current_object(path).await else {
+                        return Err(outcome_unknown(lost));
+                    };
                     let since_s = i64::try_from(begun.elapsed().as_secs()).unwrap_or(i64::MAX);
                     let age_s = found.as_ref().and_then(|found| repeat::age_s(found, date.as_deref(), since_s));
                     match repeat::deletion(found, age_s, uid) {
@@ -56,26 +58,26 @@ impl ApiClient {
                             options["preconditions"]["uid"] = uid.into();
                             *request.body_mut() = serde_json::to_vec(&options)?.into();
                         }
-                        Deletion::Unclear => return Err(doubt(lost)),
+                        Deletion::Unclear => return Err(outcome_unknown(lost)),
                     }
                 }
             }
         }
     }
 
-    /// What the answer to a second attempt means: the first may have been carried out in the meantime.
+    /// Interprets the response to a retry, given that the first attempt may have succeeded in the meantime.
     async fn second_answer(
         &self,
         at: usize,
         answer: Response<Body>,
-        again: &Again,
+        again: &RetryEffect,
         sent: &Bytes,
     ) -> Result<(usize, Response<Body>), CliError> {
         match (again, answer.status()) {
-            (Again::Deleted { .. }, StatusCode::NOT_FOUND | StatusCode::CONFLICT) => {
+            (RetryEffect::Deleted { .. }, StatusCode::NOT_FOUND | StatusCode::CONFLICT) => {
                 Ok((at, answer_of(&json!({"kind": "Status", "status": "Success"}))?))
             }
-            (Again::Made { path }, StatusCode::CONFLICT) => match self.look(path).await {
+            (RetryEffect::Made { path }, StatusCode::CONFLICT) => match self.current_object(path).await {
                 Ok((at, _, Some(found))) if repeat::is_made(&found, sent) => Ok((at, answer_of(&found)?)),
                 _ => Ok((at, answer)),
             },
@@ -83,14 +85,14 @@ impl ApiClient {
         }
     }
 
-    /// What a path has now, with the answer's `Date`.
-    pub(super) async fn look(&self, path: &str) -> Result<(usize, Option<String>, Option<Value>), CliError> {
+    /// Returns the current object at a path, with the `Date` of the response.
+    pub(super) async fn current_object(&self, path: &str) -> Result<(usize, Option<String>, Option<Value>), CliError> {
         let request = Request::get(path).header(header::ACCEPT, JSON).body(Bytes::new());
         let request = request.map_err(|e| CliError::new(format!("{path}: {e}")))?;
         let (at, answer) = self.servers.ask(&request, true).await.map_err(|lost| lost.error)?;
         let (head, body) = answer.into_parts();
         let date = head.headers.get(header::DATE).and_then(|date| date.to_str().ok()).map(str::to_owned);
-        let body = body.collect().await.map_err(|e| self.servers.broke_off(at, &e))?.to_bytes();
+        let body = body.collect().await.map_err(|e| self.servers.truncated(at, &e))?.to_bytes();
         match head.status {
             StatusCode::NOT_FOUND => Ok((at, date, None)),
             status if status.is_success() => Ok((at, date, Some(serde_json::from_slice(&body)?))),
@@ -99,16 +101,16 @@ impl ApiClient {
     }
 }
 
-/// Of a write that must not be done twice.
-fn doubt(error: CliError) -> CliError {
+/// Rewords the error of a write whose outcome is unknown.
+fn outcome_unknown(error: CliError) -> CliError {
     let why = match error {
-        CliError::Unreachable { server, why } => format!("{server} did not answer: {why}"),
+        CliError::Unreachable { server, why } => format!("{server} did not respond: {why}"),
         other => other.to_string(),
     };
-    CliError::new(format!("{why}; this may have been done nevertheless: look before you run the command again"))
+    CliError::new(format!("{why}; the request may still have succeeded: check before you run the command again"))
 }
 
-/// An answer that says what was found out otherwise.
+/// Builds a successful response from an outcome that was determined by reading.
 fn answer_of(value: &Value) -> Result<Response<Body>, CliError> {
     Ok(Response::new(Body::from(serde_json::to_vec(value)?)))
 }

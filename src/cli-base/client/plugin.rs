@@ -1,7 +1,8 @@
-//! Credentials from a program that a kubeconfig names (`users[].user.exec`): Kubernetes' credential plugins.
+//! Runs Kubernetes credential plugins (`users[].user.exec` in a kubeconfig).
 //!
-//! A command line runs it once, for all connections to all servers, and again only when what it gave has ended or a server does not take it (401).
-//! The library would run it three times for each server, and it may ask a person for a password. Must never show to anybody but servers what it gives.
+//! A command runs the plugin once for all its connections, and again only when the credentials expire or a server
+//! rejects them (401). kube would run it three times per server, and a plugin may prompt for a password. The
+//! credentials are sent only to servers and never printed.
 
 use std::fmt;
 use std::io::{self, ErrorKind, IsTerminal};
@@ -26,18 +27,18 @@ use tokio::time::Instant;
 
 use crate::CliError;
 
-/// The form in which it is asked, where the kubeconfig names none.
+/// The API version used if the kubeconfig specifies none.
 const VERSION: &str = "client.authentication.k8s.io/v1";
-/// It is left alone for so long after each run: where a server refuses what is so new, more of it would not help.
+/// Minimum time between two runs. If a server rejects fresh credentials, newer ones will not help.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// What one command line was given last.
+/// The most recent credentials of this command.
 #[derive(Clone, Default)]
 pub struct Logins(Arc<Mutex<Option<Kept>>>);
 
 struct Kept {
-    /// For which context, and which server: what one knows is no other's to know.
-    whose: String,
+    /// The context and server that they belong to. They must not be sent to any other.
+    scope: String,
     given: Arc<Given>,
     rests_until: Instant,
 }
@@ -54,33 +55,33 @@ impl fmt::Debug for Logins {
 }
 
 impl Logins {
-    /// Takes the plugin out of a configuration, if it needs one, and has it say who asks, unless it has done so before.
+    /// Removes the plugin from `config`, if it has one, and runs it unless its credentials are cached.
     pub async fn begin(&self, context: &str, config: &mut Config) -> Result<Option<Arc<Login>>, CliError> {
         let user = &mut config.auth_info;
         let has_password = user.username.is_some() && user.password.is_some();
         let is_known =
             has_password || user.token.is_some() || user.token_file.is_some() || user.auth_provider.is_some();
         let Some(exec) = user.exec.take().filter(|_| !is_known) else { return Ok(None) };
-        let login = Login { exec, whose: format!("{context} {}", config.cluster_url), last: self.clone() };
+        let login = Login { exec, scope: format!("{context} {}", config.cluster_url), last: self.clone() };
         login.given(None).await?;
         Ok(Some(Arc::new(login)))
     }
 }
 
-/// A plugin that says who asks.
+/// A configured credential plugin.
 pub struct Login {
     exec: ExecConfig,
-    whose: String,
+    scope: String,
     last: Logins,
 }
 
 impl Login {
-    /// What counts now, or what comes after that which a server has refused.
+    /// Returns the current credentials, refreshing them if they have expired or equal `refused`.
     async fn given(&self, refused: Option<&Arc<Given>>) -> Result<Arc<Given>, CliError> {
-        // Who comes while it runs waits for the same answer.
+        // Concurrent callers wait for the same run.
         let mut kept = Arc::clone(&self.last.0).lock_owned().await;
         if let Some(known) = &*kept
-            && known.whose == self.whose
+            && known.scope == self.scope
         {
             let has_ended = known.given.ends.is_some_and(|ends| ends <= Timestamp::now());
             let is_refused = refused.is_some_and(|refused| Arc::ptr_eq(refused, &known.given));
@@ -88,51 +89,51 @@ impl Login {
                 return Ok(Arc::clone(&known.given));
             }
         }
-        let (exec, whose) = (self.exec.clone(), self.whose.clone());
-        // It goes on when who asked gives up, as after a deadline: somebody may be typing a password.
+        let (exec, scope) = (self.exec.clone(), self.scope.clone());
+        // The run continues even if the caller times out: the user may be typing a password.
         let work = tokio::task::spawn_blocking(move || {
             let given = match (run(&exec), kept.take()) {
                 (Ok(given), _) => Arc::new(given),
-                // With what has ended the server says why it refuses.
-                (Err(error), Some(known)) if known.whose == whose => {
-                    tracing::warn!(%error, "there are no new credentials");
+                // Keep the expired credentials, so that the server's error explains the failure.
+                (Err(error), Some(known)) if known.scope == scope => {
+                    tracing::warn!(%error, "cannot refresh the credentials");
                     known.given
                 }
                 (Err(error), _) => return Err(error),
             };
-            *kept = Some(Kept { whose, given: Arc::clone(&given), rests_until: Instant::now() + PAUSE });
+            *kept = Some(Kept { scope, given: Arc::clone(&given), rests_until: Instant::now() + PAUSE });
             Ok(given)
         });
         work.await.map_err(CliError::new)?
     }
 }
 
-/// A client that shows a server what the plugin gave last.
+/// Returns a client that authenticates with the plugin's latest credentials.
 pub fn client(config: Config, login: Arc<Login>) -> kube::Client {
     let namespace = config.default_namespace.clone();
-    let door = Arc::new(Door { config, login, open: parking_lot::Mutex::default() });
+    let connections = Arc::new(Transport { config, login, open: parking_lot::Mutex::default() });
     let service = tower::service_fn(move |request: Request<Body>| {
-        let door = Arc::clone(&door);
-        async move { door.send(request).await }
+        let connections = Arc::clone(&connections);
+        async move { connections.send(request).await }
     });
     kube::Client::new(service, namespace)
 }
 
-/// The way to one server.
-struct Door {
+/// The connections to one server.
+struct Transport {
     config: Config,
     login: Arc<Login>,
-    /// Connections are made for certain credentials: a certificate is shown as they begin.
+    /// Connections are tied to credentials, because a client certificate is presented in the handshake.
     open: parking_lot::Mutex<Option<(Arc<Given>, kube::Client)>>,
 }
 
-impl Door {
+impl Transport {
     async fn send(&self, request: Request<Body>) -> Result<Response<Body>, Cause> {
         let given = self.login.given(None).await?;
         let (head, body) = request.into_parts();
         let again = body.try_clone().map(|body| Request::from_parts(head.clone(), body));
         let answer = self.client(&given)?.send(Request::from_parts(head, body)).await?;
-        // For whom it does not know a server has done nothing.
+        // A server has not executed a request that it rejected with 401, so a retry is safe.
         let Some(again) = again.filter(|_| answer.status() == StatusCode::UNAUTHORIZED) else { return Ok(answer) };
         let next = self.login.given(Some(&given)).await?;
         if Arc::ptr_eq(&given, &next) {
@@ -161,14 +162,14 @@ impl Door {
     }
 }
 
-/// Runs it, and waits for its answer.
+/// Runs the plugin and parses its output.
 fn run(exec: &ExecConfig) -> Result<Given, CliError> {
     let program = exec.command.as_deref().unwrap_or_default();
     let failed = |why: String| CliError::new(format!("the credential plugin {program} {why}"));
     let asks = match exec.interactive_mode {
         Some(ExecInteractiveMode::Never) => false,
         Some(ExecInteractiveMode::Always) => true,
-        // What comes from elsewhere is for the command, such as `apply -f -`.
+        // Redirected standard input belongs to the command, as in `apply -f -`.
         Some(ExecInteractiveMode::IfAvailable) | None => io::stdin().is_terminal(),
     };
     let version = Value::from(exec.api_version.as_deref().unwrap_or(VERSION));
@@ -189,46 +190,46 @@ fn run(exec: &ExecConfig) -> Result<Given, CliError> {
     command.stdin(if asks { Stdio::inherit() } else { Stdio::null() });
     let output = command.output().map_err(|error| match error.kind() {
         ErrorKind::NotFound => {
-            let hint = exec.install_hint.as_deref().unwrap_or("install it, or have the kubeconfig say where it is");
-            failed(format!("is not there: {hint}"))
+            let hint = exec.install_hint.as_deref().unwrap_or("install it, or set its path in the kubeconfig");
+            failed(format!("was not found: {hint}"))
         }
-        _ => failed(format!("does not start: {error}")),
+        _ => failed(format!("failed to start: {error}")),
     })?;
     if !output.status.success() {
-        return Err(failed(format!("has failed ({})", output.status)));
+        return Err(failed(format!("failed ({})", output.status)));
     }
     read(&String::from_utf8_lossy(&output.stdout)).map_err(|why| failed(why.to_owned()))
 }
 
-/// What it has printed, in whichever version: all say it alike. Nothing of that may stand in an error.
+/// Parses the plugin's output, which is the same in all API versions. Errors must not contain any of it.
 fn read(text: &str) -> Result<Given, &'static str> {
     if text.trim().is_empty() {
-        return Err("has printed nothing");
+        return Err("printed nothing");
     }
     let answer = yaml::value(text).unwrap_or_default();
     if !answer.is_object() {
-        return Err("has printed something else than an ExecCredential in JSON");
+        return Err("did not print an ExecCredential in JSON");
     }
     let field = |name: &str| answer["status"][name].as_str().filter(|text| !text.is_empty());
     let (token, certificate) = (field("token"), field("clientCertificateData").zip(field("clientKeyData")));
     if token.is_none() && certificate.is_none() {
-        return Err("has given neither a token nor a certificate with its key");
+        return Err("returned neither a token nor a certificate with its key");
     }
     if let Some((certificate, key)) = certificate {
-        // What cannot be shown to a server would look like a fault of the server's.
+        // Validate here: an unusable certificate would otherwise look like a server failure.
         let certified = certified(certificate.as_bytes(), key.as_bytes());
-        let certified = certified.map_err(|_| "has given a certificate that is none, or not that of its key")?;
+        let certified = certified.map_err(|_| "returned a certificate that is invalid or does not match its key")?;
         let life = certified.cert.first().and_then(|leaf| certificate_life(leaf).ok());
         if life.is_some_and(|life| life.has_ended(now_s(&system_clock()))) {
-            return Err("has given a certificate that has ended");
+            return Err("returned an expired certificate");
         }
     }
     let ends = field("expirationTimestamp").map(str::parse::<Timestamp>).transpose();
-    let ends = ends.map_err(|_| "has given an expirationTimestamp that is no time")?;
+    let ends = ends.map_err(|_| "returned an invalid expirationTimestamp")?;
     let (certificate, key) = certificate.unzip();
     let [certificate, key] = [certificate, key].map(|pem| pem.map(|pem| STANDARD.encode(pem)));
     let identity = json!({"token": token, "client-certificate-data": certificate, "client-key-data": key});
-    let identity = phalanx_yaml::of_value(identity).map_err(|_| "has given what no kubeconfig can have")?;
+    let identity = phalanx_yaml::of_value(identity).map_err(|_| "returned invalid credentials")?;
     Ok(Given { identity, ends })
 }
 

@@ -1,7 +1,7 @@
-//! What may be asked again when a server was lost before it answered. Pure.
+//! Decides whether a request can be retried after its server was lost. Does no I/O.
 //!
-//! What was not carried out is asked elsewhere: no connection came about, or the server says so. Of all else nobody knows, and then it depends on
-//! what a second time would do. Must never let a write do twice what was wanted once.
+//! A request that was certainly not executed (no connection, or the server says so) is always retried. Otherwise the
+//! decision depends on the effect of executing it twice. A retry must never apply a write twice.
 
 use axum::http::{HeaderValue, Method, Request, header};
 use bytes::Bytes;
@@ -11,104 +11,104 @@ use serde_json::{Value, json};
 
 use super::{JSON, JSON_PATCH};
 
-/// A server that wants to be left alone for longer has a reason that others have, too, such as a full disk. In seconds.
+/// A longer `Retry-After` indicates a cause that other servers share, such as a full disk. In seconds.
 const RETRY_AFTER_MAX_S: u64 = 1;
-/// An object that is older than the question by this much was there before it, by the clocks of any two servers.
+/// An object this much older than a request existed before it, despite clock skew between servers.
 const CERTAIN_AGE_S: i64 = 5;
 
-/// What an answer says of whether the request was carried out.
+/// Whether a request was executed, according to its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Carried {
-    /// This is the answer, whatever it says.
+pub enum Executed {
+    /// The response is final, whatever its status.
     Answered,
-    /// It was not, and another server may do it.
+    /// The request was not executed and can go to another server.
     No,
     /// The server does not know.
     Perhaps,
 }
 
-/// By the answer's code, its `Retry-After`, and its text, which may say the same where there is no such header.
-pub fn carried(path: &str, code: u16, retry_after: Option<&str>, text: &[u8]) -> Carried {
+/// Classifies a response by its status code and `Retry-After`, or by the equivalent field in its body.
+pub fn executed(path: &str, code: u16, retry_after: Option<&str>, text: &[u8]) -> Executed {
     let in_text = || serde_json::from_slice::<Value>(text).ok()?["details"]["retryAfterSeconds"].as_u64();
     let after_s = retry_after.map_or_else(in_text, |after| after.parse().ok());
     let soon = after_s.is_some_and(|after_s| after_s <= RETRY_AFTER_MAX_S);
-    // Behind a proxied path others speak for themselves, and a version of the future stays one at every server.
+    // Responses from proxied backends are final, and so is the rejection of a future resource version.
     let is_final =
         !soon || path.contains("/proxy") || String::from_utf8_lossy(text).contains("ResourceVersionTooLarge");
     match code {
-        503 if !is_final => Carried::No,
-        504 if !is_final => Carried::Perhaps,
-        _ => Carried::Answered,
+        503 if !is_final => Executed::No,
+        504 if !is_final => Executed::Perhaps,
+        _ => Executed::Answered,
     }
 }
 
-/// What it would do to carry a request out a second time.
+/// The effect of executing a request twice.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Again {
-    /// Nothing, or what was wanted.
+pub enum RetryEffect {
+    /// The request is idempotent.
     Harmless,
-    /// It would be refused: the object of this path is there by then.
+    /// The retry would fail, because the object at this path already exists.
     Made { path: String },
-    /// It might delete another object that has the name of the first by now. The first one's uid, where it is known.
+    /// The retry might delete a new object with the same name. Holds the original UID, if known.
     Deleted { path: String, uid: String },
-    /// Harm, or nobody knows.
+    /// The retry is unsafe, or its effect is unknown.
     Harmful,
 }
 
-/// What it would do to carry this request out a second time.
-pub fn again(request: &Request<Bytes>) -> Again {
+/// Returns the effect of executing this request twice.
+pub fn again(request: &Request<Bytes>) -> RetryEffect {
     let (path, parameters) = (request.uri().path(), request.uri().query().unwrap_or_default());
     let reads = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
     if reads || parameters.split('&').any(|parameter| parameter.starts_with("dryRun=")) {
-        return Again::Harmless;
+        return RetryEffect::Harmless;
     }
     let media_type = request.headers().get(header::CONTENT_TYPE).map_or(b"".as_slice(), HeaderValue::as_bytes);
     let body: Value = serde_json::from_slice(request.body()).unwrap_or_default();
     match *request.method() {
-        // It says how things are to be. Where it names the version that it is made for, the second time is refused as a conflict, which whoever
-        // names one has to expect.
-        Method::PUT => Again::Harmless,
-        Method::PATCH if media_type != JSON_PATCH.as_bytes() => Again::Harmless,
-        Method::PATCH if body.as_array().is_some_and(|steps| steps.iter().all(sets)) => Again::Harmless,
+        // A PUT is idempotent. With a resource version, the retry fails with a conflict, which such a caller must
+        // handle anyway.
+        Method::PUT => RetryEffect::Harmless,
+        Method::PATCH if media_type != JSON_PATCH.as_bytes() => RetryEffect::Harmless,
+        Method::PATCH if body.as_array().is_some_and(|steps| steps.iter().all(sets)) => RetryEffect::Harmless,
         Method::POST => made_again(path, media_type, &body),
-        // All objects of a selector may have become others.
+        // A selector might match different objects the second time.
         Method::DELETE if is_object(path) => {
             let uid = body["preconditions"]["uid"].as_str().unwrap_or_default().to_owned();
-            Again::Deleted { path: path.to_owned(), uid }
+            RetryEffect::Deleted { path: path.to_owned(), uid }
         }
-        _ => Again::Harmful,
+        _ => RetryEffect::Harmful,
     }
 }
 
-/// Whether a step of a JSON patch leaves the same when it is done twice: a place in a list may be another one by then.
+/// Returns whether a JSON patch operation is idempotent. One with a list index is not.
 fn sets(step: &Value) -> bool {
     let place = step["path"].as_str().and_then(|path| path.rsplit('/').next()).unwrap_or("-");
     let in_list = place == "-" || place.parse::<u64>().is_ok();
     step["op"] == "replace" || (step["op"] == "add" && !in_list)
 }
 
-fn made_again(path: &str, media_type: &[u8], body: &Value) -> Again {
+fn made_again(path: &str, media_type: &[u8], body: &Value) -> RetryEffect {
     let last = path.rsplit('/').next().unwrap_or_default();
-    // Questions in the form of objects, and tokens, of which one more does no harm. Others may have objects that are called reviews, too.
+    // Reviews change nothing, and an extra token is harmless. Custom resources may also be named "reviews".
     let asks =
         ["/apis/authentication.k8s.io/", "/apis/authorization.k8s.io/"].iter().any(|group| path.starts_with(group));
     if asks || matches!(place(path).as_slice(), ["namespaces", _, "serviceaccounts", _, "token"]) {
-        return Again::Harmless;
+        return RetryEffect::Harmless;
     }
     if last == "eviction" {
-        // A pod that ends already counts for no budget.
+        // A terminating pod does not count against a disruption budget.
         let named = body["deleteOptions"]["preconditions"]["uid"].is_string();
-        return if named { Again::Harmless } else { Again::Harmful };
+        return if named { RetryEffect::Harmless } else { RetryEffect::Harmful };
     }
     match body["metadata"]["name"].as_str() {
         Some(name) if !name.is_empty() && media_type == JSON.as_bytes() && is_list(path) => {
-            Again::Made { path: format!("{path}/{}", phalanx_sys::percent::encode(name)) }
+            RetryEffect::Made { path: format!("{path}/{}", phalanx_sys::percent::encode(name)) }
         }
-        _ => Again::Harmful,
+        _ => RetryEffect::Harmful,
     }
 }
 
-/// What of a path stands behind the group and the version; nothing where it is none of an API's.
+/// Returns the path segments after the group and version, or none for other paths.
 fn place(path: &str) -> Vec<&str> {
     let mut parts = path.split('/').skip(1);
     match parts.next() {
@@ -126,12 +126,12 @@ fn is_list(path: &str) -> bool {
     matches!(place(path).as_slice(), ["namespaces", _, _] | [_])
 }
 
-/// Whether an object is what was to be made.
+/// Returns whether `found` is the object that `sent` would have created.
 pub fn is_made(found: &Value, sent: &[u8]) -> bool {
     serde_json::from_slice(sent).is_ok_and(|sent: Value| has_all(found, &sent))
 }
 
-/// Whether an object has all that was sent. The server adds to that, and leaves out what says nothing.
+/// Returns whether an object contains everything that was sent. The server adds defaults and drops empty values.
 fn has_all(found: &Value, sent: &Value) -> bool {
     match (found, sent) {
         (Value::Object(found), Value::Object(sent)) => sent
@@ -157,18 +157,18 @@ fn says_nothing(value: &Value) -> bool {
     }
 }
 
-/// What to do about a deletion whose answer was lost.
+/// How to handle a deletion whose response was lost.
 #[derive(Debug, PartialEq)]
 pub enum Deletion {
-    /// It was carried out; this is what the server says then.
+    /// The deletion succeeded. Holds the response to report.
     Done(Value),
-    /// It was not: once more, of this uid alone.
+    /// The deletion did not happen. Retry it for this UID only.
     Again(String),
-    /// The object of that name is too young to be told from one that came after it.
+    /// The object is too new to distinguish it from a replacement.
     Unclear,
 }
 
-/// By what has the name now, if anything, how old it is in seconds, and the uid that was to be deleted, if that is known.
+/// Decides from the current object of that name, its age in seconds, and the UID to delete (empty if unknown).
 pub fn deletion(found: Option<Value>, age_s: Option<i64>, wanted: &str) -> Deletion {
     let Some(found) = found else { return Deletion::Done(json!({"kind": "Status", "status": "Success"})) };
     let uid = found["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
@@ -183,7 +183,7 @@ pub fn deletion(found: Option<Value>, age_s: Option<i64>, wanted: &str) -> Delet
     }
 }
 
-/// How old an object was when a request began, by the `Date` of an answer that came so many seconds after that.
+/// Returns an object's age at the start of a request, from the `Date` of a response received `since_s` seconds later.
 pub fn age_s(object: &Value, date: Option<&str>, since_s: i64) -> Option<i64> {
     let now = rfc2822::DateTimeParser::new().parse_timestamp(date?).ok()?;
     let made: Timestamp = object["metadata"]["creationTimestamp"].as_str()?.parse().ok()?;
@@ -195,7 +195,7 @@ mod tests {
     use super::super::{APPLY_PATCH, MERGE_PATCH};
     use super::*;
 
-    fn asked(method: &str, path: &str, media_type: &str, body: &Value) -> Again {
+    fn asked(method: &str, path: &str, media_type: &str, body: &Value) -> RetryEffect {
         let request = Request::builder().method(method).uri(path).header("content-type", media_type);
         again(&request.body(Bytes::from(body.to_string())).expect("a request"))
     }
@@ -225,7 +225,7 @@ mod tests {
                 &json!({"deleteOptions": {"preconditions": {"uid": "1"}}}),
             ),
         ] {
-            assert_eq!(asked(method, path, media_type, body), Again::Harmless, "{method} {path} {body}");
+            assert_eq!(asked(method, path, media_type, body), RetryEffect::Harmless, "{method} {path} {body}");
         }
         for (method, path, media_type, body) in [
             ("PATCH", pod, JSON_PATCH, &json!([{"op": "add", "path": "/spec/containers/-"}])),
@@ -239,7 +239,7 @@ mod tests {
             ("DELETE", "/api/v1/namespaces/a/pods?labelSelector=x", JSON, &nothing),
             ("DELETE", "/phalanx/v1/history/api/v1/namespaces/a/pods/b", JSON, &nothing),
         ] {
-            assert_eq!(asked(method, path, media_type, body), Again::Harmful, "{method} {path} {body}");
+            assert_eq!(asked(method, path, media_type, body), RetryEffect::Harmful, "{method} {path} {body}");
         }
     }
 
@@ -248,9 +248,9 @@ mod tests {
         let named = json!({"metadata": {"name": "b:c"}});
         let made = |path: &str| asked("POST", path, JSON, &named);
         let path = "/apis/apps/v1/namespaces/a/deployments/b%3Ac".to_owned();
-        assert_eq!(made("/apis/apps/v1/namespaces/a/deployments?fieldManager=x"), Again::Made { path });
-        assert_eq!(made("/api/v1/nodes"), Again::Made { path: "/api/v1/nodes/b%3Ac".to_owned() });
-        let deleted = |path: &str, uid: &str| Again::Deleted { path: path.to_owned(), uid: uid.to_owned() };
+        assert_eq!(made("/apis/apps/v1/namespaces/a/deployments?fieldManager=x"), RetryEffect::Made { path });
+        assert_eq!(made("/api/v1/nodes"), RetryEffect::Made { path: "/api/v1/nodes/b%3Ac".to_owned() });
+        let deleted = |path: &str, uid: &str| RetryEffect::Deleted { path: path.to_owned(), uid: uid.to_owned() };
         for path in ["/api/v1/namespaces/a", "/api/v1/namespaces/a/pods/b", "/apis/apps/v1/namespaces/a/deployments/b"]
         {
             assert_eq!(asked("DELETE", path, JSON, &json!({})), deleted(path, ""));
@@ -260,10 +260,10 @@ mod tests {
 
     #[test]
     fn an_answer_says_whether_another_server_may_be_asked() {
-        let of = |code, after, text: &str| carried("/api/v1/pods", code, after, text.as_bytes());
-        assert_eq!((of(503, Some("1"), ""), of(504, Some("1"), "")), (Carried::No, Carried::Perhaps));
+        let of = |code, after, text: &str| executed("/api/v1/pods", code, after, text.as_bytes());
+        assert_eq!((of(503, Some("1"), ""), of(504, Some("1"), "")), (Executed::No, Executed::Perhaps));
         let said = r#"{"details":{"retryAfterSeconds":1}}"#;
-        assert_eq!((of(503, None, said), of(504, None, said)), (Carried::No, Carried::Perhaps));
+        assert_eq!((of(503, None, said), of(504, None, said)), (Executed::No, Executed::Perhaps));
         for (code, after, text) in [
             (200, None, ""),
             (404, None, ""),
@@ -272,10 +272,10 @@ mod tests {
             (503, Some("10"), "the disk is full"),
             (503, None, r#"{"details":{"retryAfterSeconds":10}}"#),
         ] {
-            assert_eq!(of(code, after, text), Carried::Answered, "{code} {after:?}");
+            assert_eq!(of(code, after, text), Executed::Answered, "{code} {after:?}");
         }
-        assert_eq!(of(504, Some("1"), r#"{"reason":"ResourceVersionTooLarge"}"#), Carried::Answered);
-        assert_eq!(carried("/api/v1/namespaces/a/services/b/proxy/", 503, Some("1"), b""), Carried::Answered);
+        assert_eq!(of(504, Some("1"), r#"{"reason":"ResourceVersionTooLarge"}"#), Executed::Answered);
+        assert_eq!(executed("/api/v1/namespaces/a/services/b/proxy/", 503, Some("1"), b""), Executed::Answered);
     }
 
     #[test]

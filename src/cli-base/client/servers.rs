@@ -1,10 +1,10 @@
-//! The servers of a cluster, and which of them is asked: the next one, as soon as one is lost. `repeat` says what may be asked a second time.
+//! Tracks the servers of a cluster and fails over when the current one is lost. `repeat` decides what can be retried.
 //!
-//! Which servers there are is said by the kubeconfig, by the directory in which it lies, or by the cluster (`ApiClient::watch`).
+//! The server list comes from the kubeconfig, its directory, or the cluster itself (`ApiClient::watch`).
 //!
-//! A server is lost when it is gone, when it says that it cannot serve, or when it says nothing at all while another one serves: how long a
-//! request takes says nothing, so it is asked for a sign of life beside it. Must never give up one that is the only one. Where none serves, people are
-//! told why they wait (`waiting`).
+//! A server is lost when it is unreachable, reports that it is unavailable, or stops responding while another one is
+//! available. A slow request proves nothing, so liveness is probed separately. The only known server is never
+//! abandoned. If no server is available, `waiting` explains the delay to the user.
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -30,46 +30,49 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::repeat::{Carried, carried};
-use super::waiting::{self, Stand};
+use super::repeat::{Executed, executed};
+use super::waiting::{self, Availability};
 use crate::CliError;
 use crate::text::{int_at, list_at};
 
-/// How long one of several servers may take to answer before the next is asked, too.
-const PATIENCE: Duration = Duration::from_millis(250);
-/// How long each of them has in all.
-const PROBE_DEADLINE: Duration = Duration::from_secs(2);
-/// What they are asked: it takes a majority to answer, so that one that is cut off does not serve.
+/// How long to wait for one server before also probing the next.
+const PROBE_STAGGER: Duration = Duration::from_millis(250);
+/// Timeout of one probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The path to probe. Reading it needs a quorum, so a partitioned server fails the probe.
 const PROBE_PATH: &str = "/api/v1/namespaces/default";
-/// A server that has taken a request begins its answer within this time, or is given up.
-const BEGIN_DEADLINE: Duration = Duration::from_secs(60);
-/// How often a server that has something to say still is asked whether it lives, and with what. It needs nobody for the answer.
-const LIFE_PERIOD: Duration = Duration::from_millis(400);
-const LIFE_PATH: &str = "/livez";
-/// How long it may take to say so, if it is near. With the period and the search for another one it stays below a second.
-pub const LIFE_DEADLINE: Duration = Duration::from_millis(400);
-/// The same by what its last answer took: the question may need a new connection, which goes three times there and back.
-const LIFE_WAYS: u64 = 4;
-/// For how long a request looks for a server that serves, after one has served before: restarts take a second or two.
-const GO_ON: Duration = Duration::from_secs(10);
-/// How long a server looks for a leader before it refuses. One that has had none for long refuses soon: whoever asks goes on for as much longer.
-const LOOKS_FOR_LEADER: Duration = Duration::from_secs(5);
-/// The pause after none was found.
+/// Timeout for the start of a response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval of the liveness probes during a pending request. A server answers them without contacting others.
+const LIVENESS_INTERVAL: Duration = Duration::from_millis(400);
+const LIVENESS_PATH: &str = "/livez";
+/// Liveness timeout for a nearby server. With the interval and the search for another server, failover stays under a
+/// second.
+pub const LIVENESS_TIMEOUT: Duration = Duration::from_millis(400);
+/// Liveness timeout as a multiple of the last round trip. A probe may need a new connection, which takes three.
+const LIVENESS_ROUND_TRIPS: u64 = 4;
+/// How long a request keeps trying once any server has been available. A restart takes a second or two.
+const RETRY_WINDOW: Duration = Duration::from_secs(10);
+/// How long a server waits for a leader before it rejects a request. One that has long been leaderless rejects sooner,
+/// and the client then retries for correspondingly longer.
+const LEADER_WAIT: Duration = Duration::from_secs(5);
+/// Delay before retrying when no server is available.
 const RETRY: Duration = Duration::from_millis(100);
-/// How long servers may take to say how they stand. With [`waiting::QUIET`] people know within two seconds why they wait.
-const STAND_DEADLINE: Duration = Duration::from_secs(1);
-/// The least between two looks at that.
-const STAND_PAUSE: Duration = Duration::from_secs(2);
-/// How often servers that serve may refuse a request as for now. More, and it is no server's fault: the log of a pod whose node is gone, for one.
+/// Timeout for querying the state of all servers. With [`waiting::QUIET`], a delay is explained within two seconds.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Minimum interval between two such queries.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
+/// How often available servers may reject a request as temporary. Beyond that the cause is elsewhere, such as the log
+/// of a pod whose node is gone.
 const REFUSALS_MAX: u32 = 3;
 
 /// A server, and the connections to it.
 struct Server {
     url: String,
     client: kube::Client,
-    /// When it was asked last whether it lives, and whether it said so: thousands of watches need but one answer.
+    /// Time and result of the last liveness probe, shared by all watches.
     life: Mutex<Option<(Instant, bool)>>,
-    /// What it took to say something last, in milliseconds; 0: it never did.
+    /// The last round trip in milliseconds, or 0 if there was none.
     took_ms: AtomicU64,
 }
 
@@ -82,13 +85,13 @@ impl Server {
         CliError::Unreachable { server: self.url.clone(), why: why.to_string() }
     }
 
-    /// The code of its answer; nothing if there is none in time.
-    async fn says(&self, path: &'static str, deadline: Duration) -> Option<StatusCode> {
+    /// Returns the status code of a GET, or `None` on timeout.
+    async fn status_of(&self, path: &'static str, deadline: Duration) -> Option<StatusCode> {
         let request = Request::get(path).body(Body::empty()).ok()?;
         let answer = async {
             let answer = self.client.send(request).await.ok()?;
             let status = answer.status();
-            // A connection is used again when its answer was read.
+            // The connection is only reused once the body has been read.
             answer.into_body().collect().await.ok()?;
             Some(status)
         };
@@ -98,25 +101,25 @@ impl Server {
         Some(status)
     }
 
-    /// Whether it says within this time that it lives, or within what its answers take.
-    async fn lives(&self, deadline: Duration) -> bool {
+    /// Probes liveness. The timeout is extended for a server with a long round trip.
+    async fn is_alive(&self, deadline: Duration) -> bool {
         let mut life = self.life.lock().await;
-        if let Some((asked, lives)) = *life
-            && asked.elapsed() < LIFE_PERIOD / 2
+        if let Some((asked, is_alive)) = *life
+            && asked.elapsed() < LIVENESS_INTERVAL / 2
         {
-            return lives;
+            return is_alive;
         }
         let far = match self.took_ms.load(Ordering::Relaxed) {
-            0 => PROBE_DEADLINE,
-            took_ms => Duration::from_millis(took_ms.saturating_mul(LIFE_WAYS)).min(PROBE_DEADLINE),
+            0 => PROBE_TIMEOUT,
+            took_ms => Duration::from_millis(took_ms.saturating_mul(LIVENESS_ROUND_TRIPS)).min(PROBE_TIMEOUT),
         };
-        let lives = self.says(LIFE_PATH, deadline.max(far)).await.is_some();
-        *life = Some((Instant::now(), lives));
-        lives
+        let is_alive = self.status_of(LIVENESS_PATH, deadline.max(far)).await.is_some();
+        *life = Some((Instant::now(), is_alive));
+        is_alive
     }
 
     async fn answers(&self) -> Answer {
-        match self.says(PROBE_PATH, PROBE_DEADLINE).await {
+        match self.status_of(PROBE_PATH, PROBE_TIMEOUT).await {
             Some(status) if status.is_server_error() => Answer::Lives,
             Some(_) => Answer::Serves,
             None => Answer::Silent,
@@ -124,50 +127,50 @@ impl Server {
     }
 }
 
-/// Tells people something.
-pub type Voice = Arc<dyn Fn(&str) + Send + Sync>;
+/// Prints a message to the user.
+pub type Notifier = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// What people were told last of why they wait.
+/// The last explanation of a delay that was printed.
 #[derive(Default)]
-struct Said {
+struct LastNotice {
     text: String,
-    /// When was looked whether it is still so.
-    looked: Option<Instant>,
+    /// When the state of the servers was last queried.
+    checked_at: Option<Instant>,
 }
 
-/// A request that has no answer.
+/// A request that got no response.
 pub struct Lost {
-    /// Whether it may have been carried out.
+    /// Whether the request may have been executed.
     pub perhaps_done: bool,
     pub error: CliError,
 }
 
 /// The servers that a client knows.
 pub struct Servers {
-    /// None ever leaves, so each keeps its number.
+    /// Append-only, so indices stay valid.
     known: RwLock<Vec<Arc<Server>>>,
-    /// Which of them is asked.
+    /// Index of the current server.
     now: AtomicUsize,
-    /// For how long a request looks for another one.
+    /// How long a request keeps trying other servers.
     goes_on: Duration,
-    /// Whether one has served yet, or said that it cannot for now: else the cluster may just not run, which is to be said at once.
+    /// Whether any server has responded yet. If none has, the cluster may simply be down, which is reported at once.
     has_served: AtomicBool,
-    /// By whom people are told why they wait, if they are to be.
-    voice: Option<Voice>,
-    said: Mutex<Said>,
+    /// Prints explanations of delays, if enabled.
+    notifier: Option<Notifier>,
+    last_notice: Mutex<LastNotice>,
 }
 
 impl Servers {
-    /// One server that is meant, and no other.
+    /// A single server, without failover.
     pub fn one(url: String, client: kube::Client) -> Self {
         Self::of(vec![Arc::new(Server::new(url, client))], Duration::ZERO)
     }
 
-    /// The first is asked, until one of the others is found to serve. All are of one cluster.
-    pub async fn several(all: Vec<(String, kube::Client)>, voice: Option<Voice>) -> Self {
+    /// Several servers of one cluster. The first is used unless another one is found to be available instead.
+    pub async fn several(all: Vec<(String, kube::Client)>, notifier: Option<Notifier>) -> Self {
         let known: Vec<_> = all.into_iter().map(|(url, client)| Arc::new(Server::new(url, client))).collect();
         let count = known.len();
-        let servers = Self { voice, ..Self::of(known, GO_ON) };
+        let servers = Self { notifier, ..Self::of(known, RETRY_WINDOW) };
         if count > 1 {
             let found = servers.explained(servers.first_serving((0..count).collect())).await;
             servers.now.store(found.map_or(0, |(at, _)| at), Ordering::Relaxed);
@@ -177,11 +180,11 @@ impl Servers {
     }
 
     fn of(known: Vec<Arc<Server>>, goes_on: Duration) -> Self {
-        let (now, has_served, said) = (AtomicUsize::new(0), AtomicBool::new(false), Mutex::default());
-        Self { known: RwLock::new(known), now, goes_on, has_served, voice: None, said }
+        let (now, has_served, last_notice) = (AtomicUsize::new(0), AtomicBool::new(false), Mutex::default());
+        Self { known: RwLock::new(known), now, goes_on, has_served, notifier: None, last_notice }
     }
 
-    /// One more of the same cluster.
+    /// Adds a server of the same cluster.
     pub fn add(&self, url: String, client: kube::Client) {
         let mut known = self.known.write();
         if known.iter().all(|server| server.url != url) {
@@ -201,23 +204,23 @@ impl Servers {
         Arc::clone(&self.known.read()[at])
     }
 
-    /// The URL of the one that is asked now.
+    /// Returns the URL of the current server.
     pub fn url(&self) -> String {
         self.server(self.now()).url.clone()
     }
 
-    /// Its number, and its connections.
+    /// Returns the index and client of the current server.
     pub fn asked(&self) -> (usize, kube::Client) {
         let at = self.now();
         (at, self.server(at).client.clone())
     }
 
-    /// Whether more than one attempt is wanted at all.
+    /// Returns whether failed requests are retried.
     pub fn goes_on(&self) -> bool {
         !self.goes_on.is_zero()
     }
 
-    /// Leaves a server that cannot be reached; false if that is to be told instead.
+    /// Fails over from an unreachable server. Returns false if the error should be reported instead.
     pub async fn found_another(&self, at: usize, since: Instant) -> bool {
         let may = self.may_go_on(since);
         if may {
@@ -226,8 +229,8 @@ impl Servers {
         may
     }
 
-    /// Asks until a server answers, whatever it says. Gives that server's number, too. What may have been carried out is asked again only if
-    /// `harmless`; another server is found in any case.
+    /// Retries until a server responds, and returns its index with the response. A request that may have been executed
+    /// is retried only if `harmless`; the failover happens either way.
     pub async fn ask(&self, request: &Request<Bytes>, harmless: bool) -> Result<(usize, Response<Body>), Lost> {
         self.explained(self.ask_all(request, harmless)).await
     }
@@ -246,10 +249,10 @@ impl Servers {
             let mut lost_at = Instant::now();
             if matches!(lost.error, CliError::Server { .. }) {
                 self.has_served.store(true, Ordering::Relaxed);
-                lost_at = lost_at.max(begun + LOOKS_FOR_LEADER);
+                lost_at = lost_at.max(begun + LEADER_WAIT);
             }
             if !self.may_go_on(*since.get_or_insert(lost_at)) {
-                // Who has found none that serves looks at least whether each of them is gone.
+                // No server is available: at least check whether each one is down.
                 gone += 1;
                 if lost.perhaps_done || !matches!(lost.error, CliError::Unreachable { .. }) || gone >= self.count() {
                     return Err(lost);
@@ -257,7 +260,7 @@ impl Servers {
                 self.now.store((at + 1) % self.count(), Ordering::Relaxed);
                 continue;
             }
-            tracing::debug!(error = %lost.error, "asking another server");
+            tracing::debug!(error = %lost.error, "trying another server");
             let one_serves = self.leave(at).await;
             if lost.perhaps_done && !harmless {
                 return Err(lost);
@@ -272,54 +275,54 @@ impl Servers {
         }
     }
 
-    /// Does this work. If it takes long since no server serves, people are told so meanwhile.
+    /// Runs `work`, and explains the delay to the user if no server is available.
     async fn explained<T>(&self, work: impl Future<Output = T>) -> T {
-        let Some(voice) = &self.voice else { return work.await };
+        let Some(notifier) = &self.notifier else { return work.await };
         tokio::select! {
             done = work => done,
-            never = self.explain(voice) => never,
+            never = self.explain(notifier) => never,
         }
     }
 
-    /// Never ends.
-    async fn explain<T>(&self, voice: &Voice) -> T {
+    /// Never resolves.
+    async fn explain<T>(&self, notifier: &Notifier) -> T {
         let begun = Instant::now();
         loop {
             tokio::time::sleep(waiting::QUIET).await;
-            // One look is enough for all that wait.
-            let mut said = self.said.lock().await;
-            if said.looked.is_some_and(|looked| looked.elapsed() < STAND_PAUSE) {
+            // One query serves all waiting requests.
+            let mut last_notice = self.last_notice.lock().await;
+            if last_notice.checked_at.is_some_and(|checked_at| checked_at.elapsed() < SURVEY_INTERVAL) {
                 continue;
             }
-            let stand = self.stand().await;
-            said.looked = Some(Instant::now());
-            if stand.one_serves {
-                said.text.clear();
+            let availability = self.availability().await;
+            last_notice.checked_at = Some(Instant::now());
+            if availability.one_serves {
+                last_notice.text.clear();
             }
-            if let Some(remark) = waiting::remark(begun.elapsed(), stand, &said.text) {
-                voice(&remark);
-                said.text = remark;
+            if let Some(remark) = waiting::remark(begun.elapsed(), availability, &last_notice.text) {
+                notifier(&remark);
+                last_notice.text = remark;
             }
         }
     }
 
-    async fn stand(&self) -> Stand {
+    async fn availability(&self) -> Availability {
         let ask = |server: Arc<Server>| async move {
-            let for_cluster = server.says(PROBE_PATH, STAND_DEADLINE);
-            let (for_cluster, for_itself) = tokio::join!(for_cluster, server.says(LIFE_PATH, STAND_DEADLINE));
+            let for_cluster = server.status_of(PROBE_PATH, SURVEY_TIMEOUT);
+            let (for_cluster, for_itself) = tokio::join!(for_cluster, server.status_of(LIVENESS_PATH, SURVEY_TIMEOUT));
             let serves = for_cluster.is_some_and(|status| !status.is_server_error());
             (serves, for_cluster.or(for_itself).is_some())
         };
         let known = self.known.read().clone();
         let answers = futures::future::join_all(known.into_iter().map(ask)).await;
-        Stand {
+        Availability {
             known: answers.len(),
-            living: answers.iter().filter(|(_, lives)| *lives).count(),
+            living: answers.iter().filter(|(_, is_alive)| *is_alive).count(),
             one_serves: answers.iter().any(|(serves, _)| *serves),
         }
     }
 
-    /// Whether a request that was lost then may still be asked elsewhere.
+    /// Returns whether a request that started at `since` may still be retried.
     fn may_go_on(&self, since: Instant) -> bool {
         self.has_served.load(Ordering::Relaxed) && since.elapsed() < self.goes_on
     }
@@ -327,9 +330,9 @@ impl Servers {
     async fn attempt(&self, at: usize, request: &Request<Bytes>) -> Result<Response<Body>, Lost> {
         let server = self.server(at);
         let sent = tokio::select! {
-            sent = tokio::time::timeout(BEGIN_DEADLINE, server.client.send(request.clone().map(Body::from))) => sent,
-            () = self.silence(at, LIFE_DEADLINE) => {
-                return Err(Lost { perhaps_done: true, error: server.unreachable("it says nothing any more") });
+            sent = tokio::time::timeout(RESPONSE_TIMEOUT, server.client.send(request.clone().map(Body::from))) => sent,
+            () = self.silence(at, LIVENESS_TIMEOUT) => {
+                return Err(Lost { perhaps_done: true, error: server.unreachable("it stopped responding") });
             }
         };
         let response = match sent {
@@ -338,7 +341,8 @@ impl Servers {
                 return Err(Lost { perhaps_done: !is_unsent(&error), error: server.unreachable(root_cause(&error)) });
             }
             Err(_) => {
-                let why = format!("it took the request and said nothing for {} s", BEGIN_DEADLINE.as_secs());
+                let why =
+                    format!("it accepted the request but did not respond within {} s", RESPONSE_TIMEOUT.as_secs());
                 return Err(Lost { perhaps_done: true, error: server.unreachable(why) });
             }
         };
@@ -352,23 +356,23 @@ impl Servers {
         };
         let code = head.status.as_u16();
         let after = head.headers.get(header::RETRY_AFTER).and_then(|after| after.to_str().ok());
-        let perhaps_done = match carried(request.uri().path(), code, after, &body) {
-            Carried::Answered => return Ok(Response::from_parts(head, Body::from(body))),
-            Carried::No => false,
-            Carried::Perhaps => true,
+        let perhaps_done = match executed(request.uri().path(), code, after, &body) {
+            Executed::Answered => return Ok(Response::from_parts(head, Body::from(body))),
+            Executed::No => false,
+            Executed::Perhaps => true,
         };
         Err(Lost { perhaps_done, error: CliError::from_answer(code, &body) })
     }
 
-    /// Returns when a server says nothing at all, not even within this time whether it lives, while another one serves, which is asked from now on.
+    /// Resolves when a server fails its liveness probe while another one is available, and switches to that one.
     async fn silence(&self, at: usize, deadline: Duration) {
         if !self.goes_on() {
             return std::future::pending().await;
         }
         loop {
-            tokio::time::sleep(LIFE_PERIOD).await;
-            // The others may become known only now.
-            if self.count() > 1 && !self.server(at).lives(deadline).await {
+            tokio::time::sleep(LIVENESS_INTERVAL).await;
+            // Other servers may have been discovered in the meantime.
+            if self.count() > 1 && !self.server(at).is_alive(deadline).await {
                 self.leave(at).await;
                 if self.now() != at {
                     return;
@@ -377,23 +381,23 @@ impl Servers {
         }
     }
 
-    /// Returns when an answer that goes on for a while will not: its server says nothing any more.
+    /// Resolves with an error when the server of a long-running response has stopped responding.
     pub async fn falls_silent(&self, at: usize, deadline: Duration) -> CliError {
         self.silence(at, deadline).await;
-        self.server(at).unreachable("it says nothing any more")
+        self.server(at).unreachable("it stopped responding")
     }
 
-    /// An answer that broke off.
-    pub fn broke_off(&self, at: usize, error: &(dyn Error + 'static)) -> CliError {
+    /// Returns the error for a truncated response.
+    pub fn truncated(&self, at: usize, error: &(dyn Error + 'static)) -> CliError {
         self.server(at).unreachable(root_cause(error))
     }
 
-    /// Looks for a server that takes over, unless another request has found one. False if none serves.
+    /// Switches to an available server, unless another request already has. Returns false if there is none.
     async fn leave(&self, at: usize) -> bool {
         if self.now() != at {
             return true;
         }
-        // Itself last: it may be back by then.
+        // Try the failed server last: it may have recovered by then.
         let count = self.count();
         let found = self.first_serving((1..=count).map(|step| (at + step) % count).collect()).await;
         if let Some((next, _)) = found {
@@ -418,13 +422,13 @@ impl Servers {
     }
 }
 
-/// Whether a request has not left this machine: there was no connection.
+/// Returns whether a request failed before a connection was established.
 pub fn is_unsent(error: &(dyn Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |cause| (**cause).source());
     causes.any(|cause| cause.downcast_ref::<legacy::Error>().is_some_and(legacy::Error::is_connect))
 }
 
-/// The servers of a kubeconfig in the order to try them: the current context's, then others of the same authority.
+/// Returns the servers of a kubeconfig in the order to try them: the current context's, then others with the same CA.
 pub fn named(kubeconfig: &Kubeconfig) -> Vec<Uri> {
     let current = kubeconfig.current_context.as_ref().and_then(|name| {
         let context = kubeconfig.contexts.iter().find(|c| &c.name == name)?.context.as_ref()?;
@@ -444,18 +448,19 @@ pub fn named(kubeconfig: &Kubeconfig) -> Vec<Uri> {
     urls.into_iter().filter_map(|u| u.parse().ok()).collect()
 }
 
-/// The servers that the directory of the kubeconfig tells of: those of the local cluster, or those that the server knows whose directory it is.
+/// Returns the servers known to the kubeconfig's directory, which may be that of a local cluster or of a server.
 pub fn neighbours(kubeconfig: &Path, named: &[Uri]) -> Vec<Uri> {
     let Some(dir) = kubeconfig.parent() else { return Vec::new() };
     match LocalCluster::open(dir) {
         Ok(cluster) => local(&cluster, named),
-        // It is also the place for kubeconfigs that people have written, but under other names.
+        // Users may keep their own kubeconfigs in that directory, under other names.
         Err(_) if kubeconfig.ends_with("kubeconfig") => members(&NodeDir(dir.to_owned()), named),
         Err(_) => Vec::new(),
     }
 }
 
-/// Each at its own address, if the cluster is what the kubeconfig names. Those that do not run are last: they may while a command waits.
+/// Returns each server's own address if the kubeconfig refers to this cluster. Stopped servers come last, since they
+/// may start while a command waits.
 fn local(cluster: &LocalCluster, named: &[Uri]) -> Vec<Uri> {
     let mut nodes = cluster.nodes();
     let all = nodes.iter().filter_map(|node| node.api_url.clone()).chain(cluster.shared_api_url());
@@ -468,7 +473,7 @@ fn local(cluster: &LocalCluster, named: &[Uri]) -> Vec<Uri> {
     nodes.iter().filter_map(|node| node.api_url.as_ref()?.parse().ok()).collect()
 }
 
-/// The named ones first, then the others as the server saw them last.
+/// Returns the configured servers, then the others that this server last knew of.
 fn members(dir: &NodeDir, named: &[Uri]) -> Vec<Uri> {
     if named.is_empty() {
         return Vec::new();
@@ -484,7 +489,7 @@ fn members(dir: &NodeDir, named: &[Uri]) -> Vec<Uri> {
     all
 }
 
-/// Where the servers of a cluster answer, by the EndpointSlices of its service `kubernetes`.
+/// Returns the server addresses in the EndpointSlices of the `kubernetes` Service.
 pub fn told(slices: &Value) -> Vec<Uri> {
     let mut all = Vec::new();
     for slice in list_at(slices, "/items") {
@@ -497,37 +502,37 @@ pub fn told(slices: &Value) -> Vec<Uri> {
     all
 }
 
-/// What a server makes of a question.
+/// The result of probing a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Answer {
-    /// It can answer for the cluster.
+    /// The server is available.
     Serves,
-    /// It says that it cannot.
+    /// The server responds, but is unavailable.
     Lives,
-    /// Nothing: killed, frozen, or cut off.
+    /// The server does not respond: it is down, frozen or partitioned.
     Silent,
 }
 
-/// The first that serves, or one that lives. The next is asked when one has said nothing for [`PATIENCE`], so that one that is frozen
-/// holds up nobody.
+/// Returns the first available candidate, or else one that responds. The next one is probed after [`PROBE_STAGGER`], so a
+/// frozen server causes little delay.
 async fn first_serving<C, T, Asked>(candidates: Vec<C>, ask: impl Fn(C) -> Asked) -> Option<T>
 where
     Asked: Future<Output = (T, Answer)>,
 {
-    let (mut waiting, mut asked, mut lives) = (candidates.into_iter(), FuturesUnordered::new(), None);
+    let (mut waiting, mut asked, mut is_alive) = (candidates.into_iter(), FuturesUnordered::new(), None);
     loop {
         match waiting.next() {
             Some(candidate) => asked.push(ask(candidate)),
-            None if asked.is_empty() => return lives,
+            None if asked.is_empty() => return is_alive,
             None => {}
         }
         tokio::select! {
             answer = asked.next() => match answer {
                 Some((candidate, Answer::Serves)) => return Some(candidate),
-                Some((candidate, Answer::Lives)) => lives = lives.or(Some(candidate)),
+                Some((candidate, Answer::Lives)) => is_alive = is_alive.or(Some(candidate)),
                 Some((_, Answer::Silent)) | None => {}
             },
-            () = tokio::time::sleep(PATIENCE), if waiting.len() > 0 => {}
+            () = tokio::time::sleep(PROBE_STAGGER), if waiting.len() > 0 => {}
         }
     }
 }

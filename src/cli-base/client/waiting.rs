@@ -1,38 +1,38 @@
-//! What people are told while a command waits for a cluster in which nobody leads, and when. Pure: `servers` looks, and prints.
+//! Decides when and how to explain that a command is waiting for a leader. Does no I/O: `servers` probes and prints.
 //!
-//! A server tries for five seconds to find a leader before it refuses, or for a moment where it has had none for long. A command asks on for ten
-//! seconds after those five. Must never call a cluster leaderless that is merely slow: a second question, which every server that reaches a leader
-//! answers at once, has to have no answer.
+//! A server waits five seconds for a leader before it rejects a request (less if it has long had none), and a command
+//! retries for ten more. A slow cluster must not be reported as leaderless, so the message also requires a failed
+//! probe, which any server with a leader answers immediately.
 
 use std::time::Duration;
 
-/// Of a shorter wait nothing is said.
+/// Shorter waits are not explained.
 pub const QUIET: Duration = Duration::from_millis(800);
 
-/// How the servers of a cluster stand.
+/// The state of a cluster's servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stand {
+pub struct Availability {
     pub known: usize,
-    /// Those that say anything.
+    /// The number of servers that respond.
     pub living: usize,
-    /// One of them answers for the cluster, which takes more than half of all.
+    /// Whether any server is available, which requires a quorum.
     pub one_serves: bool,
 }
 
-/// What to say after so long a wait. `None` where there is nothing to say, or `said` was that already.
-pub fn remark(waited: Duration, stand: Stand, said: &str) -> Option<String> {
-    let Stand { known, living, one_serves } = stand;
+/// Returns the message for a wait of this length, or `None` if there is none or it equals `said`.
+pub fn remark(waited: Duration, availability: Availability, last_notice: &str) -> Option<String> {
+    let Availability { known, living, one_serves } = availability;
     if waited < QUIET || one_serves {
         return None;
     }
     let why = match living {
-        0 => "no server answers yet".to_owned(),
-        1 if known > 1 => format!("no server leads: 1 of {known} servers answers"),
-        _ if living * 2 <= known => format!("no server leads: {living} of {known} servers answer"),
-        // Enough are there, as far as one knows here.
-        _ => "no server answers for the cluster yet: it may be choosing a leader".to_owned(),
+        0 => "no server is responding yet".to_owned(),
+        1 if known > 1 => format!("no leader: 1 of {known} servers is responding"),
+        _ if living * 2 <= known => format!("no leader: {living} of {known} servers are responding"),
+        // A majority of the known servers responds.
+        _ => "no server is available yet: a leader election may be in progress".to_owned(),
     };
-    Some(format!("{why}; see `phalanx status`; waiting ...")).filter(|remark| remark != said)
+    Some(format!("{why}; see `phalanx status`; waiting ...")).filter(|remark| remark != last_notice)
 }
 
 #[cfg(test)]
@@ -41,25 +41,29 @@ mod tests {
 
     #[test]
     fn people_are_told_once_why_they_wait_and_only_where_nobody_serves() {
-        let stand = |living, known| Stand { known, living, one_serves: false };
+        let availability = |living, known| Availability { known, living, one_serves: false };
         let late = QUIET * 2;
-        let alone = "no server leads: 1 of 3 servers answers; see `phalanx status`; waiting ...";
-        for (waited, stand, said, expected) in [
-            (late, stand(1, 3), "", Some(alone)),
-            (late, stand(1, 3), alone, None),
-            (QUIET / 2, stand(1, 3), "", None),
-            (late, Stand { one_serves: true, ..stand(1, 3) }, "", None),
+        let alone = "no leader: 1 of 3 servers is responding; see `phalanx status`; waiting ...";
+        for (waited, availability, last_notice, expected) in [
+            (late, availability(1, 3), "", Some(alone)),
+            (late, availability(1, 3), alone, None),
+            (QUIET / 2, availability(1, 3), "", None),
+            (late, Availability { one_serves: true, ..availability(1, 3) }, "", None),
         ] {
-            assert_eq!(remark(waited, stand, said).as_deref(), expected, "{stand:?} after {waited:?}");
+            assert_eq!(
+                remark(waited, availability, last_notice).as_deref(),
+                expected,
+                "{availability:?} after {waited:?}"
+            );
         }
         for (living, known, begins) in [
-            (2, 5, "no server leads: 2 of 5 servers answer;"),
-            (1, 2, "no server leads: 1 of 2 servers answers;"),
-            (1, 1, "no server answers for the cluster yet"),
-            (2, 3, "no server answers for the cluster yet"),
-            (0, 3, "no server answers yet;"),
+            (2, 5, "no leader: 2 of 5 servers are responding;"),
+            (1, 2, "no leader: 1 of 2 servers is responding;"),
+            (1, 1, "no server is available yet"),
+            (2, 3, "no server is available yet"),
+            (0, 3, "no server is responding yet;"),
         ] {
-            let told = remark(late, stand(living, known), alone).unwrap_or_default();
+            let told = remark(late, availability(living, known), alone).unwrap_or_default();
             assert!(told.starts_with(begins), "{living} of {known}: {told:?}");
         }
     }

@@ -1,4 +1,4 @@
-//! A watch, which goes on at another server where it was when its own is lost: no event is missed, none comes twice.
+//! A watch that resumes on another server when its own is lost, without missing or repeating events.
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ use crate::CliError;
 
 /// Longest line of a watch, in bytes. The server's limit for an object is far below.
 const EVENT_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Has a server tell now and then how far a watch has come. One on which nothing happens for long would else go on from a version that the next
-/// server does not remember, and what has happened since its own was lost would not be told.
+/// Requests periodic bookmarks. Without them, an idle watch would resume from a version that the next server has
+/// compacted, and miss events.
 pub const BOOKMARKS: (&str, &str) = ("allowWatchBookmarks", "true");
-/// The pause before a watch goes on: a server that breaks each one off must not be asked all the time.
+/// Delay before resuming, so that a server that drops every watch is not flooded.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The bytes of an answer as they come.
+/// A streamed response body.
 pub type Pieces = BoxStream<'static, Result<Bytes, CliError>>;
 
 /// A watch in progress.
@@ -29,15 +29,15 @@ pub struct Watch {
     accept: String,
     pieces: Pieces,
     lines: Lines,
-    /// That of the last event; empty before the first.
+    /// The resource version of the last event; empty before the first.
     version: String,
-    /// When it has lasted as long as a request may.
+    /// When the request timeout ends the watch.
     until: Option<Instant>,
 }
 
 impl Watch {
     /// # Errors
-    /// As of any request.
+    /// The request fails.
     pub(super) async fn start(client: ApiClient, path: &str, accept: &str) -> Result<Self, CliError> {
         let until = client.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let pieces = client.pieces(path, accept).await?;
@@ -45,8 +45,9 @@ impl Watch {
         Ok(Self { client, path, accept, pieces, lines: Lines::default(), version: String::new(), until })
     }
 
-    /// The next event: its type (`ADDED`, `MODIFIED`, `DELETED`, `BOOKMARK`) and object. `None` at the end, which comes at the latest when it
-    /// [is over](Self::is_over). An `ERROR` event is an error: 410 Gone when the version is too old to start from.
+    /// Returns the next event: its type (`ADDED`, `MODIFIED`, `DELETED`, `BOOKMARK`) and object. Returns `None` when
+    /// the watch ends or [times out](Self::is_over). An `ERROR` event becomes an error, such as 410 Gone for a
+    /// compacted version.
     pub async fn next(&mut self) -> Option<Result<(String, Value), CliError>> {
         match self.until {
             Some(until) => tokio::time::timeout_at(until, self.event()).await.ok()?,
@@ -54,7 +55,8 @@ impl Watch {
         }
     }
 
-    /// Whether it has lasted as long as a request may. Who waits for something begins another one, and who only looks on is done, as with kubectl.
+    /// Returns whether the request timeout has elapsed. As in kubectl, `wait` then starts a new watch and `get -w`
+    /// ends.
     pub fn is_over(&self) -> bool {
         self.until.is_some_and(|until| until <= Instant::now())
     }
@@ -76,7 +78,7 @@ impl Watch {
             let path = from(&self.path, &self.version).filter(|_| self.client.servers.goes_on());
             let Some(path) = path else { return Some(Err(lost)) };
             tokio::time::sleep(PAUSE).await;
-            tracing::debug!(error = %lost, %path, "watching on elsewhere");
+            tracing::debug!(error = %lost, %path, "resuming the watch on another server");
             match self.client.pieces(&path, &self.accept).await {
                 Ok(pieces) => (self.pieces, self.lines) = (pieces, Lines::default()),
                 Err(error) => return Some(Err(error)),
@@ -85,8 +87,8 @@ impl Watch {
     }
 }
 
-/// The path of a watch that goes on behind this version, or behind its own if there is none yet. One that began without a version began with
-/// objects in any order, so it cannot go on.
+/// Returns the path that resumes a watch after `version`, or after its initial version if `version` is empty. A watch
+/// that started without a version cannot be resumed, because its first events are unordered.
 fn from(path: &str, version: &str) -> Option<String> {
     let (resource, parameters) = path.split_once('?')?;
     let is_version = |parameter: &&str| parameter.starts_with("resourceVersion=");
@@ -99,13 +101,13 @@ fn from(path: &str, version: &str) -> Option<String> {
     Some(format!("{resource}?{}", all.join("&")))
 }
 
-/// The version of an event: of its object, or of that in its row where the answer is a table.
+/// Returns the resource version of an event's object, or of the object in its table row.
 fn version(object: &Value) -> Option<&str> {
     let of = |path: &str| object.pointer(path)?.as_str().filter(|version| !version.is_empty());
     of("/rows/0/object/metadata/resourceVersion").or_else(|| of("/metadata/resourceVersion"))
 }
 
-/// Cuts bytes into lines.
+/// Splits bytes into lines.
 #[derive(Default)]
 struct Lines {
     buffer: Vec<u8>,
@@ -119,7 +121,7 @@ impl Lines {
         self.buffer.len() <= EVENT_BYTES_MAX
     }
 
-    /// The next whole line that says something.
+    /// Returns the next complete, non-empty line.
     fn next(&mut self) -> Option<Vec<u8>> {
         while let Some(end) = self.buffer[self.scanned..].iter().position(|b| *b == b'\n') {
             let line: Vec<u8> = self.buffer.drain(..=self.scanned + end).collect();

@@ -26,7 +26,7 @@ pub fn render(spec: &str, object: &Value, headers: bool) -> Result<String, Strin
     Ok(align(&rows))
 }
 
-/// A file has the names in its first line and the paths in its second, with blanks between.
+/// Parses the file form: headers on the first line and paths on the second, separated by whitespace.
 pub fn of_file(text: &str) -> Result<String, String> {
     let mut lines = text.lines();
     let mut words = || lines.next().unwrap_or_default().split_whitespace().collect::<Vec<_>>();

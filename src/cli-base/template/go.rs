@@ -1,20 +1,20 @@
-//! `-o go-template=`: the part of Go's text/template that people use on objects.
+//! `-o go-template=`: the subset of Go's text/template that is commonly used with kubectl.
 //!
-//! Fields, variables, pipes, all actions, and the functions in [`call`]. `parse` reads, `run` carries out.
+//! Supports fields, variables, pipelines, all actions, and the functions in [`call`].
 
 mod functions;
 mod parse;
 
 use functions::{call, is_true};
-use parse::{Command, Defined, Node, Pipe, Term, Way};
+use parse::{Command, Conditional, Defined, Node, Pipe, Term};
 use serde_json::Value;
 
 use super::{DEPTH_MAX, go_text};
 
-/// Templates that one object may call: one that calls itself twice would never end.
+/// Maximum number of template calls per object, to stop exponential recursion.
 const CALLS_MAX: usize = 100_000;
 
-/// What the template makes of an object.
+/// Renders the template for an object.
 pub fn render(template: &str, object: &Value) -> Result<String, String> {
     let (nodes, defined) = parse::template(template)?;
     let variables = vec![(String::new(), object.clone())];
@@ -27,24 +27,24 @@ struct Run<'a> {
     defined: &'a Defined,
     /// Newest last; the nameless one, `$`, is the whole object.
     variables: Vec<(String, Value)>,
-    /// Templates that are being carried out in each other.
+    /// Nesting depth of template calls.
     depth: usize,
     calls: usize,
     out: String,
 }
 
-/// How it goes on behind a node.
+/// Control flow after a node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Flow {
     On,
-    /// The range ends.
+    /// Leave the range.
     Break,
-    /// With the next item of the range.
+    /// Continue with the next item of the range.
     Continue,
 }
 
 impl Run<'_> {
-    /// A whole template, which is in no range.
+    /// Executes a whole template, outside any range.
     fn whole(&mut self, nodes: &[Node], dot: &Value) -> Result<(), String> {
         match self.nodes(nodes, dot)? {
             Flow::On => Ok(()),
@@ -91,10 +91,10 @@ impl Run<'_> {
                 let variable = self.variables.iter_mut().rev().find(|(known, _)| known == name);
                 variable.ok_or_else(|| format!("undefined variable ${name}"))?.1 = value;
             }
-            Node::If { name, condition, way, then, otherwise } => {
+            Node::If { name, condition, conditional, then, otherwise } => {
                 let (value, before) = (self.pipe(condition, dot)?, self.variables.len());
                 self.variables.extend(name.iter().map(|name| (name.clone(), value.clone())));
-                let dot_within = if *way == Way::With { &value } else { dot };
+                let dot_within = if *conditional == Conditional::With { &value } else { dot };
                 let flow = if is_true(&value) { self.nodes(then, dot_within)? } else { self.nodes(otherwise, dot)? };
                 self.variables.truncate(before);
                 return Ok(flow);
@@ -104,7 +104,7 @@ impl Run<'_> {
                 let items: Vec<(Value, &Value)> = match &over {
                     Value::Array(items) => items.iter().enumerate().map(|(at, item)| (at.into(), item)).collect(),
                     Value::Object(map) => {
-                        // Go goes by the order of the keys.
+                        // Go iterates in key order.
                         let mut pairs: Vec<(&String, &Value)> = map.iter().collect();
                         pairs.sort_by_key(|(key, _)| *key);
                         pairs.into_iter().map(|(key, item)| (key.as_str().into(), item)).collect()
@@ -136,7 +136,7 @@ impl Run<'_> {
         Ok(Flow::On)
     }
 
-    /// Carries out a template that was defined. It sees its dot alone, and none of the variables.
+    /// Executes a defined template. It sees only its own dot, and none of the caller's variables.
     fn template(&mut self, name: &str, dot: &Value) -> Result<(), String> {
         let nodes = self.defined.get(name).ok_or_else(|| format!("template {name:?} not defined"))?;
         self.calls += 1;
@@ -159,7 +159,7 @@ impl Run<'_> {
         last.ok_or_else(|| "missing value for command".to_owned())
     }
 
-    /// What came through the pipe is the last argument.
+    /// Evaluates a command. A piped value becomes its last argument.
     fn command(&self, command: &Command, piped: Option<Value>, dot: &Value) -> Result<Value, String> {
         let mut arguments = Vec::with_capacity(command.terms.len() + 1);
         for term in &command.terms {

@@ -14,7 +14,7 @@ enum Piece {
 
 struct Path {
     path: JsonPath,
-    /// From the whole object, also within a range.
+    /// Whether the path starts at the root object, even within a range.
     from_root: bool,
 }
 
@@ -28,10 +28,10 @@ impl Path {
     }
 }
 
-/// What the template makes of an object. A field that is not there is empty. `as_json`: what is found is a list of JSON, with its line feed.
+/// Renders the template for an object. A missing field is empty. With `as_json`, matches are printed as a JSON list.
 ///
 /// # Errors
-/// In kubectl's words, which scripts may look for.
+/// The messages match kubectl's, because scripts may depend on them.
 pub fn render(template: &str, object: &Value, as_json: bool) -> Result<String, String> {
     let pieces = pieces(template).map_err(|why| format!("error parsing jsonpath {template}, {why}"))?;
     let mut out = String::new();
@@ -42,7 +42,7 @@ pub fn render(template: &str, object: &Value, as_json: bool) -> Result<String, S
     }
 }
 
-/// Carries out pieces up to the end of their range; gives what follows it.
+/// Executes pieces up to the end of their range, and returns the rest.
 fn run<'p>(
     pieces: &'p [Piece],
     root: &Value,
@@ -57,21 +57,23 @@ fn run<'p>(
         match piece {
             Piece::Text(text) => out.push_str(text),
             Piece::Find(path) => out.push_str(&shown(&path.find(root, here)?)),
-            Piece::Range(_) if depth == DEPTH_MAX => return Err(format!("more than {DEPTH_MAX} ranges in each other")),
+            Piece::Range(_) if depth == DEPTH_MAX => {
+                return Err(format!("ranges are nested more than {DEPTH_MAX} deep"));
+            }
             Piece::Range(path) => {
                 for value in path.find(root, here)? {
                     run(behind, root, value, depth + 1, shown, out)?;
                 }
                 rest = skip(behind)?;
             }
-            Piece::End if depth == 0 => return Err("not in range, but there is an end".to_owned()),
+            Piece::End if depth == 0 => return Err("not in range, nothing to end".to_owned()),
             Piece::End => return Ok(rest),
         }
     }
     if depth == 0 { Ok(rest) } else { Err("unterminated range: there is no {end}".to_owned()) }
 }
 
-/// What follows the end of a range.
+/// Returns the pieces after the end of a range.
 fn skip(pieces: &[Piece]) -> Result<&[Piece], String> {
     let mut open = 1;
     for (at, piece) in pieces.iter().enumerate() {
@@ -92,11 +94,11 @@ fn joined(found: &[&Value]) -> String {
 }
 
 fn listed(found: &[&Value]) -> String {
-    // There is nothing in a value that cannot be written.
+    // Serializing a `Value` cannot fail.
     text::json(&found.iter().copied().cloned().collect()).unwrap_or_default()
 }
 
-/// Texts stand without quotes, lists and maps as JSON.
+/// Formats a match: strings without quotes, lists and maps as JSON.
 fn one(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -117,7 +119,7 @@ fn pieces(template: &str) -> Result<Vec<Piece>, String> {
             pieces.push(Piece::Text(rest[..open].to_owned()));
         }
         let inner = &rest[open + 1..];
-        let end = closing(inner).ok_or("unclosed action: there is no }")?;
+        let end = closing(inner).ok_or("unclosed action: missing }")?;
         let action = inner[..end].trim();
         pieces.push(if action == "end" {
             Piece::End
@@ -136,13 +138,13 @@ fn pieces(template: &str) -> Result<Vec<Piece>, String> {
     Ok(pieces)
 }
 
-/// A text in quotes, without them.
+/// Returns the contents of a quoted string.
 fn literal(action: &str) -> Option<String> {
     let quote = action.chars().next().filter(|c| matches!(c, '"' | '\''))?;
     Some(unquoted(action.strip_prefix(quote)?.strip_suffix(quote)?))
 }
 
-/// Where the brace stands that ends an action; those in quotes do not.
+/// Returns the position of the brace that closes an action, ignoring braces in quotes.
 fn closing(text: &str) -> Option<usize> {
     let mut quote = None;
     let mut letters = text.char_indices();

@@ -1,8 +1,7 @@
-//! What a user writes behind `-o` to get just the fields wanted: `jsonpath=`, `custom-columns=`, `go-template=`, each also from a file
-//! (`jsonpath-file=` and its like). They print what kubectl prints.
+//! The output templates of `-o`: `jsonpath=`, `custom-columns=` and `go-template=`, and their `-file=` variants. The
+//! output matches kubectl's.
 //!
-//! Pure but for that file. A template comes from the command line, so it may be anything: each has a most depth, and what it does not know is an
-//! error with its name.
+//! Templates are arbitrary user input, so nesting is limited and unsupported constructs are reported by name.
 
 mod columns;
 mod go;
@@ -15,14 +14,14 @@ use serde_json::Value;
 
 use crate::{CliError, input, text};
 
-/// Most blocks or brackets within each other: each is read and followed on the stack.
+/// Maximum nesting depth. Parsing and execution are recursive.
 const DEPTH_MAX: usize = 32;
 
 /// Which language a template is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Language {
     JsonPath,
-    /// What each path finds, as a list of JSON.
+    /// JSONPath with the matches printed as a JSON list.
     JsonPathAsJson,
     Columns,
     Go,
@@ -37,7 +36,7 @@ const LANGUAGES: [(&str, Language); 6] = [
     ("templatefile", Language::Go),
 ];
 
-/// How they are called on the command line, as kubectl lists them.
+/// The format names, as kubectl lists them.
 pub const FORMATS: [&str; 9] = [
     "custom-columns",
     "custom-columns-file",
@@ -50,7 +49,7 @@ pub const FORMATS: [&str; 9] = [
     "templatefile",
 ];
 
-/// A template of the command line.
+/// An output template from the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Template {
     language: Language,
@@ -60,24 +59,24 @@ pub struct Template {
 }
 
 impl Template {
-    /// Of `jsonpath=...` and its like; nothing if it is none of them.
+    /// Parses `FORMAT=TEMPLATE`. Returns `None` if the format is not a template format.
     pub fn of(argument: &str) -> Option<Self> {
         let (name, text) = match argument {
-            // As if of a file without a name: `get --template` says the rest, and for others that is refused.
+            // Treated as a file without a name: `get --template` supplies the template, and other commands reject it.
             "go-template" | "template" => ("go-template-file", ""),
             _ => argument.split_once('=')?,
         };
         let is_file = name.ends_with("-file") || name == "templatefile";
         let name = name.strip_suffix("-file").unwrap_or(name);
         let (_, language) = LANGUAGES.into_iter().find(|(known, _)| *known == name)?;
-        // One for each process: the form of an answer is copied about.
+        // Leaked once per process, so that `Output` can be `Copy`.
         Some(Self { language, is_file, text: Box::leak(text.to_owned().into_boxed_str()) })
     }
 
-    /// Whether there is one: `-o go-template` alone only says which language.
+    /// Checks that a template was given, not just `-o go-template`.
     ///
     /// # Errors
-    /// There is none; what to write.
+    /// The template is missing.
     pub fn check(self) -> Result<(), CliError> {
         match self.is_file && self.text.is_empty() {
             true => Err(CliError::new("template format specified but no template given: -o go-template=TEMPLATE")),
@@ -85,10 +84,10 @@ impl Template {
         }
     }
 
-    /// What it makes of an object or of a `List`. `headers` is for columns alone.
+    /// Renders an object or a `List`. `headers` applies only to custom columns.
     ///
     /// # Errors
-    /// What of the template cannot be read, or does not fit the object.
+    /// The template is invalid or does not fit the object.
     pub fn render(self, object: &Value, headers: bool) -> Result<String, CliError> {
         self.check()?;
         let text = match self.is_file {
@@ -96,7 +95,7 @@ impl Template {
             false => Cow::Borrowed(self.text),
         };
         let (name, rendered) = match self.language {
-            // It says by itself whether the template or the object is to blame.
+            // These errors already say whether parsing or execution failed.
             Language::JsonPath => return json_path::render(&text, object, false).map_err(CliError::new),
             Language::JsonPathAsJson => return json_path::render(&text, object, true).map_err(CliError::new),
             Language::Columns if self.is_file => {
@@ -123,7 +122,7 @@ fn go_text(value: &Value) -> String {
     }
 }
 
-/// The text within Go's double quotes.
+/// Unescapes the contents of a Go string literal.
 fn unquoted(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     let mut letters = text.chars();

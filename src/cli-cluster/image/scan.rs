@@ -1,4 +1,4 @@
-//! `phalanx image scan`: what is in an image, and what is known to be wrong with it.
+//! `phalanx image scan`: lists an image's packages and their known vulnerabilities.
 
 use std::path::PathBuf;
 
@@ -10,22 +10,22 @@ use phalanx_image::ImageStore;
 use phalanx_image::scan::report::{Report, cyclonedx_of, parse};
 use phalanx_image::scan::{Finding, Package, Severity, osv, packages};
 
-/// What to scan, and against what.
+/// Arguments of `phalanx image scan`.
 #[derive(Args, Clone, Debug)]
 pub struct ScanArgs {
-    /// The image: its name, its digest, or how that begins
+    /// Image name, digest or digest prefix
     #[arg(required_unless_present = "sbom")]
     image: Option<String>,
-    /// A list of packages instead, in CycloneDX or SPDX
+    /// Scan a CycloneDX or SPDX package list instead of an image
     #[arg(long, value_name = "FILE", conflicts_with_all = ["image", "save"])]
     sbom: Option<PathBuf>,
-    /// Vulnerabilities as OSV has them, a JSON file each, in directories of any depth; without it packages are only listed
+    /// Directory tree of OSV vulnerability records (JSON); without it, packages are only listed
     #[arg(long, value_name = "DIR")]
     db: Option<PathBuf>,
-    /// Keeps the report beside the images, where the policy of this machine finds it
+    /// Save the report in the image store, where the image policy uses it
     #[arg(long, requires = "db")]
     save: bool,
-    /// Fails if anything is as bad as this, or worse
+    /// Fail if a vulnerability has this severity or higher
     #[arg(long, value_name = "SEVERITY", requires = "db")]
     fail_on: Option<Limit>,
 }
@@ -50,7 +50,7 @@ impl Limit {
     }
 }
 
-/// Scans, and gives what there is to print and, if that was asked for, why it is a failure.
+/// Scans an image. Returns the output, and an error if `--fail-on` applies.
 pub fn scan(store: &ImageStore, args: ScanArgs, form: Output) -> Result<(String, Option<CliError>), CliError> {
     let (packages, digest) = match (&args.sbom, &args.image) {
         (Some(file), _) => {
@@ -58,7 +58,7 @@ pub fn scan(store: &ImageStore, args: ScanArgs, form: Output) -> Result<(String,
             let list = std::fs::read(file).map_err(|error| wrong(error.to_string()))?;
             match parse(&list).map_err(wrong)? {
                 Report::Packages(packages) => (packages, None),
-                Report::Findings(_) => return Err(wrong("it is a scan report already, not a list of packages".into())),
+                Report::Findings(_) => return Err(wrong("this is a scan report, not a package list".into())),
             }
         }
         (None, image) => {
@@ -66,7 +66,7 @@ pub fn scan(store: &ImageStore, args: ScanArgs, form: Output) -> Result<(String,
             let layers = store.unpack(&image).map_err(CliError::new)?;
             let contents = packages::read(&layers).map_err(CliError::new)?;
             for list in contents.unread {
-                error::warn(&format!("{list} cannot be read: its packages are missing here"));
+                error::warn(&format!("cannot read {list}: its packages are not included"));
             }
             (contents.packages, Some(image.digest))
         }
@@ -77,7 +77,7 @@ pub fn scan(store: &ImageStore, args: ScanArgs, form: Output) -> Result<(String,
     let unknown = packages.iter().filter(|package| package.ecosystem.is_empty()).count();
     if unknown > 0 {
         let packages = text::counted(unknown, "package");
-        error::warn(&format!("nobody has judged {packages}, of a distribution that OSV does not know"));
+        error::warn(&format!("{packages} not checked: OSV does not cover their distribution"));
     }
     let findings = osv::findings(db, &packages).map_err(CliError::new)?;
     let report = cyclonedx_of(&packages, &findings, Timestamp::now());
@@ -89,7 +89,7 @@ pub fn scan(store: &ImageStore, args: ScanArgs, form: Output) -> Result<(String,
         Output::Yaml => text::yaml(&report)?,
         Output::Name => findings.iter().map(|finding| format!("{}\n", finding.id)).collect(),
         Output::Text | Output::Wide | Output::Template(_) if findings.is_empty() => {
-            format!("nothing is known to be wrong with {}\n", text::counted(packages.len(), "package"))
+            format!("no known vulnerabilities in {}\n", text::counted(packages.len(), "package"))
         }
         Output::Text | Output::Wide | Output::Template(_) => table(&findings, form == Output::Wide),
     };
@@ -103,7 +103,7 @@ pub fn scan(store: &ImageStore, args: ScanArgs, form: Output) -> Result<(String,
 fn listed(packages: &[Package], form: Output) -> Result<String, CliError> {
     let report = || {
         let mut report = cyclonedx_of(packages, &[], Timestamp::now());
-        // Nobody has looked for any.
+        // Without a database, an empty list would be misleading.
         report.as_object_mut().map(|report| report.remove("vulnerabilities"));
         report
     };

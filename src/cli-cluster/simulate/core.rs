@@ -1,6 +1,4 @@
-//! What simulated nodes are, and what they write about their pods: as a kubelet would, had it run them.
-//!
-//! Pure.
+//! Builds simulated Node objects, and the pod statuses that a kubelet would report. Does no I/O.
 
 use std::net::Ipv4Addr;
 
@@ -11,27 +9,27 @@ use super::SimulateArgs;
 
 /// The label of simulated nodes, and the taint that keeps other pods off them.
 pub const SIMULATED: &str = "phalanx.dev/simulated";
-/// Their names, with a number behind.
+/// The prefix of their names.
 const NAME: &str = "simulated-";
-/// The range for measurements (RFC 2544), which leads nowhere: 198.18.0.0/15.
+/// The benchmarking range 198.18.0.0/15 (RFC 2544), which is not routed.
 const ADDRESSES: (u32, u32) = (0xC612_0000, 1 << 17);
 
-/// What becomes of a pod next.
+/// The next transition of a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Step {
     Run,
-    /// It ends by itself, and well.
+    /// The pod completes successfully.
     Finish,
-    /// Somebody has deleted it.
+    /// The pod was deleted.
     Remove,
 }
 
-/// Whether a node was made by this command. Other machines may have such a name, or the label.
+/// Returns whether this command created a node. Real nodes may have a similar name or the label.
 pub fn is_one(node: &Value) -> bool {
     str_at(node, "/metadata/name").starts_with(NAME) && node["metadata"]["labels"][SIMULATED] == "true"
 }
 
-/// None while there is nothing to do about it.
+/// Returns the pod's next transition, if one is due.
 pub fn next(pod: &Value) -> Option<Step> {
     if !pod["metadata"]["deletionTimestamp"].is_null() {
         return Some(Step::Remove);
@@ -44,19 +42,19 @@ pub fn next(pod: &Value) -> Option<Step> {
     }
 }
 
-/// Whether a step that a pod lacked when it was `seen` is still to be taken.
+/// Returns whether a transition that was due when the pod was `seen` is still due.
 pub fn is_due(step: Step, seen: &Value, now: &Value) -> bool {
     seen["metadata"]["uid"] == now["metadata"]["uid"] && next(now) == Some(step)
 }
 
-/// The address of the pod that was the `number`th to start.
+/// Returns the IP address of the `number`th pod to start.
 pub fn address(number: u32) -> String {
     let (first, count) = ADDRESSES;
-    // Neither the first nor the last of the range.
+    // Skip the first and last address of the range.
     Ipv4Addr::from(first + 1 + number % (count - 2)).to_string()
 }
 
-/// The status of a pod that has begun, or that has ended.
+/// Returns the status of a running or completed pod.
 pub fn status(pod: &Value, has_ended: bool, address: &str, now: &str) -> Value {
     let began = match str_at(pod, "/status/startTime") {
         "" => now,
@@ -85,7 +83,7 @@ pub fn status(pod: &Value, has_ended: bool, address: &str, now: &str) -> Value {
     let main = list_at(pod, "/spec/containers").iter().map(|of| container(of, has_ended, !has_ended));
     let first = list_at(pod, "/spec/initContainers").iter().map(|of| match of["restartPolicy"] == "Always" {
         true => container(of, has_ended, !has_ended),
-        // One that has done its work counts as ready.
+        // A completed init container counts as ready.
         false => container(of, true, true),
     });
     let mut status = json!({
@@ -123,7 +121,7 @@ pub fn node(number: u32, args: &SimulateArgs, now: &str) -> Value {
         "spec": {"taints": taints},
         "status": {
             "capacity": amounts, "allocatable": amounts,
-            "conditions": [{"type": "Ready", "status": "True", "reason": "Simulated", "message": "Nobody runs its pods.",
+            "conditions": [{"type": "Ready", "status": "True", "reason": "Simulated", "message": "Pods on this node are not actually run.",
                 "lastTransitionTime": now}],
         },
     })

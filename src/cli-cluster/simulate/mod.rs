@@ -1,10 +1,11 @@
-//! `phalanx simulate`: nodes that only say that they run their pods. With them one machine stands for thousands, for who tries an operator, a
-//! scheduler, quotas or an autoscaler on a large cluster.
+//! `phalanx simulate`: adds nodes that report pods as running without running them. One machine can simulate thousands
+//! of nodes, to test an operator, a scheduler, quotas or an autoscaler at scale.
 //!
 //! ```text
 //!   Node objects ──▶ the cluster's scheduler gives them pods ──watch──▶ a status for each, as kubelets would write it
 //! ```
-//! The nodes and their pods go when the command ends. What one that was killed has left is removed by the next. [`core`] decides what is written.
+//! The nodes and their pods are removed when the command ends, or by the next run if it is killed. [`core`] builds the
+//! objects.
 
 mod core;
 
@@ -31,66 +32,68 @@ use self::core::{SIMULATED, Step};
 
 const NODES: &str = "/api/v1/nodes";
 const PODS: &str = "/api/v1/pods";
-/// Objects that are listed at once.
+/// Page size of list requests.
 const PAGE_OBJECTS: &str = "1000";
-/// Requests under way at a time.
+/// Maximum number of concurrent requests.
 const REQUESTS_MAX: usize = 64;
-/// Pods about which something is to be written, those that work for a while included; events of others wait when there are more.
+/// Maximum number of pending pod transitions, including delayed ones. Further events wait.
 const STEPS_MAX: usize = 50_000;
-/// What a node has unless somebody says otherwise.
+/// The default capacity of a node.
 const CPU: &str = "32";
 const MEMORY: &str = "128Gi";
 const PODS_OF_A_NODE: u32 = 110;
 const ZONES: u32 = 3;
 const WORK_S: u64 = 5;
-/// The pause before what failed is tried again.
+/// Delay before retrying a failed request.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Adds nodes that only say that they run their pods, until Ctrl-C.
+/// Arguments of `phalanx simulate`.
 #[derive(Args, Clone, Debug)]
-#[command(after_help = "Pods come there that tolerate the taint phalanx.dev/simulated, and go nowhere else with
-nodeSelector: {phalanx.dev/simulated: \"true\"}. One such command at a time serves a cluster.
+#[command(
+    after_help = "Pods need a toleration for the taint phalanx.dev/simulated to run on these nodes. To run only there, add
+nodeSelector: {phalanx.dev/simulated: \"true\"}. Run only one simulation per cluster at a time.
 
 Examples:
   phalanx simulate --nodes 1000
   phalanx simulate --nodes 50 --with nvidia.com/gpu=8 --work 30s
-  phalanx simulate --nodes 0       removes what is left of one that was killed")]
+  phalanx simulate --nodes 0       Clean up after a simulation that was killed"
+)]
 pub struct SimulateArgs {
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=10_000))]
     pub nodes: u32,
 
-    /// Processors of each
+    /// CPUs per node
     #[arg(long, value_name = "AMOUNT", default_value = CPU)]
     pub cpu: String,
 
-    /// Memory of each
+    /// Memory per node
     #[arg(long, value_name = "AMOUNT", default_value = MEMORY)]
     pub memory: String,
 
-    /// Most pods on each
+    /// Maximum number of pods per node
     #[arg(long, value_name = "N", default_value_t = PODS_OF_A_NODE, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub pods: u32,
 
-    /// What else each has, such as nvidia.com/gpu=8
+    /// Extended resource per node, such as nvidia.com/gpu=8
     #[arg(long, value_name = "NAME=AMOUNT", value_parser = resource)]
     pub with: Vec<(String, String)>,
 
-    /// Over how many zones they are spread
+    /// Number of zones to spread the nodes over
     #[arg(long, value_name = "N", default_value_t = ZONES, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub zones: u32,
 
-    /// How long pods work that end by themselves, as those of Jobs do
-    #[arg(long, value_name = "SPAN", default_value_t = WORK_S, value_parser = span_s)]
+    /// Run time of pods that complete, such as those of Jobs
+    #[arg(long, value_name = "DURATION", default_value_t = WORK_S, value_parser = span_s)]
     pub work: u64,
 
-    /// Take pods that do not ask for such nodes, too
+    /// Do not taint the nodes, so that any pod can be scheduled on them
     #[arg(long)]
     pub open: bool,
 }
 
 impl SimulateArgs {
-    /// So many nodes, as they usually are.
+    /// Returns the default arguments for this number of nodes.
     pub fn of(nodes: u32) -> SimulateArgs {
         SimulateArgs {
             nodes,
@@ -107,7 +110,7 @@ impl SimulateArgs {
 
 fn resource(text: &str) -> Result<(String, String), String> {
     let parts = text.split_once('=').filter(|(name, amount)| !name.is_empty() && !amount.is_empty());
-    let (name, amount) = parts.ok_or("expected a resource and how much of it, such as nvidia.com/gpu=8")?;
+    let (name, amount) = parts.ok_or("expected a resource and an amount, such as nvidia.com/gpu=8")?;
     Ok((name.to_owned(), amount.to_owned()))
 }
 
@@ -118,7 +121,7 @@ pub async fn run(args: SimulateArgs, global: &Global) -> Result<(), CliError> {
     play(&client, &args, interrupts, &Cell::new(false), global.json()).await
 }
 
-/// The same for `up`, of which Ctrl-C is an orderly end whether all nodes are there or not.
+/// Runs a simulation for `up`, where Ctrl-C is a normal exit even before all nodes exist.
 pub(crate) async fn beside(nodes: u32, interrupts: Interrupts, global: &Global) -> Result<(), CliError> {
     let client = ApiClient::connect(global).await?;
     play(&client, &SimulateArgs::of(nodes), interrupts, &Cell::new(true), global.json()).await
@@ -133,7 +136,7 @@ async fn play(
 ) -> Result<(), CliError> {
     let served = tokio::select! {
         served = serve(client, args, as_json, are_there) => served,
-        // Their removal, which is next, is all that was asked for if there are to be none.
+        // With zero nodes, the cleanup that follows is the whole job.
         code = interrupts.next_exit_code() => match are_there.get() || args.nodes == 0 {
             true => Ok(()),
             false => Err(CliError::interrupted(code)),
@@ -143,17 +146,17 @@ async fn play(
     let removed = tokio::select! {
         removed = remove(client) => removed,
         code = interrupts.next_exit_code() => {
-            let left = "broken off; `phalanx simulate --nodes 0` removes what is left";
+            let left = "interrupted; run `phalanx simulate --nodes 0` to finish the cleanup";
             Err(CliError::Interrupted(left.to_owned(), code))
         }
     };
-    // What is left of them matters more.
+    // A failed cleanup takes precedence.
     removed.and(served)
 }
 
-/// Makes the nodes, and plays their kubelets for as long as it is kept. Says in `are_there` that all have been made.
+/// Creates the nodes and acts as their kubelets until dropped. Sets `are_there` once all nodes exist.
 async fn serve(client: &ApiClient, args: &SimulateArgs, as_json: bool, are_there: &Cell<bool>) -> Result<(), CliError> {
-    let progress = Progress::start("Removing what is left of another simulation");
+    let progress = Progress::start("Cleaning up after a previous simulation");
     remove(client).await?;
     if args.nodes == 0 {
         return Ok(());
@@ -161,26 +164,26 @@ async fn serve(client: &ApiClient, args: &SimulateArgs, as_json: bool, are_there
     progress.set(format!("Adding {}", text::counted(args.nodes, "node")));
     let now = meta::time(Timestamp::now());
     let nodes = stream::iter(1..=args.nodes).map(|number| core::node(number, args, &now));
-    // Another machine may have such a name, too: the pods of those that were made here are served, and no others.
+    // A real node may have the same name. Serve only the pods of the nodes created here.
     let made = nodes.map(|node| async move { client.post(NODES, &node).await.map(|_| text::name(&node).to_owned()) });
     let own: HashSet<String> = made.buffer_unordered(REQUESTS_MAX).try_collect().await?;
     drop(progress);
     are_there.set(true);
     println(&match as_json {
         true => json!({"simulatedNodes": args.nodes}).to_string(),
-        false if args.nodes == 1 => "1 simulated node is there. Ctrl-C removes it.".to_owned(),
-        false => format!("{} simulated nodes are there. Ctrl-C removes them.", args.nodes),
+        false if args.nodes == 1 => "1 simulated node is ready. Ctrl-C removes it.".to_owned(),
+        false => format!("{} simulated nodes are ready. Ctrl-C removes them.", args.nodes),
     })?;
     let mut kubelets = Kubelets::new(client.clone(), own, Duration::from_secs(args.work));
     loop {
         if let Err(error) = kubelets.follow().await {
-            tracing::debug!(%error, "following pods anew");
+            tracing::debug!(%error, "restarting the pod watch");
         }
         tokio::time::sleep(RETRY).await;
     }
 }
 
-/// A part of a list, and where the next one begins: empty behind the last.
+/// Returns one page of a list and its continue token, which is empty after the last page.
 async fn page(client: &ApiClient, path: &str, selector: &str, rest: &str) -> Result<(Value, String), CliError> {
     let parameters = query(&[("labelSelector", selector), ("limit", PAGE_OBJECTS), ("continue", rest)]);
     let list = client.get(&format!("{path}{parameters}")).await?;
@@ -188,7 +191,7 @@ async fn page(client: &ApiClient, path: &str, selector: &str, rest: &str) -> Res
     Ok((list, rest))
 }
 
-/// Removes all simulated nodes, and then their pods: nobody else could say that these have ended.
+/// Deletes all simulated nodes and then their pods, whose termination no kubelet would confirm.
 async fn remove(client: &ApiClient) -> Result<(), CliError> {
     let (mut gone, mut rest) = (HashSet::new(), String::new());
     loop {
@@ -215,7 +218,7 @@ async fn remove(client: &ApiClient) -> Result<(), CliError> {
     }
 }
 
-/// Each by its path and with its options. What is gone already is no error.
+/// Deletes objects by path and options, ignoring those that are already gone.
 async fn delete_all(client: &ApiClient, all: impl Iterator<Item = (String, Value)>) -> Result<(), CliError> {
     let all: Vec<(String, Value)> = all.collect();
     let deleted = stream::iter(all).map(|(path, options)| async move {
@@ -227,7 +230,7 @@ async fn delete_all(client: &ApiClient, all: impl Iterator<Item = (String, Value
     deleted.buffer_unordered(REQUESTS_MAX).try_collect::<()>().await
 }
 
-/// Whether the server means that the object is gone, or another one by now.
+/// Returns whether an error means that the object was deleted or replaced.
 fn is_over(error: &CliError) -> bool {
     matches!(error, CliError::Server { code: 404 | 409, .. })
 }
@@ -243,14 +246,14 @@ fn at_once(pod: &Value) -> Value {
 /// The kubelets of all simulated nodes.
 struct Kubelets {
     client: ApiClient,
-    /// Their names.
+    /// The names of the nodes.
     nodes: HashSet<String>,
     work: Duration,
-    /// By the pod's uid, so that none is taken twice.
+    /// Pending transitions by pod UID, so that none is applied twice.
     under_way: HashSet<(String, Step)>,
     steps: JoinSet<(String, Step)>,
     requests: Arc<Semaphore>,
-    /// Pods that have begun.
+    /// Number of pods started so far.
     begun: u32,
 }
 
@@ -260,7 +263,7 @@ impl Kubelets {
         Kubelets { client, nodes, work, under_way: HashSet::new(), steps: JoinSet::new(), requests, begun: 0 }
     }
 
-    /// Sees to all pods, until the server ends the watch.
+    /// Handles all pods until the server ends the watch.
     async fn follow(&mut self) -> Result<(), CliError> {
         let mut rest = String::new();
         let version = loop {
@@ -308,12 +311,12 @@ impl Kubelets {
         self.steps.spawn(async move {
             tokio::time::sleep(work).await;
             loop {
-                // Nobody closes it.
+                // The semaphore is never closed.
                 let permit = requests.acquire().await;
                 let done = take(&client, &pod, step, &address).await;
                 drop(permit);
                 match done {
-                    Err(error) if !is_refused(&error) => tracing::debug!(%error, "trying again"),
+                    Err(error) if !is_refused(&error) => tracing::debug!(%error, "retrying"),
                     _ => return key,
                 }
                 tokio::time::sleep(RETRY).await;
@@ -322,12 +325,12 @@ impl Kubelets {
     }
 }
 
-/// Whether the same would be refused again.
+/// Returns whether a retry would be rejected too.
 fn is_refused(error: &CliError) -> bool {
     matches!(error, CliError::Server { code: 400..=428 | 430..=499, .. })
 }
 
-/// Writes down a step of a pod. One that has changed since it was seen is looked at again: the step may have been taken already.
+/// Writes a pod's transition. After a conflict it rereads the pod, since the transition may already have happened.
 async fn take(client: &ApiClient, pod: &Value, step: Step, address: &str) -> Result<(), CliError> {
     let path = path_of(pod);
     if step == Step::Remove {

@@ -1,12 +1,12 @@
-//! `phalanx bench api`: what the API of a running cluster takes, in a namespace of its own.
+//! `phalanx bench api`: measures the API of a running cluster, in a temporary namespace.
 //!
 //! ```text
-//! create, get, patch   each of N ConfigMaps, by C clients at a time
-//! list                 all of them at once, again and again
-//! watch, event         W watches, and how long a change takes to each of them
+//! create, get, patch   each of N ConfigMaps, with C concurrent clients
+//! list                 all of them at once, repeatedly
+//! watch, event         W watches, and the latency of a change to each of them
 //! ```
-//! Must never touch another namespace, and removes its own whatever happens. What the server uses is its own word (`/metrics`, which every API
-//! server has), so that others can be measured beside it.
+//! It touches no other namespace, and always deletes its own. Server resource usage comes from the standard `/metrics`,
+//! so other API servers can be measured for comparison.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -28,31 +28,31 @@ use tokio::task::JoinSet;
 use super::percentile;
 use super::results::{Used, known, mib, per_second, rounded};
 
-/// How often all objects are listed, and by how many at a time.
+/// The number of list requests, and how many run concurrently.
 const LISTS: u32 = 20;
 const LISTERS: u32 = 2;
-/// How often an object is changed under the eyes of all watchers.
+/// The number of changes that all watchers observe.
 const CHANGES: u32 = 20;
-/// An event that takes longer is lost.
+/// An event that takes longer counts as lost.
 const EVENT_DEADLINE: Duration = Duration::from_secs(60);
-/// What each object holds: as much as a small configuration.
+/// The size of each object's data, like a small configuration file.
 const VALUE_BYTES: usize = 256;
-/// How long the cluster may take to remove the namespace, and how often it is asked.
+/// Timeout and polling interval for deleting the namespace.
 const REMOVAL_DEADLINE: Duration = Duration::from_secs(600);
 const REMOVAL_POLL: Duration = Duration::from_millis(200);
 
-/// How to measure.
+/// Arguments of `phalanx bench api`.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct ApiArgs {
-    /// How many objects are created, read, changed and listed
+    /// Number of objects to create, read, patch and list
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub objects: u32,
 
-    /// How many watch them; each needs a connection, for which server and client need a high limit of open files (`ulimit -n`)
+    /// Number of watchers; each needs a connection, so raise the open file limit (`ulimit -n`) on server and client
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=10_000))]
     pub watchers: u32,
 
-    /// How many requests are sent at a time
+    /// Number of concurrent requests
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=500))]
     pub clients: u32,
 }
@@ -75,7 +75,7 @@ pub async fn run(args: ApiArgs, global: &Global) -> Result<(), CliError> {
     let removed = tokio::select! {
         removed = remove(&client, &namespace) => removed,
         code = interrupts.next_exit_code() => {
-            Err(CliError::Interrupted(format!("interrupted; look whether the namespace {namespace} is gone"), code))
+            Err(CliError::Interrupted(format!("interrupted; check that the namespace {namespace} was deleted"), code))
         }
     };
     drop(progress);
@@ -87,12 +87,12 @@ pub async fn run(args: ApiArgs, global: &Global) -> Result<(), CliError> {
     removed
 }
 
-/// Each watch is a connection, and so an open file: as many as this process may have.
+/// Raises the open file limit, because each watch needs a connection.
 fn allow_connections() {
     if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE)
         && soft < hard
     {
-        // With fewer the benchmark still runs, with fewer watchers.
+        // If this fails, the benchmark still works with fewer watchers.
         let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
     }
 }
@@ -110,7 +110,7 @@ async fn remove(client: &ApiClient, namespace: &str) -> Result<(), CliError> {
     Ok(())
 }
 
-/// What the server has used; `None` where it does not say, or not to this user.
+/// Returns the server's resource usage, or `None` if it is not exposed to this user.
 async fn used(client: &ApiClient) -> Result<Option<Used>, CliError> {
     match whole(client, "/metrics", "text/plain").await {
         Ok(text) => Ok(Used::parse(&String::from_utf8_lossy(&text))),
@@ -119,7 +119,7 @@ async fn used(client: &ApiClient) -> Result<Option<Used>, CliError> {
     }
 }
 
-/// The bytes of an answer, which nobody takes apart: that would be this program's time.
+/// Reads a response without parsing it, which would add client time to the measurement.
 async fn whole(client: &ApiClient, path: &str, accept: &str) -> Result<Vec<u8>, CliError> {
     let mut stream = client.stream(path, accept).await?;
     let mut bytes = Vec::new();
@@ -129,15 +129,15 @@ async fn whole(client: &ApiClient, path: &str, accept: &str) -> Result<Vec<u8>, 
     Ok(bytes)
 }
 
-/// One kind of request.
+/// The results for one kind of request.
 struct Row {
     what: &'static str,
     took: Duration,
-    /// Sorted.
+    /// The latencies, sorted.
     each: Vec<Duration>,
-    /// Of the server, for all of them.
+    /// The server's CPU time for all requests.
     cpu_s: Option<f64>,
-    /// Of the server, afterwards.
+    /// The server's memory afterwards.
     memory_bytes: Option<f64>,
 }
 
@@ -190,16 +190,16 @@ impl Bench {
         rows.push(self.row("list", self.each(LISTS, LISTERS, list)).await?);
         if watchers > 0 {
             let all = text::counted(watchers, "watcher");
-            progress.set(format!("Beginning the watches of {all}"));
-            let mut audience = Audience::new(watchers);
-            rows.push(self.row("watch", audience.gather(self)).await?);
-            progress.set(format!("Changing an object before {all}"));
-            rows.push(self.row("event", audience.see_changes(self)).await?);
+            progress.set(format!("Starting the watches of {all}"));
+            let mut watching = Watchers::new(watchers);
+            rows.push(self.row("watch", watching.gather(self)).await?);
+            progress.set(format!("Sending changes to {all}"));
+            rows.push(self.row("event", watching.see_changes(self)).await?);
         }
         Ok(rows)
     }
 
-    /// Measures what `work` does, which tells how long each request took.
+    /// Measures `work`, which returns the latency of each request.
     async fn row(
         &self,
         what: &'static str,
@@ -247,50 +247,50 @@ impl Bench {
     }
 }
 
-/// What a watcher tells.
+/// A report from a watcher.
 enum Seen {
-    /// Its watch has begun, after so long.
+    /// The watch started after this time.
     Begun(Duration),
     /// The object has changed.
     Change(Instant),
 }
 
-type Told = Result<Seen, CliError>;
+type Report = Result<Seen, CliError>;
 
-/// Those who watch, for as long as this is kept.
-struct Audience {
+/// The running watchers. Dropping this stops them.
+struct Watchers {
     watchers: u32,
-    /// With a place for each of them, so that none waits to tell what it has seen.
-    says: mpsc::Sender<Told>,
-    told: mpsc::Receiver<Told>,
+    /// Has a slot for each watcher, so that none blocks while reporting.
+    reports: mpsc::Sender<Report>,
+    received: mpsc::Receiver<Report>,
     tasks: JoinSet<()>,
 }
 
-impl Audience {
-    fn new(watchers: u32) -> Audience {
-        let (says, told) = mpsc::channel(watchers as usize);
-        Audience { watchers, says, told, tasks: JoinSet::new() }
+impl Watchers {
+    fn new(watchers: u32) -> Watchers {
+        let (reports, received) = mpsc::channel(watchers as usize);
+        Watchers { watchers, reports, received, tasks: JoinSet::new() }
     }
 
-    async fn next(&mut self) -> Told {
-        let told = tokio::time::timeout(EVENT_DEADLINE, self.told.recv()).await;
-        let late = || CliError::new(format!("a watcher has seen nothing for {} s", EVENT_DEADLINE.as_secs()));
-        told.ok().flatten().ok_or_else(late)?
+    async fn next(&mut self) -> Report {
+        let received = tokio::time::timeout(EVENT_DEADLINE, self.received.recv()).await;
+        let late = || CliError::new(format!("a watcher received nothing for {} s", EVENT_DEADLINE.as_secs()));
+        received.ok().flatten().ok_or_else(late)?
     }
 
-    /// Begins the watches; gives how long each took.
+    /// Starts the watches and returns how long each took.
     async fn gather(&mut self, bench: &Bench) -> Result<Vec<Duration>, CliError> {
         let list = bench.client.get(&format!("{}?limit=1", bench.objects)).await?;
         let from = text::str_at(&list, "/metadata/resourceVersion");
         let path = format!("{}{}", bench.objects, text::query(&[("watch", "1"), ("resourceVersion", from)]));
-        let doors = Arc::new(Semaphore::new(bench.args.clients as usize));
+        let permits = Arc::new(Semaphore::new(bench.args.clients as usize));
         for _ in 0..self.watchers {
-            let (client, path, doors) = (bench.client.clone(), path.clone(), Arc::clone(&doors));
-            let says = self.says.clone();
+            let (client, path, permits) = (bench.client.clone(), path.clone(), Arc::clone(&permits));
+            let reports = self.reports.clone();
             self.tasks.spawn(async move {
-                if let Err(error) = watch(&client, &path, &doors, &says).await {
-                    // Nobody listens when the benchmark is over.
-                    let _ = says.send(Err(error)).await;
+                if let Err(error) = watch(&client, &path, &permits, &reports).await {
+                    // The receiver is gone once the benchmark has ended.
+                    let _ = reports.send(Err(error)).await;
                 }
             });
         }
@@ -303,7 +303,7 @@ impl Audience {
         Ok(taken)
     }
 
-    /// Changes one object again and again; gives how long each watcher had to wait for each change, from when it was asked for.
+    /// Changes one object repeatedly, and returns the latency from each request to each watcher.
     async fn see_changes(&mut self, bench: &Bench) -> Result<Vec<Duration>, CliError> {
         let path = format!("{}/{}", bench.objects, name(0));
         let mut taken = Vec::new();
@@ -321,13 +321,18 @@ impl Audience {
     }
 }
 
-/// One watch. Tells when it has begun, and of each change of the first object.
-async fn watch(client: &ApiClient, path: &str, doors: &Semaphore, says: &mpsc::Sender<Told>) -> Result<(), CliError> {
+/// Runs one watch. Reports when it has started, and each change of the first object.
+async fn watch(
+    client: &ApiClient,
+    path: &str,
+    permits: &Semaphore,
+    reports: &mpsc::Sender<Report>,
+) -> Result<(), CliError> {
     let mut stream = {
-        let _door = doors.acquire().await.map_err(CliError::new)?;
+        let _permit = permits.acquire().await.map_err(CliError::new)?;
         let begun = Instant::now();
         let stream = client.stream(path, JSON).await?;
-        if says.send(Ok(Seen::Begun(begun.elapsed()))).await.is_err() {
+        if reports.send(Ok(Seen::Begun(begun.elapsed()))).await.is_err() {
             return Ok(());
         }
         stream
@@ -341,10 +346,10 @@ async fn watch(client: &ApiClient, path: &str, doors: &Semaphore, says: &mpsc::S
             if !piece.ends_with(b"\n") {
                 continue;
             }
-            // The cluster makes objects of its own in each namespace.
+            // The cluster creates its own objects in every namespace.
             let is_change = String::from_utf8_lossy(&line).contains(&watched);
             line.clear();
-            if is_change && says.send(Ok(Seen::Change(at))).await.is_err() {
+            if is_change && reports.send(Ok(Seen::Change(at))).await.is_err() {
                 return Ok(());
             }
         }
@@ -354,7 +359,7 @@ async fn watch(client: &ApiClient, path: &str, doors: &Semaphore, says: &mpsc::S
 
 fn rows_json(rows: &[Row]) -> Value {
     let row = |row: &Row| {
-        let figures = json!({
+        let values = json!({
             "count": row.each.len(),
             "per_second": rounded(per_second(row.each.len(), row.took)),
             "p50_ms": rounded(row.percentile_ms(50)),
@@ -362,7 +367,7 @@ fn rows_json(rows: &[Row]) -> Value {
             "server_cpu_ms": row.cpu_ms().map(rounded),
             "server_memory_bytes": row.memory_bytes.map(|bytes| bytes as u64),
         });
-        (row.what.to_owned(), figures)
+        (row.what.to_owned(), values)
     };
     Value::Object(rows.iter().map(row).collect::<Map<_, _>>())
 }
@@ -384,9 +389,9 @@ fn rows_text(rows: &[Row], args: ApiArgs, server: &str) -> String {
     let (objects, clients) = (text::counted(args.objects, "object"), text::counted(args.clients, "client"));
     let watchers = text::counted(args.watchers, "watcher");
     format!(
-        "{}{objects}, {clients}, {watchers}, of {server}.\n\
-         An event is a change that reaches one watcher, from when it was asked for.\n\
-         Processor time is that server's for each request, whatever else it does; other servers of the cluster have their own.\n",
+        "{}{objects}, {clients}, {watchers}, against {server}.\n\
+         Event latency is the time from sending a change until one watcher receives it.\n\
+         CPU time is per request and covers all work on that server, but not on the other servers.\n",
         align(&table)
     )
 }
@@ -402,10 +407,10 @@ mod tests {
 
     #[test]
     fn a_row_has_its_rate_its_percentiles_and_what_each_request_cost() {
-        let figures = json!({
+        let values = json!({
             "count": 100, "per_second": 50.0, "p50_ms": 50.0, "p99_ms": 99.0, "server_cpu_ms": 2.0, "server_memory_bytes": 3_145_728,
         });
-        assert_eq!(rows_json(&[row(Some(0.2))]), json!({ "get": figures }));
+        assert_eq!(rows_json(&[row(Some(0.2))]), json!({ "get": values }));
         let args = ApiArgs { objects: 1, watchers: 0, clients: 1 };
         let text = rows_text(&[row(Some(0.2)), row(None)], args, "https://h:1");
         let cells = |line: usize| text.lines().nth(line).unwrap().split_whitespace().collect::<Vec<_>>();

@@ -1,10 +1,10 @@
-//! What the benchmarks of the API and of the scheduler have in common: what a process has used, and how figures are written.
+//! Shared by the benchmarks: process resource usage and number formatting.
 
 use std::time::Duration;
 
 use phalanx_runtime::proc;
 
-/// What a process has used since it began.
+/// The resource usage of a process since it started.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Used {
     pub cpu_s: f64,
@@ -12,17 +12,17 @@ pub struct Used {
 }
 
 impl Used {
-    /// From Prometheus' text format.
+    /// Parses Prometheus' text format.
     pub fn parse(text: &str) -> Option<Used> {
-        let figure = |name: &str| {
+        let value = |name: &str| {
             let mut values = text.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
             values.next()?.split_whitespace().next()?.parse::<f64>().ok()
         };
-        let (cpu_s, memory_bytes) = (figure("process_cpu_seconds_total")?, figure("process_resident_memory_bytes")?);
+        let (cpu_s, memory_bytes) = (value("process_cpu_seconds_total")?, value("process_resident_memory_bytes")?);
         Some(Used { cpu_s, memory_bytes })
     }
 
-    /// This process.
+    /// Returns the usage of this process.
     pub fn here() -> Used {
         let pid = std::process::id().cast_signed();
         let cpu_ns = proc::stat(pid).map_or(0, |stat| stat.cpu_ticks * proc::NS_PER_TICK);
@@ -38,14 +38,14 @@ pub fn mib(bytes: f64) -> f64 {
     bytes / 1_048_576.0
 }
 
-/// To three digits behind the point.
+/// Rounds to three decimal places.
 pub fn rounded(number: f64) -> f64 {
     (number * 1e3).round() / 1e3
 }
 
-/// A cell of a table.
-pub fn known(figure: Option<f64>, digits: usize) -> String {
-    figure.map_or("?".to_owned(), |of| format!("{of:.digits$}"))
+/// Formats an optional number as a table cell.
+pub fn known(value: Option<f64>, digits: usize) -> String {
+    value.map_or("?".to_owned(), |of| format!("{of:.digits$}"))
 }
 
 #[cfg(test)]

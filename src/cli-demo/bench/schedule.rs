@@ -1,13 +1,13 @@
-//! `phalanx bench schedule`: how fast pods get their nodes, and what that costs.
+//! `phalanx bench schedule`: measures the scheduler's throughput and resource usage.
 //!
 //! ```text
-//! place   the scheduler's rules alone, in one thread: a node for each pod
-//! create  the nodes and the pods become objects of a store on disk, as clients make them
-//! read    the scheduler begins, and reads all of them
-//! bind    from its first binding to the last one: on disk, and seen by who watches the store
+//! place   the scheduling algorithm alone, in one thread
+//! create  storing the nodes and pods on disk, as clients would
+//! read    the scheduler's startup, which reads them all
+//! bind    from the first binding to the last, stored on disk and seen by a watcher
 //! ```
-//! Store, registry, watches and scheduler are those of every cluster, in this process and without a network. Nodes are objects alone: nobody runs
-//! the pods, and no other controller works. Must leave nothing behind: the store is in a temporary directory.
+//! The real store, registry, watches and scheduler run in this process, without a network. Nodes exist only as objects,
+//! and no controller runs. The store is in a temporary directory that is always removed.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -37,43 +37,43 @@ use tokio::task::JoinSet;
 use super::results::{Used, known, mib, per_second, rounded};
 use super::{directory, remove};
 
-/// Objects that are created at a time.
+/// Number of concurrent creates.
 const WRITERS: u32 = 64;
-/// Pods of one application, with labels of their own. As many must be able to stay away from each other.
+/// Pods per application, each with its own labels. This many must be able to run on separate nodes.
 const APPLICATION_PODS: u32 = 200;
 const ZONES: u32 = 3;
-/// What each pod asks for.
+/// The resource requests of each pod.
 const POD_CPU_MILLI: u32 = 100;
 const POD_MEMORY_MIB: u32 = 128;
-/// Without another binding for so long the scheduler is stuck.
+/// The scheduler counts as stuck after this long without a binding.
 const STALL: Duration = Duration::from_secs(60);
-/// It may take as much longer until the first one, for each object that is read before.
+/// Extra time for the first binding, per object to read.
 const READ_MAX: Duration = Duration::from_millis(1);
-/// What the names of pods begin with, before their numbers.
+/// The prefix of pod names.
 const POD_PREFIX: &str = "pod-";
-/// What the text of a pod says that has a node.
+/// A substring of the JSON of every bound pod.
 const HAS_NODE: &str = "\"nodeName\":";
 
-/// How to measure.
+/// Arguments of `phalanx bench schedule`.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct ScheduleArgs {
-    /// How many nodes there are
+    /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 5_000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub nodes: u32,
 
-    /// How many pods wait for one
+    /// Number of pods to schedule
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub pods: u32,
 
-    /// No two pods of an application go to one node
+    /// Use anti-affinity, so that no two pods of an application share a node
     #[arg(long)]
     pub affinity: bool,
 
-    /// The pods of an application are spread evenly over zones
+    /// Spread the pods of each application evenly over zones
     #[arg(long)]
     pub spread: bool,
 
-    /// Pods get no token of their account, nor a volume for it: a million take less memory
+    /// Do not mount service account tokens, which saves memory with a million pods
     #[arg(long)]
     pub no_tokens: bool,
 }
@@ -85,18 +85,18 @@ pub async fn run(args: ScheduleArgs, global: &Global) -> Result<(), CliError> {
     Bed::lend(measured, show).await
 }
 
-/// One part of the work.
+/// The results of one phase.
 #[derive(Clone, Copy, Debug)]
 struct Row {
     what: &'static str,
     count: usize,
     took: Duration,
     cpu_s: f64,
-    /// Of the whole process, afterwards.
+    /// The memory of the whole process afterwards.
     memory_bytes: f64,
 }
 
-/// From when a part of the work is measured.
+/// The start of a phase.
 #[derive(Clone, Copy)]
 struct Start {
     at: Instant,
@@ -120,7 +120,7 @@ impl Row {
     }
 }
 
-/// What a server has, without the rest of it.
+/// The storage layers of a server, without the rest.
 pub struct Bed {
     store: ReplicatedStore,
     pub registry: Registry,
@@ -128,7 +128,7 @@ pub struct Bed {
 }
 
 impl Bed {
-    /// Measures with a bed that is there for that alone, prints what `show` makes of it, and leaves nothing behind.
+    /// Runs a measurement on a temporary test bed, prints the result with `show`, and cleans up.
     pub async fn lend<R>(
         measure: impl AsyncFnOnce(&Bed, &Progress) -> Result<R, CliError>,
         show: impl FnOnce(R) -> Result<String, CliError>,
@@ -172,7 +172,7 @@ impl Bed {
         progress.set(format!("Finding nodes for {all}"));
         let place = tokio::task::spawn_blocking(move || {
             let placed = place(args);
-            // A million pods leave much behind, which is not to count for what comes.
+            // Release the memory left by this phase, so that it does not count toward the next.
             phalanx_sys::give_back();
             placed
         });
@@ -186,7 +186,7 @@ impl Bed {
         Ok(rows)
     }
 
-    /// Creates objects as clients do, one by one and many at a time.
+    /// Creates objects with concurrent single requests, as clients do.
     pub async fn create<K: ApiObject>(
         &self,
         namespace: Option<&'static str>,
@@ -211,7 +211,7 @@ impl Bed {
         Ok(())
     }
 
-    /// Lets the scheduler begin, and waits until all pods have a node.
+    /// Starts the scheduler and waits until all pods are bound.
     async fn bind(&self, args: ScheduleArgs, progress: &Progress) -> Result<Vec<Row>, CliError> {
         let pods = args.pods as usize;
         progress.set(format!("Binding {}", text::counted(pods, "pod")));
@@ -220,18 +220,18 @@ impl Bed {
         self.follow(&mut watch, &mut bound).await?;
         let start = Start::now();
         let (children, _watches) = control_children(&deps);
-        // The first one is the scheduler, which needs none of the others.
+        // The first child is the scheduler, which needs none of the others.
         let control = children.into_iter().take(1);
         let control = control.fold(SupervisorSpec::new("control", Strategy::RestForOne), SupervisorSpec::child);
         let _control = self.system.start(control).await.map_err(CliError::new)?;
         let mut first: Option<(Start, usize, Row)> = None;
         while bound.count < pods {
-            let patience = if first.is_none() { STALL + READ_MAX * (args.nodes + args.pods) } else { STALL };
-            match tokio::time::timeout(patience, self.follow(&mut watch, &mut bound)).await {
+            let stall_timeout = if first.is_none() { STALL + READ_MAX * (args.nodes + args.pods) } else { STALL };
+            match tokio::time::timeout(stall_timeout, self.follow(&mut watch, &mut bound)).await {
                 Ok(more) => more?,
                 Err(_) => {
                     let (count, all) = (bound.count, text::counted(pods, "pod"));
-                    let why = format!("{count} of {all} got a node, and no other gets one");
+                    let why = format!("the scheduler stalled after binding {count} of {all}");
                     return Err(CliError::new(why));
                 }
             }
@@ -242,30 +242,30 @@ impl Bed {
         }
         Ok(match first {
             Some((since, before, read)) if before < pods => vec![read, since.row("bind", pods - before)],
-            // So few that they were bound at once.
+            // There were so few pods that they were all bound at once.
             _ => vec![start.row("bind", pods)],
         })
     }
 
-    /// Takes in what happens to pods next, or first all there is. Nothing is decoded, so that this costs next to nothing beside what is measured.
+    /// Processes the next pod events, or first lists all pods. Nothing is decoded, to keep this out of the measurement.
     async fn follow(&self, watch: &mut Option<Watch>, bound: &mut Bound) -> Result<(), CliError> {
         if let Some(known) = watch
             && let Some(Ok(batch)) = known.next().await
         {
-            batch.events.iter().for_each(|event| bound.look(&event.kv));
+            batch.events.iter().for_each(|event| bound.record(&event.kv));
             return Ok(());
         }
-        // Or other work kept this from following for so long that the store has forgotten what came next.
+        // This also happens if the watch fell so far behind that the store compacted its next event.
         let prefix =
             self.registry.kinds().by_kind("", "v1", "Pod").map(|kind| kind.storage_prefix()).unwrap_or_default();
         let all = self.store.range(RangeRequest::prefix(&prefix), Consistency::Local).await.map_err(CliError::new)?;
-        all.kvs.iter().for_each(|kv| bound.look(kv));
+        all.kvs.iter().for_each(|kv| bound.record(kv));
         *watch = Some(self.store.watch(prefix.clone(), prefix_end(&prefix), all.revision + 1).map_err(CliError::new)?);
         Ok(())
     }
 }
 
-/// The pods that have a node, by their numbers.
+/// The bound pods, by number.
 struct Bound {
     has_node: Vec<bool>,
     count: usize,
@@ -276,14 +276,14 @@ impl Bound {
         Bound { has_node: vec![false; pods], count: 0 }
     }
 
-    /// A pod as it is stored.
-    fn look(&mut self, pod: &KeyValue) {
+    /// Records a stored pod, if it is bound.
+    fn record(&mut self, pod: &KeyValue) {
         if std::str::from_utf8(&pod.value).is_ok_and(|text| text.contains(HAS_NODE)) {
             self.note(pod.key.rsplit('/').next().unwrap_or_default());
         }
     }
 
-    /// It may be told more than once.
+    /// Records a bound pod. Duplicates are ignored.
     fn note(&mut self, pod: &str) {
         let number = pod.strip_prefix(POD_PREFIX).and_then(|number| number.parse::<usize>().ok());
         if let Some(known) = number.and_then(|number| self.has_node.get_mut(number))
@@ -294,7 +294,7 @@ impl Bound {
     }
 }
 
-/// What scheduler and controllers need where there are no members.
+/// Returns the dependencies of the scheduler and controllers for a cluster without real nodes.
 pub fn control_deps(registry: Registry) -> ControlDeps {
     ControlDeps {
         recorder: Recorder::start(registry.clone()),
@@ -335,7 +335,7 @@ fn place(args: ScheduleArgs) -> Result<Row, CliError> {
     Ok(start.row("place", waiting.len()))
 }
 
-/// One of some equal nodes in a few zones, which together have room for twice the pods.
+/// Returns one of many identical nodes in a few zones. Together they have capacity for twice the pods.
 pub fn node(number: u32, args: ScheduleArgs) -> Result<Node, CliError> {
     let pods = (2 * args.pods.div_ceil(args.nodes)).max(110);
     let name = format!("node-{number:06}");
@@ -354,8 +354,8 @@ pub fn node(number: u32, args: ScheduleArgs) -> Result<Node, CliError> {
     }))?)
 }
 
-/// One of an application. Those of one come one after another, as controllers make them. Made without JSON as far as it goes: there are many of
-/// them, and it is not to be measured how they are made.
+/// Returns a pod. Those of one application are consecutive, as controllers create them. It avoids JSON where possible,
+/// so that building pods does not affect the measurement.
 fn pod(number: u32, args: ScheduleArgs) -> Result<Pod, CliError> {
     let application = format!("app-{}", number / APPLICATION_PODS.min(args.nodes));
     let labels: BTreeMap<String, String> = [("app".to_owned(), application)].into_iter().collect();
@@ -401,14 +401,14 @@ fn pod(number: u32, args: ScheduleArgs) -> Result<Pod, CliError> {
 
 fn rows_json(rows: &[Row]) -> Value {
     let row = |row: &Row| {
-        let figures = json!({
+        let values = json!({
             "count": row.count,
             "seconds": rounded(row.took.as_secs_f64()),
             "per_second": rounded(per_second(row.count, row.took)),
             "cpu_ms": rounded(row.cpu_ms()),
             "memory_bytes": row.memory_bytes as u64,
         });
-        (row.what.to_owned(), figures)
+        (row.what.to_owned(), values)
     };
     Value::Object(rows.iter().map(row).collect::<Map<_, _>>())
 }
@@ -431,15 +431,15 @@ fn rows_text(rows: &[Row], args: ScheduleArgs) -> String {
     let tokens = if no_tokens { " without tokens" } else { "" };
     let rules = match (affinity, spread) {
         (false, false) => "",
-        (true, false) => ", apart from their like",
+        (true, false) => ", with anti-affinity",
         (false, true) => ", spread over zones",
-        (true, true) => ", apart from their like and spread over zones",
+        (true, true) => ", with anti-affinity and spread over zones",
     };
     let cores = text::counted(std::thread::available_parallelism().map_or(0, usize::from), "core");
     format!(
-        "{}{pods}{tokens}{rules} on {nodes}, objects alone; {cores}.\n\
-         `place` is the search for nodes alone, in one thread. `bind` is from the first binding to the last: on disk, and seen by who watches.\n\
-         Processor time and memory are this process's, which is all of it: scheduler, store and watches.\n",
+        "{}{pods}{tokens}{rules} on {nodes} (simulated); {cores}.\n\
+         `place` is node selection alone, in one thread. `bind` is from the first binding to the last, stored on disk and seen by a watcher.\n\
+         CPU time and memory cover this whole process: scheduler, store and watches.\n",
         align(&table)
     )
 }
@@ -469,7 +469,7 @@ mod tests {
         assert_eq!(bound.count, 2);
         for (text, count) in [(r#"{"spec":{}}"#, 2), (r#"{"spec":{"nodeName":"n"}}"#, 3)] {
             let (key, value) = ("/registry/pods/default/pod-0000001".into(), text.into());
-            bound.look(&KeyValue { key, value, create_revision: 1, mod_revision: 1, version: 1 });
+            bound.record(&KeyValue { key, value, create_revision: 1, mod_revision: 1, version: 1 });
             assert_eq!(bound.count, count, "{text}");
         }
     }
@@ -477,9 +477,9 @@ mod tests {
     #[test]
     fn a_row_has_its_rate_and_what_each_cost() {
         let row = Row { what: "bind", count: 100, took: Duration::from_secs(2), cpu_s: 0.2, memory_bytes: 3_145_728.0 };
-        let figures =
+        let values =
             json!({"count": 100, "seconds": 2.0, "per_second": 50.0, "cpu_ms": 2.0, "memory_bytes": 3_145_728});
-        assert_eq!(rows_json(&[row]), json!({ "bind": figures }));
+        assert_eq!(rows_json(&[row]), json!({ "bind": values }));
         let args = ScheduleArgs { nodes: 1, pods: 100, affinity: false, spread: false, no_tokens: true };
         let text = rows_text(&[row], args);
         let cells: Vec<&str> = text.lines().nth(1).expect("a row").split_whitespace().collect();

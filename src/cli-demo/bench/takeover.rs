@@ -1,12 +1,12 @@
-//! `phalanx bench takeover`: how soon a new leader is of use, with many objects stored.
+//! `phalanx bench takeover`: measures how soon a new leader does useful work when many objects are stored.
 //!
 //! ```text
-//! cold    it has read nothing: scheduler and controllers begin from the store alone
-//! warm    it has followed another leader, and read ahead what they begin with
+//! cold    the scheduler and controllers start with empty caches
+//! warm    they start with the caches that a follower keeps
 //! ```
-//! Each begins where the last leader has left a pod without a node, and an application that lacks one of its pods. The time counts from when a server
-//! knows that it leads; how long an election takes is measured by `bench failover`. Store, registry, scheduler and all controllers are those of every
-//! cluster, in this process; nodes are objects alone. Must leave nothing behind: the store is in a temporary directory.
+//! Each run starts with one unscheduled pod and one application that lacks a pod. Timing starts when the server becomes
+//! leader; `bench failover` measures the election. The real store, registry, scheduler and controllers run in this
+//! process, and nodes exist only as objects. The store is in a temporary directory that is always removed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,19 +28,19 @@ use super::results::{Used, known, mib, rounded};
 use super::schedule::{Bed, ScheduleArgs, control_deps, node};
 
 const NAMESPACE: &str = "default";
-/// Pods of each application.
+/// Pods per application.
 const APPLICATION_PODS: u32 = 10;
-/// Pods of each node.
+/// Pods per node.
 const NODE_PODS: u32 = 100;
-/// Without an event for so long the new leader is stuck.
+/// The new leader counts as stuck after this long without an event.
 const STALL: Duration = Duration::from_secs(120);
-/// How often it is looked whether a leader has done all that there was to do.
-const CALM_POLL: Duration = Duration::from_millis(50);
+/// Polling interval while waiting for a leader to become idle.
+const IDLE_POLL: Duration = Duration::from_millis(50);
 
-/// How to measure.
+/// Arguments of `phalanx bench takeover`.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct TakeoverArgs {
-    /// How many objects are stored: pods, and the ReplicaSets that they are of
+    /// Number of stored objects (pods and their ReplicaSets)
     #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(22..=1_000_000))]
     pub objects: u32,
 }
@@ -52,32 +52,32 @@ pub async fn run(args: TakeoverArgs, global: &Global) -> Result<(), CliError> {
     Bed::lend(measured, show).await
 }
 
-/// One beginning.
+/// The results of one takeover.
 #[derive(Clone, Copy, Debug)]
 struct Row {
     what: &'static str,
-    /// Until the pod that waited had a node, on disk.
+    /// Time until the pending pod's binding was stored.
     bound: Duration,
-    /// Until the application had all its pods again, the last one with a node.
+    /// Time until the missing pod was replaced and bound.
     replaced: Duration,
-    /// Of the whole process, afterwards.
+    /// The memory of the whole process afterwards.
     memory_bytes: f64,
 }
 
 async fn measure(bed: &Bed, args: TakeoverArgs, progress: &Progress) -> Result<Vec<Row>, CliError> {
     progress.set(format!("Creating {}", text::counted(args.objects, "object")));
     let applications = create(bed, args).await?;
-    progress.set("Beginning from the store");
+    progress.set("Starting with empty caches");
     let cold = begin(bed, "cold", ReadAhead::default(), &applications).await?;
-    progress.set("Reading ahead");
+    progress.set("Warming the caches");
     let ahead = read_ahead();
     ahead.read(&bed.registry).await;
-    progress.set("Beginning with what was read");
+    progress.set("Starting with warm caches");
     let warm = begin(bed, "warm", ahead, &applications).await?;
     Ok(vec![cold, warm])
 }
 
-/// Makes nodes, applications and their pods, which have their nodes. Returns the uids of the applications.
+/// Creates the nodes, the applications and their bound pods. Returns the UIDs of the applications.
 async fn create(bed: &Bed, args: TakeoverArgs) -> Result<Arc<[String]>, CliError> {
     let applications = args.objects / (APPLICATION_PODS + 1);
     let pods = applications * APPLICATION_PODS;
@@ -85,7 +85,7 @@ async fn create(bed: &Bed, args: TakeoverArgs) -> Result<Arc<[String]>, CliError
     let room = ScheduleArgs { nodes, pods, affinity: false, spread: false, no_tokens: false };
     bed.create(None, nodes, move |number| node(number, room)).await?;
     bed.create(Some(NAMESPACE), applications, application).await?;
-    // In the order of their names, which is that of their numbers.
+    // Sorted by name, which is also the order of their numbers.
     let stored = bed.registry.api::<ReplicaSet>().list(Some(NAMESPACE), &ListOptions::default()).await;
     let uids = stored.map_err(CliError::new)?.into_iter().filter_map(|set| set.metadata.uid);
     let uids: Arc<[String]> = uids.collect();
@@ -105,12 +105,12 @@ async fn create(bed: &Bed, args: TakeoverArgs) -> Result<Arc<[String]>, CliError
     Ok(uids)
 }
 
-/// Lets scheduler and controllers begin, and waits until they have done what was left to do.
+/// Starts the scheduler and controllers, and waits until they have done the pending work.
 async fn begin(bed: &Bed, what: &'static str, ahead: ReadAhead, applications: &[String]) -> Result<Row, CliError> {
     let (pods, store) = (bed.registry.api::<Pod>(), bed.registry.store());
     let waiting = typed_of(&pod(what, what))?;
     pods.create(Some(NAMESPACE), &waiting, &WriteOptions::default()).await.map_err(CliError::new)?;
-    // Of the last application, which is looked at last where all take turns.
+    // Take it from the last application, which is reconciled last.
     let lost = applications.len() as u32 * APPLICATION_PODS - if ahead.is_empty() { 1 } else { 2 };
     let at_once = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
     pods.delete(Some(NAMESPACE), &pod_name(lost), &at_once).await.map_err(CliError::new)?;
@@ -134,17 +134,17 @@ async fn begin(bed: &Bed, what: &'static str, ahead: ReadAhead, applications: &[
             replaced = replaced.or(took);
         }
     }
-    calm(&watches).await?;
+    until_idle(&watches).await?;
     let memory_bytes = Used::here().memory_bytes;
     control.stop().await;
     Ok(Row { what, bound: bound.unwrap_or_default(), replaced: replaced.unwrap_or_default(), memory_bytes })
 }
 
-/// The next pod that has got a node.
+/// Returns the next pod that is bound.
 async fn next_bound(events: &mut TypedWatch<Pod>) -> Result<Pod, CliError> {
     loop {
         let event = tokio::time::timeout(STALL, events.next()).await;
-        match event.map_err(|_| CliError::new("the new leader binds no pod"))? {
+        match event.map_err(|_| CliError::new("the new leader did not bind any pod"))? {
             Some(TypedEvent::Added(pod) | TypedEvent::Modified(pod)) => {
                 if pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some()) {
                     return Ok(pod);
@@ -157,8 +157,8 @@ async fn next_bound(events: &mut TypedWatch<Pod>) -> Result<Pod, CliError> {
     }
 }
 
-/// Waits until every application has been looked at, so that the next leader finds them as they should be.
-async fn calm(watches: &Watches) -> Result<(), CliError> {
+/// Waits until every application has been reconciled, so that the next leader starts from a settled state.
+async fn until_idle(watches: &Watches) -> Result<(), CliError> {
     let (sets, whole) = (watches.replica_sets.informer(), APPLICATION_PODS.cast_signed());
     let (mut left, mut since) = (usize::MAX, Instant::now());
     loop {
@@ -170,9 +170,9 @@ async fn calm(watches: &Watches) -> Result<(), CliError> {
         if now < left {
             (left, since) = (now, Instant::now());
         } else if since.elapsed() > STALL {
-            return Err(CliError::new(format!("nobody looks at {now} of the applications")));
+            return Err(CliError::new(format!("{now} of the applications were not reconciled")));
         }
-        tokio::time::sleep(CALM_POLL).await;
+        tokio::time::sleep(IDLE_POLL).await;
     }
 }
 
@@ -206,12 +206,12 @@ fn ms(took: Duration) -> f64 {
 
 fn rows_json(rows: &[Row]) -> Value {
     let row = |row: &Row| {
-        let figures = json!({
+        let values = json!({
             "bound_ms": rounded(ms(row.bound)),
             "replaced_ms": rounded(ms(row.replaced)),
             "memory_bytes": row.memory_bytes as u64,
         });
-        (row.what.to_owned(), figures)
+        (row.what.to_owned(), values)
     };
     Value::Object(rows.iter().map(row).collect::<Map<_, _>>())
 }
@@ -220,14 +220,14 @@ fn rows_text(rows: &[Row], args: TakeoverArgs) -> String {
     let header = ["LEADER", "POD BOUND MS", "POD REPLACED MS", "MEMORY MIB"];
     let mut table = vec![header.map(str::to_owned).to_vec()];
     for row in rows {
-        let figures = [ms(row.bound), ms(row.replaced), mib(row.memory_bytes)];
-        table.push([row.what.to_owned()].into_iter().chain(figures.map(|of| known(Some(of), 0))).collect());
+        let values = [ms(row.bound), ms(row.replaced), mib(row.memory_bytes)];
+        table.push([row.what.to_owned()].into_iter().chain(values.map(|of| known(Some(of), 0))).collect());
     }
     let cores = text::counted(std::thread::available_parallelism().map_or(0, usize::from), "core");
     format!(
-        "{}{}; {cores}. From when a server knows that it leads until a pod that waited has a node, and until a missing one\n\
-         is replaced. `cold` has read nothing before; `warm` has followed another leader, as the servers of a cluster do.\n\
-         Memory is this process's, with the store.\n",
+        "{}{}; {cores}. Time from becoming leader until a pending pod is bound, and until a missing one\n\
+         is replaced. `cold` starts with empty caches; `warm` starts with a follower's caches, as in a real cluster.\n\
+         Memory covers this whole process, including the store.\n",
         align(&table),
         text::counted(args.objects, "object")
     )

@@ -1,9 +1,9 @@
-//! The show: what is Ready where, what is being timed, what was said. A function of events and their times.
+//! The state of the demo, computed from events: Ready pods per node, stopwatches and messages.
 //!
 //! ```text
 //!   Kill(node) ──▶ stopwatch starts ── Change... ──▶ goal reached? ──▶ stopwatch stops at that event's time
 //! ```
-//! Pure: times are handed in, as the time since the show began. Driven by `run`, drawn by `view` and `lines`.
+//! Does no I/O; times are passed in, relative to the start. `run` drives it, and `view` and `lines` display it.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,7 +13,7 @@ pub use phalanx_cli_base::text::ms;
 use phalanx_cli_ui::failover::board::{Board, Change, News};
 use serde_json::{Value, json};
 
-/// Lines that are kept for the view.
+/// Number of message lines kept for the view.
 pub const FEED_MAX: usize = 500;
 
 /// A node of the cluster.
@@ -26,11 +26,11 @@ pub struct Node {
 /// What stops a stopwatch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Goal {
-    /// As many pods as wanted are Ready on nodes that live.
+    /// The desired number of pods is Ready on live nodes.
     Replicas,
     /// A write has been acknowledged.
     Write,
-    /// These nodes are Ready, and exactly as many pods as wanted exist, all Ready.
+    /// These nodes are Ready, and exactly the desired number of pods exist, all Ready.
     Settled(Vec<String>),
 }
 
@@ -39,29 +39,29 @@ pub enum Goal {
 pub struct Stopwatch {
     /// What happened.
     pub title: String,
-    /// What is waited for, in words.
+    /// A description of the goal.
     pub until: String,
     pub goal: Goal,
     /// Pods that were lost.
     pub pods: usize,
-    /// Since the show began.
+    /// The start time, relative to the start of the demo.
     pub started: Duration,
     /// How long it took, once it is over.
     pub took: Option<Duration>,
 }
 
-/// What may happen.
+/// An input to the demo's state.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// A new act begins.
+    /// A new phase starts.
     Act(String),
-    /// Something to say.
+    /// A message for the user.
     Note(String),
-    /// The cluster consists of these.
+    /// The nodes of the cluster.
     Nodes(Vec<Node>),
-    /// Who leads, if anyone is known to.
+    /// The current leader, if known.
     Leader(Option<String>),
-    /// A server has shown something.
+    /// An update from a server.
     Change(Change),
     /// A node is about to be killed.
     Kill { node: String, leader: bool },
@@ -71,7 +71,7 @@ pub enum Event {
     Written,
 }
 
-/// The state of the show.
+/// The state of the demo.
 #[derive(Clone, Debug)]
 pub struct Show {
     pub replicas: usize,
@@ -84,7 +84,7 @@ pub struct Show {
 }
 
 impl Show {
-    /// Before anything has happened.
+    /// Creates the initial state.
     pub fn new(replicas: usize) -> Self {
         Self {
             replicas,
@@ -97,29 +97,29 @@ impl Show {
         }
     }
 
-    /// Takes in an event that happened at `now`; gives what is to be said of it.
+    /// Applies an event that happened at `now`, and returns the messages to print.
     pub fn apply(&mut self, event: Event, now: Duration) -> Vec<String> {
-        let mut said = Vec::new();
+        let mut messages = Vec::new();
         match event {
             Event::Act(act) => {
-                said.push(act.clone());
+                messages.push(act.clone());
                 self.act = act;
             }
-            Event::Note(note) => said.push(note),
+            Event::Note(note) => messages.push(note),
             Event::Nodes(nodes) => self.nodes = nodes,
             Event::Leader(leader) => {
                 if let Some(name) = leader.as_ref().filter(|_| leader != self.leader) {
-                    said.push(format!("{name} leads the control plane"));
+                    messages.push(format!("{name} leads the control plane"));
                 }
                 self.leader = leader;
             }
-            Event::Change(change) => said.extend(self.board.apply(change).into_iter().map(tell)),
+            Event::Change(change) => messages.extend(self.board.apply(change).into_iter().map(describe)),
             Event::Kill { node, leader } => {
                 let pods = self.board.kill(&node);
                 let what = if leader { "leader " } else { "node " };
-                said.push(format!("kill -9: {what}{node} and the {} on it", text::counted(pods, "pod")));
+                messages.push(format!("kill -9: {what}{node} and the {} on it", text::counted(pods, "pod")));
                 let title = format!("{what}{node} killed");
-                let until = format!("{0}/{0} pods Ready on the nodes left", self.replicas);
+                let until = format!("{0}/{0} pods Ready on the remaining nodes", self.replicas);
                 self.start(&title, until, Goal::Replicas, pods, now);
                 if leader {
                     self.leader = None;
@@ -129,42 +129,42 @@ impl Show {
             Event::Restart(nodes) => {
                 nodes.iter().for_each(|node| self.board.restart(node));
                 let title = format!("{} started again", nodes.join(" and "));
-                said.push(title.clone());
-                let until = format!("nodes Ready, {0}/{0} pods Ready, none too many", self.replicas);
+                messages.push(title.clone());
+                let until = format!("nodes Ready, {0}/{0} pods Ready, no extra pods", self.replicas);
                 self.start(&title, until, Goal::Settled(nodes), 0, now);
             }
-            Event::Written => said.extend(self.stop(now, |goal, _| *goal == Goal::Write)),
+            Event::Written => messages.extend(self.stop(now, |goal, _| *goal == Goal::Write)),
         }
         let replicas = self.replicas;
-        said.extend(self.stop(now, |goal, board| match goal {
+        messages.extend(self.stop(now, |goal, board| match goal {
             Goal::Replicas => board.ready() >= replicas,
             Goal::Settled(nodes) => board.settled(replicas) && nodes.iter().all(|n| board.node_ready(n)),
             Goal::Write => false,
         }));
-        for line in &said {
+        for line in &messages {
             if self.feed.len() == FEED_MAX {
                 self.feed.pop_front();
             }
             self.feed.push_back((now, line.clone()));
         }
-        said
+        messages
     }
 
     fn start(&mut self, title: &str, until: String, goal: Goal, pods: usize, now: Duration) {
         self.stopwatches.push(Stopwatch { title: title.to_owned(), until, goal, pods, started: now, took: None });
     }
 
-    /// Stops what has reached its goal.
+    /// Stops the stopwatches whose goal is reached.
     fn stop(&mut self, now: Duration, reached: impl Fn(&Goal, &Board) -> bool) -> Vec<String> {
-        let mut said = Vec::new();
+        let mut messages = Vec::new();
         for watch in self.stopwatches.iter_mut().filter(|w| w.took.is_none()) {
             if reached(&watch.goal, &self.board) {
                 let took = now.saturating_sub(watch.started);
                 watch.took = Some(took);
-                said.push(format!("{}: {} after {}", watch.title, watch.until, ms(took)));
+                messages.push(format!("{}: {} after {}", watch.title, watch.until, ms(took)));
             }
         }
-        said
+        messages
     }
 
     /// Whether every stopwatch has stopped.
@@ -172,7 +172,7 @@ impl Show {
         self.stopwatches.iter().all(|w| w.took.is_some())
     }
 
-    /// The measurements, for programs.
+    /// Returns the measurements as JSON.
     pub fn json(&self) -> Value {
         let rows: Vec<Value> = self
             .stopwatches
@@ -186,7 +186,7 @@ impl Show {
     }
 }
 
-fn tell(news: News) -> String {
+fn describe(news: News) -> String {
     match news {
         News::Placed { pod, node } => format!("{pod} placed on {node}"),
         News::Ready { pod, node } => format!("{pod} Ready on {node}"),
@@ -236,9 +236,9 @@ mod tests {
         assert_eq!(show.stopwatches[0].pods, 1);
         show.apply(pod("c", "n2", false, 5), at(1500));
         assert!(!show.all_stopped());
-        let said = show.apply(pod("c", "n2", true, 6), at(1700));
+        let messages = show.apply(pod("c", "n2", true, 6), at(1700));
         assert_eq!(show.stopwatches[0].took, Some(at(700)));
-        assert_eq!(said, ["c Ready on n2", "node n1 killed: 2/2 pods Ready on the nodes left after 700 ms"]);
+        assert_eq!(messages, ["c Ready on n2", "node n1 killed: 2/2 pods Ready on the remaining nodes after 700 ms"]);
         show.apply(pod("c", "n2", false, 7), at(1800));
         assert_eq!(show.stopwatches[0].took, Some(at(700)), "what is measured stays");
     }

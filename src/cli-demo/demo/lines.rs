@@ -1,4 +1,4 @@
-//! The show without a terminal: one line an event, with its time; and the table at the end.
+//! The demo's plain output: one timestamped line per event, and the final table.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ pub fn line(at: Duration, text: &str) -> String {
     format!("[{:>7.3} s] {text}", at.as_secs_f64())
 }
 
-/// The table of what was measured. On a terminal of so many columns, longer cells take several lines.
+/// Formats the measurements. If `columns` is set, long cells wrap to fit.
 pub fn table(show: &Show, columns: Option<u16>) -> String {
     let mut table = Table::new();
     if let Some(columns) = columns {
@@ -32,9 +32,9 @@ pub fn table(show: &Show, columns: Option<u16>) -> String {
     table.to_string()
 }
 
-/// What the figures are, and what they are not.
+/// Explains what the measurements do and do not show.
 pub const HONESTY: &str = "\
-Each figure is one run on this machine: wall clock from just before SIGKILL\n\
+Each result is one run on this machine: wall clock from just before SIGKILL\n\
 (or start) to the moment at which a client of the API saw the result. All nodes\n\
 are processes of one machine, so there is no network between them, and no disk\n\
 or power was lost. `phalanx bench failover` repeats it and gives percentiles.";
@@ -61,7 +61,7 @@ mod tests {
         let text = table(&show, Some(80));
         let widest = text.lines().chain(HONESTY.lines()).map(|line| line.chars().count()).max();
         assert!(widest <= Some(80), "{text}");
-        assert!(text.contains("n4 and n1 started again") && text.contains("none too many"), "{text}");
+        assert!(text.contains("n4 and n1 started again") && text.contains("no extra pods"), "{text}");
         assert!(table(&show, None).lines().any(|line| line.chars().count() > 80));
     }
 

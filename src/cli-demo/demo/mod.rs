@@ -1,6 +1,6 @@
-//! `phalanx demo`: a cluster that heals itself, in one command, without root and without kubectl.
+//! `phalanx demo`: shows a cluster recovering from failures, in one command, without root or kubectl.
 //!
-//! `core` is the show as a function of events, `view` and `lines` show it, `run` makes it happen.
+//! `core` holds the state, `view` and `lines` display it, and `run` performs the steps.
 
 pub mod core;
 pub mod lines;
@@ -10,31 +10,29 @@ pub mod view;
 use clap::Args;
 use phalanx_cli_base::{CliError, Global};
 
-/// Shows a cluster that heals itself: starts five nodes, kills one, kills the leader, measures.
+/// Arguments of `phalanx demo`.
 #[derive(Args, Clone, Debug)]
-#[command(
-    after_help = "It works in a temporary directory, which is removed at the end, as is everything that was started.
-Exit code 0 only if all replicas were Ready again each time.
+#[command(after_help = "The demo uses a temporary directory, and removes it and stops all its processes at the end.
+The exit code is 0 only if all replicas became Ready again after each failure.
 
 Examples:
-  phalanx demo              a live view on a terminal, lines otherwise
-  phalanx demo --plain      lines, also on a terminal
-  phalanx demo -o json      the measurements, for a program"
-)]
+  phalanx demo              Show a live view on a terminal, plain lines otherwise
+  phalanx demo --plain      Print plain lines, even on a terminal
+  phalanx demo -o json      Print the measurements as JSON")]
 pub struct DemoArgs {
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(4..=20))]
     pub nodes: u32,
 
-    /// How many of them are servers, odd
+    /// Number of nodes that are servers (odd)
     #[arg(long, value_name = "M", default_value_t = 3, value_parser = clap::value_parser!(u32).range(3..=7))]
     pub servers: u32,
 
-    /// How many replicas the Deployment has
+    /// Number of replicas in the Deployment
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=200))]
     pub replicas: u32,
 
-    /// Print lines even on a terminal
+    /// Print plain lines even on a terminal
     #[arg(long)]
     pub plain: bool,
 }

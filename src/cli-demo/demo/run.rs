@@ -1,6 +1,6 @@
-//! Makes the show happen: a cluster of processes, a Deployment, two kills, two restarts; and cleans up.
+//! Performs the demo: starts a cluster and a Deployment, kills two nodes, restarts them, and cleans up.
 //!
-//! Whatever happens, at the end nothing runs and nothing lies about: failure, Ctrl-C, `q`, a panic of the show itself.
+//! No process or file is left behind, even after a failure, Ctrl-C, `q` or a panic.
 
 use std::io::IsTerminal;
 use std::panic::AssertUnwindSafe;
@@ -25,24 +25,24 @@ use super::DemoArgs;
 use super::core::{Event, Node, Show};
 use super::{lines, view};
 
-/// All pods must be Ready for the first time within this time.
+/// Timeout for all pods to become Ready at the start.
 const START_LIMIT: Duration = Duration::from_secs(60);
-/// Each recovery must be over within this time, or the demo has failed.
+/// Timeout for each recovery.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
-/// People need a moment to see what there is before it is killed.
-const BREATH: Duration = Duration::from_millis(1500);
-/// After all is well again, it must stay so for this long.
+/// A pause that lets the user see the state before a node is killed.
+const PAUSE: Duration = Duration::from_millis(1500);
+/// How long the final state must remain stable.
 const STEADY: Duration = Duration::from_secs(1);
 
-/// The show, its clock, and who watches.
+/// The demo's state, clock and output.
 struct Stage {
     show: Mutex<Show>,
     begun: Instant,
     changed: watch::Sender<()>,
     quit: CancellationToken,
-    /// The exit code if it quits before its end.
+    /// The exit code if the demo is quit early.
     quit_code: AtomicU8,
-    /// Lines go to standard output, to standard error, or nowhere since a view draws.
+    /// Where messages go: standard output, standard error, or only the live view.
     out: Out,
 }
 
@@ -54,13 +54,13 @@ enum Out {
 }
 
 impl Stage {
-    fn tell(&self, event: Event) {
+    fn emit(&self, event: Event) {
         let now = self.begun.elapsed();
-        let said = self.show.lock().apply(event, now);
-        for line in said {
+        let messages = self.show.lock().apply(event, now);
+        for line in messages {
             let line = lines::line(now, &line);
             match self.out {
-                // A reader who has gone away: the demo still cleans up.
+                // If the output is closed, the demo quits but still cleans up.
                 Out::Lines => {
                     if println(&line).is_err() {
                         self.quit.cancel();
@@ -74,10 +74,10 @@ impl Stage {
     }
 
     fn note(&self, text: impl Into<String>) {
-        self.tell(Event::Note(text.into()));
+        self.emit(Event::Note(text.into()));
     }
 
-    /// Waits until the show is so.
+    /// Waits until the state satisfies a condition.
     async fn until(&self, what: &str, limit: Duration, is_so: impl Fn(&Show) -> bool) -> Result<(), CliError> {
         let mut changed = self.changed.subscribe();
         let wait = async {
@@ -95,7 +95,7 @@ impl Stage {
             result = tokio::time::timeout(limit, wait) => result.map_err(|_| {
                 let show = self.show.lock();
                 CliError::new(format!(
-                    "{what}: not within {} s; {} of {} pods Ready, {} there",
+                    "{what}: timed out after {} s; {} of {} pods Ready, {} exist",
                     limit.as_secs(), show.board.ready(), show.replicas, show.board.replicas()
                 ))
             }),
@@ -109,7 +109,7 @@ impl Stage {
 
     async fn breathe(&self) -> Result<(), CliError> {
         tokio::select! {
-            () = tokio::time::sleep(BREATH) => Ok(()),
+            () = tokio::time::sleep(PAUSE) => Ok(()),
             () = self.quit.cancelled() => Err(self.interrupted()),
         }
     }
@@ -128,7 +128,7 @@ pub async fn run(args: DemoArgs, global: &Global) -> Result<(), CliError> {
         begun: Instant::now(),
         changed,
         quit: CancellationToken::new(),
-        // A view has keys for it, Ctrl-C among them. Else its reader has gone away.
+        // In the live view, quitting is a key press such as Ctrl-C. Otherwise it means that the output was closed.
         quit_code: AtomicU8::new(if out == Out::View { 128 + 2 } else { EXIT_FAILURE }),
         out,
     });
@@ -150,12 +150,12 @@ pub async fn run(args: DemoArgs, global: &Global) -> Result<(), CliError> {
 
     signals.abort();
     done.cancel();
-    // On a closed terminal the view may wait for keys for ever. It ends with this process.
+    // On a closed terminal, the view may wait for input forever. It ends with the process.
     if let Some(viewer) = viewer
         && std::io::stdout().is_terminal()
         && let Ok(Err(error)) = viewer.await
     {
-        warn(&format!("the terminal could not be drawn on: {error}"));
+        warn(&format!("cannot draw on the terminal: {error}"));
     }
     let show = stage.show.lock().clone();
     if global.json() {
@@ -164,21 +164,21 @@ pub async fn run(args: DemoArgs, global: &Global) -> Result<(), CliError> {
         print(&text::json(&document)?)?;
     } else if !show.stopwatches.is_empty() {
         let terminal = std::io::stdout().is_terminal().then(crossterm::terminal::size);
-        // Some terminals do not know how wide they are, and say 0.
+        // Some terminals report a width of 0.
         let columns = terminal.and_then(Result::ok).map(|(columns, _)| columns).filter(|columns| *columns > 0);
         print(&format!("\n{}\n{}\n", lines::table(&show, columns), lines::HONESTY))?;
     }
     result
 }
 
-/// The show in a directory of its own, which is removed afterwards.
+/// Runs the demo in a temporary directory and removes it afterwards.
 async fn in_directory(stage: &Arc<Stage>, args: &DemoArgs) -> Result<(), CliError> {
     let dir = tempfile::Builder::new()
         .prefix("phalanx-demo-")
         .tempdir()
-        .map_err(|e| CliError::new(format!("no temporary directory: {e}")))?;
+        .map_err(|e| CliError::new(format!("cannot create a temporary directory: {e}")))?;
     let (nodes, servers) = (text::counted(args.nodes, "node"), text::counted(args.servers, "server"));
-    stage.tell(Event::Act(format!("Starting {nodes}, among them {servers}")));
+    stage.emit(Event::Act(format!("Starting {nodes}, including {servers}")));
     let options = UpOptions::of_processes(dir.path().join("cluster"), "demo", args.nodes, args.servers);
     let progress = |progress| match progress {
         UpProgress::Ready { node } => stage.note(format!("{node} is up")),
@@ -193,7 +193,7 @@ async fn in_directory(stage: &Arc<Stage>, args: &DemoArgs) -> Result<(), CliErro
         }
     };
     let played = AssertUnwindSafe(play(stage, &cluster)).catch_unwind().await;
-    stage.tell(Event::Act("Stopping everything".into()));
+    stage.emit(Event::Act("Stopping everything".into()));
     let stopped = stop(&cluster).await;
     let removed = dir.close().map_err(|e| CliError::new(format!("the temporary directory could not be removed: {e}")));
     match played {
@@ -202,11 +202,11 @@ async fn in_directory(stage: &Arc<Stage>, args: &DemoArgs) -> Result<(), CliErro
     }
 }
 
-/// In order if it will, else by force.
+/// Stops the cluster gracefully, and kills whatever remains.
 async fn stop(cluster: &LocalCluster) -> Result<(), CliError> {
     let stopped = cluster.down().await;
     let cluster = cluster.clone();
-    // Finds nothing to kill after an orderly stop.
+    // After a graceful stop, there is nothing left to kill.
     tokio::task::spawn_blocking(move || {
         for node in cluster.nodes() {
             let _ = cluster.kill(&node.name);
@@ -219,15 +219,15 @@ async fn stop(cluster: &LocalCluster) -> Result<(), CliError> {
 
 async fn play(stage: &Arc<Stage>, cluster: &LocalCluster) -> Result<(), CliError> {
     let nodes: Vec<Node> = cluster.nodes().into_iter().map(|n| Node { name: n.name, server: n.server }).collect();
-    stage.tell(Event::Nodes(nodes.clone()));
-    stage.tell(Event::Leader(Some(leader(cluster, None).await?)));
+    stage.emit(Event::Nodes(nodes.clone()));
+    stage.emit(Event::Leader(Some(leader(cluster, None).await?)));
     let clients = clients(cluster).await?;
     let (sender, receiver) = mpsc::channel(CHANGES_QUEUE);
     let _observers = observe(&clients, sender);
     let _listener = listen(stage.clone(), receiver);
 
     let replicas = stage.show.lock().replicas;
-    stage.tell(Event::Act(format!("Applying a Deployment of {}", text::counted(replicas, "replica"))));
+    stage.emit(Event::Act(format!("Applying a Deployment of {}", text::counted(replicas, "replica"))));
     let deployment = workload(replicas);
     let path = format!("/apis/apps/v1/namespaces/{NAMESPACE}/deployments");
     any(&clients, async |c: &ApiClient| c.post(&path, &deployment).await).await?;
@@ -235,18 +235,18 @@ async fn play(stage: &Arc<Stage>, cluster: &LocalCluster) -> Result<(), CliError
     stage.note(format!("{replicas}/{replicas} pods Ready"));
     stage.breathe().await?;
 
-    // Not a server: the control plane keeps its majority through the second kill.
+    // Pick an agent, so that the control plane keeps its quorum after the second kill.
     let agents: Vec<&str> = nodes.iter().filter(|n| !n.server).map(|n| n.name.as_str()).collect();
     let victim = stage.show.lock().board.busiest(agents).map(str::to_owned);
     let victim = victim.ok_or_else(|| CliError::new("no agent runs a pod: there is nothing to show"))?;
-    stage.tell(Event::Act(format!("Killing node {victim}")));
+    stage.emit(Event::Act(format!("Killing node {victim}")));
     kill(stage, cluster, &victim, false).await?;
     stage.until("recovery from the node's death", RECOVERY_LIMIT, Show::all_stopped).await?;
     stage.breathe().await?;
 
     let old = leader(cluster, None).await?;
-    stage.tell(Event::Leader(Some(old.clone())));
-    stage.tell(Event::Act(format!("Killing the leader {old}")));
+    stage.emit(Event::Leader(Some(old.clone())));
+    stage.emit(Event::Act(format!("Killing the leader {old}")));
     kill(stage, cluster, &old, true).await?;
     let survivors: Vec<ApiClient> = clients.iter().filter(|(n, _)| *n != old).map(|(_, c)| c.clone()).collect();
     let accepted = first_accepted(&survivors, RECOVERY_LIMIT);
@@ -254,31 +254,31 @@ async fn play(stage: &Arc<Stage>, cluster: &LocalCluster) -> Result<(), CliError
         accepted = accepted => accepted?,
         () = stage.quit.cancelled() => return Err(stage.interrupted()),
     };
-    stage.tell(Event::Written);
-    stage.tell(Event::Leader(Some(leader(cluster, Some(&old)).await?)));
+    stage.emit(Event::Written);
+    stage.emit(Event::Leader(Some(leader(cluster, Some(&old)).await?)));
     stage.until("recovery from the leader's death", RECOVERY_LIMIT, Show::all_stopped).await?;
     stage.breathe().await?;
 
     let both = vec![victim, old];
-    stage.tell(Event::Act(format!("Starting {} again", both.join(" and "))));
-    stage.tell(Event::Restart(both.clone()));
+    stage.emit(Event::Act(format!("Starting {} again", both.join(" and "))));
+    stage.emit(Event::Restart(both.clone()));
     let starts = both.iter().map(|node| cluster.restart(node));
     futures::future::try_join_all(starts).await.map_err(CliError::new)?;
-    stage.until("all well with both nodes back", RECOVERY_LIMIT, Show::all_stopped).await?;
+    stage.until("recovery after both nodes restarted", RECOVERY_LIMIT, Show::all_stopped).await?;
     steady(stage).await?;
     let there = any(&clients, async |c: &ApiClient| is_there(c, &accepted.name).await).await?;
     if !there {
-        return Err(CliError::new("a write that was acknowledged during the failover is gone"));
+        return Err(CliError::new("a write that was acknowledged during the failover is missing"));
     }
     stage.note("the write acknowledged during the failover is still there");
     Ok(())
 }
 
-/// It must stay as it is for a while.
+/// Checks that the state remains stable for a while.
 async fn steady(stage: &Stage) -> Result<(), CliError> {
     let broken = stage.until("", STEADY, |s| !s.board.settled(s.replicas)).await;
     match broken {
-        Ok(()) => Err(CliError::new("the pods did not stay as they were after the nodes came back")),
+        Ok(()) => Err(CliError::new("the pods did not remain stable after the nodes restarted")),
         Err(_) if stage.quit.is_cancelled() => Err(stage.interrupted()),
         Err(_) => Ok(()),
     }
@@ -286,7 +286,7 @@ async fn steady(stage: &Stage) -> Result<(), CliError> {
 
 async fn kill(stage: &Stage, cluster: &LocalCluster, node: &str, leader: bool) -> Result<(), CliError> {
     // The clock runs from before the first SIGKILL.
-    stage.tell(Event::Kill { node: node.to_owned(), leader });
+    stage.emit(Event::Kill { node: node.to_owned(), leader });
     let (cluster, name) = (cluster.clone(), node.to_owned());
     let killed = tokio::task::spawn_blocking(move || cluster.cut_power(&name)).await.map_err(CliError::new)?;
     let killed = killed.map_err(CliError::new)?;
@@ -297,7 +297,7 @@ async fn kill(stage: &Stage, cluster: &LocalCluster, node: &str, leader: bool) -
     Ok(())
 }
 
-/// Hands what the observers see to the show. Ends when it is dropped.
+/// Forwards the observers' updates to the demo until dropped.
 fn listen(
     stage: Arc<Stage>,
     mut receiver: mpsc::Receiver<phalanx_cli_ui::failover::board::Change>,
@@ -305,7 +305,7 @@ fn listen(
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(async move {
         while let Some(change) = receiver.recv().await {
-            stage.tell(Event::Change(change));
+            stage.emit(Event::Change(change));
         }
     });
     tasks

@@ -1,6 +1,6 @@
-//! The show on a terminal: nodes with their pods, stopwatches, events.
+//! The demo's live view: nodes with their pods, stopwatches and events.
 //!
-//! Draws a [`Show`] and decides nothing. Restores the terminal whatever happens.
+//! Only draws a [`Show`]. Always restores the terminal on exit.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -16,9 +16,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::core::{Node, Show, ms};
 
-/// Time between two pictures.
+/// Time between two frames.
 const FRAME: Duration = Duration::from_millis(40);
-/// Columns between the words above a node, and around them.
+/// Total spacing between and around the words in a node's title.
 const TITLE_SPACES: usize = 3;
 
 /// Draws until `done`; `q`, Esc and Ctrl-C cancel `quit`. Blocks: needs a thread of its own.
@@ -26,7 +26,7 @@ pub fn run(show: &Mutex<Show>, begun: Instant, quit: &CancellationToken, done: &
     let mut terminal = ratatui::try_init()?;
     let result: io::Result<()> = (|| {
         while !done.is_cancelled() {
-            // A copy, so that drawing holds nobody up.
+            // Draw from a copy, so that the lock is not held meanwhile.
             let picture = show.lock().clone();
             terminal.draw(|frame| draw(frame, &picture, begun.elapsed(), quit.is_cancelled()))?;
             if event::poll(FRAME)?
@@ -41,7 +41,7 @@ pub fn run(show: &Mutex<Show>, begun: Instant, quit: &CancellationToken, done: &
         }
         Ok(())
     })();
-    // `restore` panics where it cannot even complain: on a closed terminal, and the cluster is still to be stopped.
+    // `restore` panics on a closed terminal, and the cluster still has to be stopped.
     result.and(ratatui::try_restore())
 }
 
@@ -85,7 +85,7 @@ fn draw_node(frame: &mut Frame<'_>, show: &Show, node: &Node, area: Rect) {
     };
     let star = if show.leader.as_deref() == Some(node.name.as_str()) { "★ " } else { "" };
     let role = if node.server { "server " } else { "agent " };
-    // Where not all has room, who lives is worth more than what it is for.
+    // If space is short, drop the role rather than the state.
     let words = [star, &*node.name, role, state];
     let wanted = words.iter().map(|word| word.chars().count()).sum::<usize>() + TITLE_SPACES;
     let role = if wanted > usize::from(area.width.saturating_sub(2)) { "" } else { role };
@@ -103,7 +103,7 @@ fn draw_node(frame: &mut Frame<'_>, show: &Show, node: &Node, area: Rect) {
                 (_, _, true) => ("●", Color::Green),
                 (_, _, false) => ("◐", Color::Yellow),
             };
-            // The end of the name tells pods apart; its beginning is the same for all.
+            // Only the suffix of the name differs between pods.
             let short = pod.name.rsplit('-').next().unwrap_or(&pod.name);
             Line::from(vec![Span::styled(sign, Style::new().fg(color)), Span::raw(format!(" {short}"))])
         })
@@ -200,7 +200,7 @@ mod tests {
         show.apply(Event::Kill { node: "n1".into(), leader: true }, Duration::ZERO);
         let text = picture(&show, 80, 24);
         for part in
-            ["n1 KILLED", "n5 starting", "n4 and n1 started again: nodes Ready, 20/20 pods Ready, none too many"]
+            ["n1 KILLED", "n5 starting", "n4 and n1 started again: nodes Ready, 20/20 pods Ready, no extra pods"]
         {
             assert!(text.contains(part), "missing {part}:\n{text}");
         }

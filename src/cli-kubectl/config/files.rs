@@ -1,7 +1,7 @@
-//! The kubeconfigs that `phalanx config` shows and changes: one, or those that `$KUBECONFIG` lists, as if they were one.
+//! The files that `phalanx config` works on: one kubeconfig, or all those in `$KUBECONFIG`, merged.
 //!
-//! As with kubectl a change is written to the file that has what is changed, and what is new to the first that exists. Must never write a file in
-//! which nothing has changed, nor carry what one file has into another.
+//! As in kubectl, a change goes to the file that holds the entry, and a new entry to the first existing file. An
+//! unchanged file is never written, and entries never move between files.
 
 use std::path::{Path, PathBuf};
 
@@ -17,9 +17,9 @@ use super::{NEW, entry, find};
 use crate::manifest;
 
 const CURRENT: &str = "current-context";
-/// What the lists of a kubeconfig have, each called by its plural.
+/// The entry types of a kubeconfig. Each list is named by the plural.
 const PARTS: [&str; 3] = ["cluster", "context", "user"];
-/// Where there may be paths, which begin at the directory of their file.
+/// The fields that hold paths, which are relative to their file's directory.
 const PATHS: [(&str, &str); 5] = [
     ("clusters", "/cluster/certificate-authority"),
     ("users", "/user/client-certificate"),
@@ -27,7 +27,7 @@ const PATHS: [(&str, &str); 5] = [
     ("users", "/user/tokenFile"),
     ("users", PLUGIN),
 ];
-/// A bare name is looked for where programs are.
+/// A plugin command without a slash is looked up in `$PATH`.
 const PLUGIN: &str = "/user/exec/command";
 
 /// A kubeconfig as it was read.
@@ -37,14 +37,14 @@ struct File {
     config: Value,
 }
 
-/// There is at least one.
+/// The kubeconfig files; never empty.
 pub struct Files(Vec<File>);
 
 impl Files {
-    /// Those that exist, or else the last. Whoever `makes` something begins that.
+    /// Reads the files that exist, or else the last one, which is created if `makes` is set.
     ///
     /// # Errors
-    /// The first of them cannot be read, or is no kubeconfig. Of others people are told.
+    /// The first file is unreadable or invalid. For the others, this is only a warning.
     pub fn read(mut paths: Vec<PathBuf>, makes: bool) -> Result<Self, CliError> {
         let last = paths.pop();
         paths.retain(|path| path.exists());
@@ -54,7 +54,7 @@ impl Files {
             let text = if makes && !path.exists() { NEW.to_owned() } else { manifest::read(&path)? };
             let unusable = |why: &dyn std::fmt::Display| CliError::new(format!("{}: {why}", path.display()));
             let config = yaml::value(&text).map_err(|error| unusable(&error))?;
-            // What is no kubeconfig to other commands is none to be changed here.
+            // Do not edit a file that other commands would reject.
             kubeconfig::parse(&text).map_err(|error| unusable(&error))?;
             Ok(File { path, text, config })
         };
@@ -63,14 +63,14 @@ impl Files {
             match read(path) {
                 Ok(file) => files.push(file),
                 Err(why) if files.is_empty() => return Err(why),
-                // As for other commands, which can do without it.
+                // Other commands skip such a file too.
                 Err(why) => warn(&format!("Warning: {why}")),
             }
         }
         Ok(Self(files))
     }
 
-    /// What they say together.
+    /// Returns the merged configuration.
     pub fn merged(&self) -> Value {
         if let [one] = self.0.as_slice() {
             return one.config.clone();
@@ -82,10 +82,10 @@ impl Files {
         all
     }
 
-    /// Has them say `after` where they said `before` together.
+    /// Writes the difference between the merged configurations `before` and `after` to the files.
     ///
     /// # Errors
-    /// One cannot be written.
+    /// A file cannot be written.
     pub fn write(self, before: &Value, after: Value) -> Result<(), CliError> {
         let mut configs: Vec<Value> = self.0.iter().map(|file| file.config.clone()).collect();
         match configs.as_mut_slice() {
@@ -98,18 +98,18 @@ impl Files {
 }
 
 impl File {
-    /// In the form that it has, for its owner alone.
+    /// Writes the file in its original format, readable only by its owner.
     fn write(&self, config: &Value) -> Result<(), CliError> {
         let is_json = self.text.trim_start().starts_with('{');
         let text = if is_json { text::json(config)? } else { text::yaml(config)? };
-        // A link stays one. A new file is none.
+        // Write through a symbolic link instead of replacing it.
         let target = if self.path.exists() { self.path.canonicalize() } else { Ok(self.path.clone()) };
         let target = target.map_err(|error| CliError::new(format!("{}: {error}", self.path.display())))?;
         write_secret(&target, text.as_bytes()).map_err(CliError::new)
     }
 }
 
-/// The same for who reads it elsewhere.
+/// Returns the configuration with absolute paths.
 fn with_whole_paths(mut config: Value, file: &Path) -> Value {
     let file = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
     let dir = file.parent().unwrap_or(&file);
@@ -126,7 +126,7 @@ fn with_whole_paths(mut config: Value, file: &Path) -> Value {
     config
 }
 
-/// Adds what the next file says, and nobody before it.
+/// Merges the next file. Earlier files take precedence.
 fn add(all: &mut Value, next: Value) {
     let Value::Object(next) = next else { return };
     for (field, value) in next {
@@ -144,7 +144,8 @@ fn add(all: &mut Value, next: Value) {
     }
 }
 
-/// Changes in each file what it has of that in which `after` differs from `before`. No command takes away more than one entry.
+/// Applies each difference between `before` and `after` to the file that holds the entry. A command removes at most one
+/// entry.
 fn spread(files: &mut [Value], before: &Value, after: &Value) {
     for part in PARTS {
         let list = format!("{part}s");
@@ -153,7 +154,7 @@ fn spread(files: &mut [Value], before: &Value, after: &Value) {
         let gone = old.iter().map(|one| str_at(one, "/name")).find(|name| find(after, &list, name).is_none());
         for one in new.iter().filter(|one| !old.contains(one)) {
             let name = str_at(one, "/name");
-            // What has another name now stays where it was.
+            // A renamed entry stays in its file.
             let home = home_of(files, name).or_else(|| home_of(files, gone?)).unwrap_or(0);
             *entry(&mut files[home], part, name).0 = one[part].clone();
         }
@@ -165,7 +166,7 @@ fn spread(files: &mut [Value], before: &Value, after: &Value) {
     }
     if before[CURRENT] != after[CURRENT] {
         let sets = |config: &Value| !str_at(config, "/current-context").is_empty();
-        // Nobody comes before the first file. What is taken back is taken from who says it.
+        // Set it in the first file, which takes precedence. Unset it in the file that has it.
         let home = if sets(after) { 0 } else { files.iter().position(sets).unwrap_or(0) };
         files[home][CURRENT] = after[CURRENT].clone();
     }
@@ -177,7 +178,7 @@ mod tests {
 
     use super::*;
 
-    /// Two files, in one directory each, and what commands make of both.
+    /// Two kubeconfigs in separate directories.
     struct Both(tempfile::TempDir);
 
     impl Both {

@@ -1,6 +1,6 @@
-//! One value of a kubeconfig by its path, as `phalanx config set` and `unset` take it: `clusters.prod.server`, `current-context`. Pure.
+//! Sets or unsets a kubeconfig value by its path, such as `clusters.prod.server` or `current-context`.
 //!
-//! Must never write what no client reads: a misspelt field is an error.
+//! An unknown field is an error, so that a typo is not silently ignored.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::{entry, set_context};
 
 const CURRENT: &str = "current-context";
-/// The lists of a kubeconfig, what each entry calls its content, and the fields of that.
+/// The lists of a kubeconfig, each with the key of an entry's contents and its fields.
 const LISTS: [(&str, &str, &[&str]); 3] = [
     (
         "clusters",
@@ -44,13 +44,13 @@ const LISTS: [(&str, &str, &[&str]); 3] = [
         ],
     ),
 ];
-/// Fields that are true or false.
+/// The boolean fields.
 const SWITCHES: [&str; 2] = ["insecure-skip-tls-verify", "disable-compression"];
 
-/// Sets a value, or takes it away. `is_raw`: what a field has in base64 is given as it is.
+/// Sets a value, or unsets it if `value` is `None`. With `is_raw`, a base64 field is encoded first.
 ///
 /// # Errors
-/// A line for people: there is no such value, or it cannot be that.
+/// The path is unknown or the value is invalid.
 pub fn set(config: &mut Value, path: &str, value: Option<&str>, is_raw: bool) -> Result<(), CliError> {
     if path == CURRENT {
         config[CURRENT] = value.unwrap_or_default().into();
@@ -59,9 +59,9 @@ pub fn set(config: &mut Value, path: &str, value: Option<&str>, is_raw: bool) ->
     let (list, rest) = path.split_once('.').unwrap_or((path, ""));
     let Some((list, part, fields)) = LISTS.into_iter().find(|(known, ..)| *known == list && !rest.is_empty()) else {
         let lists = LISTS.map(|(list, ..)| format!("{list}.NAME.FIELD")).join(", ");
-        return Err(CliError::new(format!("a kubeconfig has no {path:?}; it has {CURRENT}, {lists}")));
+        return Err(CliError::new(format!("unknown kubeconfig property {path:?}; available: {CURRENT}, {lists}")));
     };
-    // Names have dots, too: those that are there say where one ends.
+    // Names may contain dots, so match against the existing names.
     let names = list_at(config, &format!("/{list}")).iter().map(|one| str_at(one, "/name"));
     let known =
         names.filter(|name| rest.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('.')));
@@ -81,7 +81,7 @@ pub fn set(config: &mut Value, path: &str, value: Option<&str>, is_raw: bool) ->
         _ => {}
     }
     if !fields.contains(&field) {
-        return Err(CliError::new(format!("a {part} has no field {field:?}; it has {}", fields.join(", "))));
+        return Err(CliError::new(format!("a {part} has no field {field:?}; available: {}", fields.join(", "))));
     }
     let value = value.map(|value| read(field, value, is_raw)).transpose()?;
     let (of, _) = entry(config, part, name);
@@ -90,7 +90,7 @@ pub fn set(config: &mut Value, path: &str, value: Option<&str>, is_raw: bool) ->
         None => drop(of.as_object_mut().and_then(|of| of.remove(field))),
     }
     if part == "context" {
-        // Some of its fields may be empty, and not absent.
+        // Some fields of a context must be present even if empty.
         set_context(config, name, [("cluster", None), ("user", None), ("namespace", None)]);
     }
     Ok(())
@@ -98,15 +98,15 @@ pub fn set(config: &mut Value, path: &str, value: Option<&str>, is_raw: bool) ->
 
 fn read(field: &str, value: &str, is_raw: bool) -> Result<Value, CliError> {
     match value {
-        "" => Err(CliError::new("you cannot use set to unset a property; `phalanx config unset` does that")),
+        "" => Err(CliError::new("you cannot use set to unset a property; use `phalanx config unset`")),
         "true" | "false" if SWITCHES.contains(&field) => Ok((value == "true").into()),
-        _ if SWITCHES.contains(&field) => Err(CliError::new(format!("{field} is true or false, not {value:?}"))),
+        _ if SWITCHES.contains(&field) => Err(CliError::new(format!("{field} must be true or false, not {value:?}"))),
         _ if !field.ends_with("-data") => Ok(value.into()),
         _ if is_raw => Ok(STANDARD.encode(value).into()),
         _ => match STANDARD.decode(value) {
             Ok(_) => Ok(value.into()),
             Err(why) => {
-                Err(CliError::new(format!("{field} is not in base64: {why}; --set-raw-bytes takes it as it is")))
+                Err(CliError::new(format!("{field} is not valid base64: {why}; use --set-raw-bytes to encode it")))
             }
         },
     }

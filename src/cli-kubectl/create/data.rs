@@ -1,4 +1,4 @@
-//! What ConfigMaps and Secrets hold, from flags and files.
+//! Builds the data of ConfigMaps and Secrets from flags and files.
 
 use std::path::Path;
 
@@ -11,22 +11,22 @@ use serde_json::{Map, Value, json};
 use crate::kustomize::appended;
 use crate::manifest;
 
-/// The type of what opens registries, and where it has that.
+/// The Secret type for registry credentials, and its data key.
 const DOCKER_TYPE: &str = "kubernetes.io/dockerconfigjson";
 const DOCKER_KEY: &str = ".dockerconfigjson";
 
-/// Where keys and values come from.
+/// The sources of keys and values.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Data {
-    /// A key with its value; may be given several times
+    /// A key and its value; can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     pub from_literal: Vec<String>,
 
-    /// A file, or each file of a directory; its name is the key, if none is given
+    /// A file, or all files in a directory; the key defaults to the file name
     #[arg(long, value_name = "[KEY=]PATH")]
     pub from_file: Vec<String>,
 
-    /// A file with a KEY=VALUE in each line
+    /// A file with one KEY=VALUE per line
     #[arg(long, value_name = "PATH")]
     pub from_env_file: Vec<String>,
 
@@ -34,16 +34,16 @@ pub struct Data {
     pub hash: Hash,
 }
 
-/// Whether the name says what an object holds, so that another content is another object.
+/// The flag that makes an object's name depend on its contents.
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub struct Hash {
-    /// Add a hash of the content to the name
+    /// Append a hash of the contents to the name
     #[arg(long)]
     pub append_hash: bool,
 }
 
 impl Hash {
-    /// An object with its name.
+    /// Appends the hash to the object's name, if requested.
     fn named(self, mut object: Value) -> Value {
         if self.append_hash {
             object["metadata"]["name"] = format!("{}-{}", text::name(&object), appended(&object)).into();
@@ -55,46 +55,46 @@ impl Hash {
 /// The kinds of Secrets.
 #[derive(Subcommand, Clone, Debug)]
 pub enum Secret {
-    /// Keys and values
+    /// Create a Secret from files or literal values
     Generic {
-        /// Its name
+        /// Name of the Secret
         name: String,
         #[command(flatten)]
         data: Data,
-        /// What it is for, such as kubernetes.io/basic-auth
+        /// Type of the Secret, such as kubernetes.io/basic-auth
         #[arg(long = "type", value_name = "TYPE")]
         kind: Option<String>,
     },
-    /// A certificate with its key
+    /// Create a TLS Secret from a certificate and its key
     Tls {
-        /// Its name
+        /// Name of the Secret
         name: String,
-        /// File with the certificate, in PEM
+        /// Certificate file (PEM)
         #[arg(long, value_name = "PATH")]
         cert: String,
-        /// File with the private key, in PEM
+        /// Private key file (PEM)
         #[arg(long, value_name = "PATH")]
         key: String,
         #[command(flatten)]
         hash: Hash,
     },
-    /// What opens a registry of images
+    /// Create a Secret with credentials for an image registry
     DockerRegistry {
-        /// Its name
+        /// Name of the Secret
         name: String,
-        /// The registry
+        /// Address of the registry
         #[arg(long, default_value = "https://index.docker.io/v1/")]
         docker_server: String,
-        /// User there
+        /// User name for the registry
         #[arg(long, required_unless_present = "from_file")]
         docker_username: Option<String>,
-        /// Password there
+        /// Password for the registry
         #[arg(long, required_unless_present = "from_file")]
         docker_password: Option<String>,
-        /// Address of the user
+        /// Email address for the registry
         #[arg(long, default_value = "", hide_default_value = true)]
         docker_email: String,
-        /// A file that has it all, such as ~/.docker/config.json
+        /// Existing credentials file, such as ~/.docker/config.json
         #[arg(long, value_name = "[.dockerconfigjson=]PATH", conflicts_with_all = ["docker_username", "docker_password"])]
         from_file: Option<String>,
         #[command(flatten)]
@@ -140,7 +140,7 @@ impl Data {
         for path in &self.from_env_file {
             let text = manifest::read(Path::new(path))?;
             for line in text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#')) {
-                // A name alone takes its value from this program's environment.
+                // A name without a value takes its value from the environment.
                 let (key, value) = match line.split_once('=') {
                     Some((key, value)) => (key, value.to_owned()),
                     None => (line, std::env::var(line).unwrap_or_default()),
@@ -158,7 +158,7 @@ impl Data {
         }
     }
 
-    /// A ConfigMap: what is no text goes into `binaryData`.
+    /// Builds a ConfigMap. Values that are not UTF-8 go into `binaryData`.
     pub fn config_map(&self, name: &str) -> Result<Value, CliError> {
         let (mut texts, mut bytes) = (Map::new(), Map::new());
         for (key, value) in self.entries()? {
@@ -178,7 +178,7 @@ impl Data {
 }
 
 impl Secret {
-    /// The object.
+    /// Builds the Secret.
     pub fn object(&self) -> Result<Value, CliError> {
         let (name, kind, entries, hash) = match self {
             Self::Generic { name, data, kind } => {

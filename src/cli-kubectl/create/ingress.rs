@@ -3,7 +3,7 @@
 use phalanx_cli_base::CliError;
 use serde_json::{Value, json};
 
-/// The specification: `HOST/PATH=SERVICE:PORT[,tls=SECRET]` each, and SERVICE:PORT for what no rule is about.
+/// Builds an Ingress spec from `HOST/PATH=SERVICE:PORT[,tls=SECRET]` rules and an optional default backend.
 pub fn ingress(rules: &[String], default_backend: Option<&str>) -> Result<Value, CliError> {
     let (mut by_host, mut tls): (Vec<(String, Vec<Value>)>, Vec<Value>) = (Vec::new(), Vec::new());
     for text in rules {
@@ -15,7 +15,7 @@ pub fn ingress(rules: &[String], default_backend: Option<&str>) -> Result<Value,
         let (place, backend) = rule.split_once('=').ok_or_else(invalid)?;
         let (host, path) = place.split_once('/').ok_or_else(invalid)?;
         let backend = service(backend).ok_or_else(invalid)?;
-        // A star at the end is all that begins so.
+        // A trailing `*` selects prefix matching.
         let (path, path_type) = match path.strip_suffix('*') {
             Some(path) => (path, "Prefix"),
             None => (path, "Exact"),

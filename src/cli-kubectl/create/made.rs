@@ -1,4 +1,4 @@
-//! The objects that `phalanx create KIND` makes from flags: those that kubectl makes, with its names and flags.
+//! Builds the objects of `phalanx create KIND`, with the same kinds and flags as kubectl.
 
 use clap::{Args, Subcommand};
 use phalanx_cli_base::client::ApiClient;
@@ -11,156 +11,172 @@ use super::rights::{Rules, Subjects, binding, role};
 use crate::discovery::Resources;
 use crate::run::pairs;
 
-/// What a pod runs.
+/// The image and command of a container.
 #[derive(Args, Clone, Debug)]
 pub struct Container {
-    /// Its image
+    /// Container image
     #[arg(long)]
     pub image: Option<String>,
 
-    /// The command and its arguments, behind --
+    /// The command and its arguments, after --
     #[arg(value_name = "COMMAND", last = true)]
     pub command: Vec<String>,
 }
 
-/// The kinds that have flags; all others take a manifest.
+/// The kinds that can be created from flags. All others need a manifest.
 #[derive(Subcommand, Clone, Debug)]
 pub enum Made {
-    /// A place of its own for objects
+    /// Create a Namespace
     #[command(visible_alias = "ns")]
-    Namespace { name: String },
-    /// Settings
+    Namespace {
+        /// Name of the object
+        name: String,
+    },
+    /// Create a ConfigMap from files or literal values
     #[command(visible_alias = "cm")]
     Configmap {
+        /// Name of the object
         name: String,
         #[command(flatten)]
         data: Data,
     },
-    /// Passwords, keys, certificates
+    /// Create a Secret
     Secret {
         #[command(subcommand)]
         secret: Secret,
     },
-    /// An identity for pods
+    /// Create a ServiceAccount
     #[command(visible_alias = "sa")]
-    Serviceaccount { name: String },
-    /// A token of a service account
-    Token {
-        /// The service account
+    Serviceaccount {
+        /// Name of the object
         name: String,
-        /// How long it counts, such as 1h
-        #[arg(long, value_name = "SPAN", value_parser = text::span_s)]
+    },
+    /// Request a token for a service account
+    Token {
+        /// Name of the service account
+        name: String,
+        /// Lifetime of the token, such as 1h
+        #[arg(long, value_name = "DURATION", value_parser = text::span_s)]
         duration: Option<u64>,
-        /// Who may take it for true [default: the API server]
+        /// Audience of the token [default: the API server]
         #[arg(long, value_name = "NAME")]
         audience: Vec<String>,
-        /// It counts as long as this object is there: Pod, Secret or Node
+        /// Kind of the object to bind the token to; the token is valid only while that object exists
         #[arg(long, value_name = "KIND", value_parser = ["Pod", "Secret", "Node"], requires = "bound_object_name")]
         bound_object_kind: Option<String>,
-        /// The name of that object
+        /// Name of the bound object
         #[arg(long, value_name = "NAME", requires = "bound_object_kind")]
         bound_object_name: Option<String>,
-        /// Its uid, if no other object of that name is meant
+        /// UID of the bound object
         #[arg(long, value_name = "UID", requires = "bound_object_kind")]
         bound_object_uid: Option<String>,
     },
-    /// Pods that are always there
+    /// Create a Deployment
     #[command(visible_alias = "deploy")]
     Deployment {
+        /// Name of the object
         name: String,
-        /// An image for each container
+        /// Container images; one container is created for each
         #[arg(long, required = true, value_delimiter = ',')]
         image: Vec<String>,
-        /// How many pods
+        /// Number of replicas
         #[arg(short, long, default_value_t = 1)]
         replicas: u32,
         /// Port that the first container listens on
         #[arg(long)]
         port: Option<u16>,
-        /// The command and its arguments, behind --
+        /// The command and its arguments, after --
         #[arg(value_name = "COMMAND", last = true)]
         command: Vec<String>,
     },
-    /// Work that ends
+    /// Create a Job
     Job {
+        /// Name of the object
         name: String,
         #[command(flatten)]
         container: Container,
-        /// As this does it: cronjob/NAME
+        /// Create the Job from a CronJob's template
         #[arg(long, value_name = "cronjob/NAME", conflicts_with_all = ["image", "command"])]
         from: Option<String>,
     },
-    /// Work at certain times
+    /// Create a CronJob
     #[command(visible_alias = "cj")]
     Cronjob {
+        /// Name of the object
         name: String,
         #[command(flatten)]
         container: Container,
-        /// When, such as '*/5 * * * *'
+        /// Schedule in cron format, such as '*/5 * * * *'
         #[arg(long)]
         schedule: String,
-        /// Never or OnFailure
+        /// Restart policy: Never or OnFailure
         #[arg(long, default_value = "OnFailure")]
         restart: String,
     },
-    /// Rights in a namespace
+    /// Create a Role
     Role {
+        /// Name of the object
         name: String,
         #[command(flatten)]
         rules: Rules,
     },
-    /// Rights everywhere
+    /// Create a ClusterRole
     Clusterrole {
+        /// Name of the object
         name: String,
         #[command(flatten)]
         rules: Rules,
-        /// Paths that are no objects, such as /metrics
+        /// Non-resource URLs to allow, such as /metrics
         #[arg(long = "non-resource-url", value_name = "PATH,...", value_delimiter = ',')]
         non_resource_url: Vec<String>,
-        /// All that cluster roles with these labels allow, instead of rules
+        /// Aggregate the rules of the ClusterRoles with these labels, instead of listing rules
         #[arg(long, value_name = "LABELS", value_delimiter = ',', conflicts_with_all = ["verb", "resource", "non_resource_url"])]
         aggregation_rule: Vec<String>,
     },
-    /// Gives rights in a namespace
+    /// Create a RoleBinding
     Rolebinding {
+        /// Name of the object
         name: String,
-        /// The role that is given
+        /// Role to grant
         #[arg(long, value_name = "NAME", required_unless_present = "clusterrole", conflicts_with = "clusterrole")]
         role: Option<String>,
-        /// The cluster role that is given, here alone
+        /// ClusterRole to grant within the namespace
         #[arg(long, value_name = "NAME")]
         clusterrole: Option<String>,
         #[command(flatten)]
         subjects: Subjects,
     },
-    /// Gives rights everywhere
+    /// Create a ClusterRoleBinding
     Clusterrolebinding {
+        /// Name of the object
         name: String,
-        /// The cluster role that is given
+        /// ClusterRole to grant
         #[arg(long, value_name = "NAME")]
         clusterrole: String,
         #[command(flatten)]
         subjects: Subjects,
     },
-    /// Most that a namespace may use
+    /// Create a ResourceQuota
     #[command(visible_alias = "resourcequota")]
     Quota {
+        /// Name of the object
         name: String,
-        /// Such as cpu=4,pods=10
+        /// Hard limits, such as cpu=4,pods=10
         #[arg(long, value_name = "NAME=QUANTITY,...", value_delimiter = ',')]
         hard: Vec<String>,
-        /// Only what is in all of these, such as BestEffort
+        /// Count only objects that match all of these scopes, such as BestEffort
         #[arg(long, value_name = "SCOPE,...", value_delimiter = ',')]
         scopes: Vec<String>,
     },
-    /// How many pods must stay when some are evicted
+    /// Create a PodDisruptionBudget
     #[command(visible_alias = "pdb")]
     Poddisruptionbudget {
+        /// Name of the object
         name: String,
-        /// Labels of the pods, as a=b,c=d
+        /// Label selector of the pods, as a=b,c=d
         #[arg(long, value_name = "LABELS", value_delimiter = ',', required = true)]
         selector: Vec<String>,
-        /// Number or share that stays
+        /// Minimum number or percentage of pods that must stay available
         #[arg(
             long,
             value_name = "N|%",
@@ -168,68 +184,71 @@ pub enum Made {
             conflicts_with = "max_unavailable"
         )]
         min_available: Option<String>,
-        /// Number or share that may be away
+        /// Maximum number or percentage of pods that may be unavailable
         #[arg(long, value_name = "N|%")]
         max_unavailable: Option<String>,
     },
-    /// Which pods go first
+    /// Create a PriorityClass
     #[command(visible_alias = "pc")]
     Priorityclass {
+        /// Name of the object
         name: String,
-        /// More goes first
+        /// Priority value; higher values are scheduled first
         #[arg(long, allow_negative_numbers = true, default_value_t = 0)]
         value: i32,
-        /// For pods that name none
+        /// Use this class for pods that specify none
         #[arg(long)]
         global_default: bool,
-        /// For people
+        /// Description of the class
         #[arg(long, default_value = "", hide_default_value = true)]
         description: String,
-        /// PreemptLowerPriority or Never
+        /// Preemption policy: PreemptLowerPriority or Never
         #[arg(long, default_value = "PreemptLowerPriority")]
         preemption_policy: String,
     },
-    /// A way to pods; app=NAME selects them
+    /// Create a Service that selects pods with the label app=NAME
     #[command(visible_alias = "svc")]
     Service {
-        /// clusterip, nodeport, loadbalancer or externalname
+        /// Type of the Service
         #[arg(value_parser = ["clusterip", "nodeport", "loadbalancer", "externalname"])]
         kind: String,
+        /// Name of the object
         name: String,
-        /// PORT or PORT:TARGET; may be given several times
+        /// Port mapping; can be repeated
         #[arg(long, value_name = "PORT[:TARGET]", value_delimiter = ',')]
         tcp: Vec<String>,
-        /// Its address; None for none
+        /// Cluster IP, or None for a headless Service
         #[arg(long)]
         clusterip: Option<String>,
-        /// Port on each node
+        /// Port to open on each node
         #[arg(long)]
         node_port: Option<u16>,
-        /// The name that externalname leads to
+        /// DNS name that an externalname Service points to
         #[arg(long)]
         external_name: Option<String>,
     },
-    /// A way from outside to Services
+    /// Create an Ingress
     #[command(visible_alias = "ing")]
     Ingress {
+        /// Name of the object
         name: String,
-        /// Such as example.org/shop*=web:80, and ,tls=SECRET; may be given several times
+        /// Routing rule, such as example.org/shop*=web:80,tls=SECRET; can be repeated
         #[arg(long, value_name = "HOST/PATH=SERVICE:PORT[,tls=SECRET]", required_unless_present = "default_backend")]
         rule: Vec<String>,
-        /// Who gets what no rule is about
+        /// Backend for requests that match no rule
         #[arg(long, value_name = "SERVICE:PORT")]
         default_backend: Option<String>,
-        /// Who serves it
+        /// Ingress class
         #[arg(long)]
         class: Option<String>,
-        /// As a=b; may be given several times
+        /// Annotation, as a=b; can be repeated
         #[arg(long, value_name = "NAME=VALUE")]
         annotation: Vec<String>,
     },
 }
 
 impl Made {
-    /// If a token is wanted: of which service account, and the specification of its request.
+    /// For `create token`, returns the service account's name and the spec of the TokenRequest.
     pub fn token(&self) -> Option<(&str, Value)> {
         let Self::Token { name, duration, audience, bound_object_kind, bound_object_name, bound_object_uid } = self
         else {
@@ -248,14 +267,14 @@ impl Made {
         Some((name.as_str(), spec))
     }
 
-    /// The object, without its namespace.
+    /// Builds the object, without a namespace.
     pub async fn object(&self, client: &ApiClient, resources: &Resources) -> Result<Value, CliError> {
         Ok(match self {
             Self::Namespace { name } => plain("v1", "Namespace", name),
             Self::Serviceaccount { name } => plain("v1", "ServiceAccount", name),
             Self::Configmap { name, data } => data.config_map(name)?,
             Self::Secret { secret } => secret.object()?,
-            Self::Token { .. } => return Err(CliError::new("a token is no object")),
+            Self::Token { .. } => return Err(CliError::new("a token is not an object")),
             Self::Job { name, from: Some(from), .. } => job_of(client, resources, name, from).await?,
             Self::Job { name, container, .. } => {
                 with_spec(plain("batch/v1", "Job", name), json!({"template": container.template(name, "Never")?}))
@@ -357,7 +376,7 @@ fn number_or_text(text: &str) -> Value {
 
 impl Container {
     fn template(&self, name: &str, restart: &str) -> Result<Value, CliError> {
-        let image = self.image.as_ref().ok_or_else(|| CliError::new("which image? --image names it"))?;
+        let image = self.image.as_ref().ok_or_else(|| CliError::new("--image is required"))?;
         let mut container = json!({"name": name, "image": image});
         if !self.command.is_empty() {
             container["command"] = json!(self.command);
@@ -366,7 +385,7 @@ impl Container {
     }
 }
 
-/// A Job as a CronJob would start it now.
+/// Builds a Job from a CronJob's template.
 async fn job_of(client: &ApiClient, resources: &Resources, name: &str, from: &str) -> Result<Value, CliError> {
     let cron_name = match from.split_once('/') {
         Some((kind, cron_name)) if resources.resolve(kind)?.kind == "CronJob" => cron_name,
@@ -399,7 +418,7 @@ fn deployment(
     }
     let mut containers: Vec<Value> = Vec::new();
     for image in images {
-        // Of `registry:5000/a/web:1@sha256:...` it is `web`.
+        // The name for `registry:5000/a/web:1@sha256:...` is `web`.
         let last = image.rsplit('/').next().unwrap_or_default();
         let base = last.split(['@', ':']).next().unwrap_or_default().replace(['_', '.'], "-").to_lowercase();
         let taken = containers.iter().any(|other| other["name"] == base.as_str());

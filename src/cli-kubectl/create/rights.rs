@@ -1,4 +1,4 @@
-//! Roles and bindings from flags.
+//! Builds RBAC roles and bindings from flags.
 
 use clap::Args;
 use phalanx_api::rbac::GROUP;
@@ -9,24 +9,24 @@ use crate::discovery::Resources;
 
 const API_VERSION: &str = "rbac.authorization.k8s.io/v1";
 
-/// What a role allows.
+/// The rules of a role.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Rules {
-    /// Such as get,list,watch; * is all
+    /// Verbs to allow, such as get,list,watch, or * for all
     #[arg(long, value_name = "VERB,...", value_delimiter = ',')]
     pub verb: Vec<String>,
 
-    /// Such as pods,deployments.apps,pods/log; * is all
+    /// Resources, such as pods,deployments.apps,pods/log, or * for all
     #[arg(long, value_name = "RESOURCE,...", value_delimiter = ',')]
     pub resource: Vec<String>,
 
-    /// Only objects with these names
+    /// Restrict the rule to objects with these names
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "resource")]
     pub resource_name: Vec<String>,
 }
 
 impl Rules {
-    /// A rule for each group of the API.
+    /// Returns one rule per API group.
     pub fn rules(&self, resources: &Resources) -> Result<Vec<Value>, CliError> {
         if self.verb.is_empty() {
             return Err(CliError::new("at least one verb must be specified: --verb get,list,watch"));
@@ -65,27 +65,27 @@ pub fn role(kind: &str, name: &str, rules: Vec<Value>) -> Result<Value, CliError
     Ok(json!({"apiVersion": API_VERSION, "kind": kind, "metadata": {"name": name}, "rules": rules}))
 }
 
-/// Who gets a role.
+/// The subjects of a binding.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Subjects {
-    /// Users who get it
+    /// Users to bind
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     pub user: Vec<String>,
 
-    /// Groups who get it
+    /// Groups to bind
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     pub group: Vec<String>,
 
-    /// Service accounts who get it
+    /// Service accounts to bind
     #[arg(long, value_name = "NAMESPACE:NAME,...", value_delimiter = ',')]
     pub serviceaccount: Vec<String>,
 }
 
 impl Subjects {
-    /// As bindings have them.
+    /// Returns the subjects as they appear in a binding.
     ///
     /// # Errors
-    /// An account without its namespace.
+    /// A service account has no namespace.
     pub fn list(&self) -> Result<Vec<Value>, CliError> {
         let mut subjects = Vec::new();
         for (kind, names) in [("User", &self.user), ("Group", &self.group)] {
@@ -102,7 +102,7 @@ impl Subjects {
     }
 }
 
-/// A binding; `kind` is `RoleBinding` or `ClusterRoleBinding`, `role` the kind and name of what is given.
+/// Builds a binding. `kind` is `RoleBinding` or `ClusterRoleBinding`; `role` is the kind and name of the role.
 pub fn binding(kind: &str, name: &str, role: (&str, &str), subjects: &Subjects) -> Result<Value, CliError> {
     let subjects = subjects.list()?;
     let mut object = json!({

@@ -1,6 +1,7 @@
-//! The pages of kinds that are told field by field, in kubectl's words: [`PAGES`] says which fields, and [`part`] what none of them says alone.
+//! Table-driven `describe` output, worded as in kubectl. [`PAGES`] lists the fields of each kind, and [`part`] renders
+//! sections that need code.
 //!
-//! Pure. To give another kind a page, add its lines to the text.
+//! To support another kind, add its lines to [`PAGES`].
 
 use jiff::Timestamp;
 use phalanx_api::service::SERVICE_NAME;
@@ -9,18 +10,20 @@ use phalanx_api::{IncludeObject, Kinds};
 use phalanx_cli_base::text::{self, NONE, int_at, list_at, str_at};
 use serde_json::{Map, Value};
 
-use super::page::{Page, controller, head, labels, said, sorted, table, tell};
+use super::page::{Page, controller, format_value, head, labels, nested_field, sorted, table};
 use super::pod::{pod_template, source};
 use crate::pod::selector_text;
 
-/// So many endpoints are named; of more it is said how many there are.
+/// Maximum number of endpoints to list.
 const ENDPOINTS_MAX: usize = 3;
 
-/// Kinds, and below each the lines that follow its name:
-/// - `TITLE: /FIELD` and what stands for one that is not set; `-` leaves the line out. `/get/COLUMN` is what `get` shows.
-/// - `TITLE: /FIELD *`: with all that is in it; with `A,B`: a table of these fields; with `@LINES`: these lines for each in the list
-/// - `TITLE: TEXT` with the numbers of `{/FIELD}`s; `|TEXT` is aligned with nothing
-/// - a word alone is a [`part`]
+/// Each kind, followed by its lines:
+/// - `TITLE: /FIELD DEFAULT`: a field, with the text for an unset one (`-` omits the line). `/get/COLUMN` is a column
+///   of `get`.
+/// - `TITLE: /FIELD *`: the field with all its contents; with `A,B`: a table of these fields; with `@LINES`: these
+///   lines for each list item
+/// - `TITLE: TEXT`: text in which `{/FIELD}` is replaced by a number; `|TEXT` is not aligned
+/// - a single word: a [`part`]
 const PAGES: &str = "\
 Namespace
 labels
@@ -236,7 +239,7 @@ template
 Last Schedule Time: /status/lastScheduleTime <unset>
 Active Jobs: /status/active <none>";
 
-/// Which lists of its namespace the page of an object needs, by plural and group.
+/// Returns the other resources, by plural and group, that describing this kind needs.
 pub fn others(kind: &str) -> &'static [(&'static str, &'static str)] {
     match kind {
         "Deployment.apps" => &[("replicasets", "apps")],
@@ -252,7 +255,7 @@ pub fn others(kind: &str) -> &'static [(&'static str, &'static str)] {
     }
 }
 
-/// The page of an object, if its kind has one. `others` are the lists that it needs.
+/// Describes an object, if its kind is in [`PAGES`]. `others` are the lists named by [`others`].
 pub fn page(kind: &str, object: &Value, others: &[Vec<Value>], now: Timestamp) -> Option<String> {
     let text = section(kind)?;
     let (object, mut page) = (with_cells(object, now), Page::default());
@@ -268,7 +271,7 @@ fn section(name: &str) -> Option<&'static str> {
     })
 }
 
-/// The object, and in `get` what that shows of it.
+/// Returns the object with its `get` columns added under `get`.
 fn with_cells(object: &Value, now: Timestamp) -> Value {
     let mut with = object.clone();
     let kinds = Kinds::builtin();
@@ -309,7 +312,7 @@ fn field(page: &mut Page, indent: usize, title: &str, place: &str, object: &Valu
     }
     let (pointer, or) = place.split_once(' ').unwrap_or((place, ""));
     let value = object.pointer(pointer).unwrap_or(&Value::Null);
-    match (said(value, pointer), section(or)) {
+    match (format_value(value, pointer), section(or)) {
         (_, Some(each)) => {
             page.line(indent, format!("{title}:"));
             for item in list_at(object, pointer) {
@@ -317,9 +320,9 @@ fn field(page: &mut Page, indent: usize, title: &str, place: &str, object: &Valu
             }
         }
         (None, _) if matches!(or, "-" | "*") || or.contains(',') => {}
-        (Some(_), _) if or == "*" => tell(page, indent, pointer.rsplit('/').next().unwrap_or_default(), value),
+        (Some(_), _) if or == "*" => nested_field(page, indent, pointer.rsplit('/').next().unwrap_or_default(), value),
         (Some(_), _) if or.contains(',') => table(page, indent, title, list_at(object, pointer), or),
-        (said, _) => page.field(indent, title, said.unwrap_or_else(|| or.to_owned())),
+        (format_value, _) => page.field(indent, title, format_value.unwrap_or_else(|| or.to_owned())),
     }
 }
 
@@ -359,12 +362,12 @@ fn part(page: &mut Page, name: &str, object: &Value, others: &[Vec<Value>]) {
         "grants" => grants(page, object),
         "quota" => quota(page, 0, object),
         "limits" => limits(page, 0, std::slice::from_ref(object)),
-        "room" => room(page, other(0), other(1)),
+        "room" => quotas_and_limits(page, other(0), other(1)),
         _ => {}
     }
 }
 
-/// How many of these pods are an object's, by their phase.
+/// Counts an object's pods by phase.
 fn phases(object: &Value, pods: &[Value]) -> String {
     let uid = str_at(object, "/metadata/uid");
     let count = |phase: &str| {
@@ -375,7 +378,7 @@ fn phases(object: &Value, pods: &[Value]) -> String {
     format!("{running} Running / {waiting} Waiting / {succeeded} Succeeded / {failed} Failed")
 }
 
-/// The ports of a Service, each with where it leads.
+/// Renders a Service's ports with their endpoints.
 fn ports(page: &mut Page, service: &Value, slices: &[Value]) {
     for port in list_at(service, "/spec/ports") {
         let (name, protocol) = (str_at(port, "/name"), str_at(port, "/protocol"));
@@ -389,7 +392,7 @@ fn ports(page: &mut Page, service: &Value, slices: &[Value]) {
     }
 }
 
-/// Where a port of a service leads: to whom is ready.
+/// Lists the ready endpoints of a Service port.
 fn endpoints(slices: &[Value], service: &str, port: &str) -> String {
     let mut all = Vec::new();
     for slice in slices.iter().filter(|slice| slice["metadata"]["labels"][SERVICE_NAME] == service) {
@@ -422,7 +425,7 @@ fn rules(page: &mut Page, spec: &Value, slices: &[Value], services: &[Value]) {
         page.line(0, "TLS:");
     }
     for one in secrets {
-        let hosts = said(&one["hosts"], "").unwrap_or_default();
+        let hosts = format_value(&one["hosts"], "").unwrap_or_default();
         page.line(1, format!("{} terminates {hosts}", str_at(one, "/secretName")));
     }
     page.line(0, "Rules:");
@@ -456,7 +459,7 @@ fn backend(backend: &Value, slices: &[Value], services: &[Value]) -> String {
     format!("{name}:{} ({leads})", text::scalar(port))
 }
 
-/// What a NetworkPolicy lets through.
+/// Renders the rules of a NetworkPolicy.
 fn policy(page: &mut Page, spec: &Value) {
     let selector = |of: &Value| selector_text(of).unwrap_or_else(|| NONE.to_owned());
     let everywhere = "<none> (Allowing the specific traffic to all pods in this namespace)";
@@ -501,7 +504,7 @@ fn policy(page: &mut Page, spec: &Value) {
                     }
                 }
                 if let Some(range) = peer["ipBlock"]["cidr"].as_str() {
-                    let except = said(&peer["ipBlock"]["except"], "").unwrap_or_default();
+                    let except = format_value(&peer["ipBlock"]["except"], "").unwrap_or_default();
                     page.line(3, "IPBlock:");
                     page.line(4, format!("CIDR: {range}"));
                     page.line(4, format!("Except: {except}"));
@@ -511,7 +514,7 @@ fn policy(page: &mut Page, spec: &Value) {
     }
 }
 
-/// What a role allows, with a line for each kind of objects.
+/// Renders a role's rules, one line per resource.
 fn grants(page: &mut Page, role: &Value) {
     page.line(0, "PolicyRule:");
     page.row(1, ["Resources", "Non-Resource URLs", "Resource Names", "Verbs"]);
@@ -536,8 +539,8 @@ fn grants(page: &mut Page, role: &Value) {
     }
 }
 
-/// How much there may be in a namespace.
-fn room(page: &mut Page, quotas: &[Value], ranges: &[Value]) {
+/// Renders a namespace's quotas and limit ranges.
+fn quotas_and_limits(page: &mut Page, quotas: &[Value], ranges: &[Value]) {
     page.line(0, "");
     page.line(0, if quotas.is_empty() { "No resource quota." } else { "Resource Quotas" });
     for one in quotas {
@@ -552,7 +555,7 @@ fn room(page: &mut Page, quotas: &[Value], ranges: &[Value]) {
     limits(page, 1, ranges);
 }
 
-/// What a ResourceQuota allows, and how much of it is taken.
+/// Renders a ResourceQuota's limits and usage.
 fn quota(page: &mut Page, indent: usize, quota: &Value) {
     page.row(indent, ["Resource", "Used", "Hard"]);
     page.row(indent, ["--------", "----", "----"]);
@@ -562,7 +565,7 @@ fn quota(page: &mut Page, indent: usize, quota: &Value) {
     }
 }
 
-/// What LimitRanges allow.
+/// Renders LimitRanges.
 fn limits(page: &mut Page, indent: usize, ranges: &[Value]) {
     const FIELDS: [&str; 5] = ["min", "max", "defaultRequest", "default", "maxLimitRequestRatio"];
     let titles = ["Type", "Resource", "Min", "Max", "Default Request", "Default Limit", "Max Limit/Request Ratio"];
@@ -591,8 +594,8 @@ mod tests {
 
     use super::*;
 
-    /// The page holds each of these lines, however wide its columns are.
-    fn tells(object: Value, others: &[Vec<Value>], lines: &[&str]) {
+    /// Asserts that the output contains these lines, ignoring column widths.
+    fn assert_lines(object: Value, others: &[Vec<Value>], lines: &[&str]) {
         let now = "2026-11-23T02:48:50Z".parse().expect("a time");
         let (group, _) = phalanx_api::kinds::parse_group_version(str_at(&object, "/apiVersion"));
         let kind = phalanx_api::kinds::in_group(str_at(&object, "/kind"), group);
@@ -623,8 +626,8 @@ mod tests {
         let ready = "10.1.0.1:8080,10.1.0.3:8080,10.1.0.4:8080 + 1 more...";
         let endpoints = format!("Endpoints: {ready}");
         let ports = ["Port: http 80/TCP", "TargetPort: web/TCP", "NodePort: http 30080/TCP", endpoints.as_str()];
-        tells(service(), &[vec![slice()]], &ports);
-        tells(service(), &[Vec::new()], &["Selector: app=web", "IPs: 10.0.0.1,fd00::1", "Endpoints: <none>"]);
+        assert_lines(service(), &[vec![slice()]], &ports);
+        assert_lines(service(), &[Vec::new()], &["Selector: app=web", "IPs: 10.0.0.1,fd00::1", "Endpoints: <none>"]);
         let path = |service: &str| json!({"path": "/", "pathType": "Prefix", "backend": {"service": {"name": service, "port": {"number": 80}}}});
         let ingress = json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": "web"},
             "spec": {"ingressClassName": "proxy", "tls": [{"secretName": "key", "hosts": ["a.b"]}],
@@ -632,10 +635,10 @@ mod tests {
         let leads = format!("/ web:80 ({ready})");
         let gone = "/ gone:80 (<error: services \"gone\" not found>)";
         let lines = ["Ingress Class: proxy", "key terminates a.b", "a.b", leads.as_str(), gone];
-        tells(ingress, &[vec![slice()], vec![service()]], &lines);
+        assert_lines(ingress, &[vec![slice()], vec![service()]], &lines);
         let lines =
             ["AddressType: IPv4", "http 8080 TCP", "- Addresses: 10.1.0.2", "Ready: false", "NodeName: <unset>"];
-        tells(slice(), &[], &lines);
+        assert_lines(slice(), &[], &lines);
     }
 
     #[test]
@@ -646,10 +649,10 @@ mod tests {
         let pod = json!({"metadata": {"name": "db"},
             "spec": {"volumes": [{"name": "a", "emptyDir": {}}, {"name": "b", "persistentVolumeClaim": {"claimName": "data"}}]}});
         let lines = ["Status: Bound", "Capacity: 1Gi", "Access Modes: RWO", "StorageClass: fast", "Used By: db"];
-        tells(claim, &[vec![pod]], &lines);
+        assert_lines(claim, &[vec![pod]], &lines);
         let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "pv"},
             "spec": {"capacity": {"storage": "1Gi"}, "claimRef": {"namespace": "x", "name": "data"}, "hostPath": {"path": "/x"}}});
-        tells(volume, &[], &["Claim: x/data", "Source:", "Type: hostPath", "path: /x"]);
+        assert_lines(volume, &[], &["Claim: x/data", "Source:", "Type: hostPath", "path: /x"]);
     }
 
     #[test]
@@ -659,8 +662,8 @@ mod tests {
         let limit = json!({"type": "Container", "max": {"cpu": "2"}, "default": {"cpu": "1"}});
         let range = json!({"metadata": {"name": "small"}, "spec": {"limits": [limit]}});
         let lines = ["Name: few", "pods 1 4", "Container cpu - 2 - 1 -"];
-        tells(namespace(), &[vec![quota], vec![range]], &lines);
-        tells(namespace(), &[Vec::new(), Vec::new()], &["No resource quota.", "No LimitRange resource."]);
+        assert_lines(namespace(), &[vec![quota], vec![range]], &lines);
+        assert_lines(namespace(), &[Vec::new(), Vec::new()], &["No resource quota.", "No LimitRange resource."]);
     }
 
     #[test]
@@ -668,15 +671,19 @@ mod tests {
         let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "metadata": {"name": "r"}, "rules": [
             {"apiGroups": ["", "apps"], "resources": ["pods/log"], "verbs": ["get", "list"]},
             {"nonResourceURLs": ["/metrics"], "verbs": ["get"]}]});
-        tells(role, &[], &["pods/log [] [] [get list]", "pods.apps/log [] [] [get list]", "[/metrics] [] [get]"]);
+        assert_lines(
+            role,
+            &[],
+            &["pods/log [] [] [get list]", "pods.apps/log [] [] [get list]", "[/metrics] [] [get]"],
+        );
         let binding = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "RoleBinding", "metadata": {"name": "b"},
             "roleRef": {"kind": "Role", "name": "r"}, "subjects": [{"kind": "ServiceAccount", "name": "robot", "namespace": "x"}]});
-        tells(binding, &[], &["Kind: Role", "ServiceAccount robot x"]);
+        assert_lines(binding, &[], &["Kind: Role", "ServiceAccount robot x"]);
         let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "p"},
             "spec": {"podSelector": {}, "policyTypes": ["Ingress"], "ingress": [
                 {"ports": [{"port": 80, "endPort": 90}], "from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]}});
         let lines = ["To Port: 80-90/TCP", "PodSelector: app=web", "Not affecting egress traffic"];
-        tells(policy, &[], &lines);
+        assert_lines(policy, &[], &lines);
     }
 
     #[test]
@@ -691,10 +698,10 @@ mod tests {
             "Pod Template:",
             "Labels: app=web",
         ];
-        tells(set, &[pods], &lines);
+        assert_lines(set, &[pods], &lines);
         let job = json!({"apiVersion": "batch/v1", "kind": "CronJob", "metadata": {"name": "j"}, "spec": {"schedule": "@daily",
             "jobTemplate": {"spec": {"template": {"spec": {"containers": [{"name": "c", "image": "i"}]}}}}},
             "status": {"active": [{"name": "j-1"}, {"name": "j-2"}]}});
-        tells(job, &[], &["Schedule: @daily", "Time Zone: <unset>", "Image: i", "Active Jobs: j-1,j-2"]);
+        assert_lines(job, &[], &["Schedule: @daily", "Time Zone: <unset>", "Image: i", "Active Jobs: j-1,j-2"]);
     }
 }

@@ -1,7 +1,7 @@
-//! `phalanx describe`: all that is known of an object, with its events.
+//! `phalanx describe`: shows the details of objects, including their events.
 //!
-//! Pods, nodes, Deployments, ConfigMaps and Secrets have a page of their own, and [`kinds`] has lines for what else is looked at often; the rest is
-//! shown field by field. The pages are pure functions of what was fetched and of the time.
+//! Pods, nodes, Deployments, ConfigMaps and Secrets have dedicated renderers, `kinds` covers other common kinds, and
+//! the rest is shown field by field. The renderers do no I/O.
 
 mod kinds;
 mod node;
@@ -25,40 +25,40 @@ use serde_json::Value;
 use crate::discovery::{Resource, Resources, selector, with_type};
 use crate::manifest::Filename;
 
-/// Tells all about objects, with their events.
+/// Arguments of `phalanx describe`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx describe pod web-1
   phalanx describe node n1
   phalanx describe deploy -l app=web")]
 pub struct DescribeArgs {
-    /// TYPE [NAME...], or TYPE/NAME...; of one name its beginning is enough
+    /// The objects, as TYPE [NAME...] or TYPE/NAME...; a single name may be a prefix
     #[arg(value_name = "RESOURCE", required_unless_present = "manifests")]
     pub what: Vec<String>,
 
     #[command(flatten)]
     pub files: Filename,
 
-    /// Objects of all namespaces
+    /// List objects across all namespaces
     #[arg(short = 'A', long)]
     pub all_namespaces: bool,
 
-    /// Only objects with these labels
+    /// Select objects by label, such as app=web
     #[arg(short = 'l', long, value_name = "LABELS", default_value = "", hide_default_value = true)]
     pub selector: String,
 
-    /// Without events
+    /// Do not show events
     #[arg(long)]
     pub no_events: bool,
 
-    /// With events; --show-events=false is --no-events
+    /// Show events; --show-events=false is the same as --no-events
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub show_events: bool,
 }
 
 /// Runs the command.
 pub async fn run(args: DescribeArgs, global: &Global) -> Result<(), CliError> {
-    let progress = Progress::start("Asking the server");
+    let progress = Progress::start("Querying the server");
     let mut client = ApiClient::connect(global).await?;
     let resources = Resources::discover(&client).await?;
     let targets = args.files.targets(&args.what, &resources, &mut client, global)?;
@@ -105,7 +105,7 @@ pub async fn run(args: DescribeArgs, global: &Global) -> Result<(), CliError> {
     if failed { Err(CliError::Reported) } else { Ok(()) }
 }
 
-/// What else the page of an object tells of.
+/// Fetches the related objects that the description needs.
 async fn others(client: &ApiClient, kind: &str, object: &Value) -> Result<Vec<Vec<Value>>, CliError> {
     let (namespace, mut labels) = (text::namespace(object), String::new());
     let namespace = if kind == "Namespace" { text::name(object) } else { namespace };
@@ -118,7 +118,7 @@ async fn others(client: &ApiClient, kind: &str, object: &Value) -> Result<Vec<Ve
         let within = format!("{base}/namespaces/{}/{plural}", percent::encode(namespace));
         others.push(match client.get(&format!("{within}{}", query(&[("labelSelector", &labels)]))).await {
             Ok(list) => text::list_at(&list, "/items").to_vec(),
-            // Who may not see them is told so, and sees the rest.
+            // If they cannot be read, warn and show the rest.
             Err(error @ CliError::Server { .. }) => {
                 remark(&format!("Warning: {error}"));
                 Vec::new()
@@ -153,7 +153,7 @@ async fn one(client: &ApiClient, resource: &Resource, object: &Value, with_event
             "involvedObject.kind={},involvedObject.name={},involvedObject.uid={}",
             resource.kind,
             text::name(object),
-            // Events of a node carry its name as uid, or the uid, by who wrote them.
+            // A node's events carry either its name or its UID as the UID, depending on their source.
             if resource.kind == "Node" { "" } else { text::str_at(object, "/metadata/uid") },
         );
         let fields = fields.trim_end_matches(",involvedObject.uid=");

@@ -1,4 +1,4 @@
-//! The page of a node: what it is, what runs on it, how much of it is asked for.
+//! Describes a node: its properties, its pods and their resource requests.
 
 use jiff::Timestamp;
 use phalanx_api::kinds::pod_has_ended;
@@ -103,7 +103,7 @@ fn of_pod(pod: &Value, resource: &str, what: &str) -> f64 {
         .sum()
 }
 
-/// A Kubernetes quantity as a number, for people: what cannot be read is 0.
+/// Parses a quantity for display. An invalid one is 0.
 fn quantity(text: &str) -> f64 {
     const SUFFIXES: [(&str, f64); 13] = [
         ("Ki", 1024.0),

@@ -1,6 +1,6 @@
-//! What the pages of `describe` are made of, and those that need nothing else.
+//! The layout of `describe` output, and the renderers that need no related objects.
 //!
-//! Pure. Columns follow kubectl's describe: each cell as wide as the widest of its block and two spaces.
+//! As in kubectl, each cell is as wide as the widest in its block, plus two spaces.
 
 use jiff::Timestamp;
 use phalanx_cli_base::text::{self, NONE};
@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::events;
 use crate::pod::selector_text;
 
-/// Lines of `indent` and tab-separated cells, laid out together: a block ends at a line of other indent or cell count.
+/// Indented lines of cells. Consecutive lines with the same indent and cell count are aligned as a block.
 #[derive(Default)]
 pub struct Page {
     lines: Vec<(usize, Vec<String>)>,
@@ -31,7 +31,7 @@ impl Page {
         self.lines.push((indent, vec![text.into()]));
     }
 
-    /// A field of one value a line.
+    /// Adds a field with one value per line.
     pub fn list(&mut self, indent: usize, name: &str, values: &[String]) {
         match values.split_first() {
             None => self.field(indent, name, NONE),
@@ -44,7 +44,7 @@ impl Page {
         }
     }
 
-    /// The text.
+    /// Returns the aligned text.
     pub fn finish(self) -> String {
         let mut out = String::new();
         let mut at = 0;
@@ -85,7 +85,7 @@ pub fn labels(page: &mut Page, object: &Value) {
     annotations(page, object);
 }
 
-/// Annotations but the one that only `apply` reads.
+/// Adds the annotations, except the last-applied configuration.
 pub fn annotations(page: &mut Page, object: &Value) {
     let mut annotations = object["metadata"]["annotations"].clone();
     if let Some(map) = annotations.as_object_mut() {
@@ -101,8 +101,9 @@ pub fn controller(object: &Value) -> Option<String> {
     Some(format!("{}/{}", text::str_at(owner, "/kind"), text::str_at(owner, "/name")))
 }
 
-/// A value as kubectl words that of the field `name`: a time, a selector, a list, of objects their names. `None` if it is not set.
-pub fn said(value: &Value, name: &str) -> Option<String> {
+/// Formats the value of field `name` as kubectl does: a time, a selector, a list, or the names of objects. Returns
+/// `None` if it is unset.
+pub fn format_value(value: &Value, name: &str) -> Option<String> {
     let one = |item: &Value| {
         let named = ["name", "ip", "hostname"].iter().find_map(|field| item[*field].as_str());
         named.map_or_else(|| text::scalar(item), str::to_owned)
@@ -128,7 +129,7 @@ pub fn table(page: &mut Page, indent: usize, title: &str, list: &[Value], fields
         let cell = |title: &String| {
             let mut field = title.clone();
             field[..1].make_ascii_lowercase();
-            said(&item[field], title).unwrap_or_default()
+            format_value(&item[field], title).unwrap_or_default()
         };
         page.row(indent + 1, titles.iter().map(cell).collect::<Vec<_>>());
     }
@@ -215,7 +216,7 @@ fn decoded_len(value: &Value) -> usize {
     base64::engine::general_purpose::STANDARD.decode(text).map_or(text.len(), |b| b.len())
 }
 
-/// The page of a kind that this program knows nothing of.
+/// Describes a kind that has no dedicated renderer.
 pub fn generic(object: &Value) -> String {
     let mut page = Page::default();
     head(&mut page, object);
@@ -225,25 +226,25 @@ pub fn generic(object: &Value) -> String {
     page.line(0, "Metadata:");
     for (key, value) in sorted(&object["metadata"]) {
         if !["name", "namespace", "labels", "annotations", "managedFields"].contains(&key.as_str()) {
-            tell(&mut page, 1, key, value);
+            nested_field(&mut page, 1, key, value);
         }
     }
     for (key, value) in sorted(object) {
         if !["apiVersion", "kind", "metadata"].contains(&key.as_str()) {
-            tell(&mut page, 0, key, value);
+            nested_field(&mut page, 0, key, value);
         }
     }
     page.finish()
 }
 
-/// A field with all that is in it.
-pub fn tell(page: &mut Page, indent: usize, key: &str, value: &Value) {
+/// Adds a field with all its contents.
+pub fn nested_field(page: &mut Page, indent: usize, key: &str, value: &Value) {
     let title = title(key);
     match value {
         Value::Object(map) if !map.is_empty() => {
             page.line(indent, format!("{title}:"));
             for (key, value) in sorted(value) {
-                tell(page, indent + 1, key, value);
+                nested_field(page, indent + 1, key, value);
             }
         }
         Value::Array(items) if items.iter().any(Value::is_object) => {
@@ -253,7 +254,7 @@ pub fn tell(page: &mut Page, indent: usize, key: &str, value: &Value) {
                     page.line(0, "");
                 }
                 for (key, value) in sorted(item) {
-                    tell(page, indent + 1, key, value);
+                    nested_field(page, indent + 1, key, value);
                 }
             }
         }

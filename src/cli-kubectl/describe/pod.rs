@@ -310,7 +310,7 @@ fn volumes(page: &mut Page, indent: usize, spec: &Value) {
     }
 }
 
-/// What a volume is made of.
+/// Renders a volume's source.
 pub fn source(page: &mut Page, indent: usize, kind: &str, source: &Value) {
     page.field(indent, "Type", kind);
     for pair in text::pairs(source, "=") {

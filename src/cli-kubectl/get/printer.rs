@@ -1,4 +1,4 @@
-//! The server's tables as lines, with the columns that the flags of `get` ask for. Pure but for the clock that ages need.
+//! Formats the server's tables as lines, with the columns selected by the flags of `get`.
 
 use jiff::Timestamp;
 use phalanx_cli_base::Output;
@@ -21,7 +21,7 @@ pub struct Printer<'a> {
     headers: bool,
     /// Widths so far.
     pub columns: Columns,
-    /// What has happened to the objects that come next, if that is to be printed.
+    /// The event type of the next rows, if it is printed.
     pub event: Option<String>,
     definitions: Vec<(String, bool)>,
 }
@@ -43,7 +43,7 @@ impl<'a> Printer<'a> {
         }
     }
 
-    /// The rows of a table. A server that answers no table gives name and age.
+    /// Returns the rows of a table. If the server returns no table, the columns are name and age.
     pub fn rows(&mut self, answer: &Value) -> Vec<Vec<String>> {
         if answer["kind"] != "Table" {
             self.definitions = vec![("NAME".into(), true), ("AGE".into(), true)];
@@ -82,9 +82,9 @@ impl<'a> Printer<'a> {
         row
     }
 
-    /// Makes room for the rows; gives the header line.
+    /// Widens the columns to fit the rows, and returns the header line.
     pub fn fit(&mut self, rows: &[Vec<String>]) -> String {
-        // Of `example.org/tier` the last part.
+        // The header for `example.org/tier` is its last segment.
         let of_label = |name: &String| name.rsplit('/').next().unwrap_or_default().to_uppercase();
         let label_columns: Vec<String> = self.label_columns.iter().map(of_label).collect();
         let mut header: Vec<&str> = if self.event.is_some() { vec!["EVENT"] } else { Vec::new() };

@@ -1,6 +1,7 @@
-//! Objects of a kustomization: those that it names, then those that it generates, changed as it says, one kustomization within the other.
+//! Builds a kustomization recursively: loads its resources, runs its generators, and applies its transformations.
 //!
-//! The order of the steps is Kustomize's. Names get their hashes last, so that overlays can speak of generated objects by their names.
+//! The steps run in Kustomize's order. Name hashes are added last, so that overlays can refer to generated objects by
+//! name.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,12 +20,12 @@ use super::references::settle;
 use super::replace::replace;
 use crate::manifest::{Document, split};
 
-/// Kustomizations within each other; more go in circles.
+/// Maximum nesting of kustomizations. More indicates a cycle.
 const DEPTH_MAX: usize = 64;
-/// An object with this annotation is for tools alone.
+/// Objects with this annotation are for tools only and are left out of the output.
 const LOCAL: &str = "/metadata/annotations/config.kubernetes.io~1local-config";
 
-/// What others need comes first, and what looks at all others last.
+/// The sort order of kinds: dependencies first, admission webhooks last.
 const FIRST: [&str; 22] = [
     "Namespace",
     "ResourceQuota",
@@ -51,10 +52,10 @@ const FIRST: [&str; 22] = [
 ];
 const LAST: [&str; 2] = ["MutatingWebhookConfiguration", "ValidatingWebhookConfiguration"];
 
-/// The objects of the kustomization in a directory.
+/// Builds the kustomization in a directory.
 ///
 /// # Errors
-/// A line that says what is wrong in which file.
+/// The kustomization is invalid. The message names the file.
 pub fn build(files: &dyn Files, path: &Path) -> Result<Vec<Document>, CliError> {
     let builder = Builder { kinds: Kinds::builtin() };
     let folder = Folder::open(files, path)?;
@@ -69,9 +70,9 @@ pub fn build(files: &dyn Files, path: &Path) -> Result<Vec<Document>, CliError> 
 /// How a kustomization is used.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
-    /// It makes objects of its own.
+    /// It produces its own objects.
     Whole,
-    /// It changes those of the one that names it, too.
+    /// It also transforms the objects of the kustomization that includes it.
     Component,
 }
 
@@ -80,7 +81,7 @@ struct Builder {
 }
 
 impl Builder {
-    /// Reads the kustomization of the last folder; those before it led there. Gives `items` with what it adds.
+    /// Builds the kustomization in the last folder; the earlier ones include it. Returns `items` with its additions.
     fn folder(
         &self,
         way: &[&Folder<'_>],
@@ -91,18 +92,18 @@ impl Builder {
         let name = folder.kustomization()?;
         let file = folder.shown(name);
         if way.len() > DEPTH_MAX || before.iter().any(|other| other.is(folder)) {
-            return Err(CliError::new(format!("{file}: this kustomization is part of itself")));
+            return Err(CliError::new(format!("{file}: this kustomization includes itself")));
         }
         let wanted = Kustomization::parse(&folder.text(name)?, &file)?;
         match (role, wanted.is_component()) {
             (Role::Whole, true) => {
                 return Err(CliError::new(format!(
-                    "{file}: this is a Component: name it in components, not in resources"
+                    "{file}: this is a Component: list it in components, not in resources"
                 )));
             }
             (Role::Component, false) => {
                 return Err(CliError::new(format!(
-                    "{file}: this is no Component: name it in resources, not in components"
+                    "{file}: this is not a Component: list it in resources, not in components"
                 )));
             }
             _ => {}
@@ -125,7 +126,7 @@ impl Builder {
         Ok((items, wanted.sort_options))
     }
 
-    /// Adds what an entry of `resources` names: the objects of a file, or those of another kustomization.
+    /// Adds the objects of a `resources` entry: a file or another kustomization.
     fn resource(
         &self,
         way: &[&Folder<'_>],
@@ -146,7 +147,7 @@ impl Builder {
             let document = document.map_err(CliError::new)?;
             if !document.object["metadata"].is_object() {
                 let kind = str_at(&document.object, "/kind");
-                return Err(CliError::new(format!("{}: {kind} has no metadata: a name is needed", document.place)));
+                return Err(CliError::new(format!("{}: {kind} has no metadata: a name is required", document.place)));
             }
             items.push(Item::new(document));
         }
@@ -178,18 +179,20 @@ impl Builder {
 fn missing(file: &str, entry: &str) -> CliError {
     CliError::new(match is_remote(entry) {
         true => {
-            format!("{file}: {entry} is elsewhere, and what is elsewhere is not fetched; save it here and name that")
+            format!(
+                "{file}: {entry} is remote, and remote resources are not supported; download it and use the local path"
+            )
         }
-        false => format!("{file}: there is no {entry}"),
+        false => format!("{file}: {entry} does not exist"),
     })
 }
 
-/// Puts objects in the order in which they can be applied, or leaves them in that of the files (`fifo`).
+/// Sorts objects into an order in which they can be applied, or keeps the file order (`fifo`).
 fn sort(items: &mut [Item], wanted: &SortOptions) -> Result<(), CliError> {
     match wanted.order.as_str() {
         "fifo" => return Ok(()),
         "" | "legacy" => {}
-        other => return Err(CliError::new(format!("sortOptions: order is {other}, and may be legacy or fifo"))),
+        other => return Err(CliError::new(format!("sortOptions: order must be legacy or fifo, not {other}"))),
     }
     let usual = LegacySort { order_first: FIRST.map(str::to_owned).into(), order_last: LAST.map(str::to_owned).into() };
     let LegacySort { order_first, order_last } = wanted.legacy_sort_options.as_ref().unwrap_or(&usual);
@@ -203,7 +206,7 @@ fn sort(items: &mut [Item], wanted: &SortOptions) -> Result<(), CliError> {
     Ok(())
 }
 
-/// What decides between objects of one rank. As Kustomize compares them: what is not there comes behind all letters.
+/// Returns the sort key for objects of equal rank. As in Kustomize, a missing part sorts after all letters.
 fn words(item: &Item) -> [&str; 5] {
     fn or<'a>(text: &'a str, none: &'static str) -> &'a str {
         if text.is_empty() { none } else { text }

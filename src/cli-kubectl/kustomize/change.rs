@@ -1,6 +1,6 @@
-//! What a kustomization does to all of its objects: namespace, names, labels, annotations, images and replicas.
+//! The transformations that apply to all objects: namespace, names, labels, annotations, images and replicas.
 //!
-//! Which fields that concerns is taken from Kustomize's own tables.
+//! The affected fields follow Kustomize's tables.
 
 use phalanx_api::Kinds;
 use phalanx_api::kinds::parse_group_version;
@@ -16,11 +16,11 @@ use super::item::Item;
 const ANY: &str = "*";
 const NETWORK: &str = "networking.k8s.io";
 
-/// Kinds whose names mean something outside of a manifest: they get no prefix and no suffix.
-const NAMED_FOR_GOOD: [(&str, &str); 3] =
+/// Kinds whose names have a fixed meaning, and so get no prefix or suffix.
+const FIXED_NAMES: [(&str, &str); 3] =
     [("apiextensions.k8s.io", "CustomResourceDefinition"), ("apiregistration.k8s.io", "APIService"), ("", "Namespace")];
 
-/// Where the metadata of what an object makes are: group and kind, path.
+/// The locations of template metadata: group, kind and path.
 const TEMPLATES: [(&str, &str, &str); 8] = [
     ("", "ReplicationController", "spec/template/metadata"),
     (ANY, "Deployment", "spec/template/metadata"),
@@ -32,7 +32,7 @@ const TEMPLATES: [(&str, &str, &str); 8] = [
     ("batch", "CronJob", "spec/jobTemplate/spec/template/metadata"),
 ];
 
-/// Selectors that are made where they are missing.
+/// Selectors that are created if missing.
 const SELECTORS: [(&str, &str, &str); 6] = [
     ("", "Service", "spec/selector"),
     ("", "ReplicationController", "spec/selector"),
@@ -42,7 +42,7 @@ const SELECTORS: [(&str, &str, &str); 6] = [
     ("apps", "StatefulSet", "spec/selector/matchLabels"),
 ];
 
-/// Selectors that get labels only where they have some.
+/// Selectors that get labels only if they already have some.
 const OWN_SELECTORS: [(&str, &str, &str); 6] = [
     ("batch", "Job", "spec/selector/matchLabels"),
     ("batch", "CronJob", "spec/jobTemplate/spec/selector/matchLabels"),
@@ -52,7 +52,7 @@ const OWN_SELECTORS: [(&str, &str, &str); 6] = [
     (NETWORK, "NetworkPolicy", "spec/egress/to/podSelector/matchLabels"),
 ];
 
-/// The same below `spec/template/spec` of Deployments and StatefulSets.
+/// Likewise, below `spec/template/spec` of Deployments and StatefulSets.
 const POD_SELECTORS: [&str; 5] = [
     "affinity/podAffinity/preferredDuringSchedulingIgnoredDuringExecution/podAffinityTerm/labelSelector/matchLabels",
     "affinity/podAffinity/requiredDuringSchedulingIgnoredDuringExecution/labelSelector/matchLabels",
@@ -61,10 +61,10 @@ const POD_SELECTORS: [&str; 5] = [
     "topologySpreadConstraints/labelSelector/matchLabels",
 ];
 
-/// Kinds that `replicas` counts.
+/// The kinds that `replicas` applies to.
 const COUNTED: [&str; 4] = ["Deployment", "ReplicaSet", "ReplicationController", "StatefulSet"];
 
-/// Namespace, then prefix and suffix.
+/// Applies the namespace, then the name prefix and suffix.
 pub fn name(items: &mut [Item], wanted: &Kustomization, kinds: &Kinds) {
     for item in items {
         if !wanted.namespace.is_empty() {
@@ -72,8 +72,8 @@ pub fn name(items: &mut [Item], wanted: &Kustomization, kinds: &Kinds) {
             item.change(|object| put_into(object, &wanted.namespace, is_namespaced));
         }
         let has_name = !str_at(&item.object, "/metadata/name").is_empty();
-        if has_name && !NAMED_FOR_GOOD.contains(&(item.group(), item.kind())) {
-            // One after the other: between them it has a name by which others may call it.
+        if has_name && !FIXED_NAMES.contains(&(item.group(), item.kind())) {
+            // Apply them separately: other objects may refer to the intermediate name.
             for (before, behind) in [(wanted.name_prefix.as_str(), ""), ("", wanted.name_suffix.as_str())] {
                 item.change(|object| {
                     let named = format!("{before}{}{behind}", str_at(object, "/metadata/name"));
@@ -93,7 +93,7 @@ fn put_into(object: &mut Value, namespace: &str, is_namespaced: bool) {
         "Namespace" if object["apiVersion"] == "v1" => object["metadata"]["name"] = namespace.into(),
         "APIService" => put(object, "spec/service", false, &within),
         "CustomResourceDefinition" => put(object, "spec/conversion/webhook/clientConfig/service", false, &within),
-        // Other accounts follow when they move themselves.
+        // Other service accounts are updated when they move themselves.
         "RoleBinding" | "ClusterRoleBinding" => visit(object, "subjects", &mut |subjects| {
             for subject in subjects.as_array_mut().into_iter().flatten() {
                 if subject["kind"] == "ServiceAccount" && subject["name"] == "default" {
@@ -109,7 +109,7 @@ fn is_of(item: &Item, group: &str, kind: &str) -> bool {
     item.kind() == kind && (group == ANY || item.group() == group)
 }
 
-/// Labels of both kinds, then annotations.
+/// Applies `labels` and `commonLabels`, then the annotations.
 pub fn label(items: &mut [Item], wanted: &Kustomization) {
     for item in items {
         for labels in &wanted.labels {
@@ -168,7 +168,7 @@ fn annotate(item: &mut Item, annotations: &Texts) {
     }
 }
 
-/// How many replicas workloads have.
+/// Applies `replicas`.
 ///
 /// # Errors
 /// There is no such workload.
@@ -185,13 +185,13 @@ pub fn count(items: &mut [Item], wanted: &[Replicas]) -> Result<(), CliError> {
             }
         }
         if !found {
-            return Err(CliError::new(format!("replicas: no {} is called \"{name}\"", COUNTED.join(" or "))));
+            return Err(CliError::new(format!("replicas: no {} is named \"{name}\"", COUNTED.join(" or "))));
         }
     }
     Ok(())
 }
 
-/// Other images for containers, wherever an object has them.
+/// Applies `images` to all containers in the objects.
 pub fn image(items: &mut [Item], wanted: &[Image]) {
     for item in items.iter_mut().filter(|item| item.kind() != "CustomResourceDefinition") {
         for image in wanted {
@@ -221,13 +221,13 @@ fn images_in(value: &mut Value, wanted: &Image) {
     }
 }
 
-/// The image under its new name; none if another one is meant.
+/// Returns the replacement for an image, or `None` if it does not match.
 fn changed(image: &str, wanted: &Image) -> Option<String> {
     let (rest, digest) = match image.split_once('@') {
         Some((rest, digest)) => (rest, digest),
         None => (image, ""),
     };
-    // A colon before a slash is that of a port.
+    // A colon before a slash introduces a port, not a tag.
     let (name, tag) = match rest.rsplit_once(':') {
         Some((name, tag)) if !tag.contains('/') => (name, tag),
         _ => (rest, ""),
@@ -239,7 +239,7 @@ fn changed(image: &str, wanted: &Image) -> Option<String> {
     let (tag, digest) = match (wanted.new_tag.as_str(), wanted.digest.as_str()) {
         ("", "") if !wanted.tag_suffix.is_empty() => (format!("{tag}{}", wanted.tag_suffix), ""),
         ("", "") => (tag.to_owned(), digest),
-        // A new one of either replaces both.
+        // A new tag or digest replaces both.
         (tag, digest) => (tag.to_owned(), digest),
     };
     let tag = if tag.is_empty() { String::new() } else { format!(":{tag}") };

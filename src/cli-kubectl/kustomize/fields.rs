@@ -1,4 +1,4 @@
-//! Fields by paths such as `spec/template/metadata/labels`. Lists on the way are gone through.
+//! Accesses fields by paths such as `spec/template/metadata/labels`, visiting every item of a list on the way.
 
 use serde_json::{Map, Value};
 
@@ -20,8 +20,8 @@ pub fn visit(value: &mut Value, path: &str, change: &mut dyn FnMut(&mut Value)) 
     }
 }
 
-/// Sets entries of the map at a path. With `create` it is made where it is missing; behind a step that ends with `[]` only within a list
-/// that is there.
+/// Sets entries of the map at a path. With `create`, a missing map is created; after a segment that ends in `[]`, only
+/// within an existing list.
 pub fn put(value: &mut Value, path: &str, create: bool, entries: &Texts) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(|item| put(item, path, create, entries)),

@@ -1,4 +1,4 @@
-//! The fields of a kustomization. What is not known is refused by its name, and so is what is known and not supported.
+//! The schema of a kustomization file. Unknown and unsupported fields are rejected by name.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use phalanx_cli_base::CliError;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-/// Labels, annotations.
+/// Labels or annotations.
 pub type Texts = BTreeMap<String, String>;
 
 /// Fields of Kustomize that are not supported.
@@ -34,7 +34,7 @@ pub struct Kustomization {
     pub api_version: String,
     pub kind: String,
     pub resources: Vec<String>,
-    /// An older name of resources.
+    /// Deprecated name of `resources`.
     pub bases: Vec<String>,
     pub components: Vec<String>,
     pub namespace: String,
@@ -44,14 +44,14 @@ pub struct Kustomization {
     pub common_labels: Texts,
     pub common_annotations: Texts,
     pub images: Vec<Image>,
-    /// An older name of images.
+    /// Deprecated name of `images`.
     pub image_tags: Vec<Image>,
     pub replicas: Vec<Replicas>,
     pub config_map_generator: Vec<Generator>,
     pub secret_generator: Vec<Generator>,
     pub generator_options: Options,
     pub patches: Vec<Patch>,
-    /// Files, or patches themselves.
+    /// File names or inline patches.
     pub patches_strategic_merge: Vec<String>,
     #[serde(rename = "patchesJson6902")]
     pub patches_json: Vec<Patch>,
@@ -68,7 +68,7 @@ pub struct Labels {
     pub fields: Vec<FieldSpec>,
 }
 
-/// Where else something is written.
+/// An additional field to transform.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct FieldSpec {
@@ -96,20 +96,20 @@ pub struct Replicas {
     pub count: u32,
 }
 
-/// Makes a ConfigMap or a Secret.
+/// Generates a ConfigMap or a Secret.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct Generator {
     pub name: String,
     pub namespace: String,
-    /// `create`, which is meant without one, `merge` or `replace`.
+    /// `create` (the default), `merge` or `replace`.
     pub behavior: String,
     pub literals: Vec<String>,
     pub files: Vec<String>,
     pub envs: Vec<String>,
-    /// An older way to say `envs`.
+    /// Deprecated form of `envs`.
     pub env: String,
-    /// Of a Secret.
+    /// The type of a Secret.
     #[serde(rename = "type")]
     pub secret_type: String,
     pub options: Options,
@@ -133,7 +133,7 @@ pub struct Patch {
     pub options: BTreeMap<String, bool>,
 }
 
-/// Which objects; what is empty stands for all. Texts are regular expressions for the whole value.
+/// Selects objects. An empty field matches all. Strings are regular expressions that must match the whole value.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct Selector {
@@ -150,7 +150,7 @@ pub struct Selector {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct Replacement {
-    /// A file with replacements, instead of all else.
+    /// A file of replacements, used instead of the other fields.
     pub path: String,
     pub source: Option<Source>,
     pub targets: Vec<Target>,
@@ -180,17 +180,17 @@ pub struct Target {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct FieldOptions {
-    /// Cuts a text into parts, of which `index` is meant.
+    /// Splits a string into parts, of which `index` selects one.
     pub delimiter: String,
     pub index: i64,
-    /// Makes the field where there is none.
+    /// Creates the field if it is missing.
     pub create: bool,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct SortOptions {
-    /// `legacy`, which is meant without one, or `fifo`.
+    /// `legacy` (the default) or `fifo`.
     pub order: String,
     pub legacy_sort_options: Option<LegacySort>,
 }
@@ -204,23 +204,25 @@ pub struct LegacySort {
 }
 
 impl Kustomization {
-    /// Reads the text of a file that messages call `shown`.
+    /// Parses a kustomization. `shown` names the file in errors.
     ///
     /// # Errors
-    /// It is no kustomization, has nothing in it, or asks for what is not supported.
+    /// The file is invalid or empty, or uses an unsupported feature.
     pub fn parse(text: &str, shown: &str) -> Result<Self, CliError> {
         let failed = |what: String| CliError::new(format!("{shown}: {what}"));
         let documents = yaml::documents(text).map_err(|error| failed(error.to_string()))?;
         let mut fields = match <[_; 1]>::try_from(documents) {
             Ok([(Value::Object(fields), _)]) if !fields.is_empty() => without_nulls(fields),
-            Ok(_) => return Err(failed("a kustomization has fields, such as resources".to_owned())),
-            Err(documents) if documents.is_empty() => return Err(failed("there is nothing in it".to_owned())),
-            Err(_) => return Err(failed("a kustomization is one document alone".to_owned())),
+            Ok(_) => return Err(failed("a kustomization must be a map with fields such as resources".to_owned())),
+            Err(documents) if documents.is_empty() => return Err(failed("the file is empty".to_owned())),
+            Err(_) => return Err(failed("a kustomization must be a single document".to_owned())),
         };
-        // It says nothing about what is made.
+        // `metadata` does not affect the output.
         fields.remove("metadata");
         if let Some(name) = UNSUPPORTED.iter().find(|name| fields.contains_key(**name)) {
-            return Err(failed(format!("`{name}` is not supported; `kustomize build | phalanx apply -f -` does all")));
+            return Err(failed(format!(
+                "`{name}` is not supported; use `kustomize build | phalanx apply -f -` instead"
+            )));
         }
         for (name, value) in &fields {
             let alone: Map<_, _> = [(name.clone(), value.clone())].into_iter().collect();
@@ -228,7 +230,7 @@ impl Kustomization {
             if let Err(error) = phalanx_yaml::of_value::<Self>(Value::Object(alone)) {
                 let error = error.to_string();
                 return Err(failed(match error.strip_prefix("unknown field ") {
-                    // All that would be known is a long list.
+                    // Omit serde's long list of expected fields.
                     Some(rest) => {
                         let field = rest.split(", ").next().unwrap_or(rest);
                         let within =
@@ -241,10 +243,10 @@ impl Kustomization {
         }
         let read: Self = phalanx_yaml::of_value(Value::Object(fields)).map_err(|error| failed(error.to_string()))?;
         if !["", "Kustomization", "Component"].contains(&&*read.kind) {
-            return Err(failed(format!("kind is {}, and must be Kustomization or Component", read.kind)));
+            return Err(failed(format!("kind must be Kustomization or Component, not {}", read.kind)));
         }
         if !read.api_version.is_empty() && !read.api_version.starts_with(GROUP) {
-            return Err(failed(format!("apiVersion is {}, and must be {GROUP}v1beta1", read.api_version)));
+            return Err(failed(format!("apiVersion must be {GROUP}v1beta1, not {}", read.api_version)));
         }
         Ok(read)
     }
@@ -254,7 +256,7 @@ impl Kustomization {
     }
 }
 
-/// What has nothing behind its colon is not there.
+/// Removes the fields whose value is null.
 pub fn without_nulls(fields: Map<String, Value>) -> Map<String, Value> {
     fn clean(value: Value) -> Value {
         match value {
@@ -275,11 +277,11 @@ mod tests {
         for (text, says) in [
             ("resorces: [a]\n", "k: unknown field `resorces`"),
             ("images: [{name: a, newtag: b}]\n", "k: unknown field `newtag` in images"),
-            ("vars: []\n", "k: `vars` is not supported; `kustomize build | phalanx apply -f -` does all"),
+            ("vars: []\n", "k: `vars` is not supported; use `kustomize build | phalanx apply -f -` instead"),
             ("images: [{name: a, newTag: 1.10}]\n", "k: images: invalid type: floating point `1.1`, expected a string"),
-            ("", "k: there is nothing in it"),
-            ("- a\n", "k: a kustomization has fields, such as resources"),
-            ("kind: Deployment\n", "k: kind is Deployment, and must be Kustomization or Component"),
+            ("", "k: the file is empty"),
+            ("- a\n", "k: a kustomization must be a map with fields such as resources"),
+            ("kind: Deployment\n", "k: kind must be Kustomization or Component, not Deployment"),
         ] {
             assert_eq!(Kustomization::parse(text, "k").expect_err(text).to_string(), says);
         }

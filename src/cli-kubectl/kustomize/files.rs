@@ -1,6 +1,7 @@
-//! What a kustomization reads, and from where it may: its own directory and all below it, and other kustomizations wherever they are.
+//! File access for kustomizations. A kustomization can read files in or below its own directory, and include other
+//! kustomizations from anywhere.
 //!
-//! Links are followed before that is looked at, so none leads out.
+//! Symbolic links are resolved before this check, so they cannot escape.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -13,12 +14,12 @@ use crate::manifest::INPUT_BYTES_MAX;
 /// Names that a directory's kustomization may have.
 const NAMES: [&str; 3] = ["kustomization.yaml", "kustomization.yml", "Kustomization"];
 
-/// Where files are: on disk, or in a test's memory.
+/// A file system: the disk, or memory in tests.
 pub trait Files {
     /// The path without links, `.` and `..`.
     ///
     /// # Errors
-    /// There is nothing.
+    /// The path does not exist.
     fn real(&self, path: &Path) -> io::Result<PathBuf>;
     fn is_dir(&self, path: &Path) -> bool;
     /// # Errors
@@ -51,7 +52,7 @@ impl Files for Disk {
 /// The directory of one kustomization.
 pub struct Folder<'a> {
     files: &'a dyn Files,
-    /// As messages name it: what the user gave, and the way from there.
+    /// The path as shown in messages: relative to what the user gave.
     shown: PathBuf,
     real: PathBuf,
 }
@@ -63,7 +64,9 @@ impl<'a> Folder<'a> {
         let shown = path.display().to_string();
         let failed = |error: io::Error| {
             CliError::new(match is_remote(&shown) {
-                true => format!("{shown}: kustomizations are not fetched; save it here and give its directory"),
+                true => {
+                    format!("{shown}: remote kustomizations are not supported; download it and use the local directory")
+                }
                 false => format!("{shown}: {error}"),
             })
         };
@@ -106,8 +109,8 @@ impl<'a> Folder<'a> {
         let real = self.files.real(&self.real.join(entry)).map_err(failed)?;
         if !real.starts_with(&self.real) {
             return Err(CliError::new(format!(
-                "{shown}: this file is neither in {} nor below it, and a kustomization reads no others; \
-                 a directory with its own {} may be anywhere",
+                "{shown}: this file is not in or below {}, so the kustomization cannot read it; \
+                 only a directory with its own {} may be elsewhere",
                 self.shown.display(),
                 NAMES[0]
             )));
@@ -118,7 +121,7 @@ impl<'a> Folder<'a> {
     /// The text of a file, without a byte order mark before it.
     ///
     /// # Errors
-    /// As [`Folder::read`], or it is no text.
+    /// As for [`Folder::read`], or the file is not text.
     pub fn text(&self, entry: &str) -> Result<String, CliError> {
         let bytes = self.read(entry)?;
         let text = yaml::text(&bytes).map_err(|error| CliError::new(format!("{}: {error}", self.shown(entry))))?;
@@ -136,13 +139,13 @@ impl<'a> Folder<'a> {
             (Some(name), None) => Ok(name),
             (None, _) => Err(CliError::new(format!("{shown}: there is no {} in this directory", NAMES.join(" or ")))),
             (Some(one), Some(other)) => {
-                Err(CliError::new(format!("{shown}: there are {one} and {other}; keep one of them")))
+                Err(CliError::new(format!("{shown}: found both {one} and {other}; keep only one")))
             }
         }
     }
 }
 
-/// Whether an entry is something to be fetched from elsewhere: a URL, or a repository in one of the forms that Kustomize knows.
+/// Returns whether an entry is a URL or a repository in one of Kustomize's forms.
 pub fn is_remote(entry: &str) -> bool {
     entry.contains("://")
         || entry.contains("?ref=")

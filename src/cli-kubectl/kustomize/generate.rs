@@ -1,5 +1,5 @@
-//! ConfigMaps and Secrets made of literals and files, and the hash that their names end with: so pods that use them are replaced when their
-//! content changes.
+//! Generates ConfigMaps and Secrets from literals and files. Their names end in a hash of their contents, so pods that
+//! use them are replaced when the contents change.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +14,14 @@ use super::files::{Folder, is_remote};
 use super::item::Item;
 use crate::manifest::{Document, Place};
 
-/// As many digits of the hash stand in a name.
+/// Number of hash digits in a name.
 const DIGITS: usize = 10;
 
-/// Makes the object of a generator; it belongs among `items`, or changes one of them. `kind` is ConfigMap or Secret; `file` is the kustomization.
+/// Runs a generator, adding an object to `items` or modifying one. `kind` is ConfigMap or Secret; `file` is the
+/// kustomization.
 ///
 /// # Errors
-/// A source cannot be read, a key stands there twice, or what is to be changed is not there.
+/// A source cannot be read, a key is duplicated, or the object to modify does not exist.
 pub fn generate(
     items: &mut Vec<Item>,
     generator: &Generator,
@@ -45,13 +46,13 @@ pub fn generate(
     let (found, another) = (same.next(), same.next());
     match (found, generator.behavior.as_str()) {
         (_, other) if !["", "create", "merge", "replace"].contains(&other) => {
-            Err(failed(format!("behavior is {other}, and may be create, merge or replace")))
+            Err(failed(format!("behavior must be create, merge or replace, not {other}")))
         }
         (_, "merge" | "replace") if another.is_some() => {
-            Err(failed("several have this name; use the one that is theirs alone".to_owned()))
+            Err(failed("several objects match this name; use a unique one".to_owned()))
         }
         (Some(_), "" | "create") => {
-            Err(failed("there is one already; behavior must be merge or replace to change it".to_owned()))
+            Err(failed("it already exists; behavior must be merge or replace to change it".to_owned()))
         }
         (Some(at), behavior) => {
             let old = &mut items[at];
@@ -59,7 +60,7 @@ pub fn generate(
             old.is_hashed |= made.is_hashed;
             Ok(())
         }
-        (None, "merge" | "replace") => Err(failed("there is none to merge with or to replace".to_owned())),
+        (None, "merge" | "replace") => Err(failed("there is no existing object to merge with or replace".to_owned())),
         (None, _) => {
             items.push(made);
             Ok(())
@@ -67,7 +68,8 @@ pub fn generate(
     }
 }
 
-/// The new object under the name of the old one, with the old one's labels, annotations and, if it is merged, data, where it has none itself.
+/// Returns the new object under the old one's name. It inherits the old labels and annotations and, if merged, the old
+/// data.
 fn changed(old: &Value, mut new: Value, is_merged: bool) -> Value {
     let mut metadata = old["metadata"].clone();
     for field in ["labels", "annotations"] {
@@ -112,7 +114,7 @@ fn object(generator: &Generator, kind: &str, global: &Options, folder: &Folder<'
     for (field, own, global) in
         [("labels", &own.labels, &global.labels), ("annotations", &own.annotations, &global.annotations)]
     {
-        // What a generator says itself counts.
+        // A generator's own options take precedence.
         let all: Texts = global.iter().chain(own).map(|(key, value)| (key.clone(), value.clone())).collect();
         if !all.is_empty() {
             object["metadata"][field] = json!(all);
@@ -139,7 +141,7 @@ fn entries(generator: &Generator, folder: &Folder<'_>) -> Result<BTreeMap<String
     for file in generator.envs.iter().chain([&generator.env]).filter(|file| !file.is_empty()) {
         let text = folder.text(local(file)?)?;
         for line in text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#')) {
-            // A name alone takes its value from this program's environment.
+            // A name without a value takes its value from the environment.
             let (key, value) = match line.split_once('=') {
                 Some((key, value)) => (key, value.to_owned()),
                 None => (line, std::env::var(line).unwrap_or_default()),
@@ -166,10 +168,10 @@ fn entries(generator: &Generator, folder: &Folder<'_>) -> Result<BTreeMap<String
     let mut entries = BTreeMap::new();
     for (key, value) in all {
         if !key.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
-            return Err(CliError::new(format!("the key \"{key}\" may have letters, digits, -, _ and . alone")));
+            return Err(CliError::new(format!("the key \"{key}\" may contain only letters, digits, -, _ and .")));
         }
         if entries.contains_key(&key) {
-            return Err(CliError::new(format!("the key {key} stands there twice")));
+            return Err(CliError::new(format!("duplicate key {key}")));
         }
         entries.insert(key, value);
     }
@@ -178,14 +180,14 @@ fn entries(generator: &Generator, folder: &Folder<'_>) -> Result<BTreeMap<String
 
 fn local(file: &str) -> Result<&str, CliError> {
     match is_remote(file) {
-        true => Err(CliError::new(format!(
-            "{file}: files from elsewhere are not fetched; save it beside the kustomization"
-        ))),
+        true => {
+            Err(CliError::new(format!("{file}: remote files are not supported; save it next to the kustomization")))
+        }
         false => Ok(file),
     }
 }
 
-/// Ends the names of generated objects with their hash.
+/// Appends the hash to the names of generated objects.
 pub fn add_hashes(items: &mut [Item]) {
     for item in items.iter_mut().filter(|item| item.is_hashed) {
         let named = format!("{}-{}", name(&item.object), hash(&item.object));
@@ -193,7 +195,7 @@ pub fn add_hashes(items: &mut [Item]) {
     }
 }
 
-/// What `kubectl create --append-hash` computes: the same of the name, too.
+/// Returns the hash of `kubectl create --append-hash`, which includes the name.
 pub fn appended(object: &Value) -> String {
     let data = object.get("data").cloned().unwrap_or_else(|| json!({}));
     let name = object["metadata"]["name"].clone();
@@ -205,7 +207,7 @@ pub fn appended(object: &Value) -> String {
     digits(content)
 }
 
-/// As Kustomize computes it: of the content alone, without a name.
+/// Returns Kustomize's hash, which covers only the contents.
 pub fn hash(object: &Value) -> String {
     let is_secret = object["kind"] == "Secret";
     let text = |field: &str| object.get(field).cloned().unwrap_or_else(|| "".into());
@@ -221,10 +223,10 @@ pub fn hash(object: &Value) -> String {
     digits(content)
 }
 
-/// A hash of what Go writes as JSON, with letters in the place of digits and vowels that could make a word.
+/// Hashes Go's JSON encoding of the contents, and replaces characters that could form words.
 fn digits(content: BTreeMap<&str, Value>) -> String {
     let sorted: BTreeMap<&str, Value> = content.into_iter().map(|(field, value)| (field, in_order(value))).collect();
-    // Go writes these so that the text may stand in HTML.
+    // Go escapes these characters for HTML.
     let text = json!(sorted)
         .to_string()
         .replace('<', "\\u003c")

@@ -1,4 +1,4 @@
-//! An object on its way through the kustomizations, with all that it has been called: patches and references may use any of its names.
+//! An object during a build, with all its past names. Patches and references may use any of them.
 
 use std::collections::HashMap;
 
@@ -12,10 +12,10 @@ use serde_json::Value;
 use super::file::Selector;
 use crate::manifest::{Document, Place};
 
-/// Namespace and name at some time.
+/// A namespace and name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Id {
-    /// Empty where none is written.
+    /// Empty if unspecified.
     pub namespace: String,
     pub name: String,
 }
@@ -25,12 +25,12 @@ impl Id {
         Self { namespace: namespace(object).to_owned(), name: name(object).to_owned() }
     }
 
-    /// Whether both mean the same. No namespace is the default one.
+    /// Returns whether two IDs are equal. An empty namespace is `default`.
     pub fn is(&self, other: &Self) -> bool {
         self.name == other.name && self.whole_namespace() == other.whole_namespace()
     }
 
-    /// The namespace that is meant.
+    /// Returns the effective namespace.
     pub fn whole_namespace(&self) -> &str {
         if self.namespace.is_empty() { "default" } else { &self.namespace }
     }
@@ -39,11 +39,11 @@ impl Id {
 #[derive(Clone, Debug)]
 pub struct Item {
     pub object: Value,
-    /// Where it, or what makes it, is written.
+    /// Where the object or its generator is defined.
     pub place: Place,
     /// Its earlier names, the oldest first.
     pub past: Vec<Id>,
-    /// What the references of the others call it, until they are [settled](super::references::settle).
+    /// The name that references currently use, until they are [updated](super::references::settle).
     pub referred: Id,
     /// Whether its name is to end with a hash of its content.
     pub is_hashed: bool,
@@ -68,7 +68,7 @@ impl Item {
         parse_group_version(str_at(&self.object, "/apiVersion")).0
     }
 
-    /// Changes the object, and keeps the name that it had.
+    /// Modifies the object and records its previous name.
     pub fn change<T>(&mut self, change: impl FnOnce(&mut Value) -> T) -> T {
         let before = self.id();
         let result = change(&mut self.object);
@@ -78,12 +78,12 @@ impl Item {
         result
     }
 
-    /// All that it was and is called.
+    /// Returns all past and current names.
     pub fn ids(&self) -> impl Iterator<Item = Id> {
         self.past.iter().cloned().chain([self.id()])
     }
 
-    /// Whether its objects live in namespaces. Of kinds that are not known that is assumed.
+    /// Returns whether the kind is namespaced. Unknown kinds are assumed to be.
     pub fn is_namespaced(&self, kinds: &Kinds) -> bool {
         kinds.iter().find(|kind| kind.is(self.group(), self.kind())).is_none_or(|kind| kind.namespaced)
     }
@@ -94,10 +94,10 @@ impl Item {
     }
 }
 
-/// Nothing may be there twice.
+/// Checks for duplicate objects.
 ///
 /// # Errors
-/// Both places, if something is.
+/// An object is defined twice. The message names both locations.
 pub fn unique(items: &[Item], kinds: &Kinds) -> Result<(), CliError> {
     let mut seen = HashMap::new();
     for item in items.iter().filter(|item| !name(&item.object).is_empty()) {
@@ -105,13 +105,13 @@ pub fn unique(items: &[Item], kinds: &Kinds) -> Result<(), CliError> {
         let namespace = if item.is_namespaced(kinds) { id.whole_namespace().to_owned() } else { String::new() };
         let key = (item.group().to_owned(), item.kind().to_owned(), namespace, id.name);
         if let Some(other) = seen.insert(key, &item.place) {
-            return Err(CliError::new(format!("{}: {} is in {other}, too", item.place, item.shown())));
+            return Err(CliError::new(format!("{}: {} is also defined in {other}", item.place, item.shown())));
         }
     }
     Ok(())
 }
 
-/// A [`Selector`], read.
+/// A compiled [`Selector`].
 pub struct Chooser {
     group: Option<Regex>,
     version: Option<Regex>,
@@ -124,13 +124,13 @@ pub struct Chooser {
 
 impl Chooser {
     /// # Errors
-    /// A text is no expression.
+    /// A regular expression is invalid.
     pub fn new(selector: &Selector) -> Result<Self, CliError> {
         let whole = |text: &str| match text {
             "" => Ok(None),
             text => Regex::new(&format!("^(?:{text})$"))
                 .map(Some)
-                .map_err(|_| CliError::new(format!("\"{text}\" is no regular expression"))),
+                .map_err(|_| CliError::new(format!("\"{text}\" is not a valid regular expression"))),
         };
         let set = |text: &str| LabelSelector::parse(text).map_err(|status| CliError::new(status.message));
         Ok(Self {
@@ -144,7 +144,7 @@ impl Chooser {
         })
     }
 
-    /// Whether it means this object by any of its names.
+    /// Returns whether the selector matches any of the object's names.
     pub fn chooses(&self, item: &Item) -> bool {
         let fits = |wanted: &Option<Regex>, text: &str| wanted.as_ref().is_none_or(|wanted| wanted.is_match(text));
         let (group, version) = parse_group_version(str_at(&item.object, "/apiVersion"));

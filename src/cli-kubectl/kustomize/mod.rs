@@ -1,6 +1,6 @@
-//! `phalanx kustomize`, and what `-k` reads: the objects that a `kustomization.yaml` makes of others, as Kustomize makes them.
+//! `phalanx kustomize` and the `-k` flag: build a `kustomization.yaml` as Kustomize does.
 //!
-//! [`build`] does it, and asks for files by way of [`files::Files`] alone. Nothing is fetched and no program is run, whatever a kustomization says.
+//! The build reads files only through `files::Files`. It never downloads anything or runs a program.
 
 mod build;
 mod change;
@@ -22,12 +22,12 @@ use phalanx_cli_base::{CliError, Global, text};
 
 use crate::manifest::Document;
 
-/// Prints the objects that a kustomization makes.
+/// Arguments of `phalanx kustomize`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx kustomize overlays/prod
-  phalanx diff -k overlays/prod       what it would change
-  phalanx apply -k overlays/prod      creates and changes what it says")]
+  phalanx diff -k overlays/prod       Show what it would change
+  phalanx apply -k overlays/prod      Apply it")]
 pub struct KustomizeArgs {
     /// Directory with a kustomization.yaml
     #[arg(value_name = "DIR", default_value = ".")]
@@ -50,10 +50,10 @@ pub async fn run(args: KustomizeArgs, global: &Global) -> Result<(), CliError> {
     print(&printed)
 }
 
-/// The objects of the kustomization in a directory of this machine.
+/// Builds the kustomization in a local directory.
 ///
 /// # Errors
-/// A line that says what is wrong in which file.
+/// The kustomization is invalid. The message names the file.
 pub fn documents(directory: &str) -> Result<Vec<Document>, CliError> {
     build::build(&files::Disk, Path::new(directory))
 }

@@ -1,4 +1,4 @@
-//! Patches of a kustomization: strategic merge patches, which look like the object, and JSON patches (RFC 6902), which are lists of operations.
+//! Applies a kustomization's strategic merge patches and JSON patches (RFC 6902).
 
 use phalanx_api::patch::JSON_PATCH;
 use phalanx_api::{Kind, Kinds, apply_patch, parse_patch, yaml};
@@ -10,13 +10,13 @@ use super::file::Patch;
 use super::files::{Folder, is_remote};
 use super::item::{Chooser, Id, Item};
 
-/// What stands in a map of a patch that is more than a change of its fields.
+/// The key of a patch directive, such as `$patch: delete`.
 const DIRECTIVE: &str = "$patch";
 
-/// Carries out patches one after the other. `file` is the kustomization.
+/// Applies patches in order. `file` is the kustomization.
 ///
 /// # Errors
-/// One cannot be read, means nothing, or does not fit.
+/// A patch is unreadable, has no target, or cannot be applied.
 pub fn patch(
     items: &mut Vec<Item>,
     patches: &[Patch],
@@ -30,7 +30,7 @@ pub fn patch(
             ("", text) => (text.to_owned(), format!("{file}: patch")),
             (path, "") if is_remote(path) => {
                 return Err(CliError::new(format!(
-                    "{file}: the patch {path} is not fetched; save it beside this file"
+                    "{file}: the patch {path} is remote, which is not supported; save it next to this file"
                 )));
             }
             (path, "") => (folder.text(path)?, folder.shown(path)),
@@ -45,7 +45,7 @@ pub fn patch(
     Ok(())
 }
 
-/// The patches of `patchesStrategicMerge`: files, or patches as they are.
+/// Converts the entries of `patchesStrategicMerge`, which are file names or inline patches.
 pub fn strategic(entries: &[String]) -> Vec<Patch> {
     let patch = |entry: &String| match entry.contains('\n') || entry.starts_with('{') {
         true => Patch { patch: entry.clone(), ..Patch::default() },
@@ -57,12 +57,12 @@ pub fn strategic(entries: &[String]) -> Vec<Patch> {
 fn one(items: &mut Vec<Item>, text: &str, patch: &Patch, kinds: &Kinds) -> Result<(), CliError> {
     let documents = yaml::documents(text).map_err(CliError::new)?;
     if documents.is_empty() {
-        return Err(CliError::new("there is nothing in it"));
+        return Err(CliError::new("the patch is empty"));
     }
     let chooser = patch.target.as_ref().map(Chooser::new).transpose()?;
     for (document, _) in documents {
         let chosen: Vec<usize> = match (&chooser, &document) {
-            // A target may mean nothing: components patch what not every overlay has.
+            // A target may match nothing: components patch objects that not every overlay has.
             (Some(chooser), _) => (0..items.len()).filter(|at| chooser.chooses(&items[*at])).collect(),
             (None, Value::Object(_)) => vec![named(items, &document)?],
             (None, _) => return Err(CliError::new("a list of operations needs a `target`")),
@@ -73,7 +73,7 @@ fn one(items: &mut Vec<Item>, text: &str, patch: &Patch, kinds: &Kinds) -> Resul
             let stays = match &document {
                 Value::Array(operations) => operate(item, operations, kinds).map(|()| true),
                 Value::Object(fields) => merge(item, fields, patch, kinds),
-                _ => Err(CliError::new("expected fields as the object has them, or a list of operations")),
+                _ => Err(CliError::new("expected a partial object or a list of operations")),
             };
             if !stays? {
                 deleted.push(at);
@@ -88,7 +88,7 @@ fn one(items: &mut Vec<Item>, text: &str, patch: &Patch, kinds: &Kinds) -> Resul
     Ok(())
 }
 
-/// The object that a patch names itself, by any name that it had.
+/// Finds the object that a patch names, by any of its past names.
 fn named(items: &[Item], patch: &Value) -> Result<usize, CliError> {
     let id = Id { namespace: namespace(patch).to_owned(), name: name(patch).to_owned() };
     let (api_version, kind) = (str_at(patch, "/apiVersion"), str_at(patch, "/kind"));
@@ -101,7 +101,7 @@ fn named(items: &[Item], patch: &Value) -> Result<usize, CliError> {
     match found.as_slice() {
         [at] => Ok(*at),
         [] => {
-            // The usual reasons: another version, another namespace.
+            // Point out the usual causes: a different version or namespace.
             let like = items.iter().find(|item| item.kind() == kind && item.ids().any(|other| other.name == id.name));
             let other = like.map(|item| {
                 let (version, within) = (str_at(&item.object, "/apiVersion"), item.id());
@@ -114,9 +114,7 @@ fn named(items: &[Item], patch: &Value) -> Result<usize, CliError> {
                 other.unwrap_or_default()
             )))
         }
-        _ => {
-            Err(CliError::new(format!("several objects are or were the {kind} \"{}\"; give the name of one", id.name)))
-        }
+        _ => Err(CliError::new(format!("several objects match the {kind} \"{}\"; use a unique name", id.name))),
     }
 }
 
@@ -132,7 +130,7 @@ fn merge(item: &mut Item, fields: &Map<String, Value>, patch: &Patch, kinds: &Ki
             let fields = phalanx_api::Patch::Strategic(Value::Object(fields.clone()));
             apply_patch(kind, &item.object, &fields).map_err(|status| CliError::new(status.message))?
         }
-        // Nobody has said how to merge its lists.
+        // The merge keys of its lists are unknown.
         None => {
             let mut merged = item.object.clone();
             merge_plainly(&mut merged, fields);
@@ -162,11 +160,11 @@ fn merge(item: &mut Item, fields: &Map<String, Value>, patch: &Patch, kinds: &Ki
     Ok(true)
 }
 
-/// A patch may have made something else of an object.
+/// Checks that a patched object still has its metadata.
 fn whole(item: &Item) -> Result<(), CliError> {
     match item.object["metadata"].is_object() {
         true => Ok(()),
-        false => Err(CliError::new(format!("it leaves {} at {} without metadata", item.kind(), item.place))),
+        false => Err(CliError::new(format!("the patch leaves {} at {} without metadata", item.kind(), item.place))),
     }
 }
 
@@ -188,9 +186,9 @@ fn merge_plainly(object: &mut Value, patch: &Map<String, Value>) {
     }
 }
 
-/// Carries out operations one by one, so that a message can name the one that does not fit.
+/// Applies the operations one by one, so that an error can name the one that fails.
 fn operate(item: &mut Item, operations: &[Value], kinds: &Kinds) -> Result<(), CliError> {
-    // Operations are the same for all kinds: any serves for those that are not known.
+    // JSON patches are independent of the kind, so any kind works for an unknown one.
     let any = || kinds.iter().next();
     let Some(kind): Option<&Kind> = kinds.of(&item.object).or_else(any).map(|kind| &**kind) else { return Ok(()) };
     for (at, operation) in operations.iter().enumerate() {
@@ -198,7 +196,7 @@ fn operate(item: &mut Item, operations: &[Value], kinds: &Kinds) -> Result<(), C
         let patched = parse_patch(JSON_PATCH, &text).and_then(|patch| apply_patch(kind, &item.object, &patch));
         let patched = patched.map_err(|_| {
             let (operation, path) = (str_at(operation, "/op"), str_at(operation, "/path"));
-            CliError::new(format!("operation {} ({operation} {path}) does not fit {}", at + 1, item.shown()))
+            CliError::new(format!("operation {} ({operation} {path}) cannot be applied to {}", at + 1, item.shown()))
         })?;
         item.change(|object| *object = patched);
     }

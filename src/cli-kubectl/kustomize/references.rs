@@ -1,7 +1,7 @@
-//! Names that objects call each other by, which follow when an object gets another name or namespace.
+//! Updates references between objects after an object's name or namespace changes.
 //!
-//! It is done at the end of each kustomization, among its own objects: so two copies of one base, each with a prefix, do not mix. Fields that
-//! name something are those of Kustomize's own table (`nameReference`).
+//! This runs at the end of each kustomization, on its own objects only, so two prefixed copies of one base stay
+//! separate. The reference fields follow Kustomize's `nameReference` table.
 
 use phalanx_api::Kinds;
 use phalanx_api::kinds::parse_group_version;
@@ -16,7 +16,7 @@ const RBAC: &str = "rbac.authorization.k8s.io";
 const NETWORK: &str = "networking.k8s.io";
 const STORAGE: &str = "storage.k8s.io";
 
-/// Fields of a pod's spec, with group and kind of what they name.
+/// Reference fields of a pod spec, with the group and kind that they refer to.
 const OF_PODS: [(&str, &str, &str); 19] = [
     ("volumes/configMap/name", "", "ConfigMap"),
     ("volumes/projected/sources/configMap/name", "", "ConfigMap"),
@@ -39,7 +39,7 @@ const OF_PODS: [(&str, &str, &str); 19] = [
     ("volumes/ephemeral/volumeClaimTemplate/spec/storageClassName", STORAGE, "StorageClass"),
 ];
 
-/// The same of other kinds: group and kind, field, group and kind of what it names.
+/// Reference fields of other kinds: group, kind, field, and the group and kind referred to.
 const OF_OTHERS: [(&str, &str, &str, &str, &str); 15] = [
     ("apps", "StatefulSet", "spec/serviceName", "", "Service"),
     ("apps", "StatefulSet", "spec/volumeClaimTemplates/spec/storageClassName", STORAGE, "StorageClass"),
@@ -66,7 +66,7 @@ const SERVICES: [(&str, &str, &str); 4] = [
     ("admissionregistration.k8s.io", "MutatingWebhookConfiguration", "webhooks/clientConfig/service"),
 ];
 
-/// Annotations of an Ingress that name something.
+/// Ingress annotations that hold references.
 const ANNOTATIONS: [(&str, &str); 4] = [
     ("ingress.kubernetes.io/auth-secret", "Secret"),
     ("nginx.ingress.kubernetes.io/auth-secret", "Secret"),
@@ -74,11 +74,11 @@ const ANNOTATIONS: [(&str, &str); 4] = [
     ("nginx.ingress.kubernetes.io/fastcgi-params-configmap", "ConfigMap"),
 ];
 
-/// What roles may name one by one.
+/// The resources whose `resourceNames` in roles are updated.
 const OF_ROLES: [(&str, &str); 3] =
     [("configmaps", "ConfigMap"), ("secrets", "Secret"), ("persistentvolumes", "PersistentVolume")];
 
-/// Where a kind has the spec of its pods.
+/// Returns the path of a kind's pod spec.
 fn pods_of(group: &str, kind: &str) -> Option<&'static str> {
     match (group, kind) {
         ("", "Pod") => Some("spec"),
@@ -91,7 +91,7 @@ fn pods_of(group: &str, kind: &str) -> Option<&'static str> {
     }
 }
 
-/// What may be named.
+/// An object that can be referred to.
 struct Known {
     group: String,
     kind: String,
@@ -101,10 +101,10 @@ struct Known {
     now: Id,
 }
 
-/// Gives each reference the name that its object has now.
+/// Updates each reference to its object's current name.
 ///
 /// # Errors
-/// An old name may mean several objects.
+/// An old name is ambiguous.
 pub fn settle(items: &mut [Item], kinds: &Kinds) -> Result<(), CliError> {
     if items.iter().all(|item| item.past.is_empty()) {
         return Ok(());
@@ -192,7 +192,7 @@ impl<'a> Names<'a> {
         }
     }
 
-    /// A name alone: of something in the same namespace, or in none.
+    /// Updates a plain name, which refers to the same namespace or to a cluster-scoped object.
     fn name(&mut self, name: &mut Value, group: &str, kind: &str) {
         let Value::String(name) = name else { return };
         let referrer = self.referrer;
@@ -229,7 +229,8 @@ impl<'a> Names<'a> {
         }
     }
 
-    /// What a name means: first by what references called it until now, then by what it is called, then by what it was once called.
+    /// Resolves a name: first by the name that references have used so far, then by the current name, then by past
+    /// names.
     fn find(&mut self, group: &str, kind: &str, name: &str, reaches: impl Fn(&Known) -> bool) -> Option<&'a Id> {
         if name.is_empty() {
             return None;
@@ -246,7 +247,7 @@ impl<'a> Names<'a> {
             let Some(first) = found.next() else { continue };
             if let Some(other) = found.find(|other| other.now.name != first.now.name) {
                 self.problem = Some(format!(
-                    "names the {kind} \"{name}\", which may be \"{}\" or \"{}\"; write which",
+                    "refers to the {kind} \"{name}\", which could be \"{}\" or \"{}\"; use one of these names",
                     first.now.name, other.now.name
                 ));
                 return None;

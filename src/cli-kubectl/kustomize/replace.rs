@@ -1,4 +1,4 @@
-//! Replacements: a value of one object, copied to fields of others.
+//! Applies `replacements`, which copy a value from one object to fields of others.
 
 use phalanx_api::yaml;
 use phalanx_cli_base::CliError;
@@ -8,13 +8,13 @@ use super::file::{FieldOptions, Replacement, Selector, Source, without_nulls};
 use super::files::Folder;
 use super::item::{Chooser, Item};
 
-/// The field that is meant where none is written.
+/// The default field path.
 const USUAL_FIELD: &str = "metadata.name";
 
-/// Carries out replacements one after the other.
+/// Applies replacements in order.
 ///
 /// # Errors
-/// A source means nothing or several objects, or a field is not there.
+/// A source matches no object or several, or a field is missing.
 pub fn replace(items: &mut [Item], wanted: &[Replacement], folder: &Folder<'_>) -> Result<(), CliError> {
     for replacement in wanted {
         if replacement.path.is_empty() {
@@ -48,7 +48,7 @@ fn read(path: &str, folder: &Folder<'_>) -> Result<Vec<Replacement>, CliError> {
 
 fn one(items: &mut [Item], replacement: &Replacement) -> Result<(), CliError> {
     let failed = |what: String| CliError::new(format!("replacements: {what}"));
-    let Some(source) = &replacement.source else { return Err(failed("there is one without a source".to_owned())) };
+    let Some(source) = &replacement.source else { return Err(failed("a replacement has no source".to_owned())) };
     let value = value_of(items, source).map_err(|error| failed(error.to_string()))?;
     for target in &replacement.targets {
         let chosen = Chooser::new(&target.select)?;
@@ -78,7 +78,7 @@ fn one(items: &mut [Item], replacement: &Replacement) -> Result<(), CliError> {
                 }
                 if found == 0 {
                     return Err(failed(format!(
-                        "{} has no field {path}; `create: true` in options makes it",
+                        "{} has no field {path}; set `create: true` in options to create it",
                         item.shown()
                     )));
                 }
@@ -104,24 +104,25 @@ fn value_of(items: &[Item], source: &Source) -> Result<Value, CliError> {
     let what = format!("{} \"{}\"", source.kind, source.name);
     let item = match (found.next(), found.next()) {
         (Some(item), None) => item,
-        (None, _) => return Err(CliError::new(format!("there is no source {what}"))),
-        (Some(_), Some(_)) => return Err(CliError::new(format!("several objects are the source {what}"))),
+        (None, _) => return Err(CliError::new(format!("no object matches the source {what}"))),
+        (Some(_), Some(_)) => return Err(CliError::new(format!("several objects match the source {what}"))),
     };
     let path = if source.field_path.is_empty() { USUAL_FIELD } else { source.field_path.as_str() };
     let mut value = None;
-    // What is looked at is a copy: the way to a field is the same for reading and for writing.
+    // Read from a copy, because the traversal is shared with writing.
     at(&mut item.object.clone(), &steps(path), false, &mut |field| value = Some(field.clone()));
     let value = value.ok_or_else(|| CliError::new(format!("the source {what} has no field {path}")))?;
     if source.options.delimiter.is_empty() {
         return Ok(value);
     }
-    let text = scalar(&value).ok_or_else(|| CliError::new("a delimiter cuts texts alone"))?;
+    let text = scalar(&value).ok_or_else(|| CliError::new("a delimiter applies only to strings"))?;
     let part = usize::try_from(source.options.index).ok().and_then(|at| text.split(&source.options.delimiter).nth(at));
     let part = part.ok_or_else(|| CliError::new(format!("{path} of {what} has no part {}", source.options.index)))?;
     Ok(part.into())
 }
 
-/// The steps of a path such as `spec.containers.[name=web].image` or `metadata.annotations.[example.com/a]`; `\.` is a point within a step.
+/// Splits a path such as `spec.containers.[name=web].image` or `metadata.annotations.[example.com/a]`. `\.` is a
+/// literal dot.
 fn steps(path: &str) -> Vec<String> {
     let (mut steps, mut step, mut within) = (Vec::new(), String::new(), false);
     let mut chars = path.chars().peekable();
@@ -139,7 +140,7 @@ fn steps(path: &str) -> Vec<String> {
     steps
 }
 
-/// Calls `change` with each value at a path, and says how many there are.
+/// Calls `change` for each value at a path, and returns their number.
 fn at(value: &mut Value, steps: &[String], create: bool, change: &mut dyn FnMut(&mut Value)) -> usize {
     let Some((step, rest)) = steps.split_first() else {
         change(value);
@@ -182,11 +183,11 @@ fn scalar(value: &Value) -> Option<String> {
     }
 }
 
-/// What a field becomes. A text stays a text, and a number a number.
+/// Returns the new value of a field, keeping its type (string or number).
 fn written(field: &Value, value: &Value, options: &FieldOptions) -> Result<Value, String> {
     let Some(mut text) = scalar(value) else { return Ok(value.clone()) };
     if !options.delimiter.is_empty() {
-        let own = scalar(field).ok_or("a delimiter cuts texts alone")?;
+        let own = scalar(field).ok_or("a delimiter applies only to strings")?;
         let mut parts: Vec<&str> = own.split(&options.delimiter).collect();
         match usize::try_from(options.index) {
             Err(_) => parts.insert(0, &text),

@@ -1,7 +1,8 @@
-//! The way of the console's requests to the API, with the rights of the caller's kubeconfig.
+//! Forwards the requests of `proxy` and `console` to the API, with the credentials of the user's kubeconfig.
 //!
-//! When a server does not answer, or knows no leader, the next one is asked, and streams from the old one end: their readers resume at the new one.
-//! So the console outlives the machines that are killed with it. Must never send a write twice.
+//! If a server does not respond or has no leader, the next one takes over. Streams from the old server end, and their
+//! clients resume on the new one. This lets the console survive the loss of the nodes that it kills. A write is never
+//! sent twice.
 
 use std::io;
 use std::time::Duration;
@@ -20,73 +21,75 @@ use phalanx_sys::errors::root_cause;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::http::refusal;
+use super::http::error_response;
 
-/// Most that a request may carry: Kubernetes' own limit, and that of our gateway.
+/// Maximum size of a request body, as in Kubernetes and in our API server.
 const REQUEST_BYTES_MAX: usize = 3 * 1024 * 1024;
-/// A server that has not begun to answer what was only read is given up for another.
+/// Timeout for the start of the response to a read, after which another server is tried.
 const READ_DEADLINE: Duration = Duration::from_secs(10);
-/// The same for whether it serves at all. Pages ask that all the time, and so what else they wait for is asked elsewhere soon.
+/// Timeout for `/readyz`. The console polls it, so a short timeout also makes its other requests fail over quickly.
 const READY_DEADLINE: Duration = Duration::from_secs(2);
 const READY: &str = "/readyz";
-/// The same for what changes something, which is never asked twice.
+/// Timeout for a write, which is never retried.
 const WRITE_DEADLINE: Duration = Duration::from_secs(60);
-/// What of an answer the pages need.
+/// The response headers to pass on.
 const ANSWERED: [HeaderName; 3] = [header::CONTENT_TYPE, header::RETRY_AFTER, header::WARNING];
 
-/// The server that is asked now.
+/// The current server.
 #[derive(Clone)]
 pub struct Server {
     pub client: ApiClient,
-    /// Ends its streams.
+    /// Canceled on failover, which ends this server's streams.
     pub left: CancellationToken,
-    /// How many there were before.
+    /// The number of failovers before this server was selected.
     number: u64,
 }
 
-/// The way to the cluster.
-pub struct Way {
+/// Forwards requests to the current server of a cluster.
+pub struct Forwarder {
     global: Global,
     server: Mutex<Server>,
 }
 
-impl Way {
+impl Forwarder {
+    /// Connects to the cluster.
+    ///
     /// # Errors
-    /// When no server can be reached, or the kubeconfig is none.
+    /// No server is reachable, or the kubeconfig is invalid.
     pub async fn open(global: &Global) -> Result<Self, CliError> {
         let client = ApiClient::connect(global).await?;
         let server = Server { client, left: CancellationToken::new(), number: 0 };
         Ok(Self { global: global.clone(), server: Mutex::new(server) })
     }
 
-    /// The server that is asked now.
+    /// Returns the current server.
     pub async fn now(&self) -> Server {
         self.server.lock().await.clone()
     }
 
-    /// Asks the API, and passes on what it says.
+    /// Forwards a request and returns the response.
     pub async fn carry(&self, request: Request) -> Response {
         let (head, body) = request.into_parts();
         let Ok(body) = axum::body::to_bytes(body, REQUEST_BYTES_MAX).await else {
-            return refusal(&Status::request_entity_too_large(REQUEST_BYTES_MAX));
+            return error_response(&Status::request_entity_too_large(REQUEST_BYTES_MAX));
         };
         let reads = head.method == Method::GET;
         let server = self.now().await;
         let answer = ask(&server, &head, body.clone(), reads).await;
         if !lost(&head, &answer) {
-            return answer.unwrap_or_else(|why| refusal(&why));
+            return answer.unwrap_or_else(|why| error_response(&why));
         }
         match self.another(&server).await {
-            Ok(next) if reads => ask(&next, &head, body, reads).await.unwrap_or_else(|why| refusal(&why)),
-            Ok(_) => answer.unwrap_or_else(|why| refusal(&why)),
-            Err(error) => refusal(&Status::service_unavailable(error.to_string(), 1)),
+            Ok(next) if reads => ask(&next, &head, body, reads).await.unwrap_or_else(|why| error_response(&why)),
+            Ok(_) => answer.unwrap_or_else(|why| error_response(&why)),
+            Err(error) => error_response(&Status::service_unavailable(error.to_string(), 1)),
         }
     }
 
-    /// The server that takes over from one that does not serve. Whoever asks meanwhile waits for it.
+    /// Fails over from an unavailable server. Concurrent callers wait for the same result.
     ///
     /// # Errors
-    /// When none does.
+    /// No other server is available.
     pub async fn another(&self, from: &Server) -> Result<Server, CliError> {
         let mut server = self.server.lock().await;
         if server.number == from.number {
@@ -98,7 +101,8 @@ impl Way {
     }
 }
 
-/// Whether an answer says that its server does not serve. Behind a proxied path, and in the API groups of others, others speak for themselves.
+/// Returns whether a response shows that its server is unavailable. Responses from proxied backends and aggregated APIs
+/// do not.
 fn lost(head: &Parts, answer: &Result<Response, Status>) -> bool {
     let path = head.uri.path();
     let is_its_own = path == READY || (path.starts_with("/api/") && !path.contains("/proxy"));
@@ -109,7 +113,7 @@ fn lost(head: &Parts, answer: &Result<Response, Status>) -> bool {
 }
 
 async fn ask(server: &Server, head: &Parts, body: Bytes, reads: bool) -> Result<Response, Status> {
-    // Never the authority of the request: where it goes is the kubeconfig's to say.
+    // Ignore the request's host: only the kubeconfig determines the destination.
     let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
     let mut request = axum::http::Request::builder().method(head.method.clone()).uri(path);
     for name in [header::ACCEPT, header::CONTENT_TYPE] {
@@ -129,11 +133,11 @@ async fn ask(server: &Server, head: &Parts, body: Bytes, reads: bool) -> Result<
         answer = tokio::time::timeout(deadline, client.send(request)) => answer,
         silent = server.client.falls_silent() => return Err(Status::service_unavailable(silent.to_string(), 1)),
         () = server.left.cancelled(), if reads => {
-            return Err(Status::service_unavailable(format!("{name} does not serve any more"), 1));
+            return Err(Status::service_unavailable(format!("{name} is no longer available"), 1));
         }
     };
     let answer = answer
-        .map_err(|_| Status::service_unavailable(format!("{name} said nothing for {} s", deadline.as_secs()), 1))?
+        .map_err(|_| Status::service_unavailable(format!("{name} did not respond within {} s", deadline.as_secs()), 1))?
         .map_err(|e| Status::service_unavailable(format!("cannot reach {name}: {}", root_cause(&e)), 1))?;
     let (head, body) = answer.into_parts();
     let pieces = http_body_util::BodyExt::into_data_stream(body);
@@ -147,7 +151,8 @@ async fn ask(server: &Server, head: &Parts, body: Bytes, reads: bool) -> Result<
     Ok(response)
 }
 
-/// A body that ends with its server. Half an answer must not pass for a whole one: somebody could edit and save it.
+/// Fails a response body on failover. A truncated response must not look complete, because a user could edit and save
+/// it.
 fn until_left<E>(pieces: impl Stream<Item = Result<Bytes, E>> + Send + Unpin + 'static, left: CancellationToken) -> Body
 where
     E: Into<Box<dyn std::error::Error + Send + Sync>> + Send + 'static,
@@ -156,7 +161,7 @@ where
         let (mut pieces, left) = state?;
         let piece = tokio::select! {
             piece = pieces.next() => piece?.map_err(io::Error::other),
-            () = left.cancelled() => Err(io::Error::other("its server does not serve any more")),
+            () = left.cancelled() => Err(io::Error::other("the server is no longer available")),
         };
         let rest = piece.is_ok().then_some((pieces, left));
         Some((piece, rest))

@@ -6,21 +6,22 @@ use axum::response::Response;
 use phalanx_api::Status;
 use serde_json::Value;
 
-/// Refuses pages of other sites, which any browser on this machine may show. `strangers`: what else a page may call itself.
+/// Rejects requests that another website makes through a local browser. `extra_origins` are further accepted `Origin`
+/// values.
 ///
 /// # Errors
-/// 400.
-pub fn refuse_others(headers: &HeaderMap, hosts: &[String], strangers: &[&str]) -> Result<(), Status> {
-    // A name that somebody else has pointed at this machine is not ours.
+/// 400 Bad Request, if the `Host` or `Origin` is not ours.
+pub fn check_origin(headers: &HeaderMap, hosts: &[String], extra_origins: &[&str]) -> Result<(), Status> {
+    // Checking the host prevents DNS rebinding.
     let is_own = |name: &str| hosts.iter().any(|own| own == name);
     let host = text(headers, &header::HOST);
     if !is_own(host) {
-        return Err(Status::bad_request(format!("this is {}, not {host:?}", hosts.join(" and "))));
+        return Err(Status::bad_request(format!("the host must be {}, not {host:?}", hosts.join(" or "))));
     }
     let origin = text(headers, &header::ORIGIN);
-    match strangers.contains(&origin) || origin.strip_prefix("http://").is_some_and(is_own) {
+    match extra_origins.contains(&origin) || origin.strip_prefix("http://").is_some_and(is_own) {
         true => Ok(()),
-        false => Err(Status::bad_request(format!("pages of {origin:?} may not ask here"))),
+        false => Err(Status::bad_request(format!("requests from the origin {origin:?} are not allowed"))),
     }
 }
 
@@ -41,8 +42,8 @@ pub fn value(value: &Value) -> Response {
     with_type("application/json", value.to_string())
 }
 
-/// A refusal in Kubernetes' words, as the API's own are.
-pub fn refusal(status: &Status) -> Response {
+/// Returns an error response in the API's `Status` format.
+pub fn error_response(status: &Status) -> Response {
     let mut response = value(&status.to_value());
     *response.status_mut() = StatusCode::from_u16(status.http_code()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     response

@@ -1,6 +1,6 @@
-//! The revisions of a workload: those that it has had, and the way back to one.
+//! Lists the revisions of a workload and rolls back to one.
 //!
-//! A Deployment has them in its ReplicaSets, a DaemonSet and a StatefulSet in ControllerRevisions.
+//! A Deployment stores its revisions in ReplicaSets; DaemonSets and StatefulSets use ControllerRevisions.
 
 use phalanx_cli_base::client::{ApiClient, JSON_PATCH};
 use phalanx_cli_base::columns::align;
@@ -29,7 +29,7 @@ const ANNOTATIONS_TO_SKIP: [&str; 6] = [
     "deprecated.deployment.rollback.to",
 ];
 
-/// Whether changes of a Deployment start no rollout.
+/// Returns whether a Deployment is paused.
 pub fn paused(deployment: &Value) -> bool {
     deployment["spec"]["paused"].as_bool().unwrap_or(false)
 }
@@ -57,13 +57,13 @@ fn owned_revisions(keepers: &[Value], uid: &str) -> Vec<(u64, Value)> {
     revisions
 }
 
-/// The number of what a ReplicaSet or a ControllerRevision keeps.
+/// Returns the revision number of a ReplicaSet or ControllerRevision.
 fn revision(keeper: &Value) -> u64 {
     let noted = keeper["metadata"]["annotations"][REVISION].as_str().and_then(|number| number.parse().ok());
     keeper["revision"].as_u64().or(noted).unwrap_or_default()
 }
 
-/// The revisions as text or JSON, or one of them whole.
+/// Formats the list of revisions, or the details of one.
 pub async fn history(
     client: &ApiClient,
     resource: &Resource,
@@ -89,7 +89,7 @@ pub async fn history(
     Ok(format!("{display} \n{}\n", align(&rows)))
 }
 
-/// Gives the workload the pods of an earlier revision; says what was done.
+/// Restores the pod template of an earlier revision, and returns the action taken.
 pub async fn undo(
     client: &ApiClient,
     path: &str,
@@ -119,7 +119,7 @@ pub async fn undo(
     Ok("rolled back".to_owned())
 }
 
-/// Those that belong to the Deployment alone, and those that the ReplicaSet had from it.
+/// Returns a Deployment's annotations after a rollback: its own, plus those saved in the ReplicaSet.
 fn annotations_after(deployment: &Value, set: &Value) -> Map<String, Value> {
     let of = |object: &Value, is_skipped: bool| {
         let all = object["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
@@ -130,22 +130,22 @@ fn annotations_after(deployment: &Value, set: &Value) -> Map<String, Value> {
 
 fn no_revision(revisions: &[(u64, Value)], wanted: u64) -> String {
     let kept: Vec<String> = revisions.iter().map(|(n, _)| n.to_string()).collect();
-    format!("unable to find specified revision {wanted} in history; it has {}", kept.join(", "))
+    format!("unable to find specified revision {wanted} in history; available: {}", kept.join(", "))
 }
 
-/// The revision asked for, else the one before the last.
+/// Returns the requested revision, or else the previous one.
 fn revision_to_undo(revisions: &[(u64, Value)], wanted: Option<u64>) -> Result<Value, String> {
     let found = match wanted.filter(|n| *n > 0) {
         Some(n) => revisions.iter().find(|(r, _)| *r == n).ok_or_else(|| no_revision(revisions, n))?,
         None if revisions.len() < 2 => {
-            return Err("no rollout history found: there is no revision to go back to".into());
+            return Err("no rollout history found: there is no revision to roll back to".into());
         }
         None => &revisions[revisions.len() - 2],
     };
     Ok(found.1.clone())
 }
 
-/// The pod template of a workload, or of what keeps one, without what its controller added.
+/// Returns the pod template of a workload or revision, without the fields that its controller added.
 fn template_of(object: &Value) -> Value {
     let kept = object.pointer("/data/spec/template").unwrap_or(&object["spec"]["template"]);
     let mut template = kept.clone();

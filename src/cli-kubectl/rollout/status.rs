@@ -1,12 +1,12 @@
-//! How the rollout of a workload stands, in kubectl's words (k8s.io/kubectl/pkg/polymorphichelpers, `StatusViewer`). Pure.
+//! Computes the status of a rollout, with kubectl's messages (k8s.io/kubectl/pkg/polymorphichelpers, `StatusViewer`).
 
 use phalanx_cli_base::text::{self, int_at, str_at};
 use serde_json::Value;
 
-/// What to say, and whether it is done; an error if it will not be.
+/// The status message and whether the rollout is complete, or an error if it cannot complete.
 pub type Told = Result<(String, bool), String>;
 
-/// Of a workload of any kind that has rollouts.
+/// Returns the rollout status of any supported workload.
 pub fn status_of(workload: &Value) -> Told {
     match str_at(workload, "/kind") {
         "DaemonSet" => daemon_set_status(workload),
@@ -15,7 +15,7 @@ pub fn status_of(workload: &Value) -> Told {
     }
 }
 
-/// Of a Deployment. One that has made no progress within its deadline is an error.
+/// Returns the rollout status of a Deployment. An exceeded progress deadline is an error.
 pub fn deployment_status(deployment: &Value) -> Told {
     let name = text::name(deployment);
     if is_unseen(deployment) {
@@ -48,7 +48,7 @@ fn is_unseen(workload: &Value) -> bool {
     int_at(workload, "/metadata/generation") > int_at(workload, "/status/observedGeneration")
 }
 
-/// Pods that are replaced only when somebody deletes them have no rollout that ends.
+/// Rejects the `OnDelete` strategy, whose rollouts never complete by themselves.
 fn check_strategy(workload: &Value) -> Result<(), String> {
     match str_at(workload, "/spec/updateStrategy/type") {
         "" | "RollingUpdate" => Ok(()),
@@ -85,7 +85,7 @@ fn stateful_set_status(set: &Value) -> Told {
     if ready < wanted {
         return Ok((format!("Waiting for {} pods to be ready...", wanted - ready), false));
     }
-    // Those below the partition keep what they have.
+    // Pods below the partition are not updated.
     let partition = int_at(set, "/spec/updateStrategy/rollingUpdate/partition");
     if partition > 0 {
         let new = (wanted - partition).max(0);

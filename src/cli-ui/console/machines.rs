@@ -1,6 +1,6 @@
-//! The machines of a cluster that `phalanx up` made here: what they say of themselves, and faults on purpose.
+//! The status and fault injection of a local `phalanx up` cluster, for the console and `watch`.
 //!
-//! Each fault is `phalanx chaos`, run as the user would. Must never touch another cluster than the one that the console shows.
+//! Each fault runs `phalanx chaos` as the user would, and only ever on the cluster that is being shown.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -11,18 +11,18 @@ use phalanx_cluster::launcher::LocalCluster;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-/// What may be done to a machine: the words of `phalanx chaos`.
+/// The `phalanx chaos` subcommands that apply to a node.
 const FAULTS: [&str; 6] = ["kill", "stop", "start", "partition", "delay", "heal"];
-/// The same to a pod.
+/// The subcommand that applies to a pod.
 const CRASH: &str = "crash";
 
-/// Where they are, if they are here.
+/// The directory of the cluster, if it is local.
 pub struct Machines {
     dir: Option<PathBuf>,
 }
 
 impl Machines {
-    /// Those of the cluster that `server` is of.
+    /// Finds the local cluster that `server` belongs to.
     pub fn near(global: &Global, server: &str) -> Self {
         let kubeconfigs = global.kubeconfigs();
         let beside = kubeconfigs.iter().filter_map(|file| file.parent()).map(Path::to_owned);
@@ -33,7 +33,7 @@ impl Machines {
                 own.chain(cluster.shared_api_url()).any(|url| url == server.trim_end_matches('/'))
             })
         };
-        // The command that does the harm may stand elsewhere.
+        // Use an absolute path: the `chaos` command may run in another directory.
         Self { dir: dirs.filter_map(|dir| std::path::absolute(dir).ok()).find(is_its) }
     }
 
@@ -42,10 +42,10 @@ impl Machines {
         LocalCluster::open(dir).map_err(|error| Status::service_unavailable(CliError::new(error).to_string(), 1))
     }
 
-    /// As `phalanx status` has it, with what may be done.
+    /// Returns the result of `phalanx status` and the available faults.
     ///
     /// # Errors
-    /// 404 when the machines are not here.
+    /// 404 if the cluster is not local.
     pub async fn status(&self) -> Result<Value, Status> {
         let mut status = self.cluster()?.status().await;
         let faults: Vec<&str> = FAULTS.into_iter().chain([CRASH]).collect();
@@ -53,11 +53,11 @@ impl Machines {
         Ok(status)
     }
 
-    /// Does harm to a machine, or mends it.
+    /// Injects a fault into a node, or heals it.
     ///
     /// # Errors
-    /// 404 for an unknown machine or word, 400 with what the command said when it failed.
-    pub async fn harm(&self, name: &str, fault: &str) -> Result<Value, Status> {
+    /// 404 for an unknown node or fault, or 400 with the command's error message.
+    pub async fn inject_fault(&self, name: &str, fault: &str) -> Result<Value, Status> {
         let known = self.cluster()?.nodes().into_iter().any(|node| node.name == name);
         match known && FAULTS.contains(&fault) {
             true => self.call(&["chaos", fault, name]).await,
@@ -65,12 +65,18 @@ impl Machines {
         }
     }
 
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `inject_fault`")]
+    pub async fn harm(&self, name: &str, fault: &str) -> Result<Value, Status> {
+        self.inject_fault(name, fault).await
+    }
+
     /// Kills the containers of a pod.
     ///
     /// # Errors
-    /// As [`Machines::harm`].
+    /// See [`Machines::inject_fault`].
     pub async fn crash(&self, namespace: &str, pod: &str) -> Result<Value, Status> {
-        // What stands behind -- is no flag, whatever it looks like.
+        // `--` keeps the pod name from being parsed as a flag.
         self.call(&["chaos", CRASH, &format!("--namespace={namespace}"), "--", pod]).await
     }
 

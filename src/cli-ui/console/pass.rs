@@ -1,28 +1,29 @@
-//! Who may use a console: whoever has its one-time key, and from then on the token that was given for it. Pure but for the dice.
+//! Access control of the local console: a one-time key is exchanged for a bearer token.
 //!
-//! The token goes in a header, never in a cookie: no other site can use it, and neither can other users of this machine.
+//! The token is sent in a header and never in a cookie, so neither other sites nor other local users can use it.
 
 use parking_lot::Mutex;
 
-/// Of a key and of a token.
+/// Length of a key and of a token.
 const RANDOM_BYTES: usize = 32;
 
-/// What opens one console.
+/// The key and token of one console.
 pub struct Pass {
     key: String,
-    /// The word of who has used the key.
+    /// The nonce of the browser that used the key.
     visitor: Mutex<Option<String>>,
     token: String,
 }
 
 impl Pass {
-    /// A new one, and its key.
+    /// Creates a new pass, and returns it with its key.
     pub fn create() -> (Self, String) {
         let key = random();
         (Self { key: key.clone(), visitor: Mutex::new(None), token: random() }, key)
     }
 
-    /// The token, for who shows the key first. The answer may be lost, so he gets it again by the word that he said then, which nobody else knows.
+    /// Returns the token to the first caller that presents the key. In case the response is lost, it can retry with the
+    /// same secret nonce (`word`).
     pub fn exchange(&self, shown: &str, word: &str) -> Option<&str> {
         if !same(&self.key, shown) {
             return None;
@@ -34,14 +35,14 @@ impl Pass {
         may.then_some(self.token.as_str())
     }
 
-    /// By the value of an `Authorization` header.
+    /// Returns whether an `Authorization` header carries the token.
     pub fn admits(&self, authorization: &str) -> bool {
         let token = authorization.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
         token.is_some_and(|(_, token)| same(&self.token, token.trim()))
     }
 }
 
-/// Takes as long for one wrong letter as for all.
+/// Compares in constant time.
 fn same(a: &str, b: &str) -> bool {
     a.len() == b.len() && a.bytes().zip(b.bytes()).fold(0, |differ, (a, b)| differ | (a ^ b)) == 0
 }

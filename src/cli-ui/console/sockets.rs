@@ -1,7 +1,7 @@
-//! What goes on for a while, over WebSockets: commands in containers, watches, and logs that are followed.
+//! Serves long-running requests over WebSockets: exec sessions, watches and followed logs.
 //!
-//! A browser has six connections to one address for all its tabs, and each answer that goes on would take one; of WebSockets it has hundreds.
-//! Browsers cannot set `Authorization` for a WebSocket, so the token comes as the name of a protocol, as Kubernetes' API servers take it, too.
+//! A browser allows only six HTTP connections per address across all tabs, but hundreds of WebSockets. It cannot set
+//! `Authorization` on a WebSocket, so the token is sent as a subprotocol name, as Kubernetes' API servers also allow.
 
 use std::sync::Arc;
 
@@ -16,26 +16,28 @@ use futures::{SinkExt, Stream, StreamExt};
 use phalanx_api::Status;
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::{ACCEPT_TABLE, ApiClient};
-use phalanx_cli_kubectl::proxy::forward::{Server, Way};
+use phalanx_cli_kubectl::proxy::forward::{Forwarder, Server};
 use phalanx_runtime::attach::Channel;
 use serde_json::{Value, json};
 
 use super::pass::Pass;
 
-/// A command in a container.
+/// The subprotocol for a command in a container.
 const COMMAND: &str = "v5.channel.k8s.io";
-/// The answer to a GET, in binary messages as it comes. A refusal is a text: a `Status`.
+/// The subprotocol that streams a GET response as binary messages. An error is a text message with a `Status`.
 const ANSWER: &str = "answer.phalanx";
 const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 
-/// Whether a request is one for a WebSocket.
+/// Returns whether a request asks for a WebSocket upgrade.
 pub fn is_asked(headers: &HeaderMap) -> bool {
     headers.get(header::UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
+/// Serves a WebSocket request.
+///
 /// # Errors
-/// 401 without the token, 400 for what is no WebSocket after all.
-pub async fn serve(pass: &Pass, way: &Arc<Way>, request: Request) -> Result<Response, Status> {
+/// 401 without the token, or 400 for an invalid upgrade.
+pub async fn serve(pass: &Pass, forwarder: &Arc<Forwarder>, request: Request) -> Result<Response, Status> {
     let (mut head, _) = request.into_parts();
     let may = token(&head.headers).is_some_and(|token| pass.admits(&format!("Bearer {token}")));
     if !may {
@@ -46,20 +48,20 @@ pub async fn serve(pass: &Pass, way: &Arc<Way>, request: Request) -> Result<Resp
     let upgrade = upgrade.protocols([COMMAND, ANSWER]);
     let is_command = upgrade.selected_protocol().is_some_and(|chosen| chosen == COMMAND);
     let path = head.uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
-    let way = Arc::clone(way);
+    let forwarder = Arc::clone(forwarder);
     Ok(upgrade.on_upgrade(move |mut browser| async move {
         let carried = match is_command {
-            true => command(&way.now().await.client, &path, &mut browser).await,
-            false => answer(&way, &path, &mut browser).await,
+            true => command(&forwarder.now().await.client, &path, &mut browser).await,
+            false => answer(&forwarder, &path, &mut browser).await,
         };
         if let Err(error) = carried {
             let status = status(&error).to_string();
             let message = match is_command {
-                // In the form in which a command's own end is told.
+                // Use the channel on which a command reports its own exit.
                 true => Message::Binary([&[Channel::Status as u8], status.as_bytes()].concat().into()),
                 false => Message::Text(status.into()),
             };
-            // A browser that is gone wants no reason.
+            // The browser may already have disconnected.
             let _ = browser.send(message).await;
         }
         let _ = browser.send(Message::Close(None)).await;
@@ -80,12 +82,12 @@ fn token(headers: &HeaderMap) -> Option<String> {
     String::from_utf8(URL_SAFE_NO_PAD.decode(encoded).ok()?).ok()
 }
 
-/// Whether a browser has gone, by what it says; else it has nothing to say.
+/// Returns whether a message from the browser means that it has disconnected. It sends nothing else.
 fn is_gone(message: Option<&Result<Message, axum::Error>>) -> bool {
     matches!(message, None | Some(Ok(Message::Close(_)) | Err(_)))
 }
 
-/// The answer to a GET, unless its server is given up before it begins.
+/// Starts a GET, and fails if its server is abandoned before the response begins.
 async fn open(
     server: &Server,
     path: &str,
@@ -94,18 +96,18 @@ async fn open(
     tokio::select! {
         opened = server.client.stream(path, accept) => opened,
         () = server.left.cancelled() => {
-            Err(CliError::Unreachable { server: server.client.server.clone(), why: "it does not serve any more".into() })
+            Err(CliError::Unreachable { server: server.client.server.clone(), why: "it is no longer available".into() })
         }
     }
 }
 
-/// Carries the answer to a GET until it ends, its server is given up, or the browser goes.
-async fn answer(way: &Way, path: &str, browser: &mut WebSocket) -> Result<(), CliError> {
+/// Relays a GET response until it ends, its server is abandoned, or the browser disconnects.
+async fn answer(forwarder: &Forwarder, path: &str, browser: &mut WebSocket) -> Result<(), CliError> {
     let accept = if path.contains("watch=1") { ACCEPT_TABLE } else { "*/*" };
-    let mut server = way.now().await;
+    let mut server = forwarder.now().await;
     let mut opened = open(&server, path, accept).await;
     if matches!(opened, Err(CliError::Unreachable { .. })) {
-        server = way.another(&server).await?;
+        server = forwarder.another(&server).await?;
         opened = open(&server, path, accept).await;
     }
     let mut pieces = opened?;
@@ -129,7 +131,7 @@ async fn answer(way: &Way, path: &str, browser: &mut WebSocket) -> Result<(), Cl
     }
 }
 
-/// Carries the streams of a command until either side ends.
+/// Relays the streams of a command until either side closes.
 async fn command(client: &ApiClient, path: &str, browser: &mut WebSocket) -> Result<(), CliError> {
     let (mut to, mut from) = client.websocket(path).await?.into_stream().split();
     loop {

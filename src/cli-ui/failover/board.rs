@@ -1,26 +1,26 @@
-//! Who runs where, as far as any server has shown: the merger of several watches.
+//! Merges the watches of several servers into one view of which pods run on which nodes.
 //!
-//! Pure. Servers may lag behind each other, so a change counts only if its version (the revision of the whole store)
-//! is newer than what is known of that object; what is gone stays gone.
+//! Servers may lag behind each other, so a change is applied only if its resource version is newer than the known one.
+//! A deleted object stays deleted.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use phalanx_cli_base::text;
 use serde_json::Value;
 
-/// A pod, as a server showed it.
+/// A pod as reported by a server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodSeen {
     pub uid: String,
     pub name: String,
-    /// Empty while it is not placed.
+    /// Empty until the pod is scheduled.
     pub node: String,
     pub ready: bool,
     pub terminating: bool,
     pub phase: String,
     pub ip: String,
     pub restarts: i64,
-    /// Whether no other pod takes over when its node dies.
+    /// Whether the pod is not replaced when its node dies.
     pub stays: bool,
     /// Revision of the store.
     pub version: u64,
@@ -61,12 +61,12 @@ pub fn version(object: &Value) -> u64 {
     text::str_at(object, "/metadata/resourceVersion").parse().unwrap_or_default()
 }
 
-/// Something a server showed.
+/// An update from a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// All pods at a revision.
     Pods { version: u64, pods: Vec<PodSeen> },
-    /// A pod is there, or has changed.
+    /// A pod was added or modified.
     Pod(PodSeen),
     /// A pod is gone.
     PodGone { uid: String, version: u64 },
@@ -76,10 +76,10 @@ pub enum Change {
     NodeGone { name: String, version: u64 },
 }
 
-/// Something worth telling.
+/// A change to report to the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum News {
-    /// A pod has been placed, for the first time that anyone saw.
+    /// A pod was seen on a node for the first time.
     Placed { pod: String, node: String },
     /// A pod has become Ready.
     Ready { pod: String, node: String },
@@ -95,12 +95,12 @@ pub struct Board {
     pods: BTreeMap<String, PodSeen>,
     gone: HashSet<String>,
     nodes: BTreeMap<String, (bool, u64)>,
-    /// Nodes that were killed and not started since: whatever the API says of their pods, they are dead.
+    /// Nodes that were killed and not restarted. Their pods are dead, whatever the API reports.
     killed: BTreeSet<String>,
 }
 
 impl Board {
-    /// Takes in what a server showed.
+    /// Applies an update and returns what changed.
     pub fn apply(&mut self, change: Change) -> Vec<News> {
         match change {
             Change::Pods { version, pods } => {
@@ -157,14 +157,14 @@ impl Board {
         Some(News::Gone { pod: pod.name, node: pod.node })
     }
 
-    /// A node is about to be killed; gives how many pods that counted die with it.
+    /// Marks a node as killed, and returns how many serving pods it had.
     pub fn kill(&mut self, node: &str) -> usize {
         let lost = self.counting().filter(|p| p.node == node).count();
         self.killed.insert(node.to_owned());
         lost
     }
 
-    /// A killed node is started again.
+    /// Marks a killed node as restarted.
     pub fn restart(&mut self, node: &str) {
         self.killed.remove(node);
     }
@@ -174,7 +174,7 @@ impl Board {
         self.killed.contains(node)
     }
 
-    /// Pods that serve: Ready, not on their way out, not on a killed node.
+    /// Returns the serving pods: Ready, not terminating, and not on a killed node.
     pub fn counting(&self) -> impl Iterator<Item = &PodSeen> {
         self.pods.values().filter(move |pod| self.counts(pod))
     }
@@ -183,7 +183,7 @@ impl Board {
         pod.ready && !pod.terminating && !pod.node.is_empty() && !self.killed.contains(&pod.node)
     }
 
-    /// Pods that serve, or are to: neither over nor on their way out, nor on a killed node.
+    /// Returns the pods that serve or are expected to: not finished, not terminating, and not on a killed node.
     pub fn wanted(&self) -> impl Iterator<Item = &PodSeen> {
         let is_over = |pod: &PodSeen| matches!(pod.phase.as_str(), "Succeeded" | "Failed");
         self.pods.values().filter(move |pod| !pod.terminating && !is_over(pod) && !self.killed.contains(&pod.node))
@@ -194,22 +194,22 @@ impl Board {
         self.pods.get(uid).filter(|pod| self.counts(pod))
     }
 
-    /// How many serve.
+    /// Returns the number of serving pods.
     pub fn ready(&self) -> usize {
         self.counting().count()
     }
 
-    /// Pods that are not on their way out, wherever they are.
+    /// Returns the number of pods that are not terminating, on any node.
     pub fn replicas(&self) -> usize {
         self.pods.values().filter(|p| !p.terminating).count()
     }
 
-    /// Whether exactly these many pods exist, all of them serving.
+    /// Returns whether exactly this many pods exist and all are serving.
     pub fn settled(&self, replicas: usize) -> bool {
         self.ready() == replicas && self.pods.len() == replicas
     }
 
-    /// Whether the API says that the node is Ready, and it was not killed.
+    /// Returns whether a node is Ready and was not killed.
     pub fn node_ready(&self, node: &str) -> bool {
         self.nodes.get(node).is_some_and(|(ready, _)| *ready) && !self.killed.contains(node)
     }
@@ -219,14 +219,14 @@ impl Board {
         self.nodes.keys().map(String::as_str)
     }
 
-    /// The pods of a node, by name; those without one for the empty name.
+    /// Returns the pods of a node, sorted by name. An empty name selects unscheduled pods.
     pub fn on(&self, node: &str) -> Vec<&PodSeen> {
         let mut pods: Vec<&PodSeen> = self.pods.values().filter(|p| p.node == node).collect();
         pods.sort_by(|a, b| a.name.cmp(&b.name));
         pods
     }
 
-    /// Of these nodes, the one on which most pods serve; the first of equals; none if none serves anywhere.
+    /// Returns the first of these nodes with the most serving pods, or `None` if none has any.
     pub fn busiest<'a>(&self, nodes: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
         let mut best = None;
         for node in nodes {

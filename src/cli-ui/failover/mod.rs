@@ -1,11 +1,11 @@
-//! What the demo and the failover benchmark share: the workload, its observers, and the probe that writes.
+//! Measures recovery for the demo, the failover benchmark and `watch`: a workload, its observers, and a write probe.
 //!
 //! ```text
-//!   one observer a server ── list, watch ──▶ Change ──▶ Board (pure: newest version wins) ──▶ how many are Ready where
-//!   one prober a server ── create ConfigMap, every WRITE_PERIOD ──▶ the first that is acknowledged
+//!   one observer per server ── list, watch ──▶ Change ──▶ Board (newest version wins) ──▶ Ready pods per node
+//!   one prober per server ── create a ConfigMap every WRITE_PERIOD ──▶ the first acknowledged write
 //! ```
-//! Every server is watched at once: what counts is when a client can first see the recovery, not when one server's
-//! watch has been opened anew. Times are wall clock of this process, from just before the SIGKILL.
+//! All servers are watched at once, so the result is when a client can first see the recovery, not when one watch has
+//! reconnected. Times are this process's wall clock, starting just before the SIGKILL.
 
 pub mod board;
 pub mod observe;
@@ -26,10 +26,10 @@ pub const NAMESPACE: &str = "default";
 pub const APP: &str = "phalanx-demo";
 /// Port of the workload, on each pod's own address.
 pub const PORT: u16 = 8080;
-/// The API may take this long to answer when all is well.
+/// Timeout for a request to a healthy cluster.
 pub const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
 
-/// A Deployment of this program's small HTTP service.
+/// Returns a Deployment of `phalanx demo-server`.
 pub fn workload(replicas: usize) -> Value {
     let field = |name: &str, path: &str| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}});
     json!({
@@ -61,7 +61,7 @@ pub fn workload(replicas: usize) -> Value {
     })
 }
 
-/// A client of every server, by its node's name.
+/// Returns a client for each server, with the node's name.
 pub async fn clients(cluster: &LocalCluster) -> Result<Vec<(String, ApiClient)>, CliError> {
     let path = cluster.kubeconfig_path();
     let failed = |why: String| CliError::new(format!("{}: {why}", path.display()));
@@ -76,7 +76,7 @@ pub async fn clients(cluster: &LocalCluster) -> Result<Vec<(String, ApiClient)>,
         clients.push((name, client));
     }
     if clients.is_empty() {
-        return Err(CliError::new("the cluster has no server that can be asked"));
+        return Err(CliError::new("the cluster has no reachable server"));
     }
     Ok(clients)
 }
@@ -85,21 +85,21 @@ fn servers(nodes: &[LocalNode]) -> Vec<(String, String)> {
     nodes.iter().filter_map(|n| Some((n.name.clone(), n.api_url.clone()?))).collect()
 }
 
-/// Asks the servers in turn until one answers; for what must be done once all is well or nearly so.
+/// Tries the servers in turn until one responds. For use on a healthy or almost recovered cluster.
 pub async fn any<T>(
     clients: &[(String, ApiClient)],
     ask: impl AsyncFn(&ApiClient) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
     let deadline = tokio::time::Instant::now() + ANSWER_DEADLINE;
-    let mut last = CliError::new("no server answered");
+    let mut last = CliError::new("no server responded");
     while tokio::time::Instant::now() < deadline {
         for (_, client) in clients {
             match tokio::time::timeout(Duration::from_secs(2), ask(client)).await {
                 Ok(Ok(answer)) => return Ok(answer),
-                // A refusal is an answer; what says "try again later" is none.
+                // A client error is final, except for 429 Too Many Requests and above.
                 Ok(Err(error @ CliError::Server { code: 400..=428, .. })) => return Err(error),
                 Ok(Err(error)) => last = error,
-                Err(_) => last = CliError::new(format!("{} did not answer within 2 s", client.server)),
+                Err(_) => last = CliError::new(format!("{} did not respond within 2 s", client.server)),
             }
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -107,7 +107,7 @@ pub async fn any<T>(
     Err(last)
 }
 
-/// The leader's name, once there is one that is not `not`.
+/// Waits for a leader other than `not`, and returns its name.
 pub async fn leader(cluster: &LocalCluster, not: Option<&str>) -> Result<String, CliError> {
     let deadline = tokio::time::Instant::now() + ANSWER_DEADLINE;
     loop {

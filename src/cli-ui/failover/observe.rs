@@ -1,4 +1,4 @@
-//! Observers: one a server and kind, each listing and watching, for as long as they are kept.
+//! Lists and watches pods and nodes, with one task per server and kind.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use tokio::task::JoinSet;
 use super::board::{Change, PodSeen, condition, version};
 use super::{APP, NAMESPACE};
 
-/// Changes that wait to be taken in; observers wait when it is full.
+/// Capacity of the change queue. Observers wait while it is full.
 pub const CHANGES_QUEUE: usize = 4096;
-/// Objects that are listed at once: 50,000 pods in one answer would take gigabytes here and there.
+/// Page size of list requests. 50,000 pods in one response would take gigabytes on both sides.
 const PAGE_OBJECTS: &str = "2000";
-/// A server that is down is tried again after this time.
+/// Delay before reconnecting to a server that is down.
 const RETRY: Duration = Duration::from_millis(20);
 
 /// Watches the workload's pods and the nodes through every server at once. Ends when the set is dropped.
@@ -37,7 +37,7 @@ pub fn observe(clients: &[(String, ApiClient)], sender: mpsc::Sender<Change>) ->
 async fn forever(client: &ApiClient, path: &str, selector: &str, sender: &mpsc::Sender<Change>, pods: bool) {
     while !sender.is_closed() {
         if let Err(error) = once(client, path, selector, sender, pods).await {
-            tracing::debug!(server = %client.server, %error, "observing again");
+            tracing::debug!(server = %client.server, %error, "restarting the watch");
         }
         tokio::time::sleep(RETRY).await;
     }
@@ -46,7 +46,7 @@ async fn forever(client: &ApiClient, path: &str, selector: &str, sender: &mpsc::
 /// Lists and watches pods or nodes at a path, until the server ends it.
 ///
 /// # Errors
-/// When the server refuses or is gone.
+/// The server rejects the request or is unreachable.
 pub async fn once(
     client: &ApiClient,
     path: &str,
@@ -55,7 +55,7 @@ pub async fn once(
     pods: bool,
 ) -> Result<(), CliError> {
     let (mut changes, mut seen, mut rest): (Vec<Change>, Vec<PodSeen>, String) = Default::default();
-    // All parts are of the revision of the first.
+    // All pages have the resource version of the first.
     let list = loop {
         let parameters = query(&[("labelSelector", selector), ("limit", PAGE_OBJECTS), ("continue", &rest)]);
         let list = client.get(&format!("{path}{parameters}")).await?;

@@ -1,4 +1,4 @@
-//! The probe that writes: when is the next write acknowledged, and is it still there later?
+//! The write probe: measures when the next write is acknowledged, and checks that it survives.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,13 +12,13 @@ use tokio::task::JoinSet;
 
 use super::NAMESPACE;
 
-/// A new attempt at every server this often, whatever became of those before.
+/// Interval between attempts on each server, regardless of pending ones.
 const WRITE_PERIOD: Duration = Duration::from_millis(5);
-/// Attempts under way at one server; more wait.
+/// Maximum number of concurrent attempts per server.
 const ATTEMPTS_MAX: usize = 128;
-/// An attempt that takes longer has failed.
+/// Timeout of one attempt.
 const ATTEMPT_DEADLINE: Duration = Duration::from_secs(2);
-/// Label of what is written.
+/// The label of the probe's ConfigMaps.
 const LABEL: &str = "phalanx-demo-write";
 
 /// The first write that a server acknowledged.
@@ -78,7 +78,7 @@ async fn attempts(client: ApiClient) -> Accepted {
     }
 }
 
-/// Whether a write that was acknowledged is there.
+/// Returns whether an acknowledged write still exists.
 pub async fn is_there(client: &ApiClient, name: &str) -> Result<bool, CliError> {
     Ok(client.find(&format!("/api/v1/namespaces/{NAMESPACE}/configmaps/{}", percent::encode(name))).await?.is_some())
 }

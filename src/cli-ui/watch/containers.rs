@@ -1,21 +1,21 @@
-//! The containers of a pod as a table. Pure.
+//! Builds the table of a pod's containers.
 
 use phalanx_cli_base::text::{int_at, list_at, name, namespace, str_at};
 use serde_json::Value;
 
 use super::page::Row;
 
-/// What k9s calls them, too.
+/// The name of this view, as in k9s.
 pub const KIND: &str = "containers";
 const HEADER: [&str; 7] = ["NAME", "READY", "STATUS", "RESTARTS", "PART", "PORTS", "IMAGE"];
-/// Where a pod has its containers and their states, and what they are for.
+/// A pod's container lists, with their status lists and their type.
 const PARTS: [(&str, &str, &str); 3] = [
     ("/spec/initContainers", "/status/initContainerStatuses", "first"),
     ("/spec/containers", "/status/containerStatuses", "main"),
     ("/spec/ephemeralContainers", "/status/ephemeralContainerStatuses", "debug"),
 ];
 
-/// The columns' names, and a row for each.
+/// Returns the column names and one row per container.
 pub fn rows(pod: &Value) -> (Vec<String>, Vec<Row>) {
     let mut rows = Vec::new();
     for (specs, statuses, part) in PARTS {
@@ -27,8 +27,8 @@ pub fn rows(pod: &Value) -> (Vec<String>, Vec<Row>) {
                 if status["ready"] == true { "yes" } else { "no" }.to_owned(),
                 state(status),
                 int_at(status, "/restartCount").to_string(),
-                // One that begins first and stays beside the others.
-                if spec["restartPolicy"] == "Always" { "beside" } else { part }.to_owned(),
+                // An init container that keeps running is a sidecar.
+                if spec["restartPolicy"] == "Always" { "sidecar" } else { part }.to_owned(),
                 ports.collect::<Vec<_>>().join(","),
                 str_at(spec, "/image").to_owned(),
             ];

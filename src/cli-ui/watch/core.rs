@@ -1,6 +1,6 @@
-//! What is on the screen, and what a key does to it. Pure: what is to be done outside comes back as wishes.
+//! The state of the screen and its key handling. Does no I/O: side effects are returned as [`Effect`] values.
 //!
-//! Pages lie on each other: the wall below, then tables, then what a command says. The keys are those of k9s.
+//! Pages form a stack: the wall at the bottom, then tables, then command output. The keys follow k9s.
 
 use std::time::Duration;
 
@@ -13,109 +13,109 @@ use super::probe::Probe;
 use super::typed::Lines;
 use super::wall::Wall;
 
-/// Something that only the world outside can do.
+/// A side effect for the caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum Effect {
     Quit,
-    /// Fill the page on top.
+    /// Load the content of the top page.
     Feed(Source),
-    /// Call this program, and lend it the terminal.
+    /// Run a `phalanx` command in the foreground, with the terminal.
     Take(Vec<String>),
-    /// Call this program, and tell what it says.
+    /// Run a `phalanx` command and show its result.
     Do(Vec<String>),
-    /// Harm a machine, or mend it, as `phalanx chaos` does.
-    Harm {
+    /// Inject or heal a fault, as `phalanx chaos` does.
+    Fault {
         machine: String,
         fault: &'static str,
     },
-    /// Ask the Service behind this path all the time, in place of the one before; `None`: no more.
+    /// Start probing the Service at this path instead of the previous one. `None` stops probing.
     Ask(Option<String>),
-    /// Put this into the clipboard.
+    /// Copy this text to the clipboard.
     Copy(String),
 }
 
-/// What is being typed.
+/// What the input line is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Typing {
     Command,
     Filter,
-    /// How many replicas the chosen object is to have.
+    /// The new replica count of the selected object.
     Replicas,
-    /// Which image.
+    /// The new image.
     Image,
-    /// Which of its ports is to be reached here.
+    /// The ports to forward.
     Ports,
-    /// What a job is to be called that does its work now.
+    /// The name of a Job to create from a CronJob.
     Job,
 }
 
-/// All that is shown.
+/// Everything on the screen.
 #[derive(Clone, Debug)]
 pub struct Screen {
     pub wall: Wall,
-    /// Never empty: the wall lies below all others.
+    /// The page stack. The wall is always at the bottom.
     pub pages: Vec<Page>,
     pub typing: Option<(Typing, String)>,
-    /// What was typed behind `:`, and what may be.
+    /// The history and completions of the `:` prompt.
     pub lines: Lines,
-    /// A question, and what is done on `y`.
-    pub asked: Option<(String, Vec<Wish>)>,
-    pub said: String,
-    /// How far the help is read, while it is seen.
+    /// A pending confirmation, and the actions to perform on `y`.
+    pub asked: Option<(String, Vec<Effect>)>,
+    pub notice: String,
+    /// The scroll position of the help, while it is open.
     pub help: Option<Reading>,
-    /// `None`: all.
+    /// The selected namespace, or `None` for all.
     pub namespace: Option<String>,
-    /// Panels of the wall that stand side by side.
+    /// Number of panels per row on the wall.
     pub columns: usize,
-    /// The Service that is asked all the time.
+    /// The Service that is being probed.
     pub probe: Option<Probe>,
 }
 
 impl Screen {
-    /// The wall, and above it a table of `resource`, if one is wanted.
-    pub fn new(namespace: Option<String>, resource: Option<&str>) -> (Self, Vec<Wish>) {
+    /// Creates the screen with the wall and, optionally, a table of `resource` on top.
+    pub fn new(namespace: Option<String>, resource: Option<&str>) -> (Self, Vec<Effect>) {
         let mut screen = Self {
             wall: Wall::default(),
             pages: vec![Page::new("Wall", Source::Wall)],
             typing: None,
             lines: Lines::default(),
             asked: None,
-            said: String::new(),
+            notice: String::new(),
             help: None,
             namespace: None,
             columns: 1,
             probe: None,
         };
-        screen.look_into(namespace);
-        let wishes = resource.map(|resource| screen.command(resource)).unwrap_or_default();
-        (screen, wishes)
+        screen.select_namespace(namespace);
+        let effects = resource.map(|resource| screen.command(resource)).unwrap_or_default();
+        (screen, effects)
     }
 
-    /// The page that is seen.
+    /// Returns the visible page.
     pub fn top(&self) -> &Page {
-        // The wall is never taken away.
+        // The wall is never removed.
         &self.pages[self.pages.len() - 1]
     }
 
-    /// The same, to change it.
+    /// Returns the visible page for modification.
     pub fn top_mut(&mut self) -> &mut Page {
         let last = self.pages.len() - 1;
         &mut self.pages[last]
     }
 
-    /// The machine that is chosen on the wall.
+    /// Returns the node that is selected on the wall.
     pub fn machine(&self) -> Option<&str> {
         self.wall.machines().get(self.pages[0].chosen).copied()
     }
 
-    pub(super) fn open(&mut self, page: Page) -> Vec<Wish> {
-        let feed = Wish::Feed(page.source.clone());
+    pub(super) fn open(&mut self, page: Page) -> Vec<Effect> {
+        let feed = Effect::Feed(page.source.clone());
         self.pages.push(page);
         vec![feed]
     }
 
-    pub(super) fn table(&mut self, resource: &str, fields: &str, filter: &str) -> Vec<Wish> {
-        // What is on a machine, is there whatever its namespace.
+    pub(super) fn table(&mut self, resource: &str, fields: &str, filter: &str) -> Vec<Effect> {
+        // A node's pods are listed across all namespaces.
         let namespace = self.namespace.clone().filter(|_| fields.is_empty());
         let title = match fields.split_once('=') {
             Some((_, of)) => format!("{resource} of {of}"),
@@ -128,34 +128,34 @@ impl Screen {
         self.open(page)
     }
 
-    pub(super) fn text(&mut self, title: String, words: Vec<String>) -> Vec<Wish> {
+    pub(super) fn text(&mut self, title: String, words: Vec<String>) -> Vec<Effect> {
         self.open(Page::new(title, Source::Text(words)))
     }
 
-    fn back(&mut self) -> Vec<Wish> {
+    fn back(&mut self) -> Vec<Effect> {
         if self.pages.len() == 1 {
             return Vec::new();
         }
         self.pages.pop();
-        vec![Wish::Feed(self.top().source.clone())]
+        vec![Effect::Feed(self.top().source.clone())]
     }
 
-    /// What a key does.
-    pub fn key(&mut self, code: KeyCode, ctrl: bool, now: Duration) -> Vec<Wish> {
+    /// Handles a key press.
+    pub fn key(&mut self, code: KeyCode, ctrl: bool, now: Duration) -> Vec<Effect> {
         if ctrl && code == KeyCode::Char('c') {
-            return vec![Wish::Quit];
+            return vec![Effect::Quit];
         }
-        self.said.clear();
-        if let Some((_, wishes)) = self.asked.take() {
+        self.notice.clear();
+        if let Some((_, effects)) = self.asked.take() {
             if code != KeyCode::Char('y') {
                 return Vec::new();
             }
-            for wish in &wishes {
-                if let Wish::Harm { machine, fault: "kill" } = wish {
+            for effect in &effects {
+                if let Effect::Fault { machine, fault: "kill" } = effect {
                     self.wall.died(machine, "killed", now);
                 }
             }
-            return wishes;
+            return effects;
         }
         if self.typing.is_some() {
             return self.typed(code);
@@ -177,7 +177,7 @@ impl Screen {
             KeyCode::Char('a') if ctrl => return self.command("aliases"),
             KeyCode::Char(key @ ('[' | ']' | '-')) => return self.again(key),
             KeyCode::Esc => return self.back(),
-            KeyCode::Char('q') if self.pages.len() == 1 => return vec![Wish::Quit],
+            KeyCode::Char('q') if self.pages.len() == 1 => return vec![Effect::Quit],
             KeyCode::Char('q') => return self.back(),
             _ if self.pages.len() == 1 => return self.on_wall(code, ctrl),
             _ => return self.on_page(code, ctrl),
@@ -185,7 +185,7 @@ impl Screen {
         Vec::new()
     }
 
-    fn typed(&mut self, code: KeyCode) -> Vec<Wish> {
+    fn typed(&mut self, code: KeyCode) -> Vec<Effect> {
         let Some((typing, mut text)) = self.typing.take() else { return Vec::new() };
         match code {
             KeyCode::Esc => {
@@ -216,12 +216,12 @@ impl Screen {
         Vec::new()
     }
 
-    /// Has the server select by labels where the filter says so.
-    fn select(&mut self) -> Vec<Wish> {
-        self.top_mut().select().map(Wish::Feed).into_iter().collect()
+    /// Reloads the table if the filter is a new label selector.
+    fn select(&mut self) -> Vec<Effect> {
+        self.top_mut().select().map(Effect::Feed).into_iter().collect()
     }
 
-    fn on_wall(&mut self, code: KeyCode, ctrl: bool) -> Vec<Wish> {
+    fn on_wall(&mut self, code: KeyCode, ctrl: bool) -> Vec<Effect> {
         let (count, columns) = (self.wall.machines().len(), self.columns.max(1));
         let chosen = self.pages[0].chosen;
         let to = match code {
@@ -237,15 +237,15 @@ impl Screen {
         Vec::new()
     }
 
-    fn on_machine(&mut self, code: KeyCode, ctrl: bool) -> Vec<Wish> {
+    fn on_machine(&mut self, code: KeyCode, ctrl: bool) -> Vec<Effect> {
         let Some(machine) = self.machine().map(str::to_owned) else { return Vec::new() };
         let (fault, question) = match code {
             KeyCode::Enter => return self.table("pods", &format!("spec.nodeName={machine}"), ""),
-            KeyCode::Char('d') if ctrl => ("stop", format!("Stop {machine} in order?")),
+            KeyCode::Char('d') if ctrl => ("stop", format!("Stop {machine} gracefully?")),
             KeyCode::Char('l') if ctrl && !self.wall.leader.is_empty() => {
                 let leader = self.wall.leader.clone();
-                let question = format!("Kill the leader {leader}, as a power cut does?");
-                self.asked = Some((question, vec![Wish::Harm { machine: leader, fault: "kill" }]));
+                let question = format!("Kill the leader {leader}, as in a power failure?");
+                self.asked = Some((question, vec![Effect::Fault { machine: leader, fault: "kill" }]));
                 return Vec::new();
             }
             KeyCode::Char('d') => {
@@ -253,19 +253,19 @@ impl Screen {
                 return self.text(machine, words);
             }
             KeyCode::Char('k') if ctrl => {
-                ("kill", format!("Kill {machine} and all that it runs, as a power cut does?"))
+                ("kill", format!("Kill {machine} and its containers, as in a power failure?"))
             }
-            KeyCode::Char('x') => ("partition", format!("Cut {machine} off from all others?")),
-            KeyCode::Char('z') => return vec![Wish::Harm { machine, fault: "delay" }],
-            KeyCode::Char('h') => return vec![Wish::Harm { machine, fault: "heal" }],
-            KeyCode::Char('s') => return vec![Wish::Harm { machine, fault: "start" }],
+            KeyCode::Char('x') => ("partition", format!("Partition {machine} from all other nodes?")),
+            KeyCode::Char('z') => return vec![Effect::Fault { machine, fault: "delay" }],
+            KeyCode::Char('h') => return vec![Effect::Fault { machine, fault: "heal" }],
+            KeyCode::Char('s') => return vec![Effect::Fault { machine, fault: "start" }],
             _ => return Vec::new(),
         };
-        self.asked = Some((question, vec![Wish::Harm { machine, fault }]));
+        self.asked = Some((question, vec![Effect::Fault { machine, fault }]));
         Vec::new()
     }
 
-    fn on_page(&mut self, code: KeyCode, ctrl: bool) -> Vec<Wish> {
+    fn on_page(&mut self, code: KeyCode, ctrl: bool) -> Vec<Effect> {
         let (chosen, jump) = (self.top().chosen, self.top().jump());
         let to = match code {
             KeyCode::Up => chosen.saturating_sub(1),
@@ -277,7 +277,7 @@ impl Screen {
             KeyCode::Char('f') if ctrl => chosen + jump,
             KeyCode::Home | KeyCode::Char('g') => 0,
             KeyCode::End | KeyCode::Char('G') => usize::MAX,
-            // Most texts would only be said once more.
+            // Reloading most text pages would only repeat them.
             _ if matches!(self.top().source, Source::Text(_)) => return self.on_text(code),
             KeyCode::Char(digit @ '0'..='9') if !ctrl => return self.space(digit as usize - '0' as usize),
             KeyCode::Char(' ') => {
@@ -287,7 +287,7 @@ impl Screen {
                 }
                 return Vec::new();
             }
-            // Older terminals send the one for the other.
+            // Older terminals send Ctrl-4 for Ctrl-\.
             KeyCode::Char('\\' | '4') if ctrl => {
                 self.top_mut().unmark();
                 return Vec::new();
@@ -296,9 +296,9 @@ impl Screen {
                 if let Source::Table { wide, .. } = &mut self.top_mut().source {
                     *wide = !*wide;
                 }
-                return vec![Wish::Feed(self.top().source.clone())];
+                return vec![Effect::Feed(self.top().source.clone())];
             }
-            KeyCode::Char('r') if ctrl => return vec![Wish::Feed(self.top().source.clone())],
+            KeyCode::Char('r') if ctrl => return vec![Effect::Feed(self.top().source.clone())],
             KeyCode::Char('z') if ctrl => {
                 let page = self.top_mut();
                 page.troubled = !page.troubled;
@@ -323,15 +323,15 @@ mod tests {
     use super::*;
     use crate::failover::board::Change;
 
-    fn press(screen: &mut Screen, keys: &str) -> Vec<Wish> {
+    fn press(screen: &mut Screen, keys: &str) -> Vec<Effect> {
         keys.chars().flat_map(|key| screen.key(KeyCode::Char(key), false, Duration::ZERO)).collect()
     }
 
-    fn enter(screen: &mut Screen) -> Vec<Wish> {
+    fn enter(screen: &mut Screen) -> Vec<Effect> {
         screen.key(KeyCode::Enter, false, Duration::ZERO)
     }
 
-    fn ctrl(screen: &mut Screen, key: char) -> Vec<Wish> {
+    fn ctrl(screen: &mut Screen, key: char) -> Vec<Effect> {
         screen.key(KeyCode::Char(key), true, Duration::ZERO)
     }
 
@@ -346,28 +346,28 @@ mod tests {
 
     #[test]
     fn a_typed_resource_becomes_a_table_whose_choice_stays_with_its_object() {
-        let (mut screen, wishes) = Screen::new(Some("shop".into()), None);
-        assert!(wishes.is_empty());
+        let (mut screen, effects) = Screen::new(Some("shop".into()), None);
+        assert!(effects.is_empty());
         assert!(press(&mut screen, ":pods").is_empty());
         let (resource, namespace, fields, labels) = ("pods".into(), Some("shop".into()), String::new(), String::new());
         let source = Source::Table { resource, namespace, fields, labels, wide: false };
-        assert_eq!(enter(&mut screen), [Wish::Feed(source)]);
+        assert_eq!(enter(&mut screen), [Effect::Feed(source)]);
         screen.top_mut().kind = "pods".into();
         screen.top_mut().fill(Vec::new(), vec![row("a"), row("c")]);
         press(&mut screen, "j");
         screen.top_mut().fill(Vec::new(), vec![row("a"), row("b"), row("c")]);
         assert_eq!(screen.top().chosen, 2);
-        assert_eq!(press(&mut screen, "s"), [Wish::Take(words("exec -it c -n shop -- sh"))]);
+        assert_eq!(press(&mut screen, "s"), [Effect::Take(words("exec -it c -n shop -- sh"))]);
         assert!(press(&mut screen, "/B").is_empty());
         assert!(enter(&mut screen).is_empty());
         assert_eq!((screen.top().shown().len(), screen.top().chosen), (1, 0));
-        assert_eq!(press(&mut screen, "y"), [Wish::Feed(Source::Text(words("get pods/b -o yaml -n shop")))]);
-        assert!(matches!(press(&mut screen, "q")[..], [Wish::Feed(Source::Table { .. })]));
+        assert_eq!(press(&mut screen, "y"), [Effect::Feed(Source::Text(words("get pods/b -o yaml -n shop")))]);
+        assert!(matches!(press(&mut screen, "q")[..], [Effect::Feed(Source::Table { .. })]));
         assert!(press(&mut screen, "?q").is_empty(), "any key ends the help");
         screen.key(KeyCode::Esc, false, Duration::ZERO);
         assert_eq!(screen.top().shown().len(), 3, "the filter goes first");
         press(&mut screen, "q");
-        assert_eq!(press(&mut screen, "q"), [Wish::Quit]);
+        assert_eq!(press(&mut screen, "q"), [Effect::Quit]);
     }
 
     #[test]
@@ -376,12 +376,12 @@ mod tests {
         screen.top_mut().kind = "deployments.apps".into();
         screen.top_mut().fill(Vec::new(), vec![row("web")]);
         assert!(press(&mut screen, "s5").is_empty());
-        let wish = Wish::Do(words("scale deployments.apps/web --replicas 5 -n shop"));
-        assert_eq!(enter(&mut screen), [wish]);
+        let effect = Effect::Do(words("scale deployments.apps/web --replicas 5 -n shop"));
+        assert_eq!(enter(&mut screen), [effect]);
         assert!(press(&mut screen, "s-1").is_empty());
-        assert!(enter(&mut screen).is_empty() && screen.said.contains("nothing was done"));
+        assert!(enter(&mut screen).is_empty() && screen.notice.contains("nothing was done"));
         assert!(press(&mut screen, "u").is_empty());
-        assert_eq!(press(&mut screen, "y"), [Wish::Do(words("rollout undo deployments.apps/web -n shop"))]);
+        assert_eq!(press(&mut screen, "y"), [Effect::Do(words("rollout undo deployments.apps/web -n shop"))]);
     }
 
     #[test]
@@ -396,15 +396,15 @@ mod tests {
         assert!(press(&mut screen, "n").is_empty());
         assert!(screen.wall.runs.is_empty());
         ctrl(&mut screen, 'k');
-        assert_eq!(press(&mut screen, "y"), [Wish::Harm { machine: "n2".into(), fault: "kill" }]);
+        assert_eq!(press(&mut screen, "y"), [Effect::Fault { machine: "n2".into(), fault: "kill" }]);
         assert_eq!(screen.wall.runs[0].machine, "n2");
         screen.wall.leader = "n1".into();
         ctrl(&mut screen, 'l');
-        assert_eq!(press(&mut screen, "y"), [Wish::Harm { machine: "n1".into(), fault: "kill" }]);
-        assert_eq!(press(&mut screen, "z"), [Wish::Harm { machine: "n2".into(), fault: "delay" }]);
+        assert_eq!(press(&mut screen, "y"), [Effect::Fault { machine: "n1".into(), fault: "kill" }]);
+        assert_eq!(press(&mut screen, "z"), [Effect::Fault { machine: "n2".into(), fault: "delay" }]);
         ctrl(&mut screen, 'd');
-        assert_eq!(press(&mut screen, "y"), [Wish::Harm { machine: "n2".into(), fault: "stop" }]);
-        assert_eq!(ctrl(&mut screen, 'c'), [Wish::Quit]);
+        assert_eq!(press(&mut screen, "y"), [Effect::Fault { machine: "n2".into(), fault: "stop" }]);
+        assert_eq!(ctrl(&mut screen, 'c'), [Effect::Quit]);
     }
 
     #[test]

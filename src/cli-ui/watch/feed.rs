@@ -1,6 +1,6 @@
-//! Where the screen's content comes from: pods and nodes by watches, tables and leases by asking again, texts from this program itself.
+//! Loads the screen's content: watches pods and nodes, polls tables and leases, and runs commands for text pages.
 //!
-//! Each goes on for as long as its task lives. A server that dies is replaced by the next one that the kubeconfig leads to.
+//! Each feed runs until its task is dropped, and fails over to the next server in the kubeconfig.
 
 use std::process::Stdio;
 use std::sync::Arc;
@@ -27,25 +27,25 @@ use super::wall::Wall;
 use crate::console::machines::Machines;
 use crate::failover::observe::{CHANGES_QUEUE, once};
 
-/// How often a table is read again, and the leases.
+/// Refresh interval of tables and leases.
 const TABLE_PERIOD: Duration = Duration::from_secs(2);
-/// For so many times as long as a table took nobody asks for it again, but not for longer than this.
-const TABLE_REST: u32 = 5;
+/// A slow table waits this multiple of its load time before the next refresh, up to the maximum below.
+const TABLE_BACKOFF: u32 = 5;
 const TABLE_PERIOD_MAX: Duration = Duration::from_secs(20);
-/// How long a table waits for what its objects use: dead machines do not say it.
+/// Timeout for resource usage, which dead nodes never report.
 const USED_DEADLINE: Duration = Duration::from_millis(700);
 const STATUS_PERIOD: Duration = Duration::from_millis(500);
-/// The same where a server gathers them, which asks every machine for it, and more for each machine.
+/// Refresh interval of leases gathered by a server, which queries every node, and the extra time per node.
 const GATHERED_PERIOD: Duration = Duration::from_millis(1_500);
 const GATHERED_PERIOD_EACH: Duration = Duration::from_millis(10);
-/// The pause before a lost server is replaced.
+/// Delay before failing over from a lost server.
 const RETRY: Duration = Duration::from_millis(100);
-/// The same for who was refused.
+/// Delay before retrying a rejected request.
 const REFUSED_RETRY: Duration = Duration::from_secs(5);
-/// Lines of a text that are taken in at once.
+/// Maximum number of text lines to append at once.
 const BATCH_LINES: usize = 500;
 
-/// The screen, and when it began.
+/// The shared screen and its start time.
 #[derive(Clone)]
 pub struct Shown {
     pub screen: Arc<Mutex<Screen>>,
@@ -58,7 +58,7 @@ impl Shown {
     }
 }
 
-/// Follows pods or nodes.
+/// Watches pods or nodes.
 pub async fn follow(shown: Shown, global: Global, path: &'static str, pods: bool) {
     let (sender, mut changes) = mpsc::channel(CHANGES_QUEUE);
     let watch = async {
@@ -67,9 +67,9 @@ pub async fn follow(shown: Shown, global: Global, path: &'static str, pods: bool
             if let Ok(client) = ApiClient::connect(&global).await
                 && let Err(error) = once(&client, path, "", &sender, pods).await
             {
-                tracing::debug!(%error, path, "following anew");
+                tracing::debug!(%error, path, "restarting the watch");
                 if matches!(error, CliError::Server { code: 401 | 403, .. }) {
-                    // Else the wall would look like an empty cluster.
+                    // Otherwise the wall would look like an empty cluster.
                     shown.screen.lock().pages[0].trouble = error.to_string();
                     pause = REFUSED_RETRY;
                 }
@@ -85,12 +85,12 @@ pub async fn follow(shown: Shown, global: Global, path: &'static str, pods: bool
     tokio::join!(watch, take);
 }
 
-/// Follows who leads, and the leases.
+/// Polls the leader and the leases.
 pub async fn leases(shown: Shown, global: Global, machines: Arc<Machines>) {
     loop {
         let (status, pause) = match machines.status().await {
             Ok(status) => (Some(status), STATUS_PERIOD),
-            // They are elsewhere: a server gathers it.
+            // The nodes are not local, so query a server.
             Err(_) => {
                 let status = match ApiClient::connect(&global).await {
                     Ok(client) => client.get("/phalanx/v1/status").await.ok(),
@@ -108,7 +108,7 @@ pub async fn leases(shown: Shown, global: Global, machines: Arc<Machines>) {
     }
 }
 
-/// Learns how the cluster's types are called, for who types their names. Without that he has to write them out.
+/// Loads the resource names for completion. If that fails, they can still be typed in full.
 pub async fn types(shown: Shown, global: Global) {
     let Ok(client) = ApiClient::connect(&global).await else { return };
     let Ok(mut known) = Resources::discover(&client).await else { return };
@@ -119,7 +119,7 @@ pub async fn types(shown: Shown, global: Global) {
     shown.screen.lock().lines.types = names;
 }
 
-/// Learns which machines died before. Who may not read that sees those that die from now on.
+/// Loads earlier node failures. Without permission to read events, only new failures are shown.
 pub async fn deaths(shown: Shown, global: Global) {
     let Ok(client) = ApiClient::connect(&global).await else { return };
     let of = [("labelSelector", HISTORY), ("fieldSelector", "involvedObject.kind=Node,reason=NodeLost")];
@@ -128,7 +128,7 @@ pub async fn deaths(shown: Shown, global: Global) {
     }
 }
 
-/// Fills the page on top, while it comes from this source.
+/// Fills the top page for as long as it shows this source.
 pub async fn page(shown: Shown, global: Global, source: Source, call: std::process::Command) {
     match &source {
         Source::Wall => {}
@@ -149,15 +149,17 @@ pub async fn page(shown: Shown, global: Global, source: Source, call: std::proce
                         top.kind = kind;
                         top.trouble = match rows.len() < ROWS_MAX {
                             true => String::new(),
-                            false => format!("only the first {ROWS_MAX} are shown; `:TYPE NAMESPACE` shows fewer"),
+                            false => {
+                                format!("showing only the first {ROWS_MAX}; narrow the list with `:TYPE NAMESPACE`")
+                            }
                         };
                         top.fill(header, rows);
                     }
                     Err(error) => top.trouble = error.to_string(),
                 }
             }
-            // A server has more to do than to list thousands of objects.
-            tokio::time::sleep((begun.elapsed() * TABLE_REST).clamp(TABLE_PERIOD, TABLE_PERIOD_MAX)).await;
+            // Back off, so that listing thousands of objects does not monopolize a server.
+            tokio::time::sleep((begun.elapsed() * TABLE_BACKOFF).clamp(TABLE_PERIOD, TABLE_PERIOD_MAX)).await;
         },
         Source::Text(_) => {
             let append = |lines: Vec<String>| {
@@ -166,15 +168,15 @@ pub async fn page(shown: Shown, global: Global, source: Source, call: std::proce
                     screen.top_mut().append(lines);
                 }
             };
-            if let Err(error) = said(call, &append).await {
+            if let Err(error) = stream_output(call, &append).await {
                 append(vec![error.to_string()]);
             }
         }
     }
 }
 
-/// The lines of a command as they come, and then what it complains of.
-async fn said(call: std::process::Command, append: &impl Fn(Vec<String>)) -> Result<(), CliError> {
+/// Streams a command's standard output, followed by its standard error.
+async fn stream_output(call: std::process::Command, append: &impl Fn(Vec<String>)) -> Result<(), CliError> {
     let mut command = Command::from(call);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn()?;
@@ -186,7 +188,7 @@ async fn said(call: std::process::Command, append: &impl Fn(Vec<String>)) -> Res
         while out.read_until(b'\n', &mut line).await? > 0 {
             lines.push(String::from_utf8_lossy(&line).trim_end().to_owned());
             line.clear();
-            // What is there already is taken in at once.
+            // Append lines that are already buffered in one batch.
             if lines.len() >= BATCH_LINES || !out.buffer().contains(&b'\n') {
                 append(std::mem::take(&mut lines));
             }
@@ -203,7 +205,7 @@ async fn said(call: std::process::Command, append: &impl Fn(Vec<String>)) -> Res
     Ok(())
 }
 
-/// The type as the server calls it, the columns' names, and the objects.
+/// The resource's full name, the column names, and the rows.
 type Table = (String, Vec<String>, Vec<Row>);
 
 async fn containers_of(global: &Global, namespace: &str, pod: &str) -> Result<Table, CliError> {
@@ -229,14 +231,14 @@ async fn table(global: &Global, source: &Source) -> Result<Table, CliError> {
         header.extend(["CPU", "MEM"].map(str::to_owned));
         for row in &mut rows {
             let amounts = used.get(&(row.namespace.clone(), row.name.clone())).cloned();
-            // A node that does not answer says nothing of its pods.
+            // Pods on an unresponsive node have no usage.
             row.cells.extend(amounts.unwrap_or_default());
         }
     }
     Ok((kind, header, rows))
 }
 
-/// What pods or nodes use, in the words of `phalanx top`; `None` for what uses nothing, and empty where nobody tells it soon.
+/// Returns the usage of pods or nodes as in `phalanx top`: `None` for other kinds, and empty on timeout.
 async fn used(client: &ApiClient, kind: &str, namespace: Option<&str>, fields: &str) -> Option<Used> {
     let place = match (kind, namespace) {
         ("pods", Some(namespace)) => format!("namespaces/{}/pods", percent::encode(namespace)),
@@ -248,12 +250,12 @@ async fn used(client: &ApiClient, kind: &str, namespace: Option<&str>, fields: &
     Some(list.ok().and_then(Result::ok).map(|list| top::used(&list)).unwrap_or_default())
 }
 
-/// The columns that people need most, or all.
+/// Converts a server table to its main columns or, with `wide`, all of them.
 fn rows(answer: &Value, namespaces: bool, wide: bool, now: Timestamp) -> (Vec<String>, Vec<Row>) {
     let columns: Vec<(usize, &str)> = text::list_at(answer, "/columnDefinitions")
         .iter()
         .enumerate()
-        // Where a pod runs is what one looks for here.
+        // A pod's node is always shown here.
         .filter(|(_, column)| wide || text::int_at(column, "/priority") == 0 || column["name"] == "Node")
         .map(|(at, column)| (at, text::str_at(column, "/name")))
         .collect();
@@ -278,7 +280,7 @@ fn rows(answer: &Value, namespaces: bool, wide: bool, now: Timestamp) -> (Vec<St
     (header, text::list_at(answer, "/rows").iter().map(row).collect())
 }
 
-/// Who controls an object: its type, as people may call it, and its name.
+/// Returns the type and name of an object's controller.
 fn owner(object: &Value) -> Option<(String, String)> {
     let owner = text::list_at(object, "/metadata/ownerReferences").iter().find(|owner| owner["controller"] == true)?;
     let kind = text::str_at(owner, "/kind").to_lowercase();
@@ -319,7 +321,7 @@ mod tests {
         let mut call = std::process::Command::new("sh");
         call.args(["-c", "echo one; echo two; echo oh >&2"]);
         let heard = Mutex::new(Vec::new());
-        said(call, &|lines| heard.lock().extend(lines)).await.expect("heard");
+        stream_output(call, &|lines| heard.lock().extend(lines)).await.expect("heard");
         assert_eq!(*heard.lock(), ["one", "two", "oh"]);
     }
 }

@@ -1,47 +1,47 @@
-//! The help: all keys, in as many lines as a terminal of some width makes of them, and how far somebody has read. Pure.
+//! The help page: lays out all keys for a terminal width, and tracks the scroll position.
 
 use phalanx_cli_base::text;
 use ratatui::crossterm::event::KeyCode;
 
-/// A terminal with so many letters a line has room for the names of the parts beside their keys.
+/// Minimum width at which section names are placed beside their keys.
 const BESIDE_MIN: usize = 90;
-/// Room for such a name, and how far keys stand from the edge where it has a line of its own.
+/// The width of a section name beside its keys, and the indent of keys below their section name.
 const BESIDE: usize = 14;
 const BELOW: usize = 3;
-/// Blanks between two keys.
+/// Spaces between two keys.
 const GAP: usize = 4;
 
-/// What the keys do, by where one is: those that belong together, and what they mean.
+/// The keys and their meanings, by context.
 const PARTS: [(&str, &[(&str, &str)]); 11] = [
     (
         "everywhere",
         &[
-            (":pods :dp SHOP", "a table, and of which namespace (all: of all)"),
-            (":po app=web /text", "only some of it"),
-            ("Tab", "completes"),
-            ("[ ] -", "earlier tables"),
+            (":pods :dp SHOP", "list a type in a namespace (or all)"),
+            (":po app=web /text", "list with a filter"),
+            ("Tab", "complete"),
+            ("[ ] -", "history"),
             ("Ctrl-A", "all types"),
             (":tree", "supervision"),
             ("Ctrl-C", "quit"),
-            ("/text /!text", "only what has it, or has not"),
-            ("/-l app=web", "by labels"),
+            ("/text /!text", "show or hide matches"),
+            ("/-l app=web", "filter by label"),
             ("Esc q", "back"),
         ],
     ),
     (
         "the wall",
         &[
-            ("arrows", "choose a machine"),
+            ("arrows", "select a node"),
             ("Enter", "its pods"),
             ("d", "describe"),
             ("Ctrl-K", "kill it"),
             ("Ctrl-L", "kill the leader"),
             ("Ctrl-D", "stop it"),
-            ("x", "cut it off"),
-            ("z", "slow it down"),
+            ("x", "partition it"),
+            ("z", "delay it"),
             ("h", "heal it"),
             ("s", "start it"),
-            ("Ctrl-K to s", "where `phalanx up` made the cluster"),
+            ("Ctrl-K to s", "only on a `phalanx up` cluster"),
         ],
     ),
     (
@@ -57,16 +57,16 @@ const PARTS: [(&str, &[(&str, &str)]); 11] = [
             ("Ctrl-D", "delete"),
             ("J", "its owner"),
             ("Ctrl-W", "all columns"),
-            ("Ctrl-Z", "only trouble"),
+            ("Ctrl-Z", "only unhealthy"),
             ("Space", "mark for Ctrl-D, Ctrl-K"),
-            ("Ctrl-Space", "all up to here"),
+            ("Ctrl-Space", "mark a range"),
             ("Ctrl-\\", "none"),
             ("0", "all namespaces"),
-            ("1-9", "those that were looked at"),
+            ("1-9", "recent namespaces"),
         ],
     ),
     (
-        "sorted by",
+        "sort by",
         &[
             ("N", "name"),
             ("A", "age"),
@@ -78,7 +78,7 @@ const PARTS: [(&str, &[(&str, &str)]); 11] = [
             ("O", "node"),
             ("P", "namespace"),
             ("I", "IP"),
-            ("once more", "the other way round"),
+            ("once more", "reverse the order"),
         ],
     ),
     (
@@ -86,7 +86,7 @@ const PARTS: [(&str, &[(&str, &str)]); 11] = [
         &[
             ("s", "scale"),
             ("r", "restart"),
-            ("u", "back to the revision before"),
+            ("u", "roll back one revision"),
             ("i", "image"),
             ("l", "logs"),
             ("F", "ports"),
@@ -97,14 +97,14 @@ const PARTS: [(&str, &[(&str, &str)]); 11] = [
         "a pod",
         &[
             ("l", "logs"),
-            ("p", "logs of its run before"),
+            ("p", "previous logs"),
             ("s", "shell"),
             ("a", "attach"),
-            ("Enter", "each of its containers"),
+            ("Enter", "its containers"),
             ("o", "its node"),
             ("F", "ports"),
             ("Ctrl-K", "kill"),
-            ("X", "crash its containers, where `phalanx up` made them"),
+            ("X", "crash its containers (`phalanx up` only)"),
         ],
     ),
     (
@@ -113,20 +113,17 @@ const PARTS: [(&str, &[(&str, &str)]); 11] = [
             ("0", "its end"),
             ("1", "all"),
             ("2-6", "the last 1, 5, 15, 30, 60 minutes"),
-            ("t", "times"),
+            ("t", "timestamps"),
             ("w", "wrap"),
             ("C", "clear"),
         ],
     ),
-    (
-        "a Service",
-        &[("b", "ask it ten times a second, or no more: the wall tells how many answers come, and how many fail")],
-    ),
-    ("a Secret", &[("x", "what it holds")]),
+    ("a Service", &[("b", "start or stop sending 10 requests a second; the wall shows responses and failures")]),
+    ("a Secret", &[("x", "decode it")]),
     ("a CronJob", &[("t", "start it now"), ("s", "suspend or resume it")]),
 ];
 
-/// The help as lines of at most this many letters.
+/// Returns the help as lines of at most `width` characters.
 pub fn lines(width: usize) -> Vec<String> {
     let is_beside = width >= BESIDE_MIN;
     let indent = if is_beside { BESIDE } else { BELOW };
@@ -144,7 +141,7 @@ pub fn lines(width: usize) -> Vec<String> {
     all
 }
 
-/// As many entries in each line as have room there. One that is longer than a line goes on in the next one.
+/// Fits as many entries as possible into each line, and wraps an entry that is longer than a line.
 fn flowed(entries: &[String], width: usize) -> Vec<String> {
     let letters = |text: &str| text.chars().count();
     let mut lines: Vec<String> = Vec::new();
@@ -167,26 +164,26 @@ fn flowed(entries: &[String], width: usize) -> Vec<String> {
     lines
 }
 
-/// How far somebody has read.
+/// The scroll position of the help.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reading {
-    /// The line that is seen first.
+    /// The first visible line.
     first: usize,
-    /// The last one that can be it; 0 where all has room.
+    /// The largest value of `first`; 0 if everything fits.
     last: usize,
-    /// What a page up or down moves by.
+    /// The number of lines that Page Up and Page Down scroll.
     jump: usize,
 }
 
 impl Reading {
-    /// The terminal has so much room for the help now.
+    /// Adapts to the available width and height.
     pub fn fit(&mut self, width: usize, room: usize) {
         self.last = lines(width).len().saturating_sub(room);
         self.first = self.first.min(self.last);
         self.jump = room.saturating_sub(1).max(1);
     }
 
-    /// What a key does. False: it ends the help.
+    /// Handles a key press. Returns false if it closes the help.
     pub fn key(&mut self, code: KeyCode) -> bool {
         let to = match code {
             _ if self.last == 0 => return false,
@@ -202,18 +199,18 @@ impl Reading {
         true
     }
 
-    /// The lines that are seen.
+    /// Returns the visible lines.
     pub fn seen(&self, width: usize, room: usize) -> Vec<String> {
         lines(width).into_iter().skip(self.first).take(room).collect()
     }
 
-    /// How to go on, and how to end it.
+    /// Returns the hint for scrolling and closing.
     pub fn advice(&self) -> String {
         match self.last {
-            0 => " any key ends this help".to_owned(),
+            0 => " any key closes this help".to_owned(),
             last => {
                 let more = text::counted(last - self.first, "more line");
-                format!(" j k Space move ({more}), others end this help")
+                format!(" j k Space scroll ({more}), other keys close this help")
             }
         }
     }
@@ -228,9 +225,9 @@ mod tests {
         for width in [20, 40, 60, 80, 120, 200] {
             let all = lines(width);
             assert!(all.iter().all(|line| line.chars().count() <= width), "{width}: {all:#?}");
-            let told = all.join(" ").split_whitespace().collect::<Vec<_>>().join(" ");
+            let summary = all.join(" ").split_whitespace().collect::<Vec<_>>().join(" ");
             for (keys, meaning) in PARTS.iter().flat_map(|(_, keys)| keys.iter()) {
-                assert!(told.contains(&format!("{keys} {meaning}")), "{width}: {keys}");
+                assert!(summary.contains(&format!("{keys} {meaning}")), "{width}: {keys}");
             }
         }
     }

@@ -1,9 +1,10 @@
-//! `phalanx watch`: the wall of the console in a terminal, and tables of everything, with the keys of k9s.
+//! `phalanx watch`: a terminal UI with k9s key bindings. It shows tables of any resource and the wall, an overview of
+//! the nodes and their pods.
 //!
 //! ```text
-//!   keys ──▶ view ──▶ core (what is on the screen) ──▶ wishes ──▶ here ──▶ feed ──▶ core
+//!   keys ──▶ view ──▶ core (screen state) ──▶ side effects ──▶ this module ──▶ feed ──▶ core
 //! ```
-//! What a key asks for is done by this program's own commands, so it can do what they can, and no more.
+//! Every action runs a `phalanx` command, so the UI can do no more than the commands can.
 
 mod containers;
 mod core;
@@ -32,23 +33,23 @@ use phalanx_cli_base::{CliError, Global};
 use tokio::sync::mpsc;
 use tokio::task::{JoinSet, LocalSet};
 
-use self::core::{Screen, Wish};
+use self::core::{Effect, Screen};
 use self::feed::Shown;
 use self::page::Source;
 use crate::console::machines::Machines;
 
-/// Wishes that wait; keys wait when it is full.
-const WISHES_QUEUE: usize = 64;
+/// Capacity of the queue of side effects. Key handling waits while it is full.
+const EFFECTS_QUEUE: usize = 64;
 
-/// Shows machines, pods and all else in the terminal, live.
+/// Arguments of `phalanx watch`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx watch                 the wall: machines, their pods, and a stopwatch when one dies
-  phalanx watch pods -n shop    a table; Enter, d, y, l, s and others do what they do in k9s
+  phalanx watch                 Show the wall: nodes, their pods and recovery times
+  phalanx watch pods -n shop    Show a table; Enter, d, y, l and s work as in k9s
 
-? shows all keys.")]
+Press ? to list all keys.")]
 pub struct WatchArgs {
-    /// Type of objects to begin with, or any line that `:` takes [default: the wall]
+    /// Resource type to show first, or any input for the `:` prompt [default: the wall]
     #[arg(value_name = "TYPE")]
     pub resource: Option<String>,
 }
@@ -56,13 +57,13 @@ pub struct WatchArgs {
 /// Runs the command.
 pub async fn run(args: WatchArgs, global: &Global) -> Result<(), CliError> {
     if !(draws(&io::stdout()) && io::stdin().is_terminal()) {
-        return Err(CliError::new("watch draws on a terminal; `phalanx get pods -w` prints lines"));
+        return Err(CliError::new("watch requires a terminal; use `phalanx get pods -w` for plain output"));
     }
-    // One thread suffices for what people can read.
+    // One thread is enough for a terminal UI.
     LocalSet::new().run_until(show(args, global)).await
 }
 
-/// The call that does what a wish says. `chaos` finds the cluster in a directory, and takes no flags of the way to a server.
+/// Builds the command for an action. `chaos` uses the cluster directory and accepts no connection flags.
 fn done_by(words: &[String], global: &Global) -> io::Result<Command> {
     match words.first().is_some_and(|word| word == "chaos") {
         true => call(words, &Global { reach: Reach::default(), ..global.clone() }),
@@ -81,80 +82,82 @@ async fn show(args: WatchArgs, global: &Global) -> Result<(), CliError> {
     following.spawn_local(feed::leases(shown.clone(), global.clone(), machines.clone()));
     following.spawn_local(feed::types(shown.clone(), global.clone()));
     following.spawn_local(feed::deaths(shown.clone(), global.clone()));
-    let (wishes, mut wished) = mpsc::channel(WISHES_QUEUE);
-    for wish in first {
-        // There is room for the first.
-        let _ = wishes.send(wish).await;
+    let (effects, mut effects_of) = mpsc::channel(EFFECTS_QUEUE);
+    for effect in first {
+        // The queue is still empty, so this does not block.
+        let _ = effects.send(effect).await;
     }
     let drawing = {
         let (shown, global) = (shown.clone(), global.clone());
         tokio::task::spawn_blocking(move || {
-            view::run(&shown.screen, shown.begun, &wishes, |words| call(words, &global))
+            view::run(&shown.screen, shown.begun, &effects, |words| call(words, &global))
         })
     };
-    // Only the page on top is filled: what follows another ends with it.
+    // Only the top page is fed. Replacing this set stops the previous feed.
     let mut feeding = JoinSet::new();
     let mut doing = JoinSet::new();
     // One Service at a time.
     let mut asking = JoinSet::new();
-    while let Some(wish) = wished.recv().await {
-        let words: &[String] = match &wish {
-            Wish::Feed(Source::Text(words)) | Wish::Do(words) => words,
+    while let Some(effect) = effects_of.recv().await {
+        let words: &[String] = match &effect {
+            Effect::Feed(Source::Text(words)) | Effect::Do(words) => words,
             _ => &[],
         };
         let mut call = match done_by(words, global) {
             Ok(call) => call,
             Err(error) => {
-                shown.screen.lock().said = error.to_string();
+                shown.screen.lock().notice = error.to_string();
                 continue;
             }
         };
-        match wish {
-            Wish::Feed(source) => {
+        match effect {
+            Effect::Feed(source) => {
                 feeding = JoinSet::new();
                 feeding.spawn_local(feed::page(shown.clone(), global.clone(), source, call));
             }
-            Wish::Do(_) => {
+            Effect::Do(_) => {
                 let shown = shown.clone();
                 doing.spawn_blocking(move || {
-                    let said = match call.stdin(Stdio::null()).output() {
+                    let notice = match call.stdin(Stdio::null()).output() {
                         Ok(output) => [output.stdout, output.stderr].concat(),
                         Err(error) => error.to_string().into_bytes(),
                     };
-                    shown.screen.lock().said = String::from_utf8_lossy(&said).trim().replace('\n', "; ");
+                    shown.screen.lock().notice = String::from_utf8_lossy(&notice).trim().replace('\n', "; ");
                 });
             }
-            Wish::Harm { machine, fault } => {
+            Effect::Fault { machine, fault } => {
                 let (machines, shown) = (machines.clone(), shown.clone());
                 doing.spawn_local(async move {
-                    let said = match machines.harm(&machine, fault).await {
+                    let notice = match machines.inject_fault(&machine, fault).await {
                         Ok(done) => done["done"].as_str().unwrap_or_default().to_owned(),
                         Err(status) => {
                             if fault == "kill" {
                                 shown.screen.lock().wall.spared(&machine);
                             }
                             match status.http_code() {
-                                404 => format!("{machine} is not a machine of `phalanx up` here: nothing was done"),
+                                404 => {
+                                    format!("{machine} is not a node of a local `phalanx up` cluster: nothing was done")
+                                }
                                 _ => status.message,
                             }
                         }
                     };
-                    shown.screen.lock().said = said;
+                    shown.screen.lock().notice = notice;
                 });
             }
-            Wish::Ask(path) => {
+            Effect::Ask(path) => {
                 asking = JoinSet::new();
                 if let Some(path) = path {
                     asking.spawn_local(probe::ask(shown.clone(), global.clone(), path));
                 }
             }
-            // Those are for who draws.
-            Wish::Quit | Wish::Take(_) | Wish::Copy(_) => {}
+            // The view handles these.
+            Effect::Quit | Effect::Take(_) | Effect::Copy(_) => {}
         }
     }
     drop((feeding, asking));
     let drawn = drawing.await.map_err(CliError::new)?;
-    drawn.map_err(|error| CliError::new(format!("the terminal could not be drawn on: {error}")))
+    drawn.map_err(|error| CliError::new(format!("cannot draw on the terminal: {error}")))
 }
 
 #[cfg(test)]

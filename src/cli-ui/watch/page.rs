@@ -1,26 +1,26 @@
-//! One page of the screen: a table or a text, what of it is shown, and in which order. Pure.
+//! One page of the screen, a table or a text, with its filter, sort order and selection.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, VecDeque};
 
 use phalanx_cli_base::text::harmless;
 
-/// Rows that a page keeps; of more the oldest go.
+/// Maximum number of rows in a page. The oldest are dropped.
 pub const ROWS_MAX: usize = 10_000;
-/// What a filter begins with that selects by labels.
+/// The prefix of a filter that is a label selector.
 const BY_LABELS: &str = "-l";
-/// Commands whose newest lines are what one wants to see. Other texts are read from their beginning.
+/// Commands whose output is followed at its end. Other text is shown from the start.
 const FOLLOWED: [&str; 2] = ["logs", "port-forward"];
-/// Columns of which people look for the most first.
+/// Columns that sort in descending order first.
 const MOST_FIRST: [&str; 3] = ["CPU", "MEM", "RESTARTS"];
-/// What a status begins with where all is well.
+/// Prefixes of healthy statuses.
 const WELL: [&str; 8] = ["Running", "Completed", "Complete", "Succeeded", "Ready", "Active", "Bound", "Available"];
 
 /// Where the content of a page comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
     Wall,
-    /// Objects of a type, as a person calls it. Without a namespace: of all. `wide`: with the columns that are less needed.
+    /// The objects of a type, as the user named it. No namespace means all; `wide` adds the extra columns.
     Table {
         resource: String,
         namespace: Option<String>,
@@ -33,12 +33,12 @@ pub enum Source {
         namespace: String,
         pod: String,
     },
-    /// What this program says when it is called so.
+    /// The output of a `phalanx` command with these arguments.
     Text(Vec<String>),
 }
 
 impl Source {
-    /// Whether what comes last is what one wants to see.
+    /// Returns whether the page follows the end of its content.
     fn grows(&self) -> bool {
         match self {
             Self::Text(words) => words.first().is_none_or(|word| FOLLOWED.contains(&word.as_str())),
@@ -53,16 +53,16 @@ pub struct Row {
     pub namespace: String,
     pub name: String,
     pub cells: Vec<String>,
-    /// When the object was made, as the API writes it.
+    /// The creation timestamp, in the API's format.
     pub created: String,
-    /// Who controls it: its type, such as `replicaset.apps`, and its name.
+    /// The controller's type, such as `replicaset.apps`, and name.
     pub owner: Option<(String, String)>,
-    /// The labels of the pods that it selects; empty where it does not say.
+    /// The object's pod selector, or empty.
     pub selector: String,
 }
 
 impl Row {
-    /// What it is called within its type.
+    /// Returns the namespace and name.
     fn key(&self) -> (String, String) {
         (self.namespace.clone(), self.name.clone())
     }
@@ -73,29 +73,30 @@ impl Row {
 pub struct Page {
     pub title: String,
     pub source: Source,
-    /// The type of its objects, as the server calls it: `deployments.apps`.
+    /// The full name of its resource, such as `deployments.apps`.
     pub kind: String,
     pub header: Vec<String>,
     pub rows: Vec<Row>,
-    /// Among the rows that are shown; of a text, the last that is seen.
+    /// Index of the selected row among the filtered ones. For text, the last visible line.
     pub chosen: usize,
     /// Whether the end of a text is shown as it grows.
     follows: bool,
-    /// Letters of a line, and lines, that the terminal has room for; none before the first picture.
+    /// The available width and height; zero before the first frame.
     room: (usize, usize),
-    /// Only rows with this text are shown, or without it after a `!`. What begins with `-l` selects by labels instead, which the server does.
+    /// Show only rows that contain this text or, after `!`, that do not. With `-l`, it is a label selector for the
+    /// server.
     pub filter: String,
-    /// By which labels its objects were selected at first.
+    /// The label selector that the page was opened with.
     labels: String,
-    /// The objects that are marked, by their namespaces and names.
+    /// The marked objects, by namespace and name.
     marked: BTreeSet<(String, String)>,
-    /// Whether long lines of a text go on in the next one.
+    /// Whether long lines are wrapped.
     pub wraps: bool,
-    /// Whether only what is in trouble is shown.
+    /// Whether only unhealthy objects are shown.
     pub troubled: bool,
-    /// The column that a table is sorted by, and whether the last come first.
+    /// The sort column, and whether the order is descending.
     order: Option<(&'static str, bool)>,
-    /// Why there is nothing new.
+    /// The error that prevents updates, if any.
     pub trouble: String,
 }
 
@@ -137,7 +138,7 @@ impl Page {
         self.rows.iter().filter(|row| !self.troubled || self.is_troubled(row)).filter(fits).collect()
     }
 
-    /// What the filter asks of the server; `None` where that is nothing new.
+    /// Returns a new source if the filter changes the label selector.
     pub fn select(&mut self) -> Option<Source> {
         let wanted = self.filter.strip_prefix(BY_LABELS).unwrap_or_default().trim();
         let all: Vec<&str> = [&*self.labels, wanted].into_iter().filter(|labels| !labels.is_empty()).collect();
@@ -149,7 +150,7 @@ impl Page {
         Some(self.source.clone())
     }
 
-    /// Marks the chosen object, or takes its mark away.
+    /// Toggles the mark of the selected object.
     pub fn mark(&mut self) {
         let Some(key) = self.choice() else { return };
         if !self.marked.remove(&key) {
@@ -157,7 +158,7 @@ impl Page {
         }
     }
 
-    /// Marks all from the next one above that is marked to the one that is chosen.
+    /// Marks all rows from the nearest marked one above down to the selection.
     pub fn mark_range(&mut self) {
         let shown = self.shown();
         let until = &shown[..shown.len().min(self.chosen + 1)];
@@ -174,7 +175,7 @@ impl Page {
         !self.marked.is_empty() && self.marked.contains(&row.key())
     }
 
-    /// The objects that are marked; the chosen one where none is.
+    /// Returns the marked objects, or the selected one if none is marked.
     pub fn meant(&self) -> Vec<&Row> {
         match self.marked.is_empty() {
             true => self.shown().get(self.chosen).copied().into_iter().collect(),
@@ -182,13 +183,13 @@ impl Page {
         }
     }
 
-    /// What a row has in the column with this title; empty where there is none.
+    /// Returns a row's cell in the column with this title, or an empty string.
     pub fn cell<'a>(&self, row: &'a Row, title: &str) -> &'a str {
         let at = self.header.iter().position(|known| known == title);
         at.and_then(|at| row.cells.get(at)).map_or("", String::as_str)
     }
 
-    /// Whether an object is not what it is to be, by its status, or since not all of it is ready.
+    /// Returns whether an object has an unhealthy status or is not fully ready.
     fn is_troubled(&self, row: &Row) -> bool {
         let (status, ready) = (self.cell(row, "STATUS"), self.cell(row, "READY"));
         let is_well = status.is_empty() || WELL.iter().any(|well| status.starts_with(well));
@@ -196,12 +197,12 @@ impl Page {
         !is_well || lacks
     }
 
-    /// The column that decides the order, if somebody has chosen one.
+    /// Returns the sort column, if the user has chosen one.
     pub fn sorted_by(&self) -> Option<&str> {
         self.order.map(|(column, _)| column)
     }
 
-    /// The titles of the columns; an arrow is at the one that decides the order.
+    /// Returns the column titles, with an arrow on the sort column.
     pub fn titles(&self) -> Vec<String> {
         let title = |title: &String| match self.order {
             Some((column, last_first)) if column == title => format!("{title}{}", if last_first { "↓" } else { "↑" }),
@@ -210,7 +211,7 @@ impl Page {
         self.header.iter().map(title).collect()
     }
 
-    /// New objects; the choice stays with its own.
+    /// Replaces the rows, keeping the same object selected.
     pub fn fill(&mut self, header: Vec<String>, rows: Vec<Row>) {
         let chosen = self.choice();
         (self.header, self.rows) = (header, rows);
@@ -221,7 +222,7 @@ impl Page {
         self.arrange(chosen);
     }
 
-    /// Sorts by this column; the other way round if that is so already.
+    /// Sorts by this column, or reverses the order if it is already the sort column.
     pub fn sort_by(&mut self, column: &'static str) {
         let last_first = match self.order {
             Some((known, last_first)) if known == column => !last_first,
@@ -232,12 +233,12 @@ impl Page {
         self.arrange(chosen);
     }
 
-    /// The namespace and name of the object that is chosen.
+    /// Returns the namespace and name of the selected object.
     fn choice(&self) -> Option<(String, String)> {
         self.shown().get(self.chosen).map(|row| row.key())
     }
 
-    /// Puts the rows in order, and chooses this object again.
+    /// Sorts the rows and selects this object again.
     fn arrange(&mut self, chosen: Option<(String, String)>) {
         let at = self.order.and_then(|(column, _)| self.header.iter().position(|title| title == column));
         if let (Some((column, last_first)), Some(at)) = (self.order, at) {
@@ -259,7 +260,7 @@ impl Page {
         self.chosen = again.min(shown.len().saturating_sub(1));
     }
 
-    /// More lines of a text, whose end is followed until somebody reads further up.
+    /// Appends lines of text. The view follows the end unless the user has scrolled up.
     pub fn append(&mut self, lines: Vec<String>) {
         self.rows.extend(lines.into_iter().map(|line| Row { cells: vec![line], ..Row::default() }));
         let over = self.rows.len().saturating_sub(ROWS_MAX);
@@ -267,19 +268,19 @@ impl Page {
         self.chosen = self.within(if self.follows { usize::MAX } else { self.chosen });
     }
 
-    /// Another text in the place of this one.
+    /// Switches the page to another text source.
     pub fn renew(&mut self, source: Source) {
         (self.source, self.follows) = (source, true);
         self.clear();
     }
 
-    /// Forgets all lines so far.
+    /// Removes all lines.
     pub fn clear(&mut self) {
         self.rows.clear();
         self.chosen = 0;
     }
 
-    /// The terminal has so much room for the page now. What is read of a text still begins with the same line.
+    /// Adapts to the available size, keeping the first visible line of text.
     pub fn fit(&mut self, width: usize, lines: usize) {
         if self.room == (width, lines) {
             return;
@@ -291,12 +292,13 @@ impl Page {
         }
     }
 
-    /// What a page up or down moves by: one line is seen on both.
+    /// Returns the step of Page Up and Page Down, which overlaps by one line.
     pub fn jump(&self) -> usize {
         self.room.1.saturating_sub(1).max(1)
     }
 
-    /// The row nearest to this one that can be chosen. A text moves with the first key, so nothing above the end of its first picture can.
+    /// Returns the nearest selectable row. For text, that is at least the end of the first screen, so that the first
+    /// key press scrolls.
     fn within(&self, at: usize) -> usize {
         let shown = self.shown();
         let (width, mut left) = self.room;
@@ -315,7 +317,7 @@ impl Page {
         at.max(least).min(shown.len().saturating_sub(1))
     }
 
-    /// So many lines of a text, each at most as wide, that end with the chosen one where there is enough above it.
+    /// Returns up to `room` wrapped lines that end at the selected line, if there are enough above it.
     pub fn wrapped(&self, width: usize, room: usize) -> Vec<String> {
         let shown = self.shown();
         let mut lines = VecDeque::new();
@@ -342,7 +344,7 @@ impl Page {
         self.follows = self.source.grows() && self.chosen + 1 >= self.shown().len();
     }
 
-    /// Has long lines of a text go on in the next one, or no more.
+    /// Toggles line wrapping.
     pub fn wrap(&mut self) {
         let is_beginning = !self.follows && self.chosen == self.within(0);
         self.wraps = !self.wraps;
@@ -352,7 +354,7 @@ impl Page {
     }
 }
 
-/// A line of text in pieces of this width; an empty one is one piece.
+/// Splits a line into pieces of this width. An empty line is one piece.
 fn pieces(row: &Row, width: usize) -> Vec<String> {
     let letters: Vec<char> = harmless(&row.cells.concat()).chars().collect();
     match letters.is_empty() {
@@ -361,7 +363,7 @@ fn pieces(row: &Row, width: usize) -> Vec<String> {
     }
 }
 
-/// What begins with numbers by these, all else as texts. Whatever has a unit has the same one in each row.
+/// Compares cells by their leading numbers, or else as text. A column uses the same unit in all rows.
 fn compare(a: &str, b: &str) -> Ordering {
     let number = |text: &str| {
         let end = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());

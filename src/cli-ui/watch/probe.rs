@@ -1,4 +1,4 @@
-//! Requests to a Service that is chosen, ten a second: how many are answered, and how many fail while machines die.
+//! Sends ten requests a second to a Service, and counts the responses and failures while nodes die.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,20 +12,20 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use super::feed::Shown;
 
 const PERIOD: Duration = Duration::from_millis(100);
-/// Requests that may be under way.
-const UNDER_WAY_MAX: usize = 2;
+/// Maximum number of concurrent requests.
+const IN_FLIGHT_MAX: usize = 2;
 const DEADLINE: Duration = Duration::from_secs(2);
-/// The time that answers are counted within.
+/// The window of the response rate.
 const SECOND: Duration = Duration::from_secs(1);
 
-/// How a Service has answered so far.
+/// The results of probing a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Probe {
     /// `shop/web:80`.
     pub service: String,
-    /// Where the API leads to it.
+    /// The API proxy path of the Service.
     pub path: String,
-    /// When the answers of the last second came.
+    /// The times of the responses in the last second.
     answers: VecDeque<Duration>,
     pub ended: u64,
     pub failed: u64,
@@ -37,7 +37,7 @@ impl Probe {
         Self { service: format!("{namespace}/{name}:{port}"), path, answers: VecDeque::new(), ended: 0, failed: 0 }
     }
 
-    /// A request has ended.
+    /// Records the result of a request.
     pub fn end(&mut self, is_answered: bool, now: Duration) {
         self.ended += 1;
         if is_answered {
@@ -50,42 +50,42 @@ impl Probe {
         }
     }
 
-    /// `shop/web:80: 10 answers a second, 0 of 120 failed`.
-    pub fn told(&self, now: Duration) -> String {
+    /// `shop/web:80: 10 responses a second, 0 of 120 failed`.
+    pub fn summary(&self, now: Duration) -> String {
         let answers = self.answers.iter().filter(|at| now.saturating_sub(**at) <= SECOND).count();
-        let answers = text::counted(answers, "answer");
+        let answers = text::counted(answers, "response");
         format!("{}: {answers} a second, {} of {} failed", self.service, self.failed, self.ended)
     }
 }
 
-/// The first port that takes requests, from the column of a Service's ports, such as `53/UDP,80:30080/TCP`.
+/// Returns the first TCP port in a Service's ports column, such as `53/UDP,80:30080/TCP`.
 pub fn port(ports: &str) -> Option<&str> {
     ports.split(',').find_map(|port| port.strip_suffix("/TCP"))?.split(':').next()
 }
 
-/// Asks at this path for as long as its task lives.
+/// Probes this path until the task is dropped.
 pub async fn ask(shown: Shown, global: Global, path: String) {
     let client = loop {
         match ApiClient::connect(&global).await {
             Ok(client) => break client,
-            Err(error) => tracing::debug!(%error, "asking a Service later"),
+            Err(error) => tracing::debug!(%error, "cannot probe the Service; retrying"),
         }
         sleep(DEADLINE).await;
     };
     let mut due = interval(PERIOD);
     due.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut under_way = JoinSet::new();
+    let mut in_flight = JoinSet::new();
     loop {
         tokio::select! {
             _ = due.tick() => {
-                if under_way.len() < UNDER_WAY_MAX {
+                if in_flight.len() < IN_FLIGHT_MAX {
                     let (client, path) = (client.clone(), path.clone());
-                    under_way.spawn_local(async move { is_answered(&client, &path).await });
+                    in_flight.spawn_local(async move { is_answered(&client, &path).await });
                 }
             }
-            Some(ended) = under_way.join_next() => {
+            Some(ended) = in_flight.join_next() => {
                 let mut screen = shown.screen.lock();
-                // Somebody may have chosen another one in the meantime.
+                // The user may have switched to another Service.
                 if let Some(probe) = screen.probe.as_mut().filter(|probe| probe.path == path) {
                     probe.end(ended.unwrap_or(false), shown.begun.elapsed());
                 }
@@ -104,7 +104,7 @@ async fn is_answered(client: &ApiClient, path: &str) -> bool {
     };
     match timeout(DEADLINE, answer).await {
         Ok(Ok(())) => true,
-        // Who refuses lives.
+        // A client error still shows that the Service is up.
         Ok(Err(CliError::Server { code, .. })) => code < 500,
         _ => false,
     }
@@ -121,9 +121,9 @@ mod tests {
         for (is_answered, at_ms) in [(true, 0), (true, 600), (false, 900), (true, 1_300)] {
             probe.end(is_answered, Duration::from_millis(at_ms));
         }
-        let told = |at_ms| probe.told(Duration::from_millis(at_ms));
-        assert_eq!(told(1_300), "shop/web:80: 2 answers a second, 1 of 4 failed");
-        assert_eq!(told(5_000), "shop/web:80: 0 answers a second, 1 of 4 failed");
+        let summary = |at_ms| probe.summary(Duration::from_millis(at_ms));
+        assert_eq!(summary(1_300), "shop/web:80: 2 responses a second, 1 of 4 failed");
+        assert_eq!(summary(5_000), "shop/web:80: 0 responses a second, 1 of 4 failed");
     }
 
     #[test]

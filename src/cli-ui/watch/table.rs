@@ -1,27 +1,27 @@
-//! A table as lines, with the columns that have room: a terminal may be narrow. Pure.
+//! Lays out a table, dropping the columns that do not fit the terminal.
 //!
-//! Where there is no room for all columns, the rightmost goes first, and so on: tables have what people need most on the left. Those of [`STAYING`] and
-//! the one that decides the order go only after all others, and the name never.
+//! Columns are dropped from the right, since the important ones are on the left. Those in [`STAYING`] and the sort
+//! column go last, and the name always stays.
 
 use phalanx_cli_base::columns::{Columns, line_width};
 use phalanx_cli_base::text::harmless;
 
 use super::page::{Page, Row};
 
-/// The columns that stay longest, the most needed first.
+/// The columns to keep longest, most important first.
 const STAYING: [&str; 5] = ["NAME", "MESSAGE", "STATUS", "OBJECT", "READY"];
-/// A text for people says something without its end, too, if so many letters of it are seen.
+/// Minimum width at which a truncated message is still useful.
 const MESSAGE_MIN: usize = 20;
 
 /// The titles, and a line for each of these rows.
 pub struct Lines {
     pub titles: String,
     pub rows: Vec<String>,
-    /// How many columns have no room.
+    /// The number of columns that do not fit.
     pub hidden: usize,
 }
 
-/// The rows of a page in lines of at most this many letters, unless the name alone is longer.
+/// Formats rows as lines of at most `width` characters, unless the name alone is longer.
 pub fn lines(page: &Page, rows: &[&Row], width: usize) -> Lines {
     let titles = page.titles();
     let all: Vec<&[String]> = std::iter::once(titles.as_slice()).chain(rows.iter().map(|row| &*row.cells)).collect();
@@ -31,9 +31,9 @@ pub fn lines(page: &Page, rows: &[&Row], width: usize) -> Lines {
         cells.map(|cell| harmless(cell).chars().count()).max().unwrap_or_default()
     };
     let letters: Vec<usize> = (0..count).map(letters).collect();
-    let shown = with_room(&page.header, &letters, page.sorted_by(), width);
+    let shown = fitting_columns(&page.header, &letters, page.sorted_by(), width);
     let chosen = |cells: &[String]| -> Vec<String> {
-        // A row may lack the last ones.
+        // A row may have fewer cells than there are columns.
         shown.iter().filter_map(|at| cells.get(*at)).cloned().collect()
     };
     let mut columns = Columns::default();
@@ -43,10 +43,10 @@ pub fn lines(page: &Page, rows: &[&Row], width: usize) -> Lines {
     Lines { titles: lines.next().unwrap_or_default(), rows: lines.collect(), hidden: count - shown.len() }
 }
 
-/// The places of the columns that are shown. `letters`: those of the longest cell of each.
-fn with_room(header: &[String], letters: &[usize], sorted_by: Option<&str>, width: usize) -> Vec<usize> {
+/// Returns the indices of the columns that fit. `letters` holds the width of each column.
+fn fitting_columns(header: &[String], letters: &[usize], sorted_by: Option<&str>, width: usize) -> Vec<usize> {
     let title = |at: usize| header.get(at).map_or("", String::as_str);
-    // The highest goes first.
+    // The highest rank is dropped first.
     let rank = |at: &usize| match STAYING.iter().position(|staying| *staying == title(*at)) {
         Some(0) => 0,
         _ if sorted_by == Some(title(*at)) => 1,
@@ -74,10 +74,10 @@ mod tests {
         words.split(' ').map(str::to_owned).collect()
     }
 
-    /// The titles of a table that are shown at a width, where each column has ten letters.
+    /// Returns the titles that fit a width, if each column is ten characters wide.
     fn titles(header: &str, sorted_by: Option<&str>, width: usize) -> String {
         let header = texts(header);
-        let shown = with_room(&header, &vec![10; header.len()], sorted_by, width);
+        let shown = fitting_columns(&header, &vec![10; header.len()], sorted_by, width);
         shown.into_iter().map(|at| header[at].as_str()).collect::<Vec<_>>().join(" ")
     }
 

@@ -1,10 +1,10 @@
-//! The line behind `:`, and the way back to earlier ones: which table is wanted, by the words that k9s' users know. Pure.
+//! The `:` prompt, which opens tables with k9s's syntax, and its history.
 
-use super::core::{Screen, Wish};
+use super::core::{Effect, Screen};
 use super::help::Reading;
 use super::page::{Page, Source};
 
-/// What k9s calls some types beside the names that servers know.
+/// k9s's aliases for resource types, in addition to the server's.
 const ALIASES: [(&str, &str); 8] = [
     ("dp", "deployments"),
     ("sec", "secrets"),
@@ -15,27 +15,27 @@ const ALIASES: [(&str, &str); 8] = [
     ("rb", "rolebindings"),
     ("np", "networkpolicies"),
 ];
-/// Namespaces that have a number.
+/// Number of recent namespaces that get a digit key.
 const SPACES_MAX: usize = 9;
-/// Lines that one can go back to.
+/// Size of the history.
 const LINES_MAX: usize = 100;
 
-/// What was typed, and what may be.
+/// The history and completions of the prompt.
 #[derive(Clone, Debug, Default)]
 pub struct Lines {
-    /// Names of all types that the server has, those of which one thinks first.
+    /// The server's resource names, most common first.
     pub types: Vec<String>,
-    /// Namespaces that were looked at, by their numbers from 1 on.
+    /// Recent namespaces, for the keys 1 to 9.
     pub spaces: Vec<String>,
-    /// The oldest first.
+    /// The history, oldest first.
     past: Vec<String>,
-    /// Among them: the one that is shown, and the one before that was.
+    /// The indices of the current and the previously shown history entry.
     at: usize,
     before: usize,
 }
 
 impl Lines {
-    /// What is missing at the end of a line; empty where nobody knows.
+    /// Returns the completion of a line, or an empty string.
     pub fn rest(&self, line: &str) -> &str {
         let (known, begun) = match line.split_once(' ') {
             None => (&self.types, line),
@@ -64,7 +64,7 @@ impl Lines {
     }
 }
 
-/// What a line says of the table that it names.
+/// The arguments that follow the resource type.
 #[derive(Debug, Default)]
 struct Asked<'a> {
     namespace: Option<&'a str>,
@@ -89,17 +89,17 @@ impl<'a> Asked<'a> {
 
 impl Screen {
     /// `:pods`, `:deploy shop`, `:po app=web /text`, `:wall`, `:q`.
-    pub(super) fn command(&mut self, text: &str) -> Vec<Wish> {
+    pub(super) fn command(&mut self, text: &str) -> Vec<Effect> {
         let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
-        let wishes = self.say(&line);
-        if !(line.is_empty() || matches!(wishes[..], [Wish::Quit])) {
+        let effects = self.say(&line);
+        if !(line.is_empty() || matches!(effects[..], [Effect::Quit])) {
             self.lines.keep(&line);
         }
-        wishes
+        effects
     }
 
-    /// Another line once more: `[` the one before, `]` the one behind, `-` the one that was shown last.
-    pub(super) fn again(&mut self, key: char) -> Vec<Wish> {
+    /// Navigates the history: `[` goes back, `]` forward, and `-` to the previously shown entry.
+    pub(super) fn again(&mut self, key: char) -> Vec<Effect> {
         let lines = &mut self.lines;
         let to = match key {
             '[' => lines.at.checked_sub(1),
@@ -109,7 +109,7 @@ impl Screen {
         lines.go(to).map(|line| self.say(&line)).unwrap_or_default()
     }
 
-    fn say(&mut self, line: &str) -> Vec<Wish> {
+    fn say(&mut self, line: &str) -> Vec<Effect> {
         let mut words = line.split(' ').filter(|word| !word.is_empty());
         let Some(first) = words.next() else { return Vec::new() };
         let text = |screen: &mut Self, title: &str, call: &str| {
@@ -117,21 +117,21 @@ impl Screen {
             screen.text(title.to_owned(), vec![call.to_owned()])
         };
         match first {
-            "q" | "q!" | "qa" | "Q" | "quit" | "exit" => vec![Wish::Quit],
+            "q" | "q!" | "qa" | "Q" | "quit" | "exit" => vec![Effect::Quit],
             "h" | "help" | "?" => {
                 self.help = Some(Reading::default());
                 Vec::new()
             }
             "wall" | "pu" | "pulse" | "pulses" => {
                 self.pages.truncate(1);
-                vec![Wish::Feed(Source::Wall)]
+                vec![Effect::Feed(Source::Wall)]
             }
             "a" | "alias" | "aliases" => text(self, "All types", "api-resources"),
             "tree" => text(self, "Supervision", "tree"),
             _ => {
                 let asked = Asked::of(words);
                 if let Some(namespace) = asked.namespace {
-                    self.look_into(Some(namespace.to_owned()).filter(|name| name != "all"));
+                    self.select_namespace(Some(namespace.to_owned()).filter(|name| name != "all"));
                 }
                 let is_known = self.lines.types.iter().any(|known| known == first);
                 let alias = ALIASES.iter().find(|(alias, _)| *alias == first && !is_known);
@@ -151,8 +151,8 @@ impl Screen {
         }
     }
 
-    /// Chooses a namespace, or all, and remembers it.
-    pub(super) fn look_into(&mut self, namespace: Option<String>) {
+    /// Selects a namespace, or all, and adds it to the recent ones.
+    pub(super) fn select_namespace(&mut self, namespace: Option<String>) {
         let spaces = &mut self.lines.spaces;
         if let Some(name) = namespace.as_ref().filter(|name| !spaces.contains(name)) {
             if spaces.len() == SPACES_MAX {
@@ -163,8 +163,8 @@ impl Screen {
         self.namespace = namespace;
     }
 
-    /// `0`: all namespaces; other digits: those that were looked at.
-    pub(super) fn space(&mut self, digit: usize) -> Vec<Wish> {
+    /// Handles a digit key: `0` selects all namespaces, and the others a recent one.
+    pub(super) fn space(&mut self, digit: usize) -> Vec<Effect> {
         if !matches!(self.top().source, Source::Table { .. }) {
             return Vec::new();
         }
@@ -179,7 +179,7 @@ impl Screen {
         if let Source::Table { namespace, .. } = &mut self.top_mut().source {
             *namespace = chosen;
         }
-        vec![Wish::Feed(self.top().source.clone())]
+        vec![Effect::Feed(self.top().source.clone())]
     }
 }
 
@@ -187,7 +187,7 @@ impl Screen {
 mod tests {
     use super::*;
 
-    /// The table that is asked for: its type, namespace, labels and filter.
+    /// Returns the current table's type, namespace, labels and filter.
     fn shown(screen: &Screen) -> [&str; 4] {
         let Source::Table { resource, namespace, labels, .. } = &screen.top().source else { return [""; 4] };
         [resource, namespace.as_deref().unwrap_or("all"), labels, &screen.top().filter]
@@ -202,16 +202,16 @@ mod tests {
             (" pods  app=web,tier!=x  /err ", ["pods", "shop", "app=web,tier!=x", "err"]),
             ("np all", ["networkpolicies", "all", "", ""]),
         ] {
-            assert_eq!(screen.command(line), [Wish::Feed(screen.top().source.clone())], "{line}");
+            assert_eq!(screen.command(line), [Effect::Feed(screen.top().source.clone())], "{line}");
             assert_eq!(shown(&screen), expected, "{line}");
             assert_eq!(screen.pages.len(), 2, "one table at a time");
         }
         screen.lines.types = vec!["np".into()];
         screen.command("np");
         assert_eq!(shown(&screen)[0], "np", "a kind of the cluster's own");
-        assert_eq!(screen.command("tree"), [Wish::Feed(Source::Text(vec!["tree".into()]))]);
+        assert_eq!(screen.command("tree"), [Effect::Feed(Source::Text(vec!["tree".into()]))]);
         assert!(screen.command("").is_empty() && screen.command("?").is_empty() && screen.help.is_some());
-        assert_eq!(screen.command("q!"), [Wish::Quit]);
+        assert_eq!(screen.command("q!"), [Effect::Quit]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
-//! The screen on a terminal: the wall, tables, texts, and the line where one types.
+//! Draws a [`Screen`] on the terminal: the wall, tables, text and the input line.
 //!
-//! Draws a [`Screen`] and decides nothing. Keys go to it, and its wishes to who fulfils them. Restores the terminal whatever happens.
+//! Passes key presses to the screen and its side effects to the caller. Always restores the terminal on exit.
 
 use std::io::{self, Read, Seek, Write};
 use std::process::Command;
@@ -19,25 +19,26 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Borders, Paragraph, Wrap};
 use tokio::sync::mpsc::Sender;
 
-use super::core::{Screen, Typing, Wish};
+use super::core::{Effect, Screen, Typing};
 use super::page::{Page, Row, Source};
 use super::table;
 
-/// Time between two pictures.
+/// Time between two frames.
 const FRAME: Duration = Duration::from_millis(50);
-/// The last deaths that stand below the wall.
+/// Number of recent node failures shown below the wall.
 const DEATHS_SHOWN: u16 = 5;
-/// A panel of the wall, in letters and lines, with its frame.
+/// The size of a wall panel in characters, including its border.
 const PANEL_WIDTH: u16 = 26;
 const PANEL_HEIGHT: u16 = 5;
-/// The first line and the last.
+/// The title line and the status line.
 const HEAD_AND_FOOT: u16 = 2;
 
-/// Draws until the user quits. `call` makes a call of this program from its words. Blocks: needs a thread of its own.
+/// Draws until the user quits. `call` builds a `phalanx` command from arguments. This blocks, so it needs its own
+/// thread.
 pub fn run(
     screen: &Mutex<Screen>,
     begun: Instant,
-    wishes: &Sender<Wish>,
+    effects: &Sender<Effect>,
     call: impl Fn(&[String]) -> io::Result<Command>,
 ) -> io::Result<()> {
     let mut terminal = ratatui::try_init()?;
@@ -56,25 +57,25 @@ pub fn run(
                 continue;
             }
             let ctrl = key.modifiers.contains(KeyModifiers::CONTROL);
-            let wished = screen.lock().key(key.code, ctrl, begun.elapsed());
-            for wish in wished {
-                match wish {
-                    Wish::Quit => return Ok(()),
-                    Wish::Take(words) => {
+            let effects_of = screen.lock().key(key.code, ctrl, begun.elapsed());
+            for effect in effects_of {
+                match effect {
+                    Effect::Quit => return Ok(()),
+                    Effect::Take(words) => {
                         ratatui::restore();
-                        let said = call(&words).and_then(lend);
+                        let notice = call(&words).and_then(run_in_foreground);
                         terminal = ratatui::try_init()?;
-                        screen.lock().said = said.unwrap_or_else(|error| error.to_string());
+                        screen.lock().notice = notice.unwrap_or_else(|error| error.to_string());
                     }
-                    Wish::Copy(text) => {
-                        // The terminal does it (OSC 52), and so the clipboard is that of who sits before it.
+                    Effect::Copy(text) => {
+                        // OSC 52 lets the terminal do the copy, so it reaches the user's clipboard even over SSH.
                         let mut out = io::stdout();
                         write!(out, "\u{1b}]52;c;{}\u{7}", STANDARD.encode(text))?;
                         out.flush()?;
                     }
-                    // Nobody fulfils wishes any more: the command ends.
-                    wish => {
-                        if wishes.blocking_send(wish).is_err() {
+                    // If the receiver is gone, the command is ending.
+                    effect => {
+                        if effects.blocking_send(effect).is_err() {
                             return Ok(());
                         }
                     }
@@ -86,19 +87,19 @@ pub fn run(
     result
 }
 
-/// Lends the terminal to a command. Gives back why it failed: that would be gone with the next picture.
-fn lend(mut command: Command) -> io::Result<String> {
+/// Runs a command in the foreground. Returns its error message, which the next frame would erase.
+fn run_in_foreground(mut command: Command) -> io::Result<String> {
     let mut complaints = tempfile::tempfile()?;
     if command.stderr(complaints.try_clone()?).status()?.success() {
         return Ok(String::new());
     }
-    let mut said = Vec::new();
+    let mut notice = Vec::new();
     complaints.rewind()?;
-    complaints.read_to_end(&mut said)?;
-    Ok(String::from_utf8_lossy(&said).trim().replace('\n', "; "))
+    complaints.read_to_end(&mut notice)?;
+    Ok(String::from_utf8_lossy(&notice).trim().replace('\n', "; "))
 }
 
-/// Tells the screen how much of it is seen.
+/// Updates the screen with the available size.
 fn fit(screen: &mut Screen, area: Rect) {
     screen.columns = usize::from((area.width / PANEL_WIDTH).max(1));
     if let Some(help) = &mut screen.help {
@@ -130,7 +131,7 @@ fn draw(frame: &mut Frame<'_>, screen: &Screen, now: Duration) {
     frame.render_widget(Paragraph::new(last_line(screen, hidden)), foot);
 }
 
-/// The first line. Where it has no room for all, those parts go first that are about machines.
+/// Returns the title line. If it is too long, the parts about nodes are dropped first.
 fn title(screen: &Screen, now: Duration, width: usize) -> Line<'static> {
     let (wall, page) = (&screen.wall, screen.top());
     let (ready, all) = (wall.board.ready(), wall.board.replicas());
@@ -149,12 +150,12 @@ fn title(screen: &Screen, now: Duration, width: usize) -> Line<'static> {
             None => (now.saturating_sub(run.at), Color::Red),
         };
         machines.push(Span::styled(format!("  {}", ms(time)), bold(color)));
-        machines.push(Span::raw(format!(" since {}", run.told())));
+        machines.push(Span::raw(format!(" since {}", run.summary())));
     }
     let mut own = Vec::new();
     if page.source != Source::Wall {
         let within = match &page.source {
-            // Nodes and others are in none.
+            // Cluster-scoped objects have no namespace.
             Source::Table { namespace, .. } if page.rows.first().is_none_or(|row| !row.namespace.is_empty()) => {
                 format!(" ({})", namespace.as_deref().unwrap_or("all namespaces"))
             }
@@ -169,7 +170,7 @@ fn title(screen: &Screen, now: Duration, width: usize) -> Line<'static> {
     Line::from([spans, machines, own].concat())
 }
 
-/// The last line. `hidden`: how many columns of the table have no room.
+/// Returns the status line. `hidden` is the number of table columns that do not fit.
 fn last_line(screen: &Screen, hidden: usize) -> Line<'_> {
     let page = screen.top();
     if let Some(help) = &screen.help {
@@ -193,16 +194,16 @@ fn last_line(screen: &Screen, hidden: usize) -> Line<'_> {
             Span::styled(rest, Style::new().fg(Color::DarkGray)),
         ]);
     }
-    if !screen.said.is_empty() {
-        return Line::styled(harmless(&screen.said).into_owned(), Style::new().fg(Color::Yellow));
+    if !screen.notice.is_empty() {
+        return Line::styled(harmless(&screen.notice).into_owned(), Style::new().fg(Color::Yellow));
     }
     if !page.trouble.is_empty() {
         return Line::styled(harmless(&page.trouble).into_owned(), Style::new().fg(Color::Red));
     }
     let mut filter =
-        if page.filter.is_empty() { String::new() } else { format!(" only with \"{}\" (Esc: all) ", page.filter) };
+        if page.filter.is_empty() { String::new() } else { format!(" filter \"{}\" (Esc: all) ", page.filter) };
     if page.troubled {
-        filter.push_str(" only what is in trouble (Ctrl-Z: all) ");
+        filter.push_str(" only unhealthy (Ctrl-Z: all) ");
     }
     if hidden > 0 {
         filter.push_str(&format!(" {hidden} more in a wider window "));
@@ -218,7 +219,7 @@ fn draw_wall(frame: &mut Frame<'_>, screen: &Screen, now: Duration, area: Rect) 
     let runs = u16::try_from(deaths).unwrap_or(u16::MAX).min(DEATHS_SHOWN);
     let asked = u16::from(screen.probe.is_some());
     let advice: Vec<String> = screen.wall.advice.iter().map(|advice| harmless(advice).into_owned()).collect();
-    // Lines end with a word, so not all of each is used.
+    // Lines break between words, so assume that part of each is unused.
     let width = usize::from(area.width - area.width / 10).max(1);
     let advised = advice.iter().map(|advice| advice.chars().count().div_ceil(width)).sum::<usize>();
     let parts = Layout::vertical([
@@ -227,17 +228,17 @@ fn draw_wall(frame: &mut Frame<'_>, screen: &Screen, now: Duration, area: Rect) 
         Constraint::Length(asked),
         Constraint::Length(runs),
     ]);
-    let [panels, told, answers, past] = parts.areas(area);
+    let [panels, summary, answers, past] = parts.areas(area);
     let advice: Vec<Line<'_>> = advice.into_iter().map(|advice| Line::styled(advice, bold(Color::Yellow))).collect();
-    frame.render_widget(Paragraph::new(advice).wrap(Wrap { trim: true }), told);
+    frame.render_widget(Paragraph::new(advice).wrap(Wrap { trim: true }), summary);
     if let Some(probe) = &screen.probe {
         let color = if probe.failed == 0 { Color::Green } else { Color::Red };
-        let told = format!("  {}", harmless(&probe.told(now)));
-        frame.render_widget(Paragraph::new(Line::styled(told, bold(color))), answers);
+        let summary = format!("  {}", harmless(&probe.summary(now)));
+        frame.render_widget(Paragraph::new(Line::styled(summary, bold(color))), answers);
     }
     let chosen = screen.pages[0].chosen.min(machines.len().saturating_sub(1));
     let rows = usize::from((panels.height / PANEL_HEIGHT).max(1));
-    // Whole rows of panels, such that the one that is chosen is seen.
+    // Scroll by whole rows of panels, so that the selected one is visible.
     let first = (chosen / screen.columns).saturating_sub(rows - 1) * screen.columns;
     for (at, name) in machines.iter().enumerate().skip(first).take(rows * screen.columns) {
         let place = at - first;
@@ -258,17 +259,17 @@ fn draw_wall(frame: &mut Frame<'_>, screen: &Screen, now: Duration, area: Rect) 
         .map(|run| {
             let (time, color) = match run.took {
                 Some(took) => (ms(took), Color::Green),
-                None if run.gave_up => ("not whole".to_owned(), Color::Red),
+                None if run.gave_up => ("not recovered".to_owned(), Color::Red),
                 None => (ms(now.saturating_sub(run.at)), Color::Yellow),
             };
             let steps = Some(run.steps()).filter(|steps| !steps.is_empty());
             let steps = steps.map_or_else(String::new, |steps| format!("; {steps}"));
-            let what = format!("  {} → as many Ready as before{steps}", run.told());
+            let what = format!("  {} → all Ready again{steps}", run.summary());
             Line::from(vec![Span::styled(format!("{time:>10}"), bold(color)), Span::raw(what)])
         })
         .chain(screen.wall.past.iter().map(|death| {
             let ago = format!("{} ago", human_duration(death.age_s(now)));
-            Line::raw(format!("{ago:>10}  {}", harmless(&death.told)))
+            Line::raw(format!("{ago:>10}  {}", harmless(&death.summary)))
         }))
         .collect();
     frame.render_widget(Paragraph::new(lines), past);
@@ -304,7 +305,7 @@ fn draw_machine(frame: &mut Frame<'_>, screen: &Screen, name: &str, is_chosen: b
     frame.render_widget(Paragraph::new(cells).wrap(Wrap { trim: true }).block(block), area);
 }
 
-/// Gives how many columns of a table have no room.
+/// Draws a page, and returns the number of table columns that do not fit.
 fn draw_page(frame: &mut Frame<'_>, page: &Page, area: Rect) -> usize {
     let shown = page.shown();
     let is_table = !matches!(page.source, Source::Text(_));
@@ -366,8 +367,8 @@ mod tests {
         let pod = PodSeen { uid, node, ready: true, version: 3, ..PodSeen::default() };
         screen.wall.change(Change::Pod(pod), Duration::ZERO);
         screen.wall.leader = "n1".into();
-        screen.wall.notes.insert("n2".into(), "slowed by 100 ms".into());
-        has(&picture(&mut screen, 80, 20), &["★ n1", "●", "1/1 Ready", "n1 leads", "slowed by 100 ms", "? help"]);
+        screen.wall.notes.insert("n2".into(), "delayed by 100 ms".into());
+        has(&picture(&mut screen, 80, 20), &["★ n1", "●", "1/1 Ready", "n1 leads", "delayed by 100 ms", "? help"]);
         screen.wall.died("n2", "killed", Duration::from_millis(500));
         has(&picture(&mut screen, 80, 20), &["n2 DEAD", "✗", "0/1 Ready", "1.000 s since n2 was killed with 1 pod"]);
         let nodes = json!([{"name": "n1", "state": "Stopped"}, {"name": "n2", "state": "Unknown"}]);
@@ -375,9 +376,9 @@ mod tests {
         screen.wall.status(&status, Duration::from_millis(600));
         has(&picture(&mut screen, 80, 20), &["n1 DEAD", "nothing can be written: start n1"]);
         screen.probe = Some(Probe::of("shop", "web", "80"));
-        has(&picture(&mut screen, 80, 20), &["n2 DEAD", "shop/web:80: 0 answers a second, 0 of 0 failed"]);
+        has(&picture(&mut screen, 80, 20), &["n2 DEAD", "shop/web:80: 0 responses a second, 0 of 0 failed"]);
         screen.key(KeyCode::Char('?'), false, Duration::ZERO);
-        has(&picture(&mut screen, 120, 24), &[" everywhere ", "any key ends this help"]);
+        has(&picture(&mut screen, 120, 24), &[" everywhere ", "any key closes this help"]);
         screen.key(KeyCode::Char('q'), false, Duration::ZERO);
         assert!(screen.help.is_none());
     }
@@ -395,7 +396,7 @@ mod tests {
         assert!(!narrow.contains("NODE") && !narrow.contains("leads"), "{narrow}");
         has(&picture(&mut screen, 120, 15), &["34Mi", "a-machine-with-a-long-name leads", "  │ pods"]);
         screen.key(KeyCode::Char('?'), false, Duration::ZERO);
-        has(&picture(&mut screen, 60, 15), &[" everywhere", "others end this help"]);
+        has(&picture(&mut screen, 60, 15), &[" everywhere", "other keys close this help"]);
         screen.key(KeyCode::End, false, Duration::ZERO);
         has(&picture(&mut screen, 60, 15), &["suspend or resume it"]);
     }
@@ -427,12 +428,12 @@ mod tests {
 
     #[test]
     fn why_a_command_failed_that_had_the_terminal_is_said() {
-        let said = |script: &str| {
+        let notice = |script: &str| {
             let mut command = Command::new("sh");
             command.args(["-c", script]);
-            lend(command).expect("run")
+            run_in_foreground(command).expect("run")
         };
-        assert_eq!(said("echo no shell >&2; echo here >&2; exit 1"), "no shell; here");
-        assert_eq!(said("echo a warning >&2"), "");
+        assert_eq!(notice("echo no shell >&2; echo here >&2; exit 1"), "no shell; here");
+        assert_eq!(notice("echo a warning >&2"), "");
     }
 }

@@ -1,6 +1,7 @@
-//! The wall as a state: who runs where, who leads, and a stopwatch for each machine that dies.
+//! The state of the wall: the pods on each node, the leader, and a stopwatch for each node failure.
 //!
-//! Pure: times are handed in, as the time since the command began. A stopwatch stops when as many pods serve as before, of those that others replace.
+//! Does no I/O; times are passed in, relative to the start of the command. A stopwatch stops when as many replaceable
+//! pods are serving as before the failure.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -12,32 +13,32 @@ use serde_json::Value;
 
 use crate::failover::board::{Board, Change, News};
 
-/// How many ends are kept.
+/// Number of node failures to keep.
 const RUNS_MAX: usize = 20;
-/// After this time nobody waits any more: there is no room, or somebody wants fewer pods.
+/// A stopwatch gives up after this time: the cluster lacks capacity, or the workload was scaled down.
 const GIVE_UP: Duration = Duration::from_secs(300);
-/// A machine that holds its lease so long after it was killed was started again before anybody missed it.
+/// A node that still holds its lease this long after being killed was restarted before its failure was detected.
 const UNNOTICED: Duration = Duration::from_secs(3);
-/// How long after its pods have vanished a machine may be seen dead: pods and nodes are watched apart.
+/// How long after its pods vanish a node may be reported dead. Pods and nodes have separate watches.
 const SEEN_LATE: Duration = Duration::from_secs(3);
 
-/// How a machine died that was found dead.
+/// The cause shown for a node that was not killed from this UI.
 const LOST: &str = "lost";
 
-/// A machine's death, and what came of it.
+/// A node failure and the recovery from it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Run {
     pub machine: String,
     /// Such as `killed`.
     pub how: &'static str,
     pub at: Duration,
-    /// Pods that served on it.
+    /// The number of pods that were serving on the node.
     pub lost: usize,
-    /// Pods that are to be there again.
+    /// The pod counts to recover to.
     wanted: Pods,
-    /// Whether any of them died.
+    /// Whether any of those pods died.
     is_missed: bool,
-    /// How long it took until the cluster said that the machine was dead, until there were as many pods again, and until these served.
+    /// The time until the failure was detected, until the pods were replaced, and until they were serving.
     pub noticed: Option<Duration>,
     pub replaced: Option<Duration>,
     pub took: Option<Duration>,
@@ -46,7 +47,7 @@ pub struct Run {
 
 impl Run {
     /// `n4 was killed with 3 pods`.
-    pub fn told(&self) -> String {
+    pub fn summary(&self) -> String {
         format!("{} was {} with {}", self.machine, self.how, text::counted(self.lost, "pod"))
     }
 
@@ -62,12 +63,12 @@ impl Run {
     }
 }
 
-/// A death before anybody looked, as the cluster remembers it.
+/// A node failure from before the command started, as recorded in an Event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Memory {
     /// `n4 was lost with 3 pods`.
-    pub told: String,
-    /// How long before the command began.
+    pub summary: String,
+    /// Seconds before the start of the command.
     before_s: i64,
 }
 
@@ -77,49 +78,50 @@ impl Memory {
     }
 }
 
-/// Pods that others replace when their machine dies.
+/// Counts of the pods that are replaced when their node dies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Pods {
-    /// Those that serve, or are to.
+    /// Pods that are serving or are expected to.
     there: usize,
     ready: usize,
 }
 
-/// Pods that vanished from a machine while they served. Who is asked to end says so first, so their machine is mostly dead.
+/// Pods that vanished from a node while serving. A deleted pod terminates first, so this usually means that the node is
+/// dead.
 #[derive(Clone, Copy, Debug)]
-struct Fall {
-    /// When the first did.
+struct Loss {
+    /// When the first one vanished.
     at: Duration,
     lost: usize,
-    /// What there was until then.
+    /// The pod counts before that.
     wanted: Pods,
 }
 
-/// What the wall shows.
+/// The state of the wall.
 #[derive(Clone, Debug, Default)]
 pub struct Wall {
     pub board: Board,
     pub leader: String,
     /// How old each lease is, in milliseconds.
     pub leases: BTreeMap<String, u64>,
-    /// What else people should know of each machine.
+    /// A short status note for each node.
     pub notes: BTreeMap<String, String>,
-    /// What is wrong with the cluster as a whole, and what would help.
+    /// Cluster-wide problems and their remedies.
     pub advice: Vec<String>,
-    /// Machines that do not run, though nobody leads who would write that down.
+    /// Nodes that are not running, while there is no leader to record that.
     pub stopped: BTreeSet<String>,
-    /// The newest first.
+    /// Node failures, newest first.
     pub runs: VecDeque<Run>,
-    /// The same of those before them.
+    /// Node failures from before the command started, newest first.
     pub past: Vec<Memory>,
     /// Machines that were seen alive.
     alive: BTreeSet<String>,
-    /// By machine, the last of each.
-    falls: BTreeMap<String, Fall>,
+    /// The last such loss on each node.
+    losses: BTreeMap<String, Loss>,
 }
 
 impl Wall {
-    /// Takes in what a server showed.
+    /// Applies an update from a server.
     pub fn change(&mut self, change: Change, now: Duration) {
         if let Change::PodGone { uid, .. } = &change {
             self.vanishes(uid, now);
@@ -135,7 +137,7 @@ impl Wall {
             if lived && !self.board.is_killed(&node) {
                 self.died(&node, LOST, now);
             }
-            // What was dead before anybody looked is no news.
+            // A node that was already dead at the start gets no stopwatch.
             self.board.kill(&node);
             if let Some(run) = self.runs.iter_mut().find(|run| run.machine == node).filter(|_| lived) {
                 run.noticed.get_or_insert(now.saturating_sub(run.at));
@@ -144,7 +146,7 @@ impl Wall {
         self.look(now);
     }
 
-    /// Takes in what `phalanx status` says.
+    /// Applies the result of `phalanx status`.
     pub fn status(&mut self, status: &Value, now: Duration) {
         self.leader = text::str_at(status, "/leader").to_owned();
         self.leases.clear();
@@ -167,7 +169,7 @@ impl Wall {
             if let Some(run) = killed.filter(|run| now.saturating_sub(run.at) > UNNOTICED)
                 && self.alive.contains(name)
             {
-                // Nobody will notice any more that it was dead.
+                // The failure will never be detected now.
                 run.is_missed = true;
                 self.board.restart(name);
             }
@@ -175,13 +177,13 @@ impl Wall {
         self.look(now);
     }
 
-    /// Takes in the Events by which the cluster remembers lost nodes. `at`: the time now by the clock.
+    /// Loads the Events about lost nodes. `at` is the current wall clock time.
     pub fn recall(&mut self, events: &Value, at: Timestamp, now: Duration) {
         let memory = |event: &Value| {
-            let (told, _) = text::str_at(event, "/message").strip_prefix("It ")?.split_once(':')?;
+            let (summary, _) = text::str_at(event, "/message").strip_prefix("It ")?.split_once(':')?;
             let before = at.as_second() - text::parse_time(&event["lastTimestamp"])?.as_second();
             Some(Memory {
-                told: format!("{} {told}", text::str_at(event, "/involvedObject/name")),
+                summary: format!("{} {summary}", text::str_at(event, "/involvedObject/name")),
                 before_s: before.saturating_sub_unsigned(now.as_secs()),
             })
         };
@@ -190,22 +192,22 @@ impl Wall {
         self.past.truncate(RUNS_MAX);
     }
 
-    /// A pod is gone: noted if it served until now.
+    /// Records the deletion of a pod, if it was serving.
     fn vanishes(&mut self, uid: &str, now: Duration) {
         let Some(machine) = self.board.serving(uid).map(|pod| pod.node.clone()) else { return };
-        let known = self.falls.get(&machine).copied().filter(|fall| now.saturating_sub(fall.at) <= SEEN_LATE);
-        let fall = known.unwrap_or_else(|| Fall { at: now, lost: 0, wanted: self.pods() });
-        self.falls.insert(machine, Fall { lost: fall.lost + 1, ..fall });
+        let known = self.losses.get(&machine).copied().filter(|loss| now.saturating_sub(loss.at) <= SEEN_LATE);
+        let loss = known.unwrap_or_else(|| Loss { at: now, lost: 0, wanted: self.pods() });
+        self.losses.insert(machine, Loss { lost: loss.lost + 1, ..loss });
     }
 
-    /// A machine is killed now, or is found dead.
+    /// Records that a node was just killed or found dead.
     pub fn died(&mut self, machine: &str, how: &'static str, now: Duration) {
         if self.board.is_killed(machine) {
             return;
         }
-        // Of one that is found dead, the cluster may have given up the pods before it said so.
-        let fall = self.falls.remove(machine).filter(|fall| how == LOST && now.saturating_sub(fall.at) <= SEEN_LATE);
-        let Fall { at, lost, wanted } = fall.unwrap_or_else(|| Fall { at: now, lost: 0, wanted: self.pods() });
+        // The cluster may have deleted a lost node's pods before reporting the node itself.
+        let loss = self.losses.remove(machine).filter(|loss| how == LOST && now.saturating_sub(loss.at) <= SEEN_LATE);
+        let Loss { at, lost, wanted } = loss.unwrap_or_else(|| Loss { at: now, lost: 0, wanted: self.pods() });
         let lost = lost + self.board.kill(machine);
         let run = Run {
             machine: machine.to_owned(),
@@ -224,7 +226,7 @@ impl Wall {
         self.look(now);
     }
 
-    /// A machine that was to be killed was not.
+    /// Reverts [`Self::died`] after a kill has failed.
     pub fn spared(&mut self, machine: &str) {
         self.board.restart(machine);
         if let Some(at) = self.runs.iter().position(|run| run.machine == machine) {
@@ -245,14 +247,14 @@ impl Wall {
     }
 
     fn look(&mut self, now: Duration) {
-        // Pods are counted only while somebody waits for them: there may be 50,000, and as many changes a minute.
+        // Count pods only while a stopwatch runs: there may be 50,000, with as many changes per minute.
         if !self.runs.iter().any(Run::is_open) {
             return;
         }
         let pods = self.pods();
         for run in self.runs.iter_mut().filter(|run| run.is_open()) {
             let since = now.saturating_sub(run.at);
-            // Where nobody had to be replaced, all is well when the cluster knows of it.
+            // If no pod needed replacing, the recovery is complete once the failure is detected.
             let is_known = run.is_missed || run.noticed.is_some();
             if is_known && pods.there >= run.wanted.there {
                 run.replaced.get_or_insert(since);
@@ -268,26 +270,26 @@ impl Wall {
     }
 }
 
-/// What people should know of a machine, as `phalanx status` has it: what is wrong with it, else its links to the others.
+/// Returns a node's status note from `phalanx status`: its problems, or else its links to other nodes.
 fn note(node: &Value) -> String {
     let is_ready = node["state"] == "Ready";
     let mut notes: Vec<String> = [
-        (node["cutOff"] == true, "cut off"),
-        (is_ready && node["fenced"] == true, "lease lapsed"),
-        // The reason why, or null.
+        (node["cutOff"] == true, "partitioned"),
+        (is_ready && node["fenced"] == true, "lease expired"),
+        // This is the reason, or null.
         (node["readOnly"].is_string(), "read-only"),
-        (node["answers"] == false, "does not answer"),
+        (node["answers"] == false, "not responding"),
     ]
     .into_iter()
     .filter(|(is_so, _)| *is_so)
     .map(|(_, note)| note.to_owned())
     .collect();
     let delay_ms = node["delayMs"].as_u64().filter(|delay_ms| *delay_ms > 0);
-    notes.extend(delay_ms.map(|delay_ms| format!("slowed by {delay_ms} ms")));
+    notes.extend(delay_ms.map(|delay_ms| format!("delayed by {delay_ms} ms")));
     let links = &node["links"];
     let (up, down) = (text::int_at(links, "/up"), text::int_at(links, "/down"));
     if down > 0 {
-        // Short enough for a panel of a terminal of 80 columns; who is down has a panel of its own.
+        // Keep it short enough for a panel at 80 columns. A node that is down has its own panel.
         notes.push(match (down, links["downTo"][0].as_str()) {
             (1, Some(name)) => format!("no link to {name}"),
             _ => format!("no link to {down} nodes"),
@@ -358,13 +360,13 @@ mod tests {
         }
         assert!(wall.runs.is_empty());
         wall.change(node("n2", false, 6), ms(520));
-        assert_eq!((wall.runs[0].told().as_str(), wall.runs[0].took), ("n2 was lost with 2 pods", None));
+        assert_eq!((wall.runs[0].summary().as_str(), wall.runs[0].took), ("n2 was lost with 2 pods", None));
         wall.change(pod("c", "n1", false, 9), ms(1_507));
         assert_eq!(wall.runs[0].took, Some(ms(1_000)), "since the first vanished");
-        // What somebody deleted long before is no loss.
+        // A pod that was deleted long before is not counted as lost.
         wall.change(Change::PodGone { uid: "c".into(), version: 10 }, ms(2_000));
         wall.change(node("n1", false, 11), ms(9_000));
-        assert_eq!(wall.runs[0].told(), "n1 was lost with 1 pod");
+        assert_eq!(wall.runs[0].summary(), "n1 was lost with 1 pod");
     }
 
     #[test]
@@ -403,10 +405,10 @@ mod tests {
         let missing = json!({"up": 2, "down": 2, "downTo": ["n4", "n5"], "slowest": slowest});
         for (node, expected) in [
             (json!({"state": "Ready", "answers": true, "delayMs": 0, "links": well}), "4 links, 2.1 ms"),
-            (json!({"state": "Ready", "delayMs": 100, "links": well}), "slowed by 100 ms"),
+            (json!({"state": "Ready", "delayMs": 100, "links": well}), "delayed by 100 ms"),
             (json!({"state": "Ready", "links": missing}), "no link to 2 nodes"),
             (json!({"state": "Ready", "links": {"up": 3, "down": 1, "downTo": ["n4"]}}), "no link to n4"),
-            (json!({"state": "Lost", "cutOff": true, "fenced": true, "links": null}), "cut off"),
+            (json!({"state": "Lost", "cutOff": true, "fenced": true, "links": null}), "partitioned"),
             (json!({"state": "Ready", "readOnly": "its disk is full", "links": well}), "read-only"),
             (json!({"state": "Stopped", "answers": null, "readOnly": null}), ""),
         ] {
@@ -422,7 +424,7 @@ mod tests {
         let events = json!({"items": [lost("n1", "2026-01-01T00:00:00Z"), lost("n2", "2026-01-01T01:00:00Z"), {}]});
         let mut wall = Wall::default();
         wall.recall(&events, "2026-01-01T01:00:09Z".parse().expect("a time"), ms(2_000));
-        let told: Vec<_> = wall.past.iter().map(|death| (death.told.as_str(), death.age_s(ms(62_000)))).collect();
-        assert_eq!(told, [("n2 was lost with 3 pods", 69), ("n1 was lost with 3 pods", 3_669)]);
+        let summary: Vec<_> = wall.past.iter().map(|death| (death.summary.as_str(), death.age_s(ms(62_000)))).collect();
+        assert_eq!(summary, [("n2 was lost with 3 pods", 69), ("n1 was lost with 3 pods", 3_669)]);
     }
 }

@@ -98,14 +98,14 @@ async fn the_console_is_for_who_has_its_key_and_its_pages_hold_nothing() {
     assert_eq!(ask(port, "POST /console/machines/n1/kill", &[&token], "").await.0, 404);
     assert_eq!(ask(port, "POST /console/pods/default/web/crash", &[&token], "").await.0, 404);
     child.kill().await.unwrap();
-    phalanx.fails("watch", "draws on a terminal").await;
+    phalanx.fails("watch", "requires a terminal").await;
     // So it says of one that shows nothing but lines.
     let (_screen, terminal) = phalanx::runtime::terminal::open(None).unwrap();
     let mut watch = phalanx.command("watch");
     watch.env("TERM", "dumb").stdin(terminal.try_clone().unwrap()).stdout(terminal).stderr(Stdio::piped());
     let ended = tokio::time::timeout(WAIT, watch.spawn().unwrap().wait_with_output()).await.expect("no drawing");
     let said = String::from_utf8(ended.unwrap().stderr).unwrap();
-    assert!(said.contains("draws on a terminal"), "{said}");
+    assert!(said.contains("requires a terminal"), "{said}");
 
     let mut stranger = server.connect(None, "http/1.1").await.unwrap();
     let page = stranger.get("/console/").await;

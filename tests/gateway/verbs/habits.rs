@@ -101,7 +101,7 @@ async fn a_pod_of_several_containers_has_one_that_is_meant() {
         let said = phalanx.run(line).await;
         assert_eq!(said.err.matches(chosen).count(), 1, "{line}: {}", said.err);
     }
-    phalanx.fails("exec two -c x -- greet 0", "container x is not in pod two; it has a, b").await;
+    phalanx.fails("exec two -c x -- greet 0", "container x is not in pod two; available: a, b").await;
     phalanx.ok("annotate pod two kubectl.kubernetes.io/default-container=b").await;
     assert_eq!(phalanx.run("exec two -- greet 0").await.err, "");
     phalanx.says("logs two", "n1 two b None\n").await;

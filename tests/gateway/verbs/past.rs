@@ -37,7 +37,7 @@ async fn objects_are_shown_and_brought_back_as_they_were() {
     let expected = "deployment.apps/web rolled back (server dry run)\nconfigmap/cm1 created (server dry run)\n";
     phalanx.says(&line, expected).await;
     let done = phalanx.run(&format!("rollback --all --to {first}")).await;
-    assert!(done.code == 0 && done.err.contains("configmap/later was not there then"), "{}{}", done.out, done.err);
+    assert!(done.code == 0 && done.err.contains("configmap/later did not exist then"), "{}{}", done.out, done.err);
     assert!(done.out.contains("deployment.apps/web rolled back\n"), "{}", done.out);
     assert_eq!(phalanx.json("get cm/cm1 -o json").await["data"], json!({"a": "b"}));
     assert_eq!(phalanx.json("get deploy/web -o json").await["spec"]["replicas"], 2);
@@ -49,13 +49,13 @@ async fn objects_are_shown_and_brought_back_as_they_were() {
     phalanx.says("history deploy/web --forget", "deployment.apps/web: 2 earlier versions forgotten\n").await;
     phalanx.fails(&format!("get deploy/web --at {first}"), "is no longer kept").await;
     let lost = phalanx.run(&format!("rollback --all --to {first}")).await;
-    let told = |name: &str| lost.err.contains(&format!("{name} was not there then"));
+    let told = |name: &str| lost.err.contains(&format!("{name} did not exist then"));
     assert!(lost.code == 1 && lost.err.contains("is no longer kept"), "{}{}", lost.out, lost.err);
     assert!(told("configmap/later") && !told("deployment.apps/web"), "{}", lost.err);
     phalanx.fails("get deploy/web --at 1", "not found at revision 1").await;
     phalanx.fails("get deploy/web --at 2999-01-01T00:00:00Z", "is in the future: the newest version is from 20").await;
     phalanx.fails("rollback --all --to 2999-01-01T00:00:00Z", "2999-01-01T00:00:00Z is in the future").await;
-    phalanx.fails("rollback --to 1", "what shall go back?").await;
+    phalanx.fails("rollback --to 1", "nothing to roll back").await;
     phalanx.fails("history pods/a", "no earlier versions of pods are kept").await;
     assert_eq!(phalanx.run("rollback deploy/web --to noon").await.code, 2);
     server.end().await;
@@ -76,7 +76,7 @@ async fn a_namespace_goes_back_and_its_jobs_do_not_run_again() {
     let done = phalanx.run(&format!("rollback --all --to {then}")).await;
     assert_eq!(done.code, 0, "{}{}", done.out, done.err);
     for name in ["once", "often"] {
-        let told = format!("job.batch/{name} of then is gone, and does not run again");
+        let told = format!("job.batch/{name} was deleted since then and is not run again");
         assert!(done.err.contains(&told), "{}{}", done.out, done.err);
     }
     phalanx.says("get jobs -o name", "job.batch/often\n").await;
@@ -106,7 +106,7 @@ async fn a_namespace_that_is_gone_comes_back_before_what_was_in_it() {
     let errors: Vec<&str> = said.err.lines().filter(|line| line.starts_with("error: ")).collect();
     let back = format!("rollback ns/shop --to {then}");
     let expected = format!(
-        "error: the namespace shop is gone; `phalanx {back}` brings it back, then repeat this with the same --to"
+        "error: namespace shop was deleted; restore it with `phalanx {back}`, then run this command again with the same --to"
     );
     assert_eq!((said.code, said.out.as_str(), errors), (1, "", vec![expected.as_str()]));
     phalanx.says(&back, "namespace/shop created\n").await;
@@ -124,7 +124,9 @@ async fn what_is_still_being_deleted_goes_back_once_it_is_gone() {
     let then = then["metadata"]["resourceVersion"].as_str().unwrap();
     phalanx.ok("delete cm/cm1 --wait=false").await;
     let back = format!("rollback cm/cm1 --to {then}");
-    phalanx.fails(&back, "configmap/cm1: it is being deleted; once it is gone, repeat this with --to").await;
+    phalanx
+        .fails(&back, "configmap/cm1: the object is being deleted; once it is gone, run this command again with --to")
+        .await;
     phalanx.ok("patch cm/cm1 --type merge -p {\"metadata\":{\"finalizers\":null}}").await;
     phalanx.says(&back, "configmap/cm1 created\n").await;
     server.end().await;
@@ -193,9 +195,17 @@ async fn kinds_that_a_user_may_not_list_are_left_out_where_he_names_none() {
     assert_eq!(compared.code, 0, "{}{}", compared.out, compared.err);
     for said in [back.err, compared.err] {
         let left_out: Vec<&str> = said.lines().filter(|line| line.contains("secrets")).collect();
-        assert!(matches!(left_out[..], [line] if line.starts_with("left out, as you may not list them: ")), "{said}");
+        assert!(
+            matches!(left_out[..], [line] if line.starts_with("skipped because you are not allowed to list them: ")),
+            "{said}"
+        );
     }
-    phalanx.fails(&format!("rollback --all --to {then} --as ann"), "you may not list anything in this namespace").await;
+    phalanx
+        .fails(
+            &format!("rollback --all --to {then} --as ann"),
+            "you are not allowed to list anything in this namespace",
+        )
+        .await;
     phalanx.fails(&format!("rollback secrets --all --to {then} --as bob"), "cannot list resource").await;
     server.end().await;
 }

@@ -55,8 +55,8 @@ async fn rights_are_added_and_none_is_lost_unless_that_is_asked_for() {
     phalanx.fails("auth reconcile -f rights.yaml", "roleRef.kind").await;
     assert_eq!(counts().await, [1, 2]);
     phalanx.file("rights.yaml", CONFIG_MAP);
-    phalanx.fails("auth reconcile -f rights.yaml", "there is no object in it to reconcile").await;
-    phalanx.fails("auth reconcile", "what to reconcile?").await;
+    phalanx.fails("auth reconcile -f rights.yaml", "contains no object to reconcile").await;
+    phalanx.fails("auth reconcile", "no manifest to reconcile").await;
     server.end().await;
 }
 
@@ -74,7 +74,7 @@ async fn a_cluster_says_where_it_is_and_all_that_helps_to_find_a_fault() {
 
     let info = phalanx.json("cluster-info -o json").await;
     assert_eq!(info[0]["url"], format!("https://{}", server.address));
-    phalanx.fails("cluster-info --context nope", "has no context \"nope\"; it has ").await;
+    phalanx.fails("cluster-info --context nope", "has no context \"nope\"; available: ").await;
 
     phalanx.says("cluster-info dump --output-directory state", "Cluster info dumped to state\n").await;
     let read = |file: &str| std::fs::read_to_string(phalanx.dir.join("state").join(file)).unwrap();
@@ -82,7 +82,7 @@ async fn a_cluster_says_where_it_is_and_all_that_helps_to_find_a_fault() {
     assert!(read("nodes.json").contains("\"kind\": \"NodeList\""));
     let yaml = phalanx.ok("cluster-info dump --namespaces default -o yaml").await;
     assert!(yaml.starts_with("---\n") && yaml.contains("kind: DeploymentList\n"), "{yaml}");
-    phalanx.fails("cluster-info dump -o wide", "a dump is JSON or YAML").await;
+    phalanx.fails("cluster-info dump -o wide", "dump supports only -o json and -o yaml").await;
 
     let changed = phalanx.ok("config set-context --current --namespace kube-system").await;
     assert!(changed.starts_with("Context \"") && changed.ends_with("\" modified.\n"), "{changed}");

@@ -22,7 +22,7 @@ async fn simulated_nodes_say_that_their_pods_run_and_go_with_the_command() {
     let mut child = phalanx.command(line).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let line = tokio::time::timeout(WAIT, lines.next_line()).await.unwrap().unwrap().unwrap();
-    assert!(line.starts_with("2 simulated nodes are there"), "{line}");
+    assert!(line.starts_with("2 simulated nodes are ready"), "{line}");
     let node = phalanx.json("get node simulated-00002 -o json").await;
     assert_eq!(node["status"]["allocatable"]["example.com/gpu"], "8");
     assert_eq!(node["spec"]["taints"][0]["key"], "phalanx.dev/simulated");

@@ -1,4 +1,4 @@
-//! A plugin that counts how often it is run, and a server that takes one of its tokens.
+//! Tests with a plugin that counts its runs and a server that accepts one token.
 
 use std::path::Path;
 
@@ -23,7 +23,7 @@ fn runs(file: &Path) -> usize {
     std::fs::read_to_string(file).unwrap_or_default().lines().count()
 }
 
-/// A server on this machine that knows who shows this token, and the way to it.
+/// Starts a local server that accepts this token, and returns its configuration.
 async fn server(token: &Arc<parking_lot::Mutex<&'static str>>, exec: ExecConfig) -> Config {
     let token = Arc::clone(token);
     let router = Router::new().fallback(move |headers: HeaderMap| {
@@ -36,13 +36,13 @@ async fn server(token: &Arc<parking_lot::Mutex<&'static str>>, exec: ExecConfig)
     tokio::spawn(async move { axum::serve(listener, router).await });
     let _ = rustls::crypto::ring::default_provider().install_default();
     let mut config = Config::new(format!("http://{address}").parse().expect("a URL"));
-    // It shows no certificate, and not every machine has authorities.
+    // The server uses no TLS, and the host may have no CA certificates.
     config.root_cert = Some(Vec::new());
     config.auth_info.exec = Some(exec);
     config
 }
 
-/// Until it may run again.
+/// Advances the clock until the plugin may run again.
 async fn rest() {
     tokio::time::pause();
     tokio::time::advance(PAUSE).await;
@@ -91,7 +91,7 @@ async fn a_token_counts_until_it_ends() {
     for (ends, expected) in [("2000-01-01T00:00:00Z", 2), ("2999-01-01T00:00:00Z", 1)] {
         let file = dir.path().join(ends);
         let exec = plugin(&file, &format!(r#", "expirationTimestamp": "{ends}""#));
-        let login = Login { exec, whose: String::new(), last: Logins::default() };
+        let login = Login { exec, scope: String::new(), last: Logins::default() };
         for _ in 0..2 {
             login.given(None).await.expect("given");
             rest().await;
@@ -107,7 +107,7 @@ fn what_a_plugin_is_told_and_what_is_wrong_with_it() {
         exec.as_object_mut().expect("an object").extend(changes.as_object().expect("changes").clone());
         phalanx_yaml::of_value(exec).expect("a plugin")
     };
-    // Many answer in the version that they know, whatever they are asked in.
+    // Many plugins reply in their own API version, whichever one was requested.
     let answer =
         r#"{"apiVersion": "client.authentication.k8s.io/v1beta1", "kind": "ExecCredential", "status": {"token": "t"}}"#;
     let told = tempfile::NamedTempFile::new().expect("a file");
@@ -121,12 +121,12 @@ fn what_a_plugin_is_told_and_what_is_wrong_with_it() {
     for (changes, why) in [
         (
             json!({"command": "no-such-plugin", "installHint": "get it\nfrom us"}),
-            "no-such-plugin is not there: get it from us",
+            "no-such-plugin was not found:  get it from us",
         ),
-        (json!({"args": ["-c", "exit 3"]}), "sh has failed (exit status: 3)"),
-        (json!({"args": ["-c", "echo"]}), "sh has printed nothing"),
-        (json!({"args": ["-c", "echo log in"]}), "sh has printed something else than an ExecCredential in JSON"),
-        (json!({"args": ["-c", "echo token: secret"]}), "sh has given neither a token nor a certificate with its key"),
+        (json!({"args": ["-c", "exit 3"]}), "sh failed (exit status: 3)"),
+        (json!({"args": ["-c", "echo"]}), "sh printed nothing"),
+        (json!({"args": ["-c", "echo log in"]}), "sh did not print an ExecCredential in JSON"),
+        (json!({"args": ["-c", "echo token: secret"]}), "sh returned neither a token nor a certificate with its key"),
     ] {
         let said = run(&exec(changes)).err().expect("it fails").to_string();
         assert!(said.ends_with(why), "{said}");
@@ -142,7 +142,7 @@ fn a_certificate_that_can_be_shown_to_nobody_is_the_plugins_fault() {
         read(&answer.to_string()).map(|given| given.identity.client_certificate_data.is_some())
     };
     assert_eq!(given(&eve.chain_pem, &eve.key_pem), Ok(true));
-    let none = Err("has given a certificate that is none, or not that of its key");
+    let none = Err("returned a certificate that is invalid or does not match its key");
     assert_eq!((given("x", &eve.key_pem), given(&eve.chain_pem, &bob.key_pem)), (none, none));
 }
 

@@ -1,4 +1,4 @@
-//! Two servers in memory, the first of which is lost in one way or another.
+//! Tests with two in-memory servers, the first of which fails in various ways.
 
 use std::io;
 
@@ -13,12 +13,13 @@ use crate::client::{ApiClient, JSON};
 
 type Asked = Arc<parking_lot::Mutex<Vec<String>>>;
 
-/// A client of this server, which is asked first, and of one that has this object alone and does what it is asked. Also what that one was asked.
+/// Returns a client for `first` and a healthy second server that holds `has`, and the requests that the second one
+/// receives.
 fn two(first: Router, has: Option<Value>) -> (ApiClient, Asked) {
     two_at(1, first, has)
 }
 
-/// The same, where an answer takes so long.
+/// Like `two`, with this response time.
 fn two_at(took_ms: u64, first: Router, has: Option<Value>) -> (ApiClient, Asked) {
     let asked = Asked::default();
     let heard = Arc::clone(&asked);
@@ -38,7 +39,7 @@ fn two_at(took_ms: u64, first: Router, has: Option<Value>) -> (ApiClient, Asked)
         server.took_ms.store(took_ms, Ordering::Relaxed);
         Arc::new(server)
     };
-    let servers = Servers::of(vec![server(first), server(second)], GO_ON);
+    let servers = Servers::of(vec![server(first), server(second)], RETRY_WINDOW);
     servers.has_served.store(true, Ordering::Relaxed);
     let servers = Arc::new(servers);
     let (server, namespace, root) = ("memory".to_owned(), "default".to_owned(), String::new());
@@ -46,36 +47,36 @@ fn two_at(took_ms: u64, first: Router, has: Option<Value>) -> (ApiClient, Asked)
     (ApiClient { servers, server, namespace, root, alone: None, timeout, warnings }, asked)
 }
 
-/// Says to everything that somebody may ask again, with this code.
-fn says(code: StatusCode) -> Router {
+/// A server that rejects every request as retryable, with this code.
+fn status_of(code: StatusCode) -> Router {
     Router::new().fallback(move || std::future::ready((code, [(header::RETRY_AFTER, "1")], "{}")))
 }
 
 #[tokio::test]
 async fn what_a_lost_server_may_have_done_is_looked_at_and_not_done_twice() {
     let list = "/api/v1/namespaces/default/configmaps";
-    let (looked, made) = (format!("GET {list}/a"), format!("POST {list}"));
+    let (checked_at, made) = (format!("GET {list}/a"), format!("POST {list}"));
     let (named, unnamed) = (json!({"metadata": {"name": "a"}}), json!({"metadata": {"generateName": "a-"}}));
-    let unknown = || says(StatusCode::GATEWAY_TIMEOUT);
+    let unknown = || status_of(StatusCode::GATEWAY_TIMEOUT);
 
     let there = json!({"metadata": {"name": "a", "uid": "1"}});
     let (client, asked) = two(unknown(), Some(there.clone()));
     assert_eq!(client.post(list, &named).await.expect("it was made"), there);
-    assert_eq!(*asked.lock(), [looked.as_str()]);
+    assert_eq!(*asked.lock(), [checked_at.as_str()]);
 
     let (client, asked) = two(unknown(), None);
     client.post(list, &named).await.expect("it is made now");
-    assert_eq!(*asked.lock(), [looked.as_str(), made.as_str()]);
+    assert_eq!(*asked.lock(), [checked_at.as_str(), made.as_str()]);
 
     let (client, asked) = two(unknown(), None);
     client.delete(&format!("{list}/a"), &json!({})).await.expect("it is gone");
-    assert_eq!(*asked.lock(), [looked.as_str()]);
+    assert_eq!(*asked.lock(), [checked_at.as_str()]);
 
     let (client, asked) = two(unknown(), None);
     let said = client.post(list, &unnamed).await.expect_err("nobody knows").to_string();
-    assert!(said.contains("may have been done") && asked.lock().is_empty(), "{said}");
+    assert!(said.contains("may still have succeeded") && asked.lock().is_empty(), "{said}");
 
-    let (client, asked) = two(says(StatusCode::SERVICE_UNAVAILABLE), None);
+    let (client, asked) = two(status_of(StatusCode::SERVICE_UNAVAILABLE), None);
     client.post(list, &unnamed).await.expect("the first did nothing");
     assert_eq!(*asked.lock(), [made.as_str()]);
 }
@@ -92,38 +93,38 @@ async fn nobody_waits_for_longer_than_a_second_for_a_server_that_is_frozen() {
 #[tokio::test(start_paused = true)]
 async fn who_waits_since_nobody_leads_is_told_so_once_and_within_two_seconds() {
     let silent = || -> Router { Router::new().fallback(std::future::pending::<String>) };
-    let alone = silent().route(LIFE_PATH, axum::routing::get(|| std::future::ready("ok")));
+    let alone = silent().route(LIVENESS_PATH, axum::routing::get(|| std::future::ready("ok")));
     let all = [alone, silent(), silent()].map(|router| ("memory".to_owned(), kube::Client::new(router, "default")));
     let (heard, begun) = (Arc::new(parking_lot::Mutex::new(Vec::new())), Instant::now());
     let told = Arc::clone(&heard);
-    let voice: Voice = Arc::new(move |remark: &str| told.lock().push((begun.elapsed(), remark.to_owned())));
-    let servers = Servers::several(all.into(), Some(voice)).await;
+    let notifier: Notifier = Arc::new(move |remark: &str| told.lock().push((begun.elapsed(), remark.to_owned())));
+    let servers = Servers::several(all.into(), Some(notifier)).await;
     let request = Request::get("/api/v1/nodes").body(Bytes::new()).expect("a request");
     let asked = tokio::time::timeout(Duration::from_secs(9), servers.ask(&request, true)).await;
     assert!(asked.is_err(), "it goes on waiting");
     let heard = heard.lock();
     let [(after, remark)] = heard.as_slice() else { panic!("{heard:?}") };
-    assert!(remark.starts_with("no server leads: 1 of 3 servers answers;"), "{remark}");
+    assert!(remark.starts_with("no leader: 1 of 3 servers is responding;"), "{remark}");
     assert!(*after <= Duration::from_secs(2), "{after:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn who_is_refused_at_once_since_nobody_leads_goes_on_for_as_long_as_others() {
-    let lives = axum::routing::get(|| std::future::ready("ok"));
-    let alone = says(StatusCode::SERVICE_UNAVAILABLE).route(LIFE_PATH, lives);
+    let is_alive = axum::routing::get(|| std::future::ready("ok"));
+    let alone = status_of(StatusCode::SERVICE_UNAVAILABLE).route(LIVENESS_PATH, is_alive);
     let silent = || -> Router { Router::new().fallback(std::future::pending::<String>) };
     let all = [alone, silent(), silent()].map(|router| ("memory".to_owned(), kube::Client::new(router, "default")));
     let (servers, begun) = (Servers::several(all.into(), None).await, Instant::now());
     let request = Request::get("/api/v1/nodes").body(Bytes::new()).expect("a request");
     let lost = servers.ask(&request, true).await.expect_err("nobody leads");
     assert!(matches!(lost.error, CliError::Server { code: 503, .. }), "{}", lost.error);
-    assert!((LOOKS_FOR_LEADER + GO_ON..2 * GO_ON).contains(&begun.elapsed()), "{:?}", begun.elapsed());
+    assert!((LEADER_WAIT + RETRY_WINDOW..2 * RETRY_WINDOW).contains(&begun.elapsed()), "{:?}", begun.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_server_that_is_far_away_is_not_taken_for_a_frozen_one() {
     let far = Router::new().fallback(|request: axum::extract::Request| async move {
-        let takes_ms = if request.uri().path() == LIFE_PATH { 450 } else { 3_000 };
+        let takes_ms = if request.uri().path() == LIVENESS_PATH { 450 } else { 3_000 };
         tokio::time::sleep(Duration::from_millis(takes_ms)).await;
         r#"{"from": "afar"}"#
     });
@@ -135,9 +136,9 @@ async fn a_server_that_is_far_away_is_not_taken_for_a_frozen_one() {
 #[tokio::test(start_paused = true)]
 async fn what_servers_refuse_that_serve_is_told_soon() {
     let probed = axum::routing::get(|| std::future::ready("{}"));
-    let router = says(StatusCode::SERVICE_UNAVAILABLE).route(PROBE_PATH, probed);
+    let router = status_of(StatusCode::SERVICE_UNAVAILABLE).route(PROBE_PATH, probed);
     let server = Server::new("memory".to_owned(), kube::Client::new(router, "default"));
-    let servers = Servers::of(vec![Arc::new(server)], GO_ON);
+    let servers = Servers::of(vec![Arc::new(server)], RETRY_WINDOW);
     servers.has_served.store(true, Ordering::Relaxed);
     let (begun, log) = (Instant::now(), "/api/v1/namespaces/default/pods/of-a-dead-node/log");
     let request = Request::get(log).body(Bytes::new()).expect("a request");
@@ -169,10 +170,11 @@ async fn a_watch_goes_on_at_the_next_server_behind_its_last_event() {
 #[tokio::test(start_paused = true)]
 async fn what_goes_on_for_ever_ends_when_a_request_may_take_no_longer() {
     let words = format!("{}\n", json!({"type": "ADDED", "object": {}}));
-    let endless = Router::new().route(LIFE_PATH, axum::routing::get(|| std::future::ready("ok"))).fallback(move || {
-        let begins = futures::stream::iter([Ok::<_, io::Error>(words.clone())]);
-        std::future::ready(axum::body::Body::from_stream(begins.chain(futures::stream::pending())))
-    });
+    let endless =
+        Router::new().route(LIVENESS_PATH, axum::routing::get(|| std::future::ready("ok"))).fallback(move || {
+            let begins = futures::stream::iter([Ok::<_, io::Error>(words.clone())]);
+            std::future::ready(axum::body::Body::from_stream(begins.chain(futures::stream::pending())))
+        });
     let (mut client, _) = two(endless, None);
     client.timeout = Some(Duration::from_secs(1));
     let begun = Instant::now();
@@ -182,11 +184,11 @@ async fn what_goes_on_for_ever_ends_when_a_request_may_take_no_longer() {
     let mut log = client.stream_in_time("/api/v1/namespaces/a/pods/b/log", "*/*").await.expect("a log");
     assert!(log.next().await.is_some_and(|piece| piece.is_ok()));
     let late = log.next().await.expect("an end").expect_err("it would go on").to_string();
-    assert!(late.ends_with("did not end within 1s (--request-timeout)") && log.next().await.is_none(), "{late}");
+    assert!(late.ends_with("did not complete within 1s (--request-timeout)") && log.next().await.is_none(), "{late}");
     assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
 }
 
-// In virtual time: a runtime that only waits is at its next deadline at once.
+// In virtual time: an idle runtime skips to its next deadline.
 #[tokio::test(start_paused = true)]
 async fn of_several_servers_one_that_is_frozen_costs_a_moment_and_one_that_serves_is_preferred() {
     let ask = |(name, takes_ms, answer): (&'static str, u64, Answer)| async move {
@@ -204,7 +206,7 @@ async fn of_several_servers_one_that_is_frozen_costs_a_moment_and_one_that_serve
         let begun = Instant::now();
         let found = first_serving(servers, ask).await;
         let took_ms = begun.elapsed().as_millis();
-        // The clock's own steps.
+        // Allow for the timer's resolution.
         assert!(found == chosen && (after_ms..after_ms + 5).contains(&took_ms), "{found:?} after {took_ms} ms");
     }
 }

@@ -1,4 +1,4 @@
-//! The functions of `-o go-template=`: those of Go's text/template that people use on objects, and kubectl's `base64decode`.
+//! The functions of `-o go-template=`: the common ones from Go's text/template, and kubectl's `base64decode`.
 
 use std::cmp::Ordering;
 
@@ -8,10 +8,10 @@ use serde_json::Value;
 
 use super::go_text;
 
-/// Widest that `printf` pads to, in characters.
+/// Maximum padding width of `printf`, in characters.
 const WIDTH_MAX: usize = 1000;
 
-/// Go's truth: what is not empty.
+/// Returns whether a value is true in Go's sense, that is, not empty.
 pub fn is_true(value: &Value) -> bool {
     match value {
         Value::Null => false,
@@ -84,7 +84,7 @@ pub fn call(name: &str, arguments: &[Value]) -> Result<Value, String> {
             };
             part.ok_or("error calling slice: index out of range")?
         }
-        // kubectl's own: whether there is something at these keys.
+        // A kubectl extension: tests whether these keys exist.
         "exists" => {
             let object = first()?;
             let found = arguments[1..].iter().try_fold(object, |value, key| match key {
@@ -105,13 +105,13 @@ pub fn call(name: &str, arguments: &[Value]) -> Result<Value, String> {
         }
         _ => {
             return Err(format!(
-                "function \"{name}\" not defined; there are and, or, not, eq, ne, lt, le, gt, ge, len, index, slice, exists, print, println, printf, base64decode"
+                "function \"{name}\" not defined; available: and, or, not, eq, ne, lt, le, gt, ge, len, index, slice, exists, print, println, printf, base64decode"
             ));
         }
     })
 }
 
-/// Numbers by their size, all else by its text.
+/// Compares numbers numerically and other values as text.
 fn compare(a: &Value, b: &Value) -> Ordering {
     match (a.as_f64(), b.as_f64()) {
         (Some(a), Some(b)) => a.total_cmp(&b),
@@ -127,7 +127,7 @@ fn printf(format: &str, values: &[Value]) -> Result<String, String> {
         let directive = &rest[at + 1..];
         let end = directive
             .find(|c: char| !c.is_ascii_digit() && c != '-')
-            .ok_or_else(|| format!("printf: {format:?} ends within a verb"))?;
+            .ok_or_else(|| format!("printf: {format:?} ends with an incomplete verb"))?;
         let (flags, verb) = directive.split_at(end);
         let letter = verb.chars().next().unwrap_or('%');
         rest = &verb[letter.len_utf8()..];
@@ -135,11 +135,11 @@ fn printf(format: &str, values: &[Value]) -> Result<String, String> {
             out.push('%');
             continue;
         }
-        let value = values.next().ok_or_else(|| format!("printf: {format:?} wants more values"))?;
+        let value = values.next().ok_or_else(|| format!("printf: too few arguments for {format:?}"))?;
         let text = match letter {
             's' | 'v' | 'd' | 't' => go_text(value),
             'q' => Value::String(go_text(value)).to_string(),
-            other => return Err(format!("printf: %{other} is not known; there are %s, %v, %d, %q, %t")),
+            other => return Err(format!("printf: %{other} is not supported; use %s, %v, %d, %q or %t")),
         };
         let digits = flags.trim_start_matches('-');
         let width = if digits.is_empty() { 0 } else { digits.parse().unwrap_or(usize::MAX).min(WIDTH_MAX) };

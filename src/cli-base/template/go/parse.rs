@@ -1,4 +1,4 @@
-//! Reads the templates of `-o go-template=`.
+//! Parses the templates of `-o go-template=`.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::template::{DEPTH_MAX, unquoted};
 
-/// Templates with names, which others call.
+/// Named templates, by name.
 pub type Defined = BTreeMap<String, Vec<Node>>;
 
 /// A part of a template.
@@ -25,12 +25,12 @@ pub enum Node {
         /// `$x := ...`
         name: Option<String>,
         condition: Pipe,
-        way: Way,
+        conditional: Conditional,
         then: Vec<Node>,
         otherwise: Vec<Node>,
     },
     Range {
-        /// None, that of the value, or those of key and value.
+        /// The declared variables: none, the value, or the key and the value.
         names: Vec<String>,
         over: Pipe,
         body: Vec<Node>,
@@ -38,14 +38,14 @@ pub enum Node {
     },
 }
 
-/// What the dot is within a condition's block.
+/// Whether a conditional block keeps the dot (`if`) or rebinds it (`with`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum Conditional {
     If,
     With,
 }
 
-/// Commands, each with the value of the one before it.
+/// A pipeline: each command receives the result of the previous one.
 pub struct Pipe(pub Vec<Command>);
 
 /// A function with its arguments, or one value.
@@ -54,7 +54,7 @@ pub struct Command {
     pub terms: Vec<Term>,
 }
 
-/// A value, with the fields to take of it.
+/// An operand, with the fields to select from it.
 pub enum Term {
     Literal(Value),
     Dot(Vec<String>),
@@ -67,7 +67,7 @@ enum Piece {
     Action(String),
 }
 
-/// Reads a template, and those that it defines.
+/// Parses a template and the templates that it defines.
 pub fn template(text: &str) -> Result<(Vec<Node>, Defined), String> {
     let pieces = pieces(text)?;
     let (mut rest, mut defined) = (pieces.as_slice(), Defined::new());
@@ -78,7 +78,7 @@ pub fn template(text: &str) -> Result<(Vec<Node>, Defined), String> {
     }
 }
 
-/// Texts and actions. A dash inside an action's braces takes the blanks outside with it.
+/// Splits a template into text and actions. A dash next to a delimiter trims the adjacent whitespace.
 fn pieces(text: &str) -> Result<Vec<Piece>, String> {
     let (mut pieces, mut rest, mut trims) = (Vec::new(), text, false);
     loop {
@@ -96,7 +96,7 @@ fn pieces(text: &str) -> Result<Vec<Piece>, String> {
             pieces.push(Piece::Text(before.to_owned()));
         }
         let Some(action) = dashed.or(action) else { return Ok(pieces) };
-        let end = closing(action).ok_or("unclosed action: there is no }}")?;
+        let end = closing(action).ok_or("unclosed action: missing }}")?;
         let inner = &action[..end];
         let kept = inner.strip_suffix('-').filter(|inner| inner.ends_with(char::is_whitespace));
         trims = kept.is_some();
@@ -125,10 +125,11 @@ fn closing(action: &str) -> Option<usize> {
     None
 }
 
-/// Nodes up to what ends their block: `end`, `else`, or `else if ...`; nothing at the end of the template.
+/// Parses nodes up to the terminator of their block (`end`, `else` or `else if ...`), which is `None` at the end of the
+/// template.
 fn block(rest: &mut &[Piece], defined: &mut Defined, depth: usize) -> Result<(Vec<Node>, Option<String>), String> {
     if depth > DEPTH_MAX {
-        return Err(format!("more than {DEPTH_MAX} blocks in each other"));
+        return Err(format!("blocks are nested more than {DEPTH_MAX} deep"));
     }
     let mut nodes = Vec::new();
     while let Some((piece, behind)) = rest.split_first() {
@@ -168,7 +169,7 @@ fn block(rest: &mut &[Piece], defined: &mut Defined, depth: usize) -> Result<(Ve
     Ok((nodes, None))
 }
 
-/// A block with all that belongs to it, up to its `end`.
+/// Parses a control block up to its `end`.
 fn control(
     word: &str,
     arguments: &str,
@@ -206,13 +207,13 @@ fn control(
     Ok(match word {
         "range" => Node::Range { names, over, body, otherwise },
         _ => {
-            let way = if word == "with" { Way::With } else { Way::If };
-            Node::If { name: names.into_iter().next(), condition: over, way, then: body, otherwise }
+            let conditional = if word == "with" { Conditional::With } else { Conditional::If };
+            Node::If { name: names.into_iter().next(), condition: over, conditional, then: body, otherwise }
         }
     })
 }
 
-/// The name in quotes that stands first, and what stands behind it.
+/// Splits off the leading quoted name.
 fn named<'a>(word: &str, arguments: &'a str) -> Result<(String, &'a str), String> {
     let wrong = || format!("{word} needs a name in quotes");
     let arguments = arguments.trim_start();
@@ -241,7 +242,7 @@ enum Token {
     Word(String),
     Text(String),
     Open,
-    /// With the fields that are taken of what the brackets give.
+    /// A closing parenthesis, with the fields selected from the result.
     Close(Vec<String>),
     Pipe,
 }
@@ -303,10 +304,10 @@ fn pipe(text: &str) -> Result<Pipe, String> {
     if end.is_some() { Err("unexpected right paren".to_owned()) } else { Ok(pipe) }
 }
 
-/// Commands up to the bracket that closes them, with its fields, or to the end.
+/// Parses commands up to the closing parenthesis and its fields, or to the end.
 fn commands(rest: &mut &[Token], depth: usize) -> Result<(Pipe, Option<Vec<String>>), String> {
     if depth > DEPTH_MAX {
-        return Err(format!("more than {DEPTH_MAX} brackets in each other"));
+        return Err(format!("parentheses are nested more than {DEPTH_MAX} deep"));
     }
     let (mut commands_read, mut command) = (Vec::new(), Command { function: None, terms: Vec::new() });
     let mut end = None;
@@ -317,7 +318,7 @@ fn commands(rest: &mut &[Token], depth: usize) -> Result<(Pipe, Option<Vec<Strin
             Token::Word(word) => match term(word) {
                 Some(term) => command.terms.push(term),
                 None if command.function.is_none() && command.terms.is_empty() => command.function = Some(word.clone()),
-                None => return Err(format!("unexpected {word:?}: a function stands first, or in brackets")),
+                None => return Err(format!("unexpected {word:?}: a function must come first or be in parentheses")),
             },
             Token::Open => {
                 let (pipe, fields) = commands(rest, depth + 1)?;
@@ -339,7 +340,7 @@ fn commands(rest: &mut &[Token], depth: usize) -> Result<(Pipe, Option<Vec<Strin
     Ok((Pipe(commands_read), end))
 }
 
-/// A word as a value; nothing if it is the name of a function.
+/// Parses a word as a value. Returns `None` for a function name.
 fn term(word: &str) -> Option<Term> {
     if word.starts_with('.') {
         return Some(Term::Dot(fields(word)));

@@ -1,4 +1,5 @@
-//! Whole kustomizations, from files in memory. What they make was compared with what Kustomize's own tests and pages say of the like.
+//! Builds whole kustomizations from in-memory files. The expected output was compared with Kustomize's tests and
+//! documentation.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,7 +10,7 @@ use serde_json::{Value, json};
 use crate::kustomize::build::build;
 use crate::kustomize::files::Files;
 
-/// Texts by their paths from `/`.
+/// File contents by absolute path.
 struct Memory(BTreeMap<PathBuf, Vec<u8>>);
 
 impl Memory {
@@ -251,7 +252,7 @@ fn components_change_what_is_there() {
     let objects = built(&files).expect("built");
     assert_eq!(find(&objects, "Deployment")["spec"]["template"]["spec"]["containers"][0]["image"], "my:1");
     let wrong = [("/top/kustomization.yaml", "resources: [../part]\n"), ("/part/kustomization.yaml", component)];
-    assert!(built(&wrong).expect_err("a component").contains("name it in components"));
+    assert!(built(&wrong).expect_err("a component").contains("list it in components"));
 }
 
 #[test]
@@ -277,16 +278,16 @@ fn files_of_windows_make_the_same() {
 #[test]
 fn what_cannot_be_made_is_said_with_file_and_reason() {
     for (text, says) in [
-        ("resources: [nowhere.yaml]\n", "/top/kustomization.yaml: there is no nowhere.yaml"),
-        ("resources: [https://example.com/a.yaml]\n", "what is elsewhere is not fetched"),
-        ("resources: ['github.com/a/b?ref=v1']\n", "what is elsewhere is not fetched"),
-        ("resources: [../base/service.yaml]\n", "is neither in /top nor below it"),
-        ("resources: [../top]\n", "this kustomization is part of itself"),
-        ("resources: [../none]\n", "there is no ../none"),
+        ("resources: [nowhere.yaml]\n", "/top/kustomization.yaml: nowhere.yaml does not exist"),
+        ("resources: [https://example.com/a.yaml]\n", "remote resources are not supported"),
+        ("resources: ['github.com/a/b?ref=v1']\n", "remote resources are not supported"),
+        ("resources: [../base/service.yaml]\n", "is not in or below /top"),
+        ("resources: [../top]\n", "this kustomization includes itself"),
+        ("resources: [../none]\n", "../none does not exist"),
         ("resources: [../base]\npatches: [{patch: 'a: b'}]\n", "a patch needs apiVersion, kind and metadata.name"),
         (
             "resources: [../base]\npatches:\n- target: {kind: Service}\n  patch: '[{\"op\": \"remove\", \"path\": \"/x\"}]'\n",
-            "operation 1 (remove /x) does not fit Service \"web\"",
+            "operation 1 (remove /x) cannot be applied to Service \"web\"",
         ),
         (
             "resources: [../base]\npatches:\n- patch: '{apiVersion: v1, kind: Service, metadata: {name: web, namespace: b}}'\n",
@@ -299,5 +300,5 @@ fn what_cannot_be_made_is_said_with_file_and_reason() {
     }
     assert!(built(&[("/top/a.yaml", SERVICE)]).expect_err("none").contains("there is no kustomization.yaml or"));
     let elsewhere = build(&Memory::of(&[]), Path::new("github.com/a/b?ref=v1")).expect_err("elsewhere").to_string();
-    assert!(elsewhere.starts_with("github.com/a/b?ref=v1: kustomizations are not fetched"), "{elsewhere}");
+    assert!(elsewhere.starts_with("github.com/a/b?ref=v1: remote kustomizations are not supported"), "{elsewhere}");
 }
