@@ -1,9 +1,10 @@
-//! One more runtime, which a program brings beside those of this crate: it is in a crate of its own, which only the program's root names.
+//! Registration of one additional runtime that lives in a separate crate, on which only the top-level crate depends.
 //!
 //! ```text
-//! root ──add──> here <──runtime── `shim` (which helper is this process?), `node` (what is left of pods?), `cluster` (which runtimes are there?)
+//! top-level crate ──add──> here <──runtime── `shim` (helpers), `node` (pod cleanup), `cluster` (runtime list)
 //! ```
-//! So all layers between are the same with and without it, and are compiled once. It is not state: a program has it from its beginning on, or never.
+//! The layers in between are therefore the same with and without that runtime, and are compiled once. A program
+//! registers it at startup or not at all.
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -14,20 +15,25 @@ use crate::{Runtime, RuntimeError};
 
 static ADDED: OnceLock<&'static dyn AddedRuntime> = OnceLock::new();
 
-/// What is asked of such a runtime before there is one for an agent, and after that agent's end.
+/// The hooks of an additional runtime. They are called before an agent has opened the runtime, or after that agent has
+/// exited.
 pub trait AddedRuntime: Send + Sync {
-    /// Its [`Runtime::name`], by which pods ask for it.
+    /// The [`Runtime::name`] by which pods select this runtime.
     fn name(&self) -> &'static str;
 
-    /// Becomes what others start by another name for this program, and does not return, if this process was started so. Asked first of all.
+    /// If another program started this binary under one of the runtime's alternative names, runs that helper and does
+    /// not return. Called before any other check.
     fn run_if_called(&self);
 
-    /// Becomes a helper that this program starts as its own subcommand `role`, and does not return, if that is one.
+    /// If the subcommand `role` names one of the runtime's helpers, runs that helper and does not return.
     fn run_if_invoked(&self, role: &OsStr, args: &mut dyn Iterator<Item = OsString>);
 
-    /// The runtime for the agent with the directory `agent`, or `None` where this machine has nothing that it could run pods with. `socket`: where to
-    /// find that, if somebody said so; `program`: one whose `main` begins with [`run_shim_if_invoked`](crate::shim::run_shim_if_invoked); `images`:
-    /// says which may run. To be called on the tokio runtime that is to carry its connections.
+    /// Opens the runtime for the agent whose directory is `agent`. Returns `None` if the runtime is not available on
+    /// this machine.
+    ///
+    /// `socket` is the runtime's socket, if one was configured. `program` is a binary whose `main` starts with
+    /// [`run_shim_if_invoked`](crate::shim::run_shim_if_invoked). `images` decides which images may run. Call this on
+    /// the tokio runtime that will drive the connections.
     ///
     /// # Errors
     /// The directory cannot be used.
@@ -39,17 +45,17 @@ pub trait AddedRuntime: Send + Sync {
         images: ImageService,
     ) -> Result<Option<Arc<dyn Runtime>>, RuntimeError>;
 
-    /// Ends every pod that it runs for an agent, as the loss of the machine would: `node` is the agent's own control group, `agent` its absolute
-    /// directory. Nothing where it runs none. Blocks.
+    /// Kills every pod that this runtime runs for an agent, as a machine failure would. `node` is the agent's cgroup
+    /// and `agent` its absolute directory. Does nothing if there are no such pods. Blocks.
     fn kill_pods(&self, node: &Path, agent: &Path);
 }
 
-/// Has this program bring a runtime. The first one counts.
+/// Registers the additional runtime. Only the first call has an effect.
 pub fn add(runtime: &'static dyn AddedRuntime) {
     let _ = ADDED.set(runtime);
 }
 
-/// The runtime that this program brings, if it does.
+/// Returns the registered runtime, if any.
 pub fn runtime() -> Option<&'static dyn AddedRuntime> {
     ADDED.get().copied()
 }

@@ -1,12 +1,13 @@
-//! Live streams of a process over one connection: the frames they travel in, and the two ends that shims and agents need.
+//! Multiplexes the live streams of a process over one connection: the frame format, the shim's end and the agent's end.
 //!
 //! ```text
 //! container ──> shim: Fanout ──frames──> agent: session() ──> Session ──frames──> server ──> client
 //!     stdin <── shim: Stdin  <──frames── agent            <── Session <──frames── server <── client
 //! ```
-//! A frame is a channel (one byte), the length of what follows (four bytes, big-endian) and that. The channels are those of
-//! Kubernetes' `v5.channel.k8s.io`. Frames never wait for each other's answers: flow is controlled by the connection.
-//! [`Fanout`] and [`Stdin`] are for a single-threaded shim that polls; they never block, and a container never waits for a client.
+//! A frame consists of a channel (one byte), the payload length (four bytes, big-endian) and the payload. The channels
+//! are those of Kubernetes' `v5.channel.k8s.io`. Frames are not acknowledged: the connection provides flow control.
+//! [`Fanout`] and [`Stdin`] are meant for the poll loop of a single-threaded shim. They never block, and a container
+//! never waits for a client.
 mod client;
 mod fanout;
 
@@ -22,22 +23,22 @@ pub use fanout::{CLIENT_WAITING_BYTES_MAX, Fanout, STDIN_WAITING_BYTES_MAX, Stdi
 pub const FRAME_BYTES_MAX: usize = 64 * 1024;
 const HEAD_BYTES: usize = 5;
 
-/// What a frame belongs to; the numbers of Kubernetes' remote command protocol.
+/// The stream that a frame belongs to, numbered as in Kubernetes' remote command protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Channel {
     Stdin = 0,
     Stdout = 1,
     Stderr = 2,
-    /// How it ended, as JSON. The last frame of a whole session.
+    /// The exit status, as JSON. This is the last frame of a session.
     Status = 3,
     /// [`TerminalSize`](super::TerminalSize), as JSON.
     Resize = 4,
-    /// The end of the channel that the payload's one byte names.
+    /// Closes the channel whose number is the one-byte payload.
     Close = 255,
 }
 
 impl Channel {
-    /// `None` for a number that no channel has.
+    /// Returns `None` if no channel has this number.
     pub fn of(number: u8) -> Option<Self> {
         [Self::Stdin, Self::Stdout, Self::Stderr, Self::Status, Self::Resize, Self::Close]
             .into_iter()
@@ -57,18 +58,18 @@ impl Frame {
         Self { channel, payload: payload.into() }
     }
 
-    /// The end of a channel, while the others go on.
+    /// Creates a frame that closes one channel and leaves the others open.
     pub fn end_of(channel: Channel) -> Self {
         Self::new(Channel::Close, vec![channel as u8])
     }
 
-    /// Whether this ends `channel`.
+    /// Whether this frame closes `channel`.
     pub fn ends(&self, channel: Channel) -> bool {
         self.channel == Channel::Close && self.payload.first() == Some(&(channel as u8))
     }
 }
 
-/// Cuts frames out of bytes and makes bytes of them; needs no runtime.
+/// The frame codec. It needs no async runtime.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Frames;
 
@@ -79,7 +80,7 @@ impl Decoder for Frames {
     fn decode(&mut self, from: &mut BytesMut) -> io::Result<Option<Frame>> {
         let Some(&[channel, a, b, c, d]) = from.first_chunk::<HEAD_BYTES>() else { return Ok(None) };
         let invalid = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
-        let channel = Channel::of(channel).ok_or_else(|| invalid(format!("{channel} is no channel of a session")))?;
+        let channel = Channel::of(channel).ok_or_else(|| invalid(format!("unknown session channel {channel}")))?;
         let length = u32::from_be_bytes([a, b, c, d]) as usize;
         if length > FRAME_BYTES_MAX {
             return Err(invalid(format!("a frame of {length} bytes is longer than {FRAME_BYTES_MAX}")));
@@ -105,7 +106,7 @@ impl Encoder<Frame> for Frames {
     }
 }
 
-/// Appends `bytes`, however many, as frames of `channel`. None for no bytes.
+/// Appends `bytes` to `to` as frames of `channel`, splitting them as needed. Appends nothing for empty input.
 pub fn put(channel: Channel, bytes: &[u8], to: &mut BytesMut) {
     for piece in bytes.chunks(FRAME_BYTES_MAX) {
         head(channel, piece.len(), to);

@@ -1,9 +1,12 @@
-//! The log of one container on disk: CRI's line format, written by the shim and by the task runtime.
+//! A container's log on disk, in the CRI log format. Written by the shims and by the task runtime.
 //!
-//! A line is `<RFC 3339 time with nanoseconds> <stdout|stderr> <P|F> <text>`; text longer than 16 KiB is split into
-//! `P` records ended by an `F` one. The file in use keeps its name; a full one is renamed to `<name>.<sequence>`,
-//! ever growing, so that a reader who holds the old file knows which comes next. Full ones but the newest are compressed.
-//! Writing never fails towards the container: on a full disk lines are dropped and counted, and the log says so later.
+//! A line is `<RFC 3339 time with nanoseconds> <stdout|stderr> <P|F> <text>`. Text longer than 16 KiB is split into `P`
+//! (partial) records followed by an `F` (full) record. The current file keeps its name. A full file is renamed to
+//! `<name>.<sequence>` with an increasing sequence number, so that a reader of the old file knows which file comes
+//! next. All rotated files except the newest are compressed.
+//!
+//! The container never sees a write error. On a full disk, lines are dropped and counted, and the count is logged
+//! later.
 use std::fs::{File, OpenOptions};
 use std::io::{self, Seek, Write};
 use std::path::{Path, PathBuf};
@@ -19,7 +22,7 @@ pub const LINE_BYTES_MAX: usize = 16 * 1024;
 pub const FILE_BYTES_MAX: u64 = 10 * 1024 * 1024;
 /// kubelet's `containerLogMaxFiles`, the one in use included.
 pub const FILES_MAX: usize = 5;
-/// What a compressed file's name ends with.
+/// The suffix of a compressed file.
 const COMPRESSED: &str = ".gz";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,11 +52,11 @@ impl Default for Rotation {
     }
 }
 
-/// Cuts the bytes of one stream into records.
+/// Splits the bytes of one stream into records.
 #[derive(Debug)]
 pub struct Lines {
     stream: Stream,
-    /// The begun line, always shorter than [`LINE_BYTES_MAX`].
+    /// The incomplete line, always shorter than [`LINE_BYTES_MAX`].
     pending: Vec<u8>,
 }
 
@@ -83,7 +86,7 @@ impl Lines {
         }
     }
 
-    /// The stream has ended: a last line without a newline is a partial one.
+    /// Flushes at the end of the stream. A last line without a newline becomes a partial record.
     pub fn finish(&mut self, at: &str, out: &mut Vec<u8>) {
         if !self.pending.is_empty() {
             self.record(at, b'P', &[], out);
@@ -101,7 +104,7 @@ impl Lines {
     }
 }
 
-/// The time as it stands in a record.
+/// Formats the timestamp of a record.
 pub fn record_time(at: Timestamp) -> String {
     format!("{at:.9}")
 }
@@ -121,7 +124,7 @@ pub struct LogFile {
 }
 
 impl LogFile {
-    /// Opens or creates `path`. A failure is not an error: it is tried again with each write.
+    /// Opens or creates `path`. If that fails, each write retries it.
     pub fn open(path: &Path, rotation: Rotation) -> Self {
         let mut log = Self {
             path: path.to_owned(),
@@ -136,7 +139,7 @@ impl LogFile {
         log
     }
 
-    /// Writes whole records. Never blocks on a full disk and never fails: what cannot be written is counted.
+    /// Writes whole records. Never fails and never blocks on a full disk: records that cannot be written are counted.
     pub fn write(&mut self, records: &[u8]) {
         if records.is_empty() {
             return;
@@ -161,7 +164,7 @@ impl LogFile {
         }
     }
 
-    /// Sets the file aside if somebody else has filled it, who then has to open another. Whether it did.
+    /// Rotates the file if another writer has filled it. Returns true if so, and that writer must then reopen the file.
     pub fn rotate_if_full(&mut self) -> bool {
         if self.bytes > self.rotation.file_bytes_max {
             self.rotate();
@@ -196,7 +199,7 @@ impl LogFile {
     fn rotate(&mut self) {
         let next = self.sequence + 1;
         if std::fs::rename(&self.path, rotated_name(&self.path, next)).is_err() {
-            return; // keep writing to the file we hold; tried again with the next write
+            return; // keep writing to the open file; the next write retries
         }
         self.sequence = next;
         self.file = None;
@@ -221,7 +224,7 @@ fn with_end(path: &Path, end: &str) -> PathBuf {
     name.into()
 }
 
-/// Compresses the full files that precede `path`, but for the newest, which somebody may still write or follow. Blocks.
+/// Compresses the rotated files of `path` except the newest, which may still be written or followed. Blocks.
 pub fn compress(path: &Path) -> io::Result<()> {
     let mut full = rotated(path);
     full.pop();
@@ -235,7 +238,7 @@ pub fn compress(path: &Path) -> io::Result<()> {
         io::copy(&mut from, &mut to)?;
         to.finish()?;
         std::fs::rename(&begun, &whole)?;
-        // One that is gone was the oldest, and was given up meanwhile.
+        // If the file is gone, it was the oldest and rotation deleted it meanwhile.
         if std::fs::remove_file(&plain).is_err() {
             std::fs::remove_file(&whole)?;
         }
@@ -243,7 +246,7 @@ pub fn compress(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens a file of a log to read its records. A compressed one lies in memory then.
+/// Opens a log file for reading. A compressed file is decompressed into memory.
 pub fn open(path: &Path) -> io::Result<File> {
     let file = File::open(path)?;
     if path.extension().is_none_or(|end| end != "gz") {
@@ -255,7 +258,7 @@ pub fn open(path: &Path) -> io::Result<File> {
     Ok(plain)
 }
 
-/// The full files that precede `path`, oldest first, with their sequence.
+/// Lists the rotated files of `path` with their sequence numbers, oldest first.
 pub fn rotated(path: &Path) -> Vec<(u64, PathBuf)> {
     let (Some(dir), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
         return Vec::new();
@@ -272,7 +275,7 @@ pub fn rotated(path: &Path) -> Vec<(u64, PathBuf)> {
         })
         .collect();
     found.sort();
-    // Just being compressed.
+    // A file that is being compressed appears twice.
     found.dedup_by_key(|(sequence, _)| *sequence);
     found
 }
@@ -316,7 +319,8 @@ mod tests {
             lines in proptest::collection::vec(0..3 * LINE_BYTES_MAX, 0..6),
             cut in 1usize..20_000,
         ) {
-            // Letters, so that a line that comes back in another order shows. Copied, for one by one they take half a minute.
+            // Distinct letters reveal reordering. They are copied in bulk, because generating them one by one takes
+            // half a minute.
             let letters = b"abcdefghijklmnopqrstuvwxyz".repeat(3 * LINE_BYTES_MAX / 26 + 1);
             let lines: Vec<&[u8]> = lines.into_iter().map(|length| &letters[..length]).collect();
             let bytes = lines.join(&b'\n');
@@ -380,7 +384,7 @@ mod tests {
         assert_eq!(names(), ["gz", "gz", "3"]);
         assert_eq!(rotated(&path).iter().map(|(_, path)| text(path)).collect::<Vec<_>>(), before);
         assert!(rotated(&path)[0].1.metadata().unwrap().len() < 1_000);
-        // They are given up in their turn, and nothing is left beside them.
+        // Compressed files are rotated out too, and leave no other files behind.
         write(&mut log, 200);
         assert_eq!(names(), ["3", "4", "5"]);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 4);

@@ -1,15 +1,16 @@
-//! Any bytes as the text of a variable: a Secret may hold what is no UTF-8, and a program is to have it as it is.
+//! Stores arbitrary bytes in the `String` value of an environment variable. A Secret may hold invalid UTF-8, and the
+//! program must receive it unchanged.
 //!
-//! A byte that belongs to no character is kept as one of the last 128 characters that there are, which have no meaning. Those characters
-//! themselves are kept byte by byte, so that [`bytes`] gives back exactly what [`text`] was given. Written by `node`, which makes
-//! environments, and read back by whoever gives one to a process.
+//! Each invalid byte is mapped to one of the last 128 Unicode code points, which have no assigned meaning. If those
+//! code points occur in the input, they are escaped byte by byte, so [`bytes`] returns exactly what [`text`] was given.
+//! `node` encodes values when it builds an environment, and the runtimes decode them when they start a process.
 #[cfg(unix)]
 use std::ffi::OsString;
 
-/// The character that stands for the byte 0x80, the first that is none by itself.
+/// The code point that encodes 0x80, the first byte that is not valid UTF-8 by itself.
 const FIRST: u32 = 0x10_ff80;
 
-/// The value of a variable, as it is held until its process begins.
+/// Encodes the value of a variable.
 pub fn text(value: &[u8]) -> String {
     let mut text = String::with_capacity(value.len());
     for part in value.utf8_chunks() {
@@ -24,12 +25,12 @@ pub fn text(value: &[u8]) -> String {
     text
 }
 
-/// None of the bytes is below 0x80: those are characters.
+/// Escapes bytes. All of them are at least 0x80, since lower ones are valid UTF-8.
 fn keep(bytes: &[u8], text: &mut String) {
     text.extend(bytes.iter().filter_map(|byte| char::from_u32(FIRST - 0x80 + u32::from(*byte))));
 }
 
-/// What [`text`] was given.
+/// Decodes a value that [`text`] encoded.
 pub fn bytes(text: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(text.len());
     for c in text.chars() {
@@ -42,12 +43,12 @@ pub fn bytes(text: &str) -> Vec<u8> {
     bytes
 }
 
-/// The same for those who take text alone; what is none becomes U+FFFD.
+/// Like [`bytes`], for consumers that accept only UTF-8. Invalid bytes become U+FFFD.
 pub fn lossy(text: &str) -> String {
     String::from_utf8_lossy(&bytes(text)).into_owned()
 }
 
-/// The same for a process.
+/// Like [`bytes`], for the environment of a process.
 #[cfg(unix)]
 pub fn os(text: &str) -> OsString {
     std::os::unix::ffi::OsStringExt::from_vec(bytes(text))

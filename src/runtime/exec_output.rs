@@ -1,6 +1,6 @@
-//! What a command prints that is run in a container for its answer alone: a probe's, a hook's.
+//! Collects the output of a non-interactive command in a container, such as a probe or a lifecycle hook.
 //!
-//! Must never wait for a process that the command has left running.
+//! Never waits for a process that the command left running.
 use std::future::Future;
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::EXEC_OUTPUT_BYTES_MAX;
 
-/// How long the output of a command is read on after its end.
+/// How long to keep reading output after the command has exited.
 const DRAIN: Duration = Duration::from_millis(50);
 
-/// Reads what a command prints until it has ended, and how it did: what `ended` gives.
+/// Reads a command's output until `ended` resolves. Returns the output together with the result of `ended`.
 pub async fn collect<T>(
     stdout: Option<impl AsyncRead + Unpin>,
     stderr: Option<impl AsyncRead + Unpin>,
@@ -24,7 +24,7 @@ pub async fn collect<T>(
     let end = tokio::select! {
         _ = &mut reading => ended.await,
         end = &mut ended => {
-            // What the command left running may hold its output open: not waited for.
+            // A process that the command left running may hold the output open. Do not wait for it.
             let _ = tokio::time::timeout(DRAIN, reading).await;
             end
         }

@@ -1,7 +1,8 @@
-//! What a runtime that isolates must know beside a container's command: the pod's sandbox, files, limits and privileges.
+//! The settings that an isolating runtime needs in addition to a container's command: the pod's sandbox, mounts, limits
+//! and privileges.
 //!
-//! The words are those of the kernel and of the OCI runtime specification, not Kubernetes': who reads a pod's manifest is `node`,
-//! and whoever carries this out needs no other source. Data only; must never do anything.
+//! The terms are those of the kernel and the OCI runtime specification. `node` translates the pod spec into these
+//! types, so a runtime needs no other input. This module contains only data.
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use phalanx_sys::landlock::Landlock;
 
-/// The part of a pod that its containers share: namespaces, cgroup, a place for mounts. See
+/// The resources that a pod's containers share: namespaces, a cgroup and mounts. See
 /// [`Runtime::create_sandbox`](super::Runtime::create_sandbox).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxSpec {
@@ -18,26 +19,26 @@ pub struct SandboxSpec {
     pub pod_uid: String,
     /// State of the sandbox; owned by the runtime, removed by [`Runtime::remove_sandbox`](super::Runtime::remove_sandbox).
     pub dir: PathBuf,
-    /// The name of the machine, as the containers see it. Not with the host's network.
+    /// The hostname that the containers see. Ignored on the host network.
     pub hostname: String,
     pub host_network: bool,
     pub host_ipc: bool,
     pub host_pid: bool,
     /// All containers of the pod see each other's processes.
     pub share_processes: bool,
-    /// Ids of the host that stand for 0 and following inside; `None`: the host's own ids (no user namespace).
+    /// The host IDs that map to 0 and up inside the pod. `None` means no user namespace.
     pub user_ids: Option<IdRange>,
     pub sysctls: Vec<(String, String)>,
     /// The pod's cgroup, relative to the root of each hierarchy: `phalanx/<node>/burstable/pod<uid>`.
     pub cgroup: PathBuf,
     /// Limits of the pod as a whole.
     pub resources: Resources,
-    /// File systems in memory, mounted where only the pod's containers see them; gone with the sandbox.
+    /// In-memory file systems. Only the pod's containers see them, and they are removed with the sandbox.
     pub tmpfs: Vec<Tmpfs>,
-    /// Directories of NFS servers, mounted likewise.
+    /// NFS exports, with the same visibility and lifetime as `tmpfs`.
     #[serde(default)]
     pub nfs: Vec<NfsMount>,
-    /// What the pod's interface will have, which its network makes once the sandbox exists. `None` on the host's network.
+    /// The pod's IP address. The pod network creates the interface once the sandbox exists. `None` on the host network.
     #[serde(default)]
     pub address: Option<IpAddr>,
 }
@@ -49,10 +50,10 @@ pub struct IdRange {
     pub count: u32,
 }
 
-/// A file system in memory.
+/// An in-memory file system.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tmpfs {
-    /// An empty directory of the host that it is mounted on, in the sandbox's view alone.
+    /// The mount point: an empty host directory. The mount is visible only in the sandbox.
     pub path: PathBuf,
     pub size_bytes: Option<u64>,
     /// Permission bits of its root.
@@ -62,32 +63,32 @@ pub struct Tmpfs {
     pub gid: Option<u32>,
 }
 
-/// A directory of an NFS server.
+/// An NFS volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NfsMount {
-    /// What the pod calls it.
+    /// The volume's name in the pod spec.
     pub volume: String,
-    /// An empty directory of the host that it is mounted on, in the sandbox's view alone.
+    /// The mount point: an empty host directory. The mount is visible only in the sandbox.
     pub path: PathBuf,
-    /// A name or an address.
+    /// A hostname or an IP address.
     pub server: String,
     /// The absolute path that the server exports.
     pub export: String,
     pub read_only: bool,
-    /// Those of `mount.nfs`, one or several with commas in each.
+    /// `mount.nfs` options. Each entry may be a comma-separated list.
     pub options: Vec<String>,
 }
 
-/// A sandbox that exists.
+/// A running sandbox.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sandbox {
-    /// Where its network namespace can be opened (`/proc/<pid>/ns/net`); `None` on the host's network.
+    /// The path of its network namespace (`/proc/<pid>/ns/net`). `None` on the host network.
     pub network_namespace: Option<PathBuf>,
-    /// Whether it was made just now; false: it was found running.
+    /// True if the sandbox was just created, false if it was already running.
     pub created: bool,
 }
 
-/// How one container is kept apart.
+/// The isolation settings of one container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Isolation {
     /// [`SandboxSpec::dir`] of the pod's sandbox, which must exist.
@@ -96,26 +97,26 @@ pub struct Isolation {
     pub layers: Vec<PathBuf>,
     /// In the order in which they are mounted.
     pub mounts: Vec<Mount>,
-    /// Directories inside that the image wants to be volumes: what it has there, writable also where its root is not, and gone with the container.
-    /// Absolute, what lies deeper later. containerd makes its own.
+    /// The paths that the image declares as volumes. They keep the image's content, are writable even with a read-only
+    /// root, and are removed with the container. Absolute, with parents before children. containerd creates its own.
     #[serde(default)]
     pub image_volumes: Vec<PathBuf>,
     pub resources: Resources,
     pub user: User,
     pub privileges: Privileges,
-    /// Where the container writes its last words (`terminationMessagePath`), an absolute path inside.
+    /// `terminationMessagePath`: an absolute path in the container.
     pub termination_log: Option<PathBuf>,
-    /// [`ContainerSpec::dir`](super::ContainerSpec::dir) of a running container of the same pod whose processes it joins instead of
-    /// having its own. Without effect where they see each other's anyway.
+    /// The [`ContainerSpec::dir`](super::ContainerSpec::dir) of a running container in the same pod, whose PID
+    /// namespace this container joins. Has no effect if the containers already share one.
     #[serde(default)]
     pub processes_of: Option<PathBuf>,
-    /// Devices of the machine, beside those that every container has.
+    /// Host devices, in addition to those that every container has.
     #[serde(default)]
     pub devices: Vec<DeviceNode>,
     /// Volumes that are block devices.
     #[serde(default)]
     pub block_volumes: Vec<BlockVolume>,
-    /// What is run on the machine while the container is made, as the OCI runtime specification has it: some devices need that.
+    /// OCI hooks to run on the host while the container is created. Some devices need them.
     #[serde(default)]
     pub hooks: Option<serde_json::Value>,
 }
@@ -123,47 +124,47 @@ pub struct Isolation {
 /// A device inside a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceNode {
-    /// On the machine.
+    /// The path on the host.
     pub source: PathBuf,
-    /// Inside, absolute.
+    /// The absolute path in the container.
     pub path: PathBuf,
 }
 
-/// A volume that is a block device, inside a container. Its node there is the container's own: what becomes of its owner and mode changes nothing on
-/// the machine.
+/// A raw block volume in a container. The container gets its own device node, so changing the node's owner or mode does
+/// not affect the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockVolume {
-    /// On the machine: the device's node, or what leads to it.
+    /// The device node on the host, or a link to it.
     pub source: PathBuf,
-    /// Inside, absolute.
+    /// The absolute path in the container.
     pub path: PathBuf,
     /// The container may not write to it.
     pub read_only: bool,
 }
 
-/// A file or directory of the host inside a container.
+/// A host file or directory that is mounted into a container.
 ///
-/// **Who mounts it must get at it through [`Mount::bind`]** (or `Mount::open_source`), in the mount namespace of the pod's
-/// sandbox: containers may write what lies below `source`, and may put a symbolic link to the host's files there between any
-/// check of a path and its use. A descriptor stays what it was when it was opened.
+/// **A runtime must resolve it with [`Mount::bind`]** (or `Mount::open_source`), in the mount namespace of the pod's
+/// sandbox. Containers can write below `source`, so they could insert a symbolic link to host files between the check
+/// of a path and its use. An open descriptor cannot be redirected in that way.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
-    /// On the host, as the sandbox sees it. Chosen by the node: links in it are followed.
+    /// The host path, as the sandbox sees it. The node chooses it, so links in it are followed.
     pub source: PathBuf,
-    /// What is mounted instead of `source`, and never written to.
+    /// An image to mount read-only instead of `source`.
     #[serde(default)]
     pub image: Option<ImageFiles>,
-    /// What is meant below `source`, relative, chosen by the pod and possibly changed by its containers: nothing in it may
-    /// lead out of `source`.
+    /// A relative path below `source`. The pod chooses it and its containers can change the files along it, so it must
+    /// not be allowed to escape `source`.
     #[serde(default)]
     pub sub_path: Option<PathBuf>,
-    /// Directories of `sub_path` that are missing are made, with the permissions of `source`.
+    /// Creates missing directories of `sub_path`, with the permissions of `source`.
     #[serde(default)]
     pub create_sub_path: bool,
-    /// Inside, absolute.
+    /// The absolute path in the container.
     pub destination: PathBuf,
     pub read_only: bool,
-    /// Read-only also for what is mounted below it (`recursiveReadOnly`).
+    /// Makes submounts read-only too (`recursiveReadOnly`).
     pub recursive_read_only: bool,
     pub propagation: Propagation,
 }
@@ -171,9 +172,9 @@ pub struct Mount {
 /// The files of an image.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageFiles {
-    /// The image's digest: its name for a runtime that keeps images itself.
+    /// The image's digest, for a runtime that has its own image store.
     pub id: String,
-    /// As [`Isolation::layers`], for the others.
+    /// The layer directories as in [`Isolation::layers`], for all other runtimes.
     pub layers: Vec<PathBuf>,
 }
 
@@ -195,36 +196,36 @@ pub struct Resources {
     pub cpu_quota_us: Option<i64>,
     pub memory_limit_bytes: Option<u64>,
     pub pids_max: Option<u64>,
-    /// As wished; what this process may not set is set as near as it may.
+    /// The requested value. If this process may not set it, the closest permitted value is used.
     pub oom_score_adj: i32,
 }
 
-/// Whom the main process runs as.
+/// The user that the main process runs as.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
     /// `USER` of the image: `name`, `name:group`, `uid`, `uid:gid` or empty; looked up in the image's own `/etc/passwd`.
     pub image: String,
-    /// `runAsUser`; wins over the image's.
+    /// `runAsUser`. Overrides the image's user.
     pub uid: Option<u32>,
-    /// `runAsGroup`; wins over the image's.
+    /// `runAsGroup`. Overrides the image's group.
     pub gid: Option<u32>,
     /// `supplementalGroups` and `fsGroup`.
     pub groups: Vec<u32>,
-    /// `supplementalGroupsPolicy: Strict`: without those that the image's own `/etc/group` has for its user.
+    /// `supplementalGroupsPolicy: Strict`: ignores the user's groups in the image's `/etc/group`.
     #[serde(default)]
     pub only_these_groups: bool,
-    /// `runAsNonRoot`: refused with a configuration error if it came out as uid 0.
+    /// `runAsNonRoot`: fails with a configuration error if the user resolves to UID 0.
     pub never_root: bool,
 }
 
-/// What the main process may do.
+/// The privileges of the main process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Privileges {
     /// All capabilities, all devices, nothing masked, no seccomp.
     pub privileged: bool,
     /// Added to the default set, without `CAP_`; `ALL` is all of them.
     pub add_capabilities: Vec<String>,
-    /// Taken away from the default set, before `add_capabilities`; `ALL` is all of them.
+    /// Removed from the default set before `add_capabilities` is applied. `ALL` removes all of them.
     pub drop_capabilities: Vec<String>,
     /// `allowPrivilegeEscalation: false`.
     pub no_new_privileges: bool,
@@ -232,33 +233,33 @@ pub struct Privileges {
     /// `procMount: Unmasked`.
     pub unmasked_proc: bool,
     pub seccomp: Seccomp,
-    /// Which files, ports and processes are out of reach, whatever else is allowed.
+    /// Landlock rules for files, ports and processes. They apply regardless of the other privileges.
     #[serde(default)]
     pub landlock: Option<Landlock>,
     #[serde(default)]
     pub apparmor: AppArmor,
 }
 
-/// The profile of AppArmor that its programs run under.
+/// The AppArmor profile of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AppArmor {
-    /// Whatever the runtime does by itself: `oci` nothing, containerd as with `RuntimeDefault`.
+    /// Not specified. `oci` applies no profile, and containerd behaves as with `RuntimeDefault`.
     #[default]
     Unsaid,
     Unconfined,
-    /// The runtime's own. A privileged container has none.
+    /// The runtime's default profile. A privileged container gets none.
     RuntimeDefault,
-    /// One that is loaded on this machine, by its name.
+    /// The name of a profile that is loaded on this machine.
     Localhost(String),
 }
 
-/// Which system calls are refused.
+/// The seccomp profile of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Seccomp {
     #[default]
     Unconfined,
-    /// The usual profile of container runtimes.
+    /// The default profile that container runtimes commonly use.
     RuntimeDefault,
-    /// A profile file of the node, in the JSON of the OCI runtime specification.
+    /// A profile file on the node, in the JSON format of the OCI runtime specification.
     Localhost(PathBuf),
 }

@@ -1,17 +1,17 @@
-//! How one container is run: the trait [`Runtime`] and its implementations `oci`, `process`, `task` and `sim`. A program may bring another
-//! one (`added`).
+//! Container runtimes: the [`Runtime`] trait and its implementations `oci`, `process`, `task` and `sim`. A program can
+//! register one more (see `added`).
 //!
-//! A runtime starts, finds again, signals and reaps containers. It never decides whether or when a container
-//! should run, and knows nothing of pods, probes or restart policies: that is `node`, its only caller.
+//! A runtime starts, adopts, signals and reaps containers. It never decides whether or when a container should run, and
+//! knows nothing about probes or restart policies. Those belong to `node`, its only caller.
 //!
 //! ```text
-//! isolation, mount_source         what a container has of its machine, and how that is bound safely
-//! shim                            the small processes that hold containers, so that these outlive the agent
-//! container_log, stats            what it writes, and what it uses
-//! session, attach, spdy, terminal streams into it
-//! proc, signal, reap              the machine's processes, read, signalled, and heard of when they end
+//! isolation, mount_source          a container's access to the host, and safe bind mounts
+//! shim                             small parent processes that let containers outlive the agent
+//! container_log, stats             container logs and resource usage
+//! session, attach, spdy, terminal  streams for exec and attach
+//! proc, signal, reap               reading, signaling and reaping host processes
 //! ```
-// Allowed in three modules, whose headers say why: `signal`, `reap` and `oci::seccomp::install`.
+// Allowed in three modules, whose headers give the reason: `signal`, `reap` and `oci::seccomp::install`.
 #![deny(unsafe_code)]
 
 #[doc(hidden)]
@@ -67,12 +67,13 @@ pub use stats::Stats;
 
 /// The exit code of a container that could not be started, as containerd reports it.
 pub const START_ERROR_EXIT_CODE: i32 = 128;
-/// The exit code of a container whose end nobody saw (kubelet: `ContainerStatusUnknown`), and of one killed by SIGKILL.
+/// The exit code of a container that was killed by SIGKILL or whose exit was not observed (kubelet:
+/// `ContainerStatusUnknown`).
 pub const SIGKILL_EXIT_CODE: i32 = 137;
-/// The message of an end that no shim has told, for it was killed, too.
+/// The exit message of a container whose shim was killed before it could record the exit.
 pub const SHIM_KILLED: &str = "the shim that held the container was killed, and the container with it";
 
-/// Everything a runtime must know to run one attempt of one container.
+/// The specification of one attempt of one container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerSpec {
     /// Unique on the node: pod uid, container name and attempt.
@@ -83,10 +84,10 @@ pub struct ContainerSpec {
     pub container: String,
     /// 0 for the first run; equals the restart count.
     pub attempt: u32,
-    /// `command` of the container; what an image's entry point would be where empty.
+    /// The container's `command`, or the image's entrypoint if that is empty.
     pub command: Vec<String>,
     pub args: Vec<String>,
-    /// The whole environment that the pod asks for, in order. A runtime may add to it, never override it.
+    /// The environment from the pod spec, in order. A runtime may add variables but must not override these.
     pub env: Vec<(String, String)>,
     pub working_dir: Option<PathBuf>,
     /// State of this attempt; owned by the runtime, removed by [`Container::cleanup`].
@@ -98,48 +99,48 @@ pub struct ContainerSpec {
     pub pod_ip: Option<IpAddr>,
     /// The first declared `containerPort`.
     pub port: Option<u16>,
-    /// A file on which the agent holds a shared lock (flock(2)). The container is killed as soon as nobody holds one: it must
-    /// not run on without its agent, which alone knows whether it still may.
+    /// A file on which the agent holds a shared lock (flock(2)). The container is killed as soon as the lock is
+    /// released, because only the agent knows whether it may keep running.
     #[serde(default)]
     pub bound_to: Option<PathBuf>,
-    /// A file that says until when the node holds its lease, see `shim::bound`. The container is killed as soon as that is over, also if the agent
-    /// stands still and cannot say so.
+    /// A file that holds the expiry time of the node's lease (see `shim::bound`). The container is killed when the
+    /// lease expires, even if the agent is frozen.
     #[serde(default)]
     pub lease: Option<PathBuf>,
     /// The main process has a terminal.
     #[serde(default)]
     pub tty: bool,
-    /// Its stdin is open, for `attach`.
+    /// Keeps stdin open for `attach`.
     #[serde(default)]
     pub stdin: bool,
-    /// Its stdin ends with the first client that attaches.
+    /// Closes stdin when the first attached client disconnects.
     #[serde(default)]
     pub stdin_once: bool,
-    /// What asks it to end; SIGTERM where neither pod nor image say.
+    /// The signal that stops the container. Defaults to SIGTERM if neither the pod nor the image sets one.
     #[serde(default)]
     pub stop_signal: Option<i32>,
-    /// For the runtimes that isolate; the others ignore it.
+    /// Used by isolating runtimes and ignored by the others.
     #[serde(default)]
     pub isolation: Option<Isolation>,
-    /// Where command line and environment are kept if they must not lie on a disk: a directory in memory, which whoever names it removes. `None`:
-    /// beside everything else, in `dir`.
+    /// An in-memory directory for the command line and environment, if they must not be written to disk. The caller
+    /// removes it. With `None` they are stored in `dir`.
     #[serde(default)]
     pub private_dir: Option<PathBuf>,
 }
 
-/// How a container ended.
+/// The exit status of a container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExitStatus {
-    /// The exit code; 128 + signal where a signal ended it.
+    /// The exit code, or 128 + the signal number if a signal killed the container.
     pub code: i32,
     pub signal: Option<i32>,
     #[serde(with = "rfc3339")]
     pub finished_at: Timestamp,
-    /// Kubernetes' reason, where the runtime knows better than the code (`StartError`, `OOMKilled`).
+    /// The Kubernetes reason, if the runtime knows more than the exit code shows (`StartError`, `OOMKilled`).
     pub reason: Option<String>,
     pub message: Option<String>,
-    /// The most memory that it had used at once. Its control group tells, and then it is with what the kernel kept for it; where there is none that
-    /// does, it is what its largest process had.
+    /// Peak memory usage. It comes from the container's cgroup and then includes kernel memory. If no cgroup reports
+    /// it, it is the peak of the largest process.
     #[serde(default)]
     pub memory_peak_bytes: Option<u64>,
 }
@@ -164,15 +165,15 @@ impl ExitStatus {
     }
 }
 
-/// What a command run inside a container gave.
+/// The result of a command that ran in a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExecResult {
     pub code: i32,
-    /// stdout and stderr in the order they came, at most [`EXEC_OUTPUT_BYTES_MAX`]; the rest is dropped.
+    /// Interleaved stdout and stderr, truncated to [`EXEC_OUTPUT_BYTES_MAX`].
     pub output: Vec<u8>,
 }
 
-/// Whom the main process of a container began as, by the container's own ids.
+/// The user that a container's main process started as, with IDs as the container sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProcessUser {
     pub uid: u32,
@@ -181,21 +182,23 @@ pub struct ProcessUser {
     pub groups: Vec<u32>,
 }
 
-/// More output of an exec than this is read and thrown away (kubelet limits a probe's output to 10 KiB).
+/// Exec output beyond this size is read and discarded. (The kubelet limits a probe's output to 10 KiB.)
 pub const EXEC_OUTPUT_BYTES_MAX: usize = 16 * 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
-    /// The container cannot run as it is written: reported as `CreateContainerConfigError`.
+    /// The container's configuration is invalid. Reported as `CreateContainerConfigError`.
     #[error("{0}")]
     Config(String),
-    /// The runtime was asked properly and the container did not start: an exit with code 128, reported as `RunContainerError`.
+    /// The configuration was valid but the container failed to start. Reported as `RunContainerError`, with exit code
+    /// 128.
     #[error("{0}")]
     Start(String),
-    /// What the container needs is not there, or not yet; tried again. `reason` is Kubernetes' word for why it waits.
+    /// Something that the container needs is not available, and the start will be retried. `reason` is the Kubernetes
+    /// waiting reason.
     #[error("{message}")]
     Waiting { reason: &'static str, message: String },
-    /// A volume that the sandbox mounts itself cannot be had now.
+    /// A volume that the sandbox mounts itself is currently unavailable.
     #[error("cannot mount the volume {volume:?}: {why}")]
     Volume { volume: String, why: String },
     #[error("the runtime {runtime} cannot {what}")]
@@ -209,7 +212,7 @@ pub enum RuntimeError {
 }
 
 impl RuntimeError {
-    /// The runtime cannot make the container, and nothing of it has run: reported as `CreateContainerError`.
+    /// Creates the error for a container that could not be created and has not run. Reported as `CreateContainerError`.
     pub fn not_created(message: impl Into<String>) -> Self {
         Self::Waiting { reason: "CreateContainerError", message: message.into() }
     }
@@ -220,44 +223,45 @@ impl RuntimeError {
     }
 }
 
-/// A way to run containers. One value serves all containers of a node.
+/// A container runtime. One instance serves all containers of a node.
 #[async_trait]
 pub trait Runtime: Send + Sync {
     /// The `handler` of the RuntimeClasses that select it.
     fn name(&self) -> &'static str;
 
-    /// Whether its containers run images with files, limits and a network of their own: then they need a sandbox, and
-    /// [`ContainerSpec::isolation`].
+    /// Whether containers run from images, with their own file system, limits and network. If so, they need a sandbox
+    /// and [`ContainerSpec::isolation`].
     fn isolates(&self) -> bool {
         false
     }
 
-    /// Its own images, where it keeps them itself. `None`: it runs what the node's image service has unpacked.
+    /// Returns the runtime's own image store. `None` if it runs images that the node's image service has unpacked.
     fn images(&self) -> Option<&dyn Images> {
         None
     }
 
-    /// What keeps it from being asked anything, where it is somebody else's service; `None` in it while all is well.
+    /// For a runtime that is an external service, returns a channel with the reason why it is unavailable. The value is
+    /// `None` while the service is healthy.
     fn trouble(&self) -> Option<watch::Receiver<Option<String>>> {
         None
     }
 
-    /// Makes what the containers of a pod share, or finds it where it exists already and lives. It outlives the agent.
+    /// Creates a pod's sandbox, or returns the one that is already running. The sandbox outlives the agent.
     async fn create_sandbox(&self, _: SandboxSpec) -> Result<Sandbox, RuntimeError> {
         Ok(Sandbox::default())
     }
 
-    /// The sandbox whose state is in `dir`, if it lives.
+    /// Returns the sandbox whose state is in `dir`, if it is running.
     async fn find_sandbox(&self, _dir: &Path) -> Option<Sandbox> {
         None
     }
 
-    /// Changes the limits of a pod as a whole while it runs.
+    /// Changes the pod-level limits of a running pod.
     async fn update_sandbox(&self, _dir: &Path, _: &Resources) -> Result<(), RuntimeError> {
         Ok(())
     }
 
-    /// Ends everything in the sandbox whose state is in `dir`, and removes all of it. Not an error where nothing is.
+    /// Kills everything in the sandbox whose state is in `dir`, and removes the sandbox. Succeeds if it does not exist.
     async fn remove_sandbox(&self, _dir: &Path) -> Result<(), RuntimeError> {
         Ok(())
     }
@@ -265,21 +269,23 @@ pub trait Runtime: Send + Sync {
     /// Starts a container and returns once it runs.
     async fn start(&self, spec: ContainerSpec) -> Result<Arc<dyn Container>, RuntimeError>;
 
-    /// Finds the container whose state is in `dir` after the agent restarted: still running, or finished (then
-    /// [`Container::wait`] answers at once). `None`: nothing ever started there, or nothing is known of it.
+    /// Finds the container whose state is in `dir` after an agent restart. It may be running or may have exited, in
+    /// which case [`Container::wait`] returns immediately. Returns `None` if no container was started there or no state
+    /// is left.
     ///
     /// # Errors
-    /// It cannot be said now: the container may run, and whoever asks does so again.
+    /// The state cannot be determined right now. The container may be running, so the caller must retry.
     async fn adopt(&self, dir: &Path) -> Result<Option<Arc<dyn Container>>, RuntimeError>;
 }
 
-/// Images that a runtime keeps itself. It holds them against the policy of this machine.
+/// A runtime's own image store. It enforces the node's image policy.
 #[async_trait]
 pub trait Images: Send + Sync {
-    /// The image that a pod asks for, fetched if its policy says so. Its digest is what [`ContainerSpec::image`] has to be.
+    /// Returns the requested image, pulling it if the pull policy requires that. Use its digest as
+    /// [`ContainerSpec::image`].
     async fn ensure(&self, request: PullRequest) -> Result<ReadyImage, ImageError>;
 
-    /// Removes images that nobody needs: when the disk is too full, or, with `all`, each of them.
+    /// Removes unused images if the disk is too full. With `all`, removes every unused image regardless.
     async fn collect(&self, all: bool) -> Result<Collected, ImageError>;
 }
 
@@ -287,22 +293,23 @@ pub trait Images: Send + Sync {
 #[async_trait]
 pub trait Container: Send + Sync {
     fn id(&self) -> &str;
-    /// The process id, where the container is a process.
+    /// The PID, if the container is a process.
     fn pid(&self) -> Option<u32>;
     fn started_at(&self) -> Timestamp;
-    /// Resolves when the container has ended and nothing of it runs any more. May be called any number of times.
+    /// Resolves when the container has exited and none of its processes remain. May be called any number of times.
     async fn wait(&self) -> ExitStatus;
-    /// Sends a signal to its main process; to the group of that where nothing isolates it. Not an error when it has ended already.
+    /// Sends a signal to the main process, or to its process group if the container is not isolated. Succeeds if the
+    /// container has already exited.
     async fn signal(&self, signal: i32) -> Result<(), RuntimeError>;
-    /// Asks it to end, by the signal that it wants for that.
+    /// Sends the container's stop signal.
     async fn ask_to_end(&self) -> Result<(), RuntimeError> {
         self.signal(signal::SIGTERM).await
     }
-    /// Ends everything in the container at once. Not an error when it has ended already.
+    /// Kills every process in the container. Succeeds if the container has already exited.
     async fn kill(&self) -> Result<(), RuntimeError>;
     /// Runs a command with the environment and working directory of the container.
     async fn exec(&self, command: &[String], timeout: Duration) -> Result<ExecResult, RuntimeError>;
-    /// Removes the state of an ended container (not its logs).
+    /// Removes the state of an exited container, but not its logs.
     async fn cleanup(&self) -> Result<(), RuntimeError>;
 
     /// Runs a command like [`Container::exec`], with live streams.
@@ -310,37 +317,37 @@ pub trait Container: Send + Sync {
         Err(RuntimeError::Unsupported { runtime: self.runtime(), what: "run commands in its containers" })
     }
 
-    /// Connects to the main process: its input where the spec opened it, and its output from now on. Dropping the session
-    /// leaves the process running.
+    /// Attaches to the main process: to its output from now on, and to its stdin if the spec keeps that open. Dropping
+    /// the session leaves the process running.
     async fn attach(&self) -> Result<Session, RuntimeError> {
-        Err(RuntimeError::Unsupported { runtime: self.runtime(), what: "be attached to" })
+        Err(RuntimeError::Unsupported { runtime: self.runtime(), what: "attach to its containers" })
     }
 
-    /// Whom its main process began as, where the runtime has chosen that.
+    /// Returns the user that the main process started as, if the runtime chose it.
     async fn user(&self) -> Option<ProcessUser> {
         None
     }
 
-    /// What it uses now.
+    /// Returns the current resource usage.
     async fn stats(&self) -> Result<Stats, RuntimeError> {
         Err(RuntimeError::Unsupported { runtime: self.runtime(), what: "measure its containers" })
     }
 
-    /// How many of its processes the kernel has killed for want of memory, where that is counted.
+    /// Returns how many of the container's processes were OOM-killed, if the runtime counts that.
     async fn oom_kills(&self) -> Option<u64> {
         None
     }
 
-    /// Changes its limits while it runs.
+    /// Changes the limits of the running container.
     async fn update(&self, _: &Resources) -> Result<(), RuntimeError> {
-        Err(RuntimeError::Unsupported { runtime: self.runtime(), what: "change the limits of a container that runs" })
+        Err(RuntimeError::Unsupported { runtime: self.runtime(), what: "change the limits of a running container" })
     }
 
     /// The name of its runtime.
     fn runtime(&self) -> &'static str;
 }
 
-/// Resolves when whoever watches a container has seen its end.
+/// Resolves when the container's watcher task has published an exit status.
 #[cfg(target_os = "linux")]
 #[doc(hidden)]
 pub async fn seen_end(exit: &watch::Receiver<Option<ExitStatus>>) -> ExitStatus {
@@ -348,12 +355,12 @@ pub async fn seen_end(exit: &watch::Receiver<Option<ExitStatus>>) -> ExitStatus 
     let known = exit.wait_for(Option::is_some).await.ok().and_then(|status| status.clone());
     match known {
         Some(status) => status,
-        // The watcher went with its runtime: this agent is ending, the container is not.
+        // The watcher was dropped with its tokio runtime. The agent is exiting, but the container keeps running.
         None => std::future::pending().await,
     }
 }
 
-/// The runtimes of a node by name, and which one a pod gets that names none.
+/// A node's runtimes by name, and the default for pods that select none.
 #[derive(Clone)]
 pub struct Runtimes {
     default: &'static str,
@@ -379,12 +386,13 @@ impl Runtimes {
         self.by_name.keys().copied()
     }
 
-    /// Each of them, by name.
+    /// Returns all runtimes, ordered by name.
     pub fn all(&self) -> impl Iterator<Item = &Arc<dyn Runtime>> {
         self.by_name.values()
     }
 
-    /// The runtime that a RuntimeClass names as its handler, if this node has it; without a name the default.
+    /// Returns the runtime for a RuntimeClass handler if this node has it, or the default runtime if `handler` is
+    /// `None`.
     pub fn select(&self, handler: Option<&str>) -> Option<Arc<dyn Runtime>> {
         self.by_name.get(handler.filter(|handler| !handler.is_empty()).unwrap_or(self.default)).cloned()
     }

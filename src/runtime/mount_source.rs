@@ -1,10 +1,11 @@
-//! Finds and binds what a [`Mount`] means, safe against containers that write where it lies.
+//! Resolves and bind-mounts the source of a [`Mount`], safely even if containers can write to the volume.
 //!
 //! ```text
 //! source ──open──> descriptor ──openat2(sub_path, RESOLVE_BENEATH)──> descriptor ──mount /proc/self/fd/N──> staging ──> container
 //! ```
-//! No path is looked up twice: what was checked is what is mounted. Called by the pod's shim, in the mount namespace of the
-//! sandbox, since file systems in memory are there only. Must never resolve a part of `sub_path` in any other way.
+//! No path is resolved twice, so the file that was checked is the file that is mounted. The pod's shim calls this in
+//! the sandbox's mount namespace, because tmpfs volumes exist only there. `sub_path` must never be resolved in any
+//! other way.
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Component, Path, PathBuf};
 
@@ -15,14 +16,14 @@ use nix::sys::stat::{Mode, SFlag, fchmod, fstat, mkdirat};
 
 use super::{Mount, RuntimeError};
 
-/// The kernel gives up a lookup when somebody renames at that moment; so often it is tried again.
+/// How many times to try a lookup that the kernel aborts because of a concurrent rename.
 const LOOKUP_TRIES: u32 = 128;
 
 impl Mount {
-    /// Opens what is to be mounted (`O_PATH`), and makes what is missing of it if that is wished.
+    /// Opens the mount source with `O_PATH`, creating missing directories if `create_sub_path` is set.
     ///
     /// # Errors
-    /// [`RuntimeError::Config`] in words for the pod's owner where `sub_path` is not there, or leads out of `source`.
+    /// [`RuntimeError::Config`] with a message for the pod's owner if `sub_path` does not exist or escapes `source`.
     pub fn open_source(&self) -> Result<OwnedFd, RuntimeError> {
         let refused = |why: &str| {
             let sub_path = self.sub_path.clone().unwrap_or_default();
@@ -39,7 +40,8 @@ impl Mount {
         }
     }
 
-    /// The same; `None` where `sub_path` is not there. Its errors say what is wrong and not of what.
+    /// Like [`Mount::open_source`], but returns `None` if `sub_path` does not exist. Errors give the cause without
+    /// naming the mount.
     pub fn find_source(&self) -> Result<Option<OwnedFd>, RuntimeError> {
         let refused = |why: &str| RuntimeError::Config(why.to_owned());
         let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
@@ -58,20 +60,20 @@ impl Mount {
         let why = match found {
             Ok(found) => return Ok(Some(found)),
             Err(Errno::ENOENT) => return Ok(None),
-            Err(Errno::EXDEV) => "it leads out of its volume",
+            Err(Errno::EXDEV) => "it points outside its volume",
             Err(Errno::EROFS) => "there is no such file or directory in the volume, which is read-only",
-            Err(Errno::ELOOP) => "a symbolic link in it leads nowhere",
+            Err(Errno::ELOOP) => "a symbolic link in it cannot be resolved",
             Err(Errno::ENOTDIR) => "a part of it is not a directory",
             Err(errno) => errno.desc(),
         };
         Err(refused(why))
     }
 
-    /// Binds it, with all that is mounted below it, on `at`, which is made if it is missing: a place of the runtime's own
-    /// that no container can write. That place is safe to be given as a source to who resolves paths again.
+    /// Recursively bind-mounts the source on `at`, creating `at` if needed. `at` must belong to the runtime and not be
+    /// writable by any container. It is then safe to pass to code that resolves paths again.
     pub fn bind(&self, at: &Path) -> Result<(), RuntimeError> {
         let source = self.open_source()?;
-        let stat = fstat(&source).map_err(|errno| RuntimeError::io("cannot look at", &self.source)(errno.into()))?;
+        let stat = fstat(&source).map_err(|errno| RuntimeError::io("cannot stat", &self.source)(errno.into()))?;
         let is_dir = SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT == SFlag::S_IFDIR;
         let made = if is_dir {
             std::fs::create_dir_all(at)
@@ -85,7 +87,7 @@ impl Mount {
     }
 }
 
-/// The names in a relative path; `None` where it could go anywhere but down.
+/// Splits a relative path into its components. Returns `None` if it is absolute or contains `..`.
 fn parts(path: &Path) -> Option<Vec<&std::ffi::OsStr>> {
     path.components()
         .filter(|part| *part != Component::CurDir)
@@ -96,7 +98,7 @@ fn parts(path: &Path) -> Option<Vec<&std::ffi::OsStr>> {
         .collect()
 }
 
-/// Opens a path without ever leaving `root`, neither by `..` nor by a link, whatever is renamed meanwhile.
+/// Opens a path without leaving `root` through `..` or a link, even during concurrent renames.
 fn beneath(root: &OwnedFd, path: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
     let resolve = ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS;
     let mut found = Err(Errno::EAGAIN);
@@ -109,9 +111,9 @@ fn beneath(root: &OwnedFd, path: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
     found
 }
 
-/// Makes the missing directories one by one, each in a parent that is held open.
+/// Creates the missing directories one by one, each relative to an open descriptor of its parent.
 fn make(root: &OwnedFd, parts: &[&std::ffi::OsStr]) -> nix::Result<OwnedFd> {
-    // As kubelet: else a container that is not root could not write there.
+    // Copy the volume's mode, as the kubelet does. Otherwise a non-root container could not write there.
     let mode = Mode::from_bits_truncate(fstat(root)?.st_mode & 0o7777);
     let mut reached = PathBuf::new();
     let mut parent: Option<OwnedFd> = None;
@@ -129,7 +131,7 @@ fn make(root: &OwnedFd, parts: &[&std::ffi::OsStr]) -> nix::Result<OwnedFd> {
 
 fn make_one(at: &impl AsFd, name: &std::ffi::OsStr, mode: Mode) -> nix::Result<OwnedFd> {
     let made = match mkdirat(at, name, Mode::S_IRWXU) {
-        // Somebody else's, or a link that leads nowhere.
+        // Created concurrently, or a dangling link.
         Err(Errno::EEXIST) => false,
         made => made.map(|()| true)?,
     };
@@ -159,7 +161,7 @@ mod tests {
         Ok(std::fs::read_link(format!("/proc/self/fd/{}", opened.as_raw_fd())).unwrap())
     }
 
-    /// A volume beside something that its containers must not reach.
+    /// Creates a volume next to files that its containers must not reach.
     fn volume() -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().canonicalize().unwrap();
@@ -183,7 +185,7 @@ mod tests {
         for create in [false, true] {
             for hostile in ["up", "up/shadow", "root", "root/etc", "data/absolute", "magic", "up/new", "root/tmp/new"] {
                 let refused = below(&volume, hostile, create).unwrap_err();
-                assert!(refused.ends_with("it leads out of its volume"), "{hostile}: {refused}");
+                assert!(refused.ends_with("it points outside its volume"), "{hostile}: {refused}");
             }
             for hostile in ["../host", "/etc", "data/../../host", ".."] {
                 assert!(below(&volume, hostile, create).unwrap_err().contains("without '..'"), "{hostile}");
@@ -245,7 +247,7 @@ mod tests {
         assert_eq!(std::fs::read_dir(outside).unwrap().count(), 1, "something was made outside of the volume");
     }
 
-    /// In a mount namespace that ends with its thread.
+    /// Runs in a mount namespace that ends with the test's thread.
     #[test]
     fn what_was_found_is_what_is_mounted() {
         if !nix::unistd::geteuid().is_root() {

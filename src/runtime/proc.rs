@@ -1,7 +1,8 @@
-//! What `/proc` says of this machine's processes and of what is mounted for them: each kind of reading once, for all runtimes.
+//! Reads process and mount information from `/proc`, for all runtimes.
 //!
-//! The crate `procfs` reads it; what it leaves as the kernel writes it is put right here. Must never fail because of a process that ends
-//! while it is looked at: what is gone is left out. Numbers are recycled, so who signals a process compares its start time first.
+//! The `procfs` crate does the parsing, and this module decodes what it leaves raw. A process that exits while it is
+//! being read is skipped and never causes an error. PIDs are reused, so callers must compare the start time before they
+//! signal a process.
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
@@ -13,7 +14,7 @@ use procfs::{CurrentSI, KernelStats, ProcResult, ProcessCGroup};
 
 use crate::Stats;
 
-/// The kernel counts processes' CPU time for programs in hundredths of a second (`USER_HZ`), whatever its own clock is.
+/// `/proc` reports CPU time in hundredths of a second (`USER_HZ`), regardless of the kernel's tick rate.
 pub const NS_PER_TICK: u64 = 10_000_000;
 
 /// Some fields of `/proc/<pid>/stat`.
@@ -23,22 +24,22 @@ pub struct Stat {
     pub state: char,
     pub parent: i32,
     pub session: i32,
-    /// CPU time of its own, in clock ticks.
+    /// The process's own CPU time, in clock ticks.
     pub cpu_ticks: u64,
-    /// CPU time of its children that have ended, and of theirs, in clock ticks.
+    /// The CPU time of its reaped descendants, in clock ticks.
     pub waited_ticks: u64,
     /// In clock ticks since boot.
     pub start_ticks: u64,
 }
 
 impl Stat {
-    /// A zombie does not: it has ended, and nobody has asked how.
+    /// Whether the process is alive. A zombie is not.
     pub fn lives(&self) -> bool {
         !matches!(self.state, 'Z' | 'X')
     }
 }
 
-/// What living processes use.
+/// The resource usage of live processes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Used {
     pub cpu_ns: u64,
@@ -47,13 +48,13 @@ pub struct Used {
 }
 
 impl Used {
-    /// As the figures of a container.
+    /// Converts the usage to container stats.
     pub fn stats(self) -> Stats {
         Stats {
             at: Timestamp::now(),
             cpu_ns: Some(self.cpu_ns),
             memory_usage_bytes: Some(self.resident_bytes),
-            // What files take of it, the kernel can drop only with the processes: they have it mapped.
+            // File-backed pages count too, because the processes have them mapped.
             memory_working_set_bytes: Some(self.resident_bytes),
             memory_rss_bytes: Some(self.resident_bytes),
             processes: Some(self.processes),
@@ -64,7 +65,7 @@ impl Used {
 
 // ---- processes -------------------------------------------------------------------------------------------------------------------
 
-/// `None` where there is no such process.
+/// Returns `None` if the process does not exist.
 pub fn stat(pid: i32) -> Option<Stat> {
     stat_of(&Process::new(pid).ok()?)
 }
@@ -82,18 +83,18 @@ fn stat_of(process: &Process) -> Option<Stat> {
     })
 }
 
-/// All processes of this machine that may be seen.
+/// Lists all visible processes.
 pub fn processes() -> impl Iterator<Item = Stat> {
     all_processes().into_iter().flatten().flatten().filter_map(|process| stat_of(&process))
 }
 
-/// Whether the process that `start_ticks` belongs to still lives.
+/// Whether the process with this PID and start time is still alive.
 pub fn is_alive(pid: i32, start_ticks: u64) -> bool {
     stat(pid).is_some_and(|stat| stat.start_ticks == start_ticks && stat.lives())
 }
 
-/// Whether the process that `start_ticks` belongs to may still do anything. One that is ending does not, but may live for long: it gives back what it
-/// had mounted, and a server may be silent.
+/// Whether the process with this PID and start time can still run user code. An exiting process cannot, but may linger
+/// while it releases mounts of an unresponsive server.
 pub fn may_act(pid: i32, start_ticks: u64) -> bool {
     /// `PF_EXITING` of the kernel's `sched.h`.
     const EXITING: u32 = 0x4;
@@ -114,14 +115,14 @@ pub fn children(pid: i32) -> Vec<i32> {
     }
 }
 
-/// The command line of a process; empty for the kernel's own.
+/// Returns the command line of a process, which is empty for kernel threads.
 pub fn arguments(pid: i32) -> Vec<String> {
     let line = bytes(pid, "cmdline");
     let words = line.split(|byte| *byte == 0).filter(|word| !word.is_empty());
     words.map(|word| String::from_utf8_lossy(word).into_owned()).collect()
 }
 
-/// What a process was started with: `name=value` and a zero byte, again and again. Empty where that is not to be seen.
+/// Returns the initial environment of a process as NUL-terminated `name=value` entries. Empty if it cannot be read.
 pub(crate) fn environment(pid: i32) -> Vec<u8> {
     bytes(pid, "environ")
 }
@@ -129,14 +130,14 @@ pub(crate) fn environment(pid: i32) -> Vec<u8> {
 fn bytes(pid: i32, file: &str) -> Vec<u8> {
     let mut bytes = Vec::new();
     if let Ok(mut file) = Process::new(pid).and_then(|process| process.open_relative(file)) {
-        // It has ended meanwhile.
+        // The process may have exited meanwhile.
         let _ = file.read_to_end(&mut bytes);
     }
     bytes
 }
 
-/// What everything that a shim holds uses: its descendants, for it collects orphans. CPU time of those that have ended counts as
-/// soon as somebody has waited for them.
+/// Returns the total usage of a shim's descendants. The shim is a subreaper, so this includes orphans. The CPU time of
+/// an exited process counts once it has been reaped.
 pub fn used_below(shim: i32) -> Used {
     let ended = stat(shim).map_or(0, |stat| stat.waited_ticks);
     let mut used = Used { cpu_ns: ended * NS_PER_TICK, ..Used::default() };
@@ -151,7 +152,7 @@ pub fn used_below(shim: i32) -> Used {
     used
 }
 
-/// The same with the process itself: of a container that has no control group, its main process.
+/// Like [`used_below`], but includes the process itself. Used for the main process of a container without a cgroup.
 pub fn used_from(main: i32) -> Used {
     let mut used = used_below(main);
     if let Some(stat) = stat(main) {
@@ -162,18 +163,18 @@ pub fn used_from(main: i32) -> Used {
     used
 }
 
-/// 0 for a zombie, and for what is gone. (What `stat` says of it is less exact.)
+/// Returns the resident set size, or 0 for a zombie or a missing process. (The value in `stat` is less accurate.)
 pub fn resident_bytes(pid: i32) -> u64 {
     let status = Process::new(pid).and_then(|process| process.status());
     status.ok().and_then(|status| status.vmrss).unwrap_or(0) * 1024
 }
 
-/// Files and sockets that it has open; `None` where that is not to be seen.
+/// Counts the open file descriptors of a process. Returns `None` if they cannot be read.
 pub fn open_files(pid: i32) -> Option<usize> {
     Process::new(pid).and_then(|process| process.fd_count()).ok()
 }
 
-/// When it began, in seconds since 1970.
+/// Returns the start time in seconds since the Unix epoch.
 pub fn began_s(stat: &Stat) -> Option<f64> {
     let booted_s = KernelStats::current().ok()?.btime;
     Some(booted_s as f64 + (stat.start_ticks * NS_PER_TICK) as f64 / 1e9)
@@ -181,30 +182,30 @@ pub fn began_s(stat: &Stat) -> Option<f64> {
 
 // ---- this process ----------------------------------------------------------------------------------------------------------------
 
-/// A mask of the capabilities that this process may give to others: its bounding set.
+/// Returns the capability bounding set of this process as a mask.
 pub(crate) fn bounding_set() -> ProcResult<u64> {
     Ok(Process::myself()?.status()?.capbnd.unwrap_or(0))
 }
 
-/// The control groups that this process is in, one for each hierarchy.
+/// Returns this process's cgroups, one per hierarchy.
 pub(crate) fn own_groups() -> Vec<ProcessCGroup> {
     Process::myself().and_then(|me| me.cgroups()).map_or_else(|_| Vec::new(), |groups| groups.0)
 }
 
 // ---- mounts ----------------------------------------------------------------------------------------------------------------------
 
-/// What is mounted where for this process. What lies on top of something else comes later.
+/// Lists this process's mounts. A mount comes after the mounts that it covers.
 pub fn mounts() -> impl Iterator<Item = MountInfo> {
     mounts_of(Process::myself())
 }
 
-/// The same for another process. Nothing where that is not to be seen.
+/// Lists the mounts of another process. Empty if they cannot be read.
 pub(crate) fn mounts_of(process: ProcResult<Process>) -> impl Iterator<Item = MountInfo> {
     let file = process.and_then(|process| process.open_relative("mountinfo"));
     file.into_iter().flat_map(|file| read_mounts(BufReader::new(file)))
 }
 
-/// Line by line, for a shim has little memory. A path need not be UTF-8.
+/// Parses line by line to keep a shim's memory usage low. Paths need not be UTF-8.
 pub(crate) fn read_mounts(mountinfo: impl BufRead) -> impl Iterator<Item = MountInfo> {
     mountinfo.split(b'\n').map_while(Result::ok).filter_map(|line| {
         let mut mount = MountInfo::from_line(&String::from_utf8_lossy(&line)).ok()?;
@@ -213,7 +214,7 @@ pub(crate) fn read_mounts(mountinfo: impl BufRead) -> impl Iterator<Item = Mount
     })
 }
 
-/// The kernel writes blanks, ends of lines and backslashes in a path as octal numbers (`\040`).
+/// The kernel escapes whitespace and backslashes in a path as octal numbers (`\040`).
 fn unescaped(path: &Path) -> PathBuf {
     let mut rest = path.as_os_str().as_bytes();
     let mut plain = Vec::with_capacity(rest.len());

@@ -1,7 +1,7 @@
-//! The ends of this process's children, each with the most memory that it had: for the shims.
+//! Reaps a shim's children and reports the peak memory usage of each.
 //!
-//! `wait4(2)` is called by ourselves, and so unsafe: no library offers it, and nothing else tells what one process had that is gone. Must never
-//! hold anything else that is unsafe.
+//! Calls `wait4(2)` directly, which needs `unsafe`: no library offers it, and it is the only source for the memory
+//! usage of an exited process. Keep all other unsafe code out of this module.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -13,24 +13,24 @@ use nix::libc;
 
 use crate::{ExitStatus, SIGKILL_EXIT_CODE};
 
-/// What there is to hear of the children.
+/// The result of polling for exited children.
 #[derive(Debug)]
 pub(crate) enum Child {
-    /// This one has ended, and is told of once. Its memory is what the largest process had at once, of it and of those that it waited for itself. No
-    /// process has less than the shim had when it made it: a few MiB.
+    /// A child has exited, and is reported once. Its peak memory is that of the largest process among itself and the
+    /// descendants that it reaped. The value is at least the shim's size at fork time, a few MiB.
     Ended(i32, ExitStatus),
-    /// All others live.
+    /// All remaining children are running.
     Lives,
-    /// There are none.
+    /// No children remain.
     Gone,
 }
 
-/// The next child that has ended. Never waits.
+/// Reaps the next exited child. Never blocks.
 pub(crate) fn next() -> Child {
     let mut status = 0;
     let mut usage = MaybeUninit::<libc::rusage>::zeroed();
     let pid = loop {
-        // SAFETY: it writes to these two alone, which live for longer than the call.
+        // SAFETY: the call writes only to `status` and `usage`, which outlive it.
         let pid = unsafe { libc::wait4(-1, &raw mut status, libc::WNOHANG, usage.as_mut_ptr()) };
         match pid {
             0 => return Child::Lives,
@@ -39,7 +39,7 @@ pub(crate) fn next() -> Child {
             _ => return Child::Gone,
         }
     };
-    // SAFETY: it consists of numbers, for which zeros are values, too.
+    // SAFETY: `rusage` contains only integers, for which zero is a valid value.
     let peak_kib = unsafe { usage.assume_init() }.ru_maxrss;
     let ended = process::ExitStatus::from_raw(status);
     let exit = match ended.signal() {

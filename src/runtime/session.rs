@@ -1,6 +1,6 @@
-//! Live streams of a process in a container: what `exec -it` and `attach` are made of.
+//! The live streams of a process in a container, used for `exec -it` and `attach`.
 //!
-//! Data and seams only. Implemented by runtimes, used by `cluster`, which carries the streams to whoever asked.
+//! Contains only types and traits. The runtimes implement them, and `cluster` forwards the streams to API clients.
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -15,28 +15,29 @@ pub type Input = Pin<Box<dyn AsyncWrite + Send>>;
 /// Bytes out of a container.
 pub type Output = Pin<Box<dyn AsyncRead + Send>>;
 
-/// A command to run inside a container with its streams held by somebody.
+/// A request to run a command in a container with live streams.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecRequest {
     pub command: Vec<String>,
-    /// Gives it a terminal; then stderr is part of stdout.
+    /// Allocates a terminal, which merges stderr into stdout.
     pub tty: bool,
-    /// Connects stdin; else it is empty.
+    /// Connects stdin. Otherwise the command's stdin is empty.
     pub stdin: bool,
-    /// What the terminal begins with.
+    /// The initial terminal size.
     pub size: Option<TerminalSize>,
 }
 
-/// In characters.
+/// A terminal size in characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TerminalSize {
     pub width: u16,
     pub height: u16,
 }
 
-/// A process in a container and its streams. Dropping it closes them, and ends the process if it was started for it.
+/// A process in a container and its streams. Dropping the session closes the streams, and kills the process if it is an
+/// exec.
 pub struct Session {
-    /// Closing it is the end of the input.
+    /// Closing it sends EOF to the process.
     pub stdin: Option<Input>,
     pub stdout: Option<Output>,
     /// `None` with a terminal.
@@ -47,8 +48,8 @@ pub struct Session {
 /// The process behind a [`Session`].
 #[async_trait]
 pub trait SessionControl: Send + Sync {
-    /// Sets the size of its terminal. Nothing without one.
+    /// Resizes the terminal. Does nothing if there is none.
     async fn resize(&self, size: TerminalSize) -> Result<(), RuntimeError>;
-    /// Resolves when the process has ended. May be called any number of times.
+    /// Resolves when the process has exited. May be called any number of times.
     async fn wait(&self) -> ExitStatus;
 }

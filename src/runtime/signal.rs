@@ -1,7 +1,9 @@
-//! Signals by name, and sending them: real-time ones too, which no library sends, and by which systemd in a container wants to be ended.
+//! Parses signal names and sends signals. This includes real-time signals, which no library sends and which systemd in
+//! a container uses as its stop signal.
 //!
-//! The calls are our own, and so unsafe: they take numbers, and read no memory but what they are given. Must never hold anything else that is
-//! unsafe. Called by the shims, and by `node` for what an image or a pod asks for.
+//! The system calls are made directly, which needs `unsafe`. They take integers and read only the memory passed to
+//! them. Keep all other unsafe code out of this module. Called by the shims, and by `node` for the stop signal of an
+//! image or pod.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -11,14 +13,15 @@ use std::str::FromStr;
 use nix::libc;
 use nix::sys::signal::Signal;
 
-/// What asks a container to end where nobody says otherwise.
+/// The default stop signal.
 pub const SIGTERM: i32 = 15;
-/// SIGRTMIN to SIGRTMAX, as Docker and containerd count them, whatever a container's C library keeps for itself.
+/// SIGRTMIN to SIGRTMAX as Docker and containerd number them, regardless of which ones the container's C library
+/// reserves.
 const REAL_TIME: RangeInclusive<i32> = 34..=64;
-/// Other names of some.
+/// Alternative signal names.
 const ALIASES: [(&str, &str); 3] = [("SIGCLD", "SIGCHLD"), ("SIGIOT", "SIGABRT"), ("SIGPOLL", "SIGIO")];
 
-/// The number of a signal as images name it: `SIGQUIT`, `quit`, `3`, `SIGRTMIN+3`.
+/// Parses a signal as images specify it: `SIGQUIT`, `quit`, `3`, `SIGRTMIN+3`.
 pub fn number(text: &str) -> Option<i32> {
     if let Ok(number) = text.parse() {
         return (1..=*REAL_TIME.end()).contains(&number).then_some(number);
@@ -39,35 +42,39 @@ pub fn number(text: &str) -> Option<i32> {
     Signal::from_str(known).ok().map(|signal| signal as i32)
 }
 
-/// Sends a signal to a process, or to the group of `-pid`, which the caller has just found to be the one meant.
+/// Sends a signal to a process, or to a process group if `pid` is negative. The caller must have just verified the
+/// target's identity.
 ///
 /// # Errors
-/// It is gone, or there is no such signal.
+/// The target or the signal does not exist.
 pub fn send(pid: i32, signal: i32) -> io::Result<()> {
-    // SAFETY: it reads and writes no memory of this process.
+    // SAFETY: the call does not access this process's memory.
     match unsafe { libc::kill(pid, signal) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
 }
 
-/// Gives every signal its usual effect again, in a process that is to become a container's or to start some. Whoever runs an agent with
-/// `nohup` or behind `&` has it ignore some, and what is ignored is inherited: a shell in a container could never listen for them.
+/// Resets all signals to their default disposition, in a process that will become a container or start one. An agent
+/// started with `nohup` or `&` ignores some signals. Children inherit that, and a shell in a container could never trap
+/// them.
 pub fn hear_all() {
-    // Rust ignores SIGPIPE in its own programs, and undoes that in those that it starts.
+    // Rust programs ignore SIGPIPE, and already restore it for their children.
     for signal in (1..=*REAL_TIME.end()).filter(|signal| *signal != libc::SIGPIPE) {
-        // The handlers that Rust sets at its start, for stacks that overflow, go too: such a process still dies, only without their message.
-        set_effect(signal, libc::SIG_DFL);
+        // This also removes Rust's stack overflow handlers. An overflow still kills the process, but without a message.
+        set_disposition(signal, libc::SIG_DFL);
     }
 }
 
-/// Has a signal do nothing (`SIG_IGN`) or what is usual (`SIG_DFL`). Signals that cannot be changed stay. Asks the kernel itself: C libraries
-/// refuse to change 32 and 33, which they keep for their threads, and so a program would inherit them as ignored.
-fn set_effect(signal: i32, effect: libc::sighandler_t) {
-    // The kernel's `sigaction`, of which it reads as much as this architecture has: without flags, and blocking nothing.
-    let action = [effect, 0, 0, 0, 0];
+/// Sets a signal's disposition to `SIG_IGN` or `SIG_DFL`, if it can be changed. Uses the raw system call, because C
+/// libraries reserve signals 32 and 33 for threads and refuse to change them, so a program could inherit them as
+/// ignored.
+fn set_disposition(signal: i32, disposition: libc::sighandler_t) {
+    // The kernel's `sigaction` with no flags and an empty mask. Its size depends on the architecture.
+    let action = [disposition, 0, 0, 0, 0];
     let nothing = std::ptr::null_mut::<usize>();
-    // SAFETY: it reads `action` alone, which is longer than what it reads, and writes nothing. The effects that this is called with name no code.
+    // SAFETY: the call reads only `action`, which is large enough, and writes nothing. Callers never pass a handler
+    // function.
     unsafe {
         libc::syscall(libc::SYS_rt_sigaction, libc::c_long::from(signal), action.as_ptr(), nothing, size_of::<u64>());
     }
@@ -108,9 +115,9 @@ mod tests {
             let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap();
             u64::from_str_radix(ignored.trim(), 16).unwrap() & (1_u64 << (KEPT - 1)) != 0
         };
-        set_effect(KEPT, libc::SIG_IGN);
+        set_disposition(KEPT, libc::SIG_IGN);
         assert!(is_ignored());
-        set_effect(KEPT, libc::SIG_DFL);
+        set_disposition(KEPT, libc::SIG_DFL);
         assert!(!is_ignored());
     }
 

@@ -1,7 +1,7 @@
 //! The runtime `sim`: containers that only exist in memory, for scale tests and simulated time.
 //!
-//! A container runs until it is stopped (SIGTERM: exit 0 at once). `command: [exit, CODE, after, MS]` makes it end by
-//! itself. Nothing is written, nothing is adopted, an exec always succeeds.
+//! A container runs until it is stopped, and exits with 0 immediately on SIGTERM. With `command: [exit, CODE, after,
+//! MS]` it exits by itself. The runtime writes no files and adopts no containers, and an exec always succeeds.
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +35,7 @@ impl Runtime for SimRuntime {
             ["exit", code, "after", ms] => match (code.parse(), ms.parse()) {
                 (Ok(code), Ok(ms)) => Some((code, tokio::time::Instant::now() + Duration::from_millis(ms))),
                 _ => {
-                    return Err(RuntimeError::Config("sim: write command: [exit, CODE, after, MS]".to_owned()));
+                    return Err(RuntimeError::Config("sim: expected command: [exit, CODE, after, MS]".to_owned()));
                 }
             },
             _ => None,

@@ -1,16 +1,16 @@
-//! SPDY/3.1 frames, as far as Kubernetes' clients use them: to multiplex streams over one connection. Sans I/O.
+//! A sans-I/O codec for the subset of SPDY/3.1 that Kubernetes clients use to multiplex streams over one connection.
 //!
 //! ```text
-//! control  1 | version 3 (15 bits) | type (16) | flags (8) | length (24) | what the type says
+//! control  1 | version 3 (15 bits) | type (16) | flags (8) | length (24) | type-specific payload
 //! data     0 | stream (31 bits)                | flags (8) | length (24) | bytes
 //! ```
-//! Headers are compressed over the whole life of a connection, so every block must go through one [`Decoder`], in order. No
-//! client heeds SPDY's flow control, so there is none here either. Everything that a peer names has a limit. Used by
-//! the gateway for clients, and by the CLI and `containerd`, which are such.
+//! Header compression keeps state for the whole connection, so every header block must pass through one [`Decoder`] in
+//! order. Flow control is not implemented, because no client honors it. Every size that a peer controls is limited. The
+//! gateway uses this codec as a server, and the CLI and `containerd` use it as clients.
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress};
 
-/// Longest frame that is taken. Clients write what they have read at once, some 10 KiB.
+/// The maximum accepted frame size. Clients send one read at a time, which is tens of KiB.
 pub const FRAME_BYTES_MAX: usize = 1024 * 1024;
 /// Longest block of headers, decompressed.
 pub const HEADERS_BYTES_MAX: usize = 64 * 1024;
@@ -28,9 +28,9 @@ const PING: u16 = 6;
 const GOAWAY: u16 = 7;
 const HEADERS: u16 = 8;
 
-/// The status of RST_STREAM for a stream that is not wanted.
+/// The RST_STREAM status for a rejected stream.
 pub const REFUSED_STREAM: u32 = 3;
-/// The status of RST_STREAM for a stream that its sender gives up.
+/// The RST_STREAM status for a stream that its sender cancels.
 pub const CANCEL: u32 = 5;
 
 /// Names in lower case.
@@ -47,20 +47,20 @@ pub enum Frame {
     Data { stream: u32, fin: bool, bytes: Bytes },
 }
 
-/// What a peer sent is not SPDY/3.1, or too much of it.
+/// A peer sent invalid SPDY/3.1 or exceeded a limit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SpdyError {
-    #[error("SPDY version {0} is not spoken here, only 3")]
+    #[error("SPDY version {0} is not supported, only 3")]
     Version(u16),
     #[error("a SPDY frame of {0} bytes is longer than {FRAME_BYTES_MAX}")]
     FrameTooLong(usize),
     #[error("SPDY headers are longer than {HEADERS_BYTES_MAX} bytes")]
     HeadersTooLong,
-    #[error("a SPDY frame is damaged")]
+    #[error("a SPDY frame is malformed")]
     Damaged,
 }
 
-/// Cuts a peer's bytes into frames.
+/// Decodes a peer's bytes into frames.
 pub struct Decoder {
     buffer: BytesMut,
     inflate: Decompress,
@@ -77,10 +77,10 @@ impl Decoder {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// The next whole frame. Frames that mean nothing to us are skipped.
+    /// Returns the next complete frame. Frames of unused types are skipped.
     ///
     /// # Errors
-    /// When the connection cannot go on.
+    /// The input is invalid, and the connection must be closed.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, SpdyError> {
         while let Some(head) = self.buffer.first_chunk::<HEAD_BYTES>() {
             let mut head = &head[..];
@@ -136,7 +136,7 @@ impl Decoder {
             plain = &plain[length..];
             Ok(String::from_utf8_lossy(text).into_owned())
         };
-        // Each takes at least eight bytes, so a lie about their number ends with them.
+        // Each header takes at least eight bytes, so an inflated count fails when the input runs out.
         (0..count).map(|_| Ok((text()?.to_ascii_lowercase(), text()?))).collect()
     }
 
@@ -153,7 +153,7 @@ impl Decoder {
                 }
                 Err(_) => return Err(SpdyError::Damaged),
                 Ok(_) if plain.len() > HEADERS_BYTES_MAX => return Err(SpdyError::HeadersTooLong),
-                // Whoever leaves room has nothing more to say.
+                // Spare output capacity means that the decompressor has nothing more to emit.
                 Ok(_) if plain.len() < plain.capacity() => {
                     return if packed.is_empty() { Ok(plain) } else { Err(SpdyError::Damaged) };
                 }
@@ -163,7 +163,7 @@ impl Decoder {
     }
 }
 
-/// Makes bytes of frames.
+/// Encodes frames into bytes.
 pub struct Encoder {
     deflate: Compress,
 }
@@ -171,7 +171,7 @@ pub struct Encoder {
 impl Default for Encoder {
     fn default() -> Self {
         let mut deflate = Compress::new(Compression::fast(), true);
-        // Fails only in the middle of a stream. Without it, peers could still read what follows.
+        // This fails only in the middle of a stream. Peers could decode the headers even without the dictionary.
         let _ = deflate.set_dictionary(&dictionary());
         Self { deflate }
     }
@@ -237,14 +237,14 @@ fn control(kind: u16, fin: bool, body: &[u8], to: &mut BytesMut) {
     to.put_slice(body);
 }
 
-/// What headers often hold, in the order and form that SPDY/3 lays down: each word with its length in four bytes before it.
+/// The first part of the SPDY/3 header dictionary. Each word is preceded by its four-byte length.
 const WORDS: &str = "options head post put delete trace accept accept-charset accept-encoding accept-language accept-ranges \
     age allow authorization cache-control connection content-base content-encoding content-language content-length \
     content-location content-md5 content-range content-type date etag expect expires from host if-match if-modified-since \
     if-none-match if-range if-unmodified-since last-modified location max-forwards pragma proxy-authenticate \
     proxy-authorization range referer retry-after server te trailer transfer-encoding upgrade user-agent vary via warning \
     www-authenticate method get status 200\u{a0}OK version HTTP/1.1 url public set-cookie keep-alive origin";
-/// And then, without lengths.
+/// The rest of the dictionary, which has no length prefixes.
 const REST: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416417502504505\
     203 Non-Authoritative Information204 No Content301 Moved Permanently400 Bad Request401 Unauthorized403 Forbidden\
     404 Not Found500 Internal Server Error501 Not Implemented503 Service Unavailable\

@@ -1,8 +1,8 @@
 //! The runtime `task`: a container is an async Rust function that the embedding program registered by name.
 //!
-//! The name is `command[0]`, or what follows `task/` in the image. A function that returns an error exits with 1, one
-//! that panics with 101; both say why in the termination message. Tasks end with their process: nothing is adopted.
-//! A task that never awaits cannot be killed: it must be cooperative, as all async code.
+//! The name is `command[0]`, or the part of the image after `task/`. A function that returns an error exits with 1, and
+//! one that panics exits with 101. In both cases the termination message gives the cause. Tasks end with their process,
+//! so none are adopted. As with all async code, a task that never awaits cannot be killed.
 use std::collections::HashMap;
 use std::fmt::Display;
 use std::future::Future;
@@ -30,7 +30,7 @@ const SIGKILL: i32 = 9;
 
 type Task = Arc<dyn Fn(TaskContext) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
-/// The functions that pods may name. Cloning shares it; functions may be added at any time.
+/// The functions that pods can run. Clones share the same registry, and functions can be added at any time.
 #[derive(Clone, Default)]
 pub struct TaskRegistry(Arc<RwLock<HashMap<String, Task>>>);
 
@@ -39,7 +39,7 @@ impl TaskRegistry {
         Self::default()
     }
 
-    /// Registers a function, in place of an earlier one of the same name.
+    /// Registers a function, replacing any earlier one with the same name.
     pub fn register<F, Fut, E>(&self, name: impl Into<String>, task: F)
     where
         F: Fn(TaskContext) -> Fut + Send + Sync + 'static,
@@ -58,7 +58,7 @@ impl TaskRegistry {
     }
 }
 
-/// What a task knows of its container.
+/// A task's view of its container.
 #[derive(Clone)]
 pub struct TaskContext {
     spec: Arc<ContainerSpec>,
@@ -75,17 +75,18 @@ impl TaskContext {
         &self.spec.namespace
     }
 
-    /// How often this container was restarted before.
+    /// Returns the container's restart count.
     pub fn restarts(&self) -> u32 {
         self.spec.attempt
     }
 
-    /// The words after the task's name.
+    /// Returns the arguments after the task's name.
     pub fn args(&self) -> impl Iterator<Item = &str> {
         self.spec.command.iter().skip(1).chain(&self.spec.args).map(String::as_str)
     }
 
-    /// One that is no text is as [`env_text`](crate::env_text) writes it.
+    /// Returns an environment variable. A value that is not UTF-8 is encoded as described in
+    /// [`env_text`](crate::env_text).
     pub fn env(&self, name: &str) -> Option<&str> {
         self.spec.env.iter().rev().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
@@ -95,7 +96,7 @@ impl TaskContext {
         self.spec.pod_ip
     }
 
-    /// Resolves when the container is asked to stop (SIGTERM). What then takes longer than the grace period is cut off.
+    /// Resolves when the container is asked to stop (SIGTERM). The task is aborted if it outlasts the grace period.
     pub async fn stopped(&self) {
         self.stop.cancelled().await;
     }
@@ -105,12 +106,12 @@ impl TaskContext {
         &self.stop
     }
 
-    /// One line to the container's log, as if printed to stdout.
+    /// Writes a line to the container's log as stdout.
     pub fn log(&self, line: impl Display) {
         self.write(Stream::Stdout, &line.to_string());
     }
 
-    /// One line to the container's log, as if printed to stderr.
+    /// Writes a line to the container's log as stderr.
     pub fn log_error(&self, line: impl Display) {
         self.write(Stream::Stderr, &line.to_string());
     }
@@ -130,16 +131,16 @@ impl TaskContext {
 /// Runs registered functions as containers.
 pub struct TaskRuntime {
     registry: TaskRegistry,
-    /// Where the tasks run.
+    /// The tokio runtime that runs the tasks.
     on: Handle,
     running: TaskTracker,
-    /// The parents of every task's own.
+    /// The parent tokens of each task's cancellation tokens.
     stop: CancellationToken,
     kill: CancellationToken,
 }
 
 impl TaskRuntime {
-    /// Tasks run on the tokio runtime `on`, which should not be the one of the actors: a task may be slow to yield.
+    /// Tasks run on the tokio runtime `on`. It should not be the actors' runtime, because a task may be slow to yield.
     pub fn new(registry: TaskRegistry, on: Handle) -> Self {
         Self {
             registry,
@@ -150,8 +151,8 @@ impl TaskRuntime {
         }
     }
 
-    /// Asks every task to stop, gives them `grace` to do so, and cuts off the rest. What is started from now on is cut
-    /// off, too: the node ends.
+    /// Asks every task to stop, waits up to `grace`, and aborts the rest. Tasks that start later are aborted too,
+    /// because the node is shutting down.
     pub async fn shutdown(&self, grace: Duration) {
         self.stop.cancel();
         self.running.close();
@@ -159,13 +160,13 @@ impl TaskRuntime {
         self.kill();
     }
 
-    /// Cuts off every task, and whatever is started from now on: the node has died.
+    /// Aborts every task, including those that start later, as if the node had died.
     pub fn kill(&self) {
         self.kill.cancel();
     }
 }
 
-/// The name of the function that a container means.
+/// Returns the name of the function that a container runs.
 fn task_name(spec: &ContainerSpec) -> Option<&str> {
     let from_image = || spec.image.strip_prefix("task/").map(|name| name.split(':').next().unwrap_or(name));
     spec.command.first().map(String::as_str).or_else(from_image)
@@ -198,7 +199,7 @@ impl Runtime for TaskRuntime {
             stop: stop.clone(),
             log: Arc::new(Mutex::new((log, Lines::new(Stream::Stdout), Lines::new(Stream::Stderr)))),
         };
-        let (tell, exit) = watch::channel(None);
+        let (exit_tx, exit) = watch::channel(None);
         let kill = self.kill.child_token();
         let killed = kill.clone();
         let logged = context.clone();
@@ -217,7 +218,7 @@ impl Runtime for TaskRuntime {
                     }
                 },
             };
-            let _ = tell.send(Some(status));
+            let _ = exit_tx.send(Some(status));
         };
         self.running.spawn_on(life, &self.on);
         Ok(Arc::new(TaskContainer { spec, started_at: Timestamp::now(), stop, kill, exit }))
@@ -269,7 +270,7 @@ impl Container for TaskContainer {
         }
     }
 
-    /// A task knows only one signal: every one but SIGKILL asks it to stop.
+    /// Every signal except SIGKILL asks the task to stop.
     async fn signal(&self, signal: i32) -> Result<(), RuntimeError> {
         if signal == SIGKILL {
             self.kill.cancel();

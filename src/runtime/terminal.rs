@@ -1,7 +1,7 @@
-//! Pseudo-terminals for containers: opening one, its size, and the controlling side for an async runtime.
+//! Pseudo-terminals for containers: opening, resizing, and async I/O on the master side.
 //!
-//! Must never leave a descriptor to a child that was not meant to have it: everything is close-on-exec. A process gets the
-//! other side as its stdio; it becomes its controlling terminal when a session leader opens it (see `process::exec`).
+//! All descriptors are close-on-exec, so none leaks to an unrelated child. A process gets the slave side as its stdio.
+//! It becomes the controlling terminal when a session leader opens it (see `process::exec`).
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -17,10 +17,10 @@ use tokio::net::unix::pipe;
 
 use super::TerminalSize;
 
-/// A new terminal: the side that somebody types at (non-blocking), and the side of the process.
+/// Opens a terminal. Returns the non-blocking master side and the process's side.
 ///
 /// # Errors
-/// When the system has none left.
+/// The system has no free terminals.
 pub fn open(size: Option<TerminalSize>) -> io::Result<(File, File)> {
     let master = posix_openpt(OFlag::O_RDWR | OFlag::O_NOCTTY | OFlag::O_CLOEXEC)?;
     grantpt(&master)?;
@@ -36,27 +36,27 @@ pub fn open(size: Option<TerminalSize>) -> io::Result<(File, File)> {
     Ok((master, process))
 }
 
-/// Sets the size; whoever has the terminal in the foreground gets SIGWINCH.
+/// Sets the size. The terminal's foreground process group gets SIGWINCH.
 ///
 /// # Errors
-/// When it is no terminal.
+/// The descriptor is not a terminal.
 pub fn resize(terminal: impl AsFd, size: TerminalSize) -> io::Result<()> {
     let size = Winsize { ws_row: size.height, ws_col: size.width, ws_xpixel: 0, ws_ypixel: 0 };
     Ok(tcsetwinsize(terminal, size)?)
 }
 
 /// # Errors
-/// When the descriptor has no flags.
+/// The descriptor's flags cannot be read or set.
 pub fn set_nonblocking(of: impl AsFd) -> io::Result<()> {
     let flags = OFlag::from_bits_retain(fcntl(of.as_fd(), FcntlArg::F_GETFL)?);
     fcntl(of, FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;
     Ok(())
 }
 
-/// What a terminal prints, and where to type, for an async runtime.
+/// Returns async output and input streams for a terminal. Call this on a tokio runtime, with a non-blocking terminal.
 ///
 /// # Errors
-/// When the runtime cannot watch it. Must be called on a tokio runtime, with a non-blocking terminal.
+/// The terminal cannot be registered with the runtime.
 pub fn streams(master: &File) -> io::Result<(Screen, pipe::Sender)> {
     Ok((screen(master)?, keys(master)?))
 }
@@ -69,13 +69,13 @@ pub(crate) fn keys(master: &File) -> io::Result<pipe::Sender> {
     pipe::Sender::from_file_unchecked(master.try_clone()?)
 }
 
-/// What a terminal prints. It ends when no process has the other side any more.
+/// A terminal's output. It reaches EOF when no process has the other side open.
 pub struct Screen(pipe::Receiver);
 
 impl AsyncRead for Screen {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match ready!(Pin::new(&mut self.0).poll_read(cx, into)) {
-            // Linux: nobody has the other side open.
+            // Linux returns EIO once the other side is closed.
             Err(error) if error.raw_os_error() == Some(Errno::EIO as i32) => Poll::Ready(Ok(())),
             done => Poll::Ready(done),
         }

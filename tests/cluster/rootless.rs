@@ -309,7 +309,7 @@ fn limits_hold_for_an_ordinary_user_as_far_as_they_were_delegated_to_him() {
     cluster.must(&["image", "load", layout.to_str().unwrap()]);
     cluster.wait_for("a node", || cluster.list("nodes").len() == 1);
     let told = limited().expect("it says what is missing");
-    assert!(told["message"].as_str().is_some_and(|said| said.contains("cpu were not delegated")), "{told}");
+    assert!(told["message"].as_str().is_some_and(|said| said.contains("cpu are not delegated")), "{told}");
 
     let with = |name: &str, script: &str, restart: &str| {
         let mut pod = pod(name, &json!({}));

@@ -82,7 +82,10 @@ async fn as_an_ordinary_user() {
     other.dir = home.join("other");
     other.isolation.as_mut().unwrap().user.uid = Some(1000);
     let refused = runtime.start(other).await.map(|_| ());
-    assert!(matches!(&refused, Err(RuntimeError::Config(why)) if why.contains("no user but 0")), "{refused:?}");
+    assert!(
+        matches!(&refused, Err(RuntimeError::Config(why)) if why.contains("can only run as user 0")),
+        "{refused:?}"
+    );
     container.kill().await.unwrap();
     assert_eq!(container.wait().await.code, 137);
     let log = std::fs::read_to_string(&spec.log_path).unwrap();
@@ -120,7 +123,7 @@ async fn without_control_groups() {
     for host_pid in [true, false] {
         let shares = SandboxSpec { host_pid, share_processes: !host_pid, ..node.pod("shares") };
         let refused = node.runtime.create_sandbox(shares).await.unwrap_err().to_string();
-        assert!(refused.starts_with("hostPID and shareProcessNamespace need control groups"), "{refused}");
+        assert!(refused.starts_with("hostPID and shareProcessNamespace need cgroups"), "{refused}");
     }
     println!("it ran");
 }

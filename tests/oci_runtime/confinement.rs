@@ -251,7 +251,7 @@ async fn volumes_are_where_they_should_be_and_no_link_leads_astray() {
     isolation(&mut spec).mounts = vec![Mount { sub_path: Some("link".into()), ..data }];
     let refused = node.runtime.start(spec).await.map(|_| ());
     assert!(
-        matches!(&refused, Err(RuntimeError::Config(why)) if why.contains("leads out of its volume")),
+        matches!(&refused, Err(RuntimeError::Config(why)) if why.contains("points outside its volume")),
         "{refused:?}"
     );
 }

@@ -231,7 +231,7 @@ async fn containers_have_their_volumes_and_no_way_out_of_them() {
     for trap in ["out/etc", "up", "out"] {
         let mounts = json!([{"name": "scratch", "mountPath": "/data", "subPath": trap}]);
         let refused = machine.start(&volumes, "trap", mounts, "ls /data").await.err().expect("refused").to_string();
-        assert!(refused.contains("leads out of its volume"), "{refused}");
+        assert!(refused.contains("points outside its volume"), "{refused}");
     }
     let parts = json!([{"name": "scratch", "mountPath": "/data", "subPath": "made/here"},
                        {"name": "scratch", "mountPath": "/file", "subPath": "file", "readOnly": true},

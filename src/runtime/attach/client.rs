@@ -1,6 +1,7 @@
-//! An agent's end: a connection that carries frames becomes a [`Session`].
+//! The agent's end of an attached session: turns a connection that carries frames into a [`Session`].
 //!
-//! Must never buffer more than a few pieces: a client that does not read makes the shim wait, which drops clients that leave too much unread.
+//! Buffers only a few chunks, so that a slow client puts backpressure on the shim. The shim drops clients that fall too
+//! far behind.
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -13,15 +14,16 @@ use tokio_util::codec::{FramedRead, FramedWrite};
 use super::{Channel, Frame, Frames};
 use crate::{ExitStatus, Input, Output, RuntimeError, Session, SessionControl, TerminalSize};
 
-/// The reason in [`ExitStatus`] of a session that ended without the process having ended, as far as anybody knows.
+/// The [`ExitStatus`] reason of a session that ended while its process was not known to have exited.
 pub const SESSION_LOST: &str = "SessionLost";
-/// What waits of each stream between the connection and its reader.
+/// The buffer size of each stream between the connection and its reader.
 const PIPE_BYTES: usize = 64 * 1024;
-/// New sizes of a window that wait; an older one is worth nothing, but there are never many.
+/// The capacity of the queue of terminal resizes. Only the latest matters, but there are never many.
 const RESIZES_WAITING: usize = 8;
 
-/// The streams that `connection` carries: frames of [`Channel::Stdout`] and [`Channel::Stderr`], at last one of [`Channel::Status`]
-/// with an [`ExitStatus`] as JSON; [`Channel::Stdin`], [`Channel::Resize`] and the end of stdin the other way.
+/// Demultiplexes `connection` into a session. It receives [`Channel::Stdout`] and [`Channel::Stderr`] frames and
+/// finally one [`Channel::Status`] frame with an [`ExitStatus`] as JSON. It sends [`Channel::Stdin`],
+/// [`Channel::Resize`] and the end of stdin.
 pub fn session(connection: impl AsyncRead + AsyncWrite + Send + 'static, stdin: bool, tty: bool) -> Session {
     let (from, to) = tokio::io::split(connection);
     let (stdout, stdout_end) = tokio::io::duplex(PIPE_BYTES);
@@ -52,7 +54,7 @@ pub fn session(connection: impl AsyncRead + AsyncWrite + Send + 'static, stdin: 
 async fn receive(from: impl AsyncRead + Unpin, mut stdout: DuplexStream, mut stderr: DuplexStream) -> ExitStatus {
     let mut frames = FramedRead::new(from, Frames);
     while let Some(Ok(frame)) = frames.next().await {
-        // A stream that nobody reads is no reason to stop the other.
+        // If one stream has no reader, keep serving the other.
         let _ = match frame.channel {
             Channel::Stdout => stdout.write_all(&frame.payload).await,
             Channel::Stderr => stderr.write_all(&frame.payload).await,
@@ -64,7 +66,7 @@ async fn receive(from: impl AsyncRead + Unpin, mut stdout: DuplexStream, mut std
         };
     }
     let why =
-        "the connection to the container broke off: its shim was killed, or too much of the output was left unread";
+        "the connection to the container was lost: its shim was killed, or the client fell too far behind the output";
     ExitStatus::exited(-1).because(SESSION_LOST, why)
 }
 
@@ -79,7 +81,7 @@ async fn send(to: impl AsyncWrite + Unpin, mut stdin: Option<DuplexStream>, mut 
             }
         };
         let frame = tokio::select! {
-            // A new size comes before what is typed after it.
+            // Send a resize before the input that follows it.
             biased;
             size = sizes.recv() => match size.map(|size| serde_json::to_vec(&size)) {
                 Some(Ok(size)) => Frame::new(Channel::Resize, size),
@@ -102,7 +104,7 @@ async fn send(to: impl AsyncWrite + Unpin, mut stdin: Option<DuplexStream>, mut 
 struct Control {
     exit: watch::Receiver<Option<ExitStatus>>,
     resize: mpsc::Sender<TerminalSize>,
-    /// End with the session, and the connection with them.
+    /// Aborted when the session is dropped, which closes the connection.
     _tasks: JoinSet<()>,
 }
 
@@ -115,6 +117,6 @@ impl SessionControl for Control {
     async fn wait(&self) -> ExitStatus {
         let mut exit = self.exit.clone();
         let known = exit.wait_for(Option::is_some).await.ok().and_then(|status| status.clone());
-        known.unwrap_or_else(|| ExitStatus::exited(-1).because(SESSION_LOST, "the session is over"))
+        known.unwrap_or_else(|| ExitStatus::exited(-1).because(SESSION_LOST, "the session has ended"))
     }
 }

@@ -1,7 +1,8 @@
-//! A shim's end: a container's output to everybody who is attached, and their input to the container.
+//! The shim's end of attached sessions: copies a container's output to all attached clients, and their input to the
+//! container.
 //!
-//! Must never block, and never make the container wait for a client: one that leaves too much unread is dropped. For the loop of
-//! a single-threaded shim: ask both for what to poll, tell them what is ready.
+//! Never blocks and never makes the container wait for a client: a client that falls too far behind is dropped. The
+//! shim's poll loop gets the descriptors to poll from [`Fanout`] and [`Stdin`], and reports back which are ready.
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -20,7 +21,7 @@ pub const CLIENT_WAITING_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub const STDIN_WAITING_BYTES_MAX: usize = 256 * 1024;
 const READ_BYTES: usize = 64 * 1024;
 
-/// Everybody who is attached.
+/// The attached clients.
 #[derive(Default)]
 pub struct Fanout {
     clients: Vec<Client>,
@@ -28,19 +29,20 @@ pub struct Fanout {
 
 struct Client {
     stream: UnixStream,
-    /// Frames that it has not taken yet.
+    /// Frames not yet written to the client.
     out: BytesMut,
-    /// A begun frame from it.
+    /// An incomplete frame from the client.
     input: BytesMut,
-    /// Whether its input is for the container.
+    /// Whether the client's input goes to the container.
     stdin: bool,
 }
 
 impl Fanout {
-    /// Takes a connection over, whose client has sent `begun` so far. Its output is the container's from now on.
+    /// Adds a client, which receives the container's output from now on. `begun` holds the bytes that it has already
+    /// sent.
     ///
     /// # Errors
-    /// When the connection cannot be made non-blocking.
+    /// The connection cannot be made non-blocking.
     pub fn add(&mut self, stream: UnixStream, begun: &[u8], stdin: bool) -> io::Result<()> {
         stream.set_nonblocking(true)?;
         self.clients.push(Client { stream, out: BytesMut::new(), input: begun.into(), stdin });
@@ -55,8 +57,8 @@ impl Fanout {
         self.clients.is_empty()
     }
 
-    /// What to wait for, a descriptor a client, in an order that holds until the next call with `&mut self`. Input is read only
-    /// while there is room for it.
+    /// Returns one descriptor per client to poll. The order is stable until the next call that takes `&mut self`. Input
+    /// is polled only if `room_for_input` is set.
     pub fn interests(&self, room_for_input: bool) -> impl Iterator<Item = (BorrowedFd<'_>, PollFlags)> {
         self.clients.iter().map(move |client| {
             let mut flags = PollFlags::empty();
@@ -66,7 +68,7 @@ impl Fanout {
         })
     }
 
-    /// Gives output to all clients.
+    /// Sends output to all clients.
     pub fn send(&mut self, channel: Channel, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
@@ -77,8 +79,8 @@ impl Fanout {
         });
     }
 
-    /// Does what `ready` allows, in the order of [`Fanout::interests`]; calls `frame` for what clients sent. Returns whether one
-    /// that had the container's stdin is gone.
+    /// Serves the clients marked in `ready`, which is in the order of [`Fanout::interests`], and calls `frame` for each
+    /// frame received. Returns whether a client that was connected to the container's stdin has disconnected.
     pub fn turn(&mut self, ready: &[bool], mut frame: impl FnMut(Frame)) -> bool {
         let (mut index, mut left) = (0, false);
         self.clients.retain_mut(|client| {
@@ -91,14 +93,15 @@ impl Fanout {
         left
     }
 
-    /// The container has ended: gives everybody its `status` and lets them take what waits, within `patience`.
-    pub fn finish(mut self, status: &[u8], patience: Duration) {
+    /// Sends the container's exit `status` to all clients, and waits up to `timeout` for them to read the remaining
+    /// output.
+    pub fn finish(mut self, status: &[u8], timeout: Duration) {
         self.send(Channel::Status, status);
-        let until = Instant::now() + patience;
+        let until = Instant::now() + timeout;
         loop {
             self.clients.retain_mut(|client| client.write() && !client.out.is_empty());
             let left = until.saturating_duration_since(Instant::now());
-            // To wait for nobody would take all of the time.
+            // Polling no descriptors would sleep for the whole timeout.
             if self.clients.is_empty() || left.is_zero() {
                 return;
             }
@@ -112,7 +115,7 @@ impl Fanout {
 }
 
 impl Client {
-    /// Writes what it takes. False when it is gone.
+    /// Writes as much as the client accepts. Returns false if it has disconnected.
     fn write(&mut self) -> bool {
         while !self.out.is_empty() {
             match self.stream.write(&self.out) {
@@ -124,7 +127,7 @@ impl Client {
         true
     }
 
-    /// Reads once. False when it is gone, or sends what is no frame.
+    /// Reads once. Returns false if the client has disconnected or sent an invalid frame.
     fn read(&mut self, frame: &mut impl FnMut(Frame)) -> bool {
         let mut chunk = [0; READ_BYTES];
         match self.stream.read(&mut chunk) {
@@ -147,7 +150,7 @@ fn is_passing(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
 }
 
-/// The container's stdin, a pipe or a terminal, and what it has not read yet.
+/// The container's stdin (a pipe or a terminal) and the input that is buffered for it.
 #[derive(Default)]
 pub struct Stdin {
     /// Non-blocking. `None`: closed.
@@ -166,7 +169,7 @@ impl Stdin {
         self.waiting.len() < STDIN_WAITING_BYTES_MAX
     }
 
-    /// What to wait for: that the container reads. Nothing when nothing waits.
+    /// Returns the descriptor to poll for writability, or `None` if no input is buffered.
     pub fn interest(&self) -> Option<(BorrowedFd<'_>, PollFlags)> {
         self.to.as_ref().filter(|_| !self.waiting.is_empty()).map(|to| (to.as_fd(), PollFlags::POLLOUT))
     }
@@ -178,19 +181,19 @@ impl Stdin {
         }
     }
 
-    /// Closes it once the container has read what waits.
+    /// Closes stdin once the buffered input has been written.
     pub fn close(&mut self) {
         self.closing = true;
         self.write();
     }
 
-    /// Writes what the container takes.
+    /// Writes as much as the container accepts.
     pub fn write(&mut self) {
         while let Some(to) = self.to.as_mut().filter(|_| !self.waiting.is_empty()) {
             match to.write(&self.waiting) {
                 Ok(count @ 1..) => self.waiting.advance(count),
                 Err(error) if is_passing(&error) => return,
-                // Nobody reads it any more.
+                // The container has closed its stdin.
                 _ => {
                     self.to = None;
                     self.waiting.clear();

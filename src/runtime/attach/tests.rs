@@ -60,14 +60,14 @@ fn a_client_that_does_not_read_is_dropped_and_the_others_miss_nothing() {
     });
     for _ in 0..pieces {
         fanout.send(Channel::Stdout, &piece);
-        // The reader's turn: in a shim, the loop waits for it.
+        // Let the reader catch up, as the poll loop of a shim would.
         while fanout.interests(true).last().is_some_and(|(_, flags)| flags.contains(PollFlags::POLLOUT)) {
             fanout.turn(&[false, true][2 - fanout.len()..], |_| {});
             std::thread::yield_now();
         }
     }
     assert_eq!(fanout.len(), 1);
-    // No longer than until they have it.
+    // Returns as soon as the clients have read everything.
     fanout.finish(b"over", Duration::from_secs(3600));
     assert_eq!(reader.join().unwrap(), (pieces * piece.len(), Bytes::from_static(b"over")));
     drop(far_idle);

@@ -1,22 +1,23 @@
-//! AppArmor: the profile that a container's programs run under, where the machine has it and the pod asks for one.
+//! Selects and loads the AppArmor profile of a container, if the machine has AppArmor and the pod requests a profile.
 //!
-//! Profiles of the machine are loaded by whoever looks after it. The default one is this runtime's own, and loaded before the first container
-//! that wants it, by `apparmor_parser`, which each machine with AppArmor has. libcontainer puts main processes into their profile, `exec` all
-//! others. Called by [`OciRuntime`](super::OciRuntime) before each start.
+//! The machine's administrator loads `Localhost` profiles. This runtime loads its own default profile on first use,
+//! with `apparmor_parser`, which every machine with AppArmor has. libcontainer applies the profile to main processes,
+//! and `exec` applies it to all others. [`OciRuntime`](super::OciRuntime) calls this module before each start.
 use std::fs;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
 use crate::{AppArmor, Privileges};
 
-/// What is loaded, a line for each profile.
+/// Lists the loaded profiles, one per line.
 const LOADED: &str = "/sys/kernel/security/apparmor/profiles";
 const PARSER: &str = "apparmor_parser";
-/// Where a machine keeps it, whatever the agent's own `PATH` is.
+/// The search path for the parser, independent of the agent's `PATH`.
 const PARSER_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 const DEFAULT: &str = "phalanx-default";
-/// A container's programs do as they like with what they see, leave others alone, and mount nothing. What is masked for them, see `config`, stays out
-/// of reach where somebody unmasks it. It includes no file of the machine: those differ.
+/// The default profile. Programs have full access to the files they can see, but cannot mount or interfere with
+/// processes outside the profile. The paths that `config` masks stay denied even if they are unmasked. The profile
+/// includes no host files, because those differ between machines.
 const DEFAULT_TEXT: &str = "profile phalanx-default flags=(attach_disconnected,mediate_deleted) {
   file,
   capability,
@@ -44,10 +45,10 @@ pub fn profile(privileges: &Privileges) -> Option<&str> {
     }
 }
 
-/// Sees to it that a profile is loaded. Blocks.
+/// Ensures that a profile is loaded. Blocks.
 ///
 /// # Errors
-/// In containerd's words: it is not.
+/// The profile is not loaded. The message matches containerd's.
 pub fn require(profile: &str) -> Result<(), String> {
     let loaded =
         fs::read_to_string(LOADED).map_err(|error| format!("could not read loaded profiles: {LOADED}: {error}"))?;
@@ -60,7 +61,7 @@ pub fn require(profile: &str) -> Result<(), String> {
     }
 }
 
-/// Each line is a name, which may have spaces, and a mode in brackets.
+/// Each line is a name, which may contain spaces, followed by a mode in parentheses.
 fn is_loaded(loaded: &str, profile: &str) -> bool {
     loaded.lines().filter_map(|line| line.rsplit_once(" (")).any(|(name, _)| name == profile)
 }
@@ -75,7 +76,7 @@ fn load() -> Result<(), String> {
     match (ended.status.success(), given) {
         (true, Ok(())) => Ok(()),
         (true, Err(error)) => Err(format!("{PARSER}: {error}")),
-        // Why it ended, and not that it did not read to the end.
+        // Report why the parser exited, rather than the broken pipe.
         (false, _) => Err(format!("{PARSER}: {}", String::from_utf8_lossy(&ended.stderr).trim().replace('\n', "; "))),
     }
 }

@@ -1,6 +1,6 @@
-//! Linux capabilities by name: the default set of container runtimes, and what a pod makes of it.
+//! Linux capabilities by name: the default set of container runtimes, and a pod's changes to it.
 //!
-//! Pure. Called by `config` and by `seccomp`, whose default profile depends on them.
+//! Does no I/O. Called by `config` and by `seccomp`, whose default profile depends on the capabilities.
 use std::collections::BTreeSet;
 
 use crate::Privileges;
@@ -50,7 +50,7 @@ const NAMES: [&str; 41] = [
     "CHECKPOINT_RESTORE",
 ];
 
-/// What a container has that asks for nothing, as with containerd.
+/// The default set, as in containerd.
 const DEFAULT: [&str; 14] = [
     "CHOWN",
     "DAC_OVERRIDE",
@@ -71,7 +71,7 @@ const DEFAULT: [&str; 14] = [
 /// Names without `CAP_`.
 pub type Capabilities = BTreeSet<&'static str>;
 
-/// The capabilities in a mask of the kernel's.
+/// Converts a kernel capability mask to names.
 pub fn of_mask(mask: u64) -> Capabilities {
     NAMES.iter().enumerate().filter(|(bit, _)| mask >> bit & 1 == 1).map(|(_, name)| *name).collect()
 }
@@ -85,7 +85,7 @@ fn known(name: &str) -> Option<&'static str> {
 /// The set that a container gets. `ALL` means all that are `available`.
 ///
 /// # Errors
-/// A name that is none, or one that this machine does not let us give.
+/// A capability is unknown, or is not available on this machine.
 pub fn choose(privileges: &Privileges, available: &Capabilities) -> Result<Capabilities, String> {
     if privileges.privileged {
         return Ok(available.clone());
@@ -105,7 +105,7 @@ pub fn choose(privileges: &Privileges, available: &Capabilities) -> Result<Capab
         }
         let name = known(name).ok_or_else(|| format!("unknown capability {name:?}"))?;
         if !available.contains(name) {
-            return Err(format!("the capability {name} cannot be given: this node does not have it itself"));
+            return Err(format!("the capability {name} cannot be granted: this node does not have it itself"));
         }
         set.insert(name);
     }

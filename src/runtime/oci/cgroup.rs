@@ -1,7 +1,8 @@
-//! Control groups as a pod sees them: one path, whatever versions of the kernel's interface this machine has mounted (v1, v2 or both).
+//! Cgroups addressed by a single path, whether the machine mounts cgroup v1, v2 or both.
 //!
-//! Limits, figures, out-of-memory kills, and the end of everything in a group. Must never touch a group above the one it was made for,
-//! but to hand controllers down to it. Used by the shim, by what it starts and by the agent, which all see the same files.
+//! Sets limits, reads usage and OOM kills, and kills all processes in a cgroup. Never changes an ancestor cgroup,
+//! except to enable controllers for its children. The shim, its helpers and the agent all use this module and see the
+//! same files.
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
@@ -19,22 +20,22 @@ use phalanx_rootless as rootless;
 
 /// The period of `cpu_quota_us`.
 const CPU_PERIOD_US: u64 = 100_000;
-/// The controllers that a limit or a figure needs.
+/// The controllers that limits and metrics need.
 const CONTROLLERS: [&str; 4] = ["cpu", "cpuacct", "memory", "pids"];
-/// Handed down where the kernel has them (v2).
+/// The v2 controllers that are enabled for child cgroups, if the kernel has them.
 const DELEGATED: [&str; 5] = ["cpu", "cpuset", "io", "memory", "pids"];
-/// The pause between two looks at a group that is being emptied.
-const LOOK: Duration = Duration::from_millis(2);
-/// How often processes are moved out of a group that others come into.
+/// The poll interval while a cgroup is being emptied.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// How many times to move processes out of a cgroup while new ones keep arriving.
 const MOVES_MAX: usize = 100;
 /// The range of v1's `cpu.shares`.
 const CPU_SHARES_MIN: u64 = 2;
 const CPU_SHARES_MAX: u64 = 262_144;
-/// How often a class is weighed while its pods change.
+/// How many times to recompute the weight of a QoS class while its pods keep changing.
 const WEIGHINGS_MAX: usize = 10;
-/// A limit of v1 that is none.
+/// The v1 value for no limit.
 const V1_UNLIMITED: &str = "-1";
-/// A limit of v2 that is none.
+/// The v2 value for no limit.
 const UNLIMITED: &str = "max";
 const V2_MEMORY_LIMIT: &str = "memory.max";
 
@@ -52,11 +53,11 @@ impl Hierarchy {
     }
 }
 
-/// The hierarchies among these mounts, each once.
+/// Returns the distinct hierarchies among these mounts.
 fn hierarchies(mounts: impl Iterator<Item = MountInfo>) -> Vec<Hierarchy> {
     let mut found: Vec<Hierarchy> = Vec::new();
     for mount in mounts.filter(|mount| matches!(&*mount.fs_type, "cgroup" | "cgroup2")) {
-        // Of version 2 these are options alone.
+        // For v2 these are only mount options, not controllers.
         let options = mount.super_options.into_iter().filter(|_| mount.fs_type == "cgroup");
         let named = options.filter(|(name, _)| !matches!(&**name, "rw" | "ro" | "xattr" | "clone_children"));
         let controllers = named.map(|(name, value)| match value {
@@ -71,8 +72,9 @@ fn hierarchies(mounts: impl Iterator<Item = MountInfo>) -> Vec<Hierarchy> {
     found
 }
 
-/// Has the kernel expect a process that is soon to enter a group. Who moves the first one after a pause waits until every processor has noticed (an
-/// RCU grace period, 5 to 10 ms), and who comes right after him does not. So this process moves itself to where it is. Blocks.
+/// Speeds up an upcoming cgroup migration. The first migration after an idle period waits for an RCU grace period (5 to
+/// 10 ms), but one that follows right away does not. This process therefore pays that cost early by moving itself into
+/// its current cgroup. Blocks.
 pub fn expect_moves() {
     let found = hierarchies(proc::mounts());
     let mut files = proc::own_groups().into_iter().filter_map(|group| {
@@ -85,7 +87,7 @@ pub fn expect_moves() {
     }
 }
 
-/// A control group by its path below the root of each hierarchy.
+/// A cgroup, identified by its path relative to the root of each hierarchy.
 #[derive(Clone, Debug)]
 pub struct Cgroup {
     path: PathBuf,
@@ -93,13 +95,13 @@ pub struct Cgroup {
 }
 
 impl Cgroup {
-    /// The group at `path`, whether or not it exists.
+    /// Returns the cgroup at `path`, which need not exist.
     pub fn at(path: &Path) -> Self {
         let path = path.strip_prefix("/").unwrap_or(path).to_owned();
         Self { path, hierarchies: hierarchies(proc::mounts()) }
     }
 
-    /// The group `name` in this one.
+    /// Returns the child cgroup `name`.
     pub fn child(&self, name: &str) -> Self {
         Self { path: self.path.join(name), hierarchies: self.hierarchies.clone() }
     }
@@ -108,25 +110,25 @@ impl Cgroup {
         &self.path
     }
 
-    /// Whether only v2 is there, or nothing.
+    /// Whether no v1 hierarchy is mounted.
     pub fn is_unified(&self) -> bool {
         self.hierarchies.iter().all(Hierarchy::is_v2)
     }
 
-    /// Where the hierarchies are mounted.
+    /// Returns the mount points of the hierarchies.
     pub fn roots(&self) -> Vec<PathBuf> {
         self.hierarchies.iter().map(|hierarchy| hierarchy.root.clone()).collect()
     }
 
-    /// Whether an ordinary user may make it: the machine has delegated a group above it to him (v2 alone can).
+    /// Whether an ancestor is delegated to the current non-root user, who can therefore create this cgroup (v2 only).
     pub fn is_delegated(&self) -> bool {
         let dir = self.dirs().next().filter(|_| self.is_unified());
         let above = dir.and_then(|dir| dir.ancestors().find(|dir| dir.exists()).map(Path::to_owned));
         above.is_some_and(|dir| access(&dir.join("cgroup.subtree_control"), AccessFlags::W_OK).is_ok())
     }
 
-    /// v2: moves the processes of this very group to the group `name` in it. Only a group without any can limit those in it, but for the
-    /// one that is above all others of a machine.
+    /// Moves this cgroup's own processes into its child `name`. In v2, only the machine's root cgroup can both contain
+    /// processes and limit its children.
     pub fn vacate(&self, name: &str) -> io::Result<()> {
         let (Some(dir), home) = (self.dirs().next(), self.child(name)) else { return Ok(()) };
         let is_first = || !dir.join("cgroup.type").exists();
@@ -137,7 +139,7 @@ impl Cgroup {
             }
             fs::create_dir_all(dir.join(name))?;
             let moved = inside.lines().try_for_each(|pid| match fs::write(dir.join(name).join("cgroup.procs"), pid) {
-                // It has ended.
+                // The process has exited.
                 Err(error) if error.raw_os_error() == Some(Errno::ESRCH as i32) => Ok(()),
                 moved => moved,
             });
@@ -146,15 +148,15 @@ impl Cgroup {
                 return Err(error);
             }
         }
-        Err(io::Error::new(io::ErrorKind::ResourceBusy, "more and more processes come into it"))
+        Err(io::Error::new(io::ErrorKind::ResourceBusy, "new processes keep entering the cgroup"))
     }
 
-    /// Whether it was made.
+    /// Whether the cgroup exists.
     pub fn exists(&self) -> bool {
         self.limited().iter().any(|dir| dir.exists())
     }
 
-    /// The controllers that limit this group if it exists, by name: with v1 those that are mounted, with v2 those that were handed down.
+    /// Returns the controllers that apply to this cgroup if it exists: the mounted ones in v1, the enabled ones in v2.
     pub fn controllers(&self) -> BTreeSet<String> {
         let unified = || {
             let dir = self.hierarchies.iter().find(|h| h.is_v2())?.root.join(&self.path);
@@ -170,41 +172,42 @@ impl Cgroup {
         self.hierarchies.iter().map(|hierarchy| hierarchy.root.join(&self.path))
     }
 
-    /// Where `controller` keeps its files for this group, and whether these are v2's.
+    /// Returns this cgroup's directory for `controller`, and whether it is a v2 directory.
     fn dir(&self, controller: &str) -> Option<(PathBuf, bool)> {
         let legacy = self.hierarchies.iter().find(|h| h.controllers.contains(controller));
         let found = legacy.or_else(|| self.hierarchies.iter().find(|h| h.is_v2()).filter(|_| self.is_unified()))?;
         Some((found.root.join(&self.path), found.is_v2()))
     }
 
-    /// The directories that hold limits, each once.
+    /// Returns the distinct directories that hold limits.
     fn limited(&self) -> BTreeSet<PathBuf> {
         CONTROLLERS.iter().filter_map(|controller| Some(self.dir(controller)?.0)).collect()
     }
 
-    /// Makes the group and those above it.
+    /// Creates the cgroup and its ancestors.
     pub fn create(&self) -> io::Result<()> {
         if self.limited().is_empty() {
-            return Err(io::Error::new(io::ErrorKind::Unsupported, "no control groups are mounted"));
+            return Err(io::Error::new(io::ErrorKind::Unsupported, "no cgroups are mounted"));
         }
         for dir in self.limited() {
             fs::create_dir_all(&dir).map_err(|error| named(&dir, error))?;
         }
         if self.is_unified() {
-            self.hand_down();
+            self.enable_controllers();
         }
         Ok(())
     }
 
-    /// v2: a group has the controllers that each group above it hands down. What the kernel lacks is found out when a limit is set.
-    fn hand_down(&self) {
+    /// Enables the v2 controllers in every ancestor. A controller that the kernel lacks is reported later, when a limit
+    /// needs it.
+    fn enable_controllers(&self) {
         let listed = |dir: &Path, file| fs::read_to_string(dir.join(file)).unwrap_or_default();
         let has = |list: &str, name: &str| list.split_ascii_whitespace().any(|word| word == name);
         for hierarchy in &self.hierarchies {
             let mut at = hierarchy.root.clone();
             for part in self.path.iter() {
                 let (had, given) = (listed(&at, "cgroup.controllers"), listed(&at, "cgroup.subtree_control"));
-                // Each change waits for groups that are just going, also one that changes nothing.
+                // Skip redundant writes: every write waits for cgroups that are being removed.
                 for controller in DELEGATED.iter().filter(|name| has(&had, name) && !has(&given, name)) {
                     let _ = fs::write(at.join("cgroup.subtree_control"), format!("+{controller}"));
                 }
@@ -213,15 +216,16 @@ impl Cgroup {
         }
     }
 
-    /// Sets all limits; those that are `None` are lifted. An ordinary user has those whose controllers were delegated to him.
+    /// Sets all limits and lifts those that are `None`. A non-root user gets only the limits of the delegated
+    /// controllers.
     pub fn limit(&self, wanted: &Resources) -> io::Result<()> {
         for (controller, file, value, must) in settings(wanted, self.dir("cpu").is_some_and(|(_, v2)| v2)) {
-            // What v2 has not handed down has no files.
+            // A v2 controller that is not enabled has no files.
             let Some(file) = self.dir(controller).map(|(dir, _)| dir.join(file)).filter(|file| file.exists()) else {
                 if must && !rootless::is_rootless() {
                     return Err(io::Error::new(
                         io::ErrorKind::Unsupported,
-                        format!("there is no control group controller {controller:?} here, which a limit needs"),
+                        format!("a limit needs the cgroup controller {controller:?}, which is not available"),
                     ));
                 }
                 continue;
@@ -237,8 +241,8 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Has the class that a pod's group is in (`burstable`, `besteffort`) weigh as much, beside the pods that are in none, as a kubelet's:
-    /// as its pods together, or next to nothing. After each change of them.
+    /// Sets the CPU weight of this pod's QoS class as the kubelet does: the sum of its pods for `burstable`, and the
+    /// minimum for `besteffort`. Call it after every change to the pods.
     pub fn weigh_class(&self) {
         let Some(class) = self.path.parent().map(|path| Self { path: path.to_owned(), ..self.clone() }) else { return };
         let Some((dir, v2)) = class.dir("cpu") else { return };
@@ -251,7 +255,7 @@ impl Cgroup {
             "besteffort" => Some(CPU_SHARES_MIN),
             _ => None,
         };
-        // Once more after each change: of two who count at the same time, one may have missed the other's pod.
+        // Recount after each write, because two concurrent callers may each have missed the other's pod.
         for _ in 0..WEIGHINGS_MAX {
             let Some(shares) = together().map(|shares: u64| shares.clamp(CPU_SHARES_MIN, CPU_SHARES_MAX)) else {
                 return;
@@ -263,14 +267,14 @@ impl Cgroup {
         }
     }
 
-    /// Has the kernel end all of the group where it would end one process for want of memory (v2 alone can).
+    /// Makes an OOM kill take the whole cgroup instead of one process (v2 only).
     pub fn end_together(&self) {
         if let Some((dir, true)) = self.dir("memory") {
             let _ = fs::write(dir.join("memory.oom.group"), "1");
         }
     }
 
-    /// Moves a process into the group.
+    /// Moves a process into the cgroup.
     pub fn enter(&self, pid: u32) -> io::Result<()> {
         for dir in self.limited() {
             fs::write(dir.join("cgroup.procs"), pid.to_string()).map_err(|error| named(&dir, error))?;
@@ -278,7 +282,7 @@ impl Cgroup {
         Ok(())
     }
 
-    /// The living processes in the group and in those below it.
+    /// Returns the live processes in the cgroup and its descendants.
     pub fn processes(&self) -> BTreeSet<i32> {
         let mut found = BTreeSet::new();
         let mut dirs: Vec<PathBuf> = self.dirs().collect();
@@ -290,7 +294,8 @@ impl Cgroup {
         found
     }
 
-    /// SIGKILL to everything in the group. True while something was there: call it again.
+    /// Sends SIGKILL to every process in the cgroup. Returns true if there were any, in which case the caller should
+    /// call it again.
     pub fn kill(&self) -> bool {
         for dir in self.dirs() {
             let _ = fs::write(dir.join("cgroup.kill"), "1");
@@ -302,15 +307,15 @@ impl Cgroup {
         !found.is_empty()
     }
 
-    /// Removes the group if it has neither processes nor groups; else nothing.
+    /// Removes the cgroup if it has no processes and no children.
     pub fn remove_empty(&self) {
         for dir in self.dirs() {
-            // The kernel refuses what is in use.
+            // The kernel refuses to remove a cgroup that is in use.
             let _ = fs::remove_dir(dir);
         }
     }
 
-    /// Removes the group and those below it. An error while processes are in it, or die.
+    /// Removes the cgroup and its descendants. Fails while they contain processes, including dying ones.
     pub fn remove(&self) -> io::Result<()> {
         let mut failed = Ok(());
         for dir in self.dirs() {
@@ -321,41 +326,41 @@ impl Cgroup {
         failed
     }
 
-    /// Ends everything in the group and removes it, for as long as `patience` lasts. Blocks.
-    pub fn destroy(&self, patience: Duration) -> io::Result<()> {
-        let give_up = Instant::now() + patience;
+    /// Kills everything in the cgroup and removes it, retrying until `timeout` expires. Blocks.
+    pub fn destroy(&self, timeout: Duration) -> io::Result<()> {
+        let give_up = Instant::now() + timeout;
         loop {
             let left = self.kill();
             match self.remove() {
                 Ok(()) if !left => return Ok(()),
                 Err(error) if Instant::now() > give_up => return Err(error),
-                _ => std::thread::sleep(LOOK),
+                _ => std::thread::sleep(POLL_INTERVAL),
             }
         }
     }
 
-    /// The groups directly below this one, in any hierarchy.
+    /// Returns the direct children in all hierarchies.
     pub fn below(&self) -> Vec<Self> {
         let names: BTreeSet<PathBuf> =
             self.dirs().flat_map(|dir| children(&dir)).filter_map(|dir| dir.file_name().map(PathBuf::from)).collect();
         names.iter().filter_map(|name| Some(self.child(name.to_str()?))).collect()
     }
 
-    /// How many processes of the group the kernel has killed for want of memory.
+    /// Returns the number of OOM kills in the cgroup.
     pub fn oom_kills(&self) -> u64 {
         let Some((dir, v2)) = self.dir("memory") else { return 0 };
         let file = dir.join(if v2 { "memory.events" } else { "memory.oom_control" });
         fs::read_to_string(file).ok().and_then(|text| field(&text, "oom_kill")).unwrap_or(0)
     }
 
-    /// The most memory that the group has used at once. v2 tells since Linux 5.19.
+    /// Returns the peak memory usage. Cgroup v2 reports it since Linux 5.19.
     pub fn memory_peak_bytes(&self) -> Option<u64> {
         let (dir, v2) = self.dir("memory")?;
         let file = dir.join(if v2 { "memory.peak" } else { "memory.max_usage_in_bytes" });
         fs::read_to_string(file).ok()?.trim().parse().ok()
     }
 
-    /// What the group uses now.
+    /// Returns the current resource usage.
     pub fn stats(&self) -> Stats {
         let text = |controller: &str, v1: &str, v2: &str| {
             let (dir, unified) = self.dir(controller)?;
@@ -385,7 +390,8 @@ impl Cgroup {
     }
 }
 
-/// Controller, file, value, and whether a failure counts: a limit that was asked for must hold.
+/// Returns `(controller, file, value, required)` for each setting. A limit that the pod requested is required: failing
+/// to set it is an error.
 fn settings(wanted: &Resources, v2: bool) -> Vec<(&'static str, &'static str, String, bool)> {
     let or = |value: Option<u64>, none: &str| value.map_or_else(|| none.to_owned(), |value| value.to_string());
     let quota = wanted.cpu_quota_us.filter(|quota| *quota > 0).and_then(|quota| u64::try_from(quota).ok());
@@ -395,7 +401,7 @@ fn settings(wanted: &Resources, v2: bool) -> Vec<(&'static str, &'static str, St
             ("cpu", "cpu.weight", or(weight, "100"), weight.is_some()),
             ("cpu", "cpu.max", format!("{} {CPU_PERIOD_US}", or(quota, UNLIMITED)), quota.is_some()),
             ("memory", V2_MEMORY_LIMIT, or(wanted.memory_limit_bytes, UNLIMITED), wanted.memory_limit_bytes.is_some()),
-            // As a kubelet has it: who reaches his limit does not go on on the disk.
+            // As with the kubelet, a container at its memory limit must not spill into swap.
             ("memory", "memory.swap.max", wanted.memory_limit_bytes.map_or(UNLIMITED, |_| "0").to_owned(), false),
             ("pids", "pids.max", or(wanted.pids_max, UNLIMITED), wanted.pids_max.is_some()),
         ]
@@ -415,35 +421,36 @@ fn settings(wanted: &Resources, v2: bool) -> Vec<(&'static str, &'static str, St
     }
 }
 
-/// Sets v2's limit of memory. Where v1 refuses one that is below what is used, v2 kills for it: so the group first lets go of what it can.
+/// Sets the v2 memory limit. For a limit below the current usage, v1 returns an error but v2 OOM-kills, so this
+/// reclaims memory first.
 fn set_memory(file: &Path, value: &str) -> io::Result<()> {
     let number = |text: &str| text.trim().parse::<u64>().ok();
     let used = || fs::read_to_string(file.with_file_name("memory.current")).ok().and_then(|text| number(&text));
     let is_above = |used: &u64| number(value).is_some_and(|limit| *used > limit);
     let soft = file.with_file_name("memory.high");
     if used().is_some_and(|used| is_above(&used)) {
-        // Nobody is killed for this one, and hardly anybody gets more until it is lifted.
+        // The soft limit kills nothing, and throttles allocations until it is lifted.
         fs::write(&soft, value)?;
     }
     let set = match used().filter(is_above) {
         Some(used) => Err(io::Error::new(io::ErrorKind::ResourceBusy, format!("{used} bytes are in use"))),
         None => fs::write(file, value),
     };
-    // Also what an agent left that was killed here.
+    // This also lifts a soft limit left by an agent that was killed in this function.
     fs::write(&soft, UNLIMITED).and(set)
 }
 
-/// v2's weight (1 to 10,000) for v1's shares, as the OCI runtimes convert it.
+/// Converts v1 shares to a v2 weight (1 to 10,000), as the OCI runtimes do.
 fn weight(shares: u64) -> u64 {
     1 + (shares.clamp(CPU_SHARES_MIN, CPU_SHARES_MAX) - CPU_SHARES_MIN) * 9999 / (CPU_SHARES_MAX - CPU_SHARES_MIN)
 }
 
-/// The least shares with this weight.
+/// Returns the smallest number of shares that converts to this weight.
 fn shares(weight: u64) -> u64 {
     CPU_SHARES_MIN + (weight.max(1) - 1).saturating_mul(CPU_SHARES_MAX - CPU_SHARES_MIN).div_ceil(9999)
 }
 
-/// The number behind `name` in a file of lines `name number`.
+/// Returns the value of `name` in a file of `name number` lines.
 fn field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok())
 }
@@ -463,7 +470,7 @@ fn remove_tree(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Says its cause itself: an `io::Error` has no other words, and many look at nothing but them.
+/// Includes its cause in its message, because many callers print only the message of the `io::Error` that wraps it.
 #[derive(Debug, thiserror::Error)]
 #[error("{what}: {source}")]
 struct Refused {
@@ -476,7 +483,7 @@ fn refused(what: String, source: io::Error) -> io::Error {
 }
 
 fn named(dir: &Path, error: io::Error) -> io::Error {
-    refused(format!("control group {}", dir.display()), error)
+    refused(format!("cgroup {}", dir.display()), error)
 }
 
 #[cfg(test)]

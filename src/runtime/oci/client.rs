@@ -1,6 +1,6 @@
 //! The agent's end of a shim's socket.
 //!
-//! Must never wait without a bound for an answer that the shim gives at once. Used by `OciRuntime` and its containers.
+//! Every request that the shim should answer immediately has a timeout. Used by `OciRuntime` and its containers.
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::Path;
@@ -24,8 +24,8 @@ impl Link {
         Ok(Self { stream: connect(sandbox).await?, inbox: Inbox::default() })
     }
 
-    /// Sends a request, and open files with it.
-    pub async fn tell(&mut self, request: &Request, files: &[BorrowedFd<'_>]) -> io::Result<()> {
+    /// Sends a request together with file descriptors.
+    pub async fn send(&mut self, request: &Request, files: &[BorrowedFd<'_>]) -> io::Result<()> {
         let line = line(request)?;
         let mut sent = 0;
         while sent < line.len() {
@@ -35,7 +35,7 @@ impl Link {
         Ok(())
     }
 
-    /// The next answer. May be dropped and called again.
+    /// Receives the next answer. Cancel safe.
     pub async fn answer(&mut self) -> io::Result<Answer> {
         loop {
             if let Some(answer) = self.inbox.next() {
@@ -48,19 +48,19 @@ impl Link {
         }
     }
 
-    /// A file that came with an answer.
+    /// Takes a file descriptor that arrived with an answer.
     pub fn take_file(&mut self) -> Option<OwnedFd> {
         self.inbox.files.pop()
     }
 }
 
-/// Asks one thing.
-pub async fn ask(sandbox: &Path, request: &Request, patience: Duration) -> Result<Answer, RuntimeError> {
+/// Connects, sends one request and returns the answer.
+pub async fn ask(sandbox: &Path, request: &Request, timeout: Duration) -> Result<Answer, RuntimeError> {
     let asked = async {
         let mut link = Link::connect(sandbox).await?;
-        link.tell(request, &[]).await?;
+        link.send(request, &[]).await?;
         link.answer().await
     };
-    let answer = tokio::time::timeout(patience, asked).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    let answer = tokio::time::timeout(timeout, asked).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     answer.map_err(RuntimeError::io("no answer from the pod's shim in", sandbox))
 }

@@ -1,7 +1,7 @@
-//! The configuration of one container in the words of the OCI runtime specification.
+//! Builds the OCI runtime configuration (`config.json`) of one container.
 //!
-//! Pure: everything that must be looked up on the machine comes in as [`Place`]. Called by `launch`, which hands the result to
-//! libcontainer. Nothing here is about seccomp, which libcontainer would ignore: see `seccomp`.
+//! Does no I/O: all facts about the host come in as a [`Place`]. `launch` calls this and passes the result to
+//! libcontainer. The configuration has no seccomp section, which libcontainer would ignore; see `seccomp`.
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
@@ -13,9 +13,9 @@ use super::sandbox::NO_CGROUP;
 use super::user::Identity;
 use crate::{ContainerSpec, Isolation, Propagation};
 
-/// Where a program without a `PATH` is looked for, as with containerd.
+/// The `PATH` of a container that sets none, as in containerd.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// What says more about the machine than a container should know, or could harm it.
+/// Paths that expose host information or could be used to harm the host.
 pub const MASKED: [&str; 12] = [
     "/proc/acpi",
     "/proc/asound",
@@ -32,45 +32,45 @@ pub const MASKED: [&str; 12] = [
 ];
 pub const READ_ONLY: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// What is known only where the container will run.
+/// The host-specific inputs of the configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Place {
-    /// Its root, mounted.
+    /// The mounted root file system.
     pub root: PathBuf,
-    /// Its control group below the root of each hierarchy. `None` where control groups are refused.
+    /// The cgroup path, relative to the root of each hierarchy. `None` if cgroups are unavailable.
     pub cgroup: Option<PathBuf>,
-    /// The pod has one user, 0, and one group.
+    /// The pod has only one user (0) and one group.
     pub alone: bool,
-    /// The hierarchies of control groups as the container finds them, below `/sys/fs/cgroup`: libcontainer leaves those of version 1 open to it.
+    /// The cgroup hierarchies below `/sys/fs/cgroup` in the container. libcontainer leaves v1 hierarchies writable.
     pub hierarchies: Vec<PathBuf>,
-    /// Whether the machine has control groups of version 2 alone, where devices cannot be limited.
+    /// Whether the machine has only cgroup v2, where this runtime cannot restrict devices.
     pub unified: bool,
     pub processes: Processes,
     /// The pod's own user namespace.
     pub user_namespace: Option<PathBuf>,
     /// The pod's shared memory.
     pub shm: PathBuf,
-    /// Where the sources of [`Isolation::mounts`] are held, one for each.
+    /// The staging path of each entry of [`Isolation::mounts`].
     pub volumes: Vec<PathBuf>,
-    /// Where those of [`Isolation::image_volumes`] are, one for each.
+    /// The staging path of each entry of [`Isolation::image_volumes`].
     pub own: Vec<PathBuf>,
     pub termination_log: PathBuf,
-    /// Devices of the machine: all for a privileged container, else those that it was given.
+    /// Host devices: all of them for a privileged container, otherwise the assigned ones.
     pub devices: Vec<Device>,
     /// One for each of [`Isolation::block_volumes`].
     pub disks: Vec<Disk>,
     pub hostname: String,
-    /// The last step before the container's program confines it: by a seccomp filter, by Landlock.
+    /// Whether a seccomp filter or Landlock rules are applied just before the program is executed.
     pub confined: bool,
 }
 
-/// Whose processes a container sees.
+/// The PID namespace of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Processes {
     #[default]
     Own,
     Host,
-    /// Those of a namespace that exists.
+    /// Joins an existing namespace.
     Of(PathBuf),
 }
 
@@ -89,17 +89,17 @@ pub struct Device {
 /// A volume that is a block device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Disk {
-    /// Where its node is held.
+    /// The staging path of its device node.
     pub node: PathBuf,
-    /// What it is inside.
+    /// The device as the container sees it.
     pub device: Device,
     pub read_only: bool,
 }
 
-/// The whole configuration, as its file has it. libcontainer reads that, so nothing else here needs to know its types.
+/// Returns the content of `config.json`. libcontainer reads that file, so this module does not need its types.
 ///
 /// # Errors
-/// No command; a mount that no container can have.
+/// The container has no command, or a mount is invalid.
 pub fn config(
     spec: &ContainerSpec,
     user: &Identity,
@@ -114,7 +114,8 @@ pub fn config(
     }
     let args: Vec<&String> = spec.command.iter().chain(&spec.args).collect();
     let names = |set: &Capabilities| set.iter().map(|name| format!("CAP_{name}")).collect::<Vec<_>>();
-    // Without no_new_privs the kernel takes a seccomp filter, or rules of Landlock, from an administrator only. The capability is in no set that outlives exec.
+    // Without no_new_privs, installing a seccomp filter or Landlock rules needs CAP_SYS_ADMIN. It is added only to sets
+    // that do not survive exec.
     let mut during_start = capabilities.clone();
     if place.confined && !privileges.no_new_privileges {
         during_start.insert("SYS_ADMIN");
@@ -141,7 +142,7 @@ pub fn config(
         linux["cgroupsPath"] = json!(Path::new("/").join(NO_CGROUP));
     }
     if isolation.mounts.iter().any(|mount| mount.propagation == Propagation::Bidirectional) {
-        // Else libcontainer cuts what the container mounts off from everybody else.
+        // Otherwise libcontainer stops the container's mounts from propagating.
         linux["rootfsPropagation"] = json!("shared");
     }
     if !place.devices.is_empty() {
@@ -175,7 +176,7 @@ pub fn config(
     Ok(config)
 }
 
-/// The shim's own network, IPC and host name are the pod's: they are inherited, not joined.
+/// The shim is already in the pod's network, IPC and UTS namespaces, so the container inherits them.
 fn namespaces(place: &Place) -> Value {
     let mut namespaces = vec![json!({ "type": "mount" }), json!({ "type": "cgroup" })];
     match &place.processes {
@@ -202,19 +203,20 @@ fn mounts(isolation: &Isolation, place: &Place) -> Result<Value, String> {
         system("/dev/mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
         system("/sys", "sysfs", &["nosuid", "noexec", "nodev", changeable]),
     ];
-    // With groups of version 1 libcontainer looks itself up in the machine's /proc, by its number in the namespace that it has joined.
+    // With cgroup v1, libcontainer looks itself up in the host's /proc, using its PID from the namespace that it
+    // joined.
     let joins = matches!(place.processes, Processes::Of(_));
     if place.cgroup.is_some() && (place.unified || !joins) {
         mounts.push(system("/sys/fs/cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", changeable]));
     }
     mounts.push(bind(&place.shm, Path::new("/dev/shm"), &["rbind", "rw"]));
-    // First: the pod mounts nothing above them.
+    // Image volumes come first, since none of the pod's mounts is above them.
     for (inside, source) in isolation.image_volumes.iter().zip(&place.own) {
         mounts.push(bind(source, inside, &["rbind", "rw"]));
     }
     let check = |inside: &Path| match inside.is_absolute() && inside != Path::new("/") {
         true => Ok(()),
-        false => Err(format!("{} is no place for a mount", inside.display())),
+        false => Err(format!("{} is not a valid mount point", inside.display())),
     };
     for (mount, source) in isolation.mounts.iter().zip(&place.volumes) {
         check(&mount.destination)?;
@@ -225,7 +227,7 @@ fn mounts(isolation: &Isolation, place: &Place) -> Result<Value, String> {
         };
         mounts.push(bind(source, &mount.destination, &["rbind", access]));
     }
-    // libcontainer makes nodes below /dev alone, and for users of the pod's own none at all.
+    // libcontainer creates device nodes only below /dev, and none at all in a user namespace.
     for disk in &place.disks {
         check(&disk.device.path)?;
         mounts.push(bind(&disk.node, &disk.device.path, &["bind", "rw"]));
@@ -236,7 +238,7 @@ fn mounts(isolation: &Isolation, place: &Place) -> Result<Value, String> {
     Ok(Value::Array(mounts))
 }
 
-/// What the pod asks for wins over what every container gets.
+/// The pod's variables override the defaults.
 fn environment(spec: &ContainerSpec, user: &Identity, place: &Place) -> Vec<String> {
     let home = user.home.to_string_lossy();
     let given = [("PATH", DEFAULT_PATH), ("HOME", &*home), ("HOSTNAME", &*place.hostname)].into_iter();
@@ -247,7 +249,7 @@ fn environment(spec: &ContainerSpec, user: &Identity, place: &Place) -> Vec<Stri
     given.chain(own).map(|(name, value)| format!("{name}={value}")).collect()
 }
 
-/// Lets a container use a device (`access`: `r`, `rw`), and make no other.
+/// Returns a cgroup rule that allows `access` (`r` or `rw`) to a device, but not mknod.
 fn allowed(device: &Device, access: &str) -> Value {
     let kind = if device.block { "b" } else { "c" };
     json!({ "allow": true, "type": kind, "major": device.major, "minor": device.minor, "access": access })

@@ -1,6 +1,6 @@
-//! A container as the agent has it: a name for what the pod's shim holds.
+//! The agent's handle to a container that the pod's shim runs.
 //!
-//! Dropping it changes nothing. Must never report an end while something of the container runs.
+//! Dropping the handle does not affect the container. An exit is never reported while any of its processes still runs.
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
@@ -24,21 +24,21 @@ use super::cgroup::Cgroup;
 use super::client::{Link, ask};
 use super::streams::{ExecControl, Terminal, WatchControl};
 use super::wire::{self, *};
-use super::{END_MS_MAX, end_group, launch, living_shim};
-use crate::shim::KILLS_WITHIN;
+use super::{END_MS_MAX, end_group, launch, running_shim};
+use crate::shim::KILL_TIMEOUT;
 use crate::signal::SIGTERM;
 use crate::{
     Container, ContainerSpec, ExecRequest, ExecResult, ExitStatus, Output, ProcessUser, Resources, RuntimeError,
     SHIM_KILLED, SandboxSpec, Session, Stats, exec_output, proc, seen_end,
 };
 
-/// How long an answer of a living shim may take.
-const ANSWER: Duration = Duration::from_secs(10);
+/// The timeout for an answer from a running shim.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 const RECONNECT: Duration = Duration::from_millis(5);
-/// How far somebody who is attached may be behind before he is dropped.
+/// How far an attached client may fall behind before it is dropped.
 const FOLLOWER_BYTES: i32 = 1024 * 1024;
 
-/// Tells the sockets for the terminals of one directory apart.
+/// Makes the names of the console sockets in one directory unique.
 static CONSOLES: AtomicU64 = AtomicU64::new(0);
 
 pub struct OciContainer {
@@ -55,9 +55,9 @@ fn group(spec: &ContainerSpec, sandbox: &Path) -> Cgroup {
 }
 
 impl OciContainer {
-    /// One that runs.
+    /// Returns a handle to a running container.
     pub fn watch(spec: ContainerSpec, sandbox: PathBuf, main: Main) -> Arc<dyn Container> {
-        let (tell, exit) = watch::channel(None);
+        let (exit_tx, exit) = watch::channel(None);
         let container = Self {
             group: group(&spec, &sandbox),
             main: Some(main),
@@ -67,12 +67,12 @@ impl OciContainer {
         };
         tokio::spawn(async move {
             let status = follow(&spec, &sandbox).await;
-            let _ = tell.send(Some(status));
+            let _ = exit_tx.send(Some(status));
         });
         Arc::new(container)
     }
 
-    /// One that has ended.
+    /// Returns a handle to an exited container.
     pub fn ended(spec: ContainerSpec, sandbox: PathBuf, exit: ExitStatus) -> Arc<dyn Container> {
         let main = read_json(&spec.dir.join(MAIN_FILE)).ok().flatten();
         let group = group(&spec, &sandbox);
@@ -87,22 +87,22 @@ impl OciContainer {
         if self.has_ended() {
             return Ok(());
         }
-        match ask(&self.sandbox, &request, ANSWER).await {
+        match ask(&self.sandbox, &request, ANSWER_TIMEOUT).await {
             Ok(Answer::Failed(why)) => Err(RuntimeError::Start(why)),
             Ok(_) => Ok(()),
-            // It ended while we asked, which is as good.
-            Err(_) if self.has_ended() || living_shim(&self.sandbox).is_none() => Ok(()),
+            // The container exited during the request, which counts as success.
+            Err(_) if self.has_ended() || running_shim(&self.sandbox).is_none() => Ok(()),
             Err(error) => Err(error),
         }
     }
 }
 
-/// Follows a container to its end, whoever ends first: the container or its shim.
+/// Waits for a container to exit, even if its shim dies first.
 async fn follow(spec: &ContainerSpec, sandbox: &Path) -> ExitStatus {
     loop {
         let waited = async {
             let mut link = Link::connect(sandbox).await?;
-            link.tell(&Request::Wait { dir: spec.dir.clone() }, &[]).await?;
+            link.send(&Request::Wait { dir: spec.dir.clone() }, &[]).await?;
             link.answer().await
         };
         let known = match waited.await {
@@ -110,38 +110,38 @@ async fn follow(spec: &ContainerSpec, sandbox: &Path) -> ExitStatus {
             Ok(answer) => Some(answer),
             Err(_) => None,
         };
-        // Asked before the exit file is looked at: a shim that is gone wrote all that it will ever write.
-        let nobody_holds_it = known == Some(Answer::Unknown) || living_shim(sandbox).is_none();
+        // Check this before reading the exit file: once the shim is gone, the file can no longer change.
+        let nobody_holds_it = known == Some(Answer::Unknown) || running_shim(sandbox).is_none();
         if let Ok(Some(exit)) = read_json(&spec.dir.join(EXIT_FILE)) {
             return exit;
         }
         if nobody_holds_it {
-            return bury(spec, sandbox).await;
+            return clean_up_after_shim(spec, sandbox).await;
         }
         tokio::time::sleep(RECONNECT).await;
     }
 }
 
-/// SIGKILL to all of a container, without its shim, which tells its end when it goes on.
-fn strike(group: &Cgroup, sandbox: &Path, main: Option<u32>) {
+/// Sends SIGKILL to all of a container's processes, bypassing the shim. The shim reports the exit when it resumes.
+fn kill_directly(group: &Cgroup, sandbox: &Path, main: Option<u32>) {
     group.kill();
-    // Where nothing has a group. A shim is the parent of main processes, and of nobody's else.
-    let Some((main, shim)) = main.map(u32::cast_signed).zip(living_shim(sandbox)) else { return };
+    // Fallback without cgroups. Checking that the shim is the parent guards against PID reuse.
+    let Some((main, shim)) = main.map(u32::cast_signed).zip(running_shim(sandbox)) else { return };
     if proc::stat(main).is_some_and(|stat| stat.parent == shim.pid && stat.lives()) {
         let _ = kill(Pid::from_raw(main), Signal::SIGKILL);
     }
 }
 
-/// The shim that held the container is dead and left no exit: ends what it held, and writes the exit in its place.
-pub async fn bury(spec: &ContainerSpec, sandbox: &Path) -> ExitStatus {
+/// Cleans up after a shim that died without recording an exit: kills the container and writes the exit file.
+pub async fn clean_up_after_shim(spec: &ContainerSpec, sandbox: &Path) -> ExitStatus {
     let (dir, group) = (spec.dir.clone(), group(spec, sandbox));
     let ended = tokio::task::spawn_blocking(move || end_group(&dir, &group, Duration::from_millis(END_MS_MAX))).await;
     if let Ok(Err(error)) = ended {
-        tracing::warn!(container = %spec.id, %error, "cannot end all of a container whose shim was killed");
+        tracing::warn!(container = %spec.id, %error, "cannot kill all processes of a container whose shim was killed");
     }
     let exit = ExitStatus::signalled(Signal::SIGKILL as i32).because("Error", SHIM_KILLED);
     if let Err(error) = write_json(&spec.dir.join(EXIT_FILE), &exit) {
-        tracing::warn!(container = %spec.id, %error, "cannot write the exit of a container whose shim was killed");
+        tracing::warn!(container = %spec.id, %error, "cannot record the exit of a container whose shim was killed");
     }
     exit
 }
@@ -190,11 +190,11 @@ impl Container for OciContainer {
 
     async fn kill(&self) -> Result<(), RuntimeError> {
         let mut asked = pin!(self.ask(Request::Kill { dir: self.spec.dir.clone() }));
-        if let Ok(done) = tokio::time::timeout(KILLS_WITHIN, &mut asked).await {
+        if let Ok(done) = tokio::time::timeout(KILL_TIMEOUT, &mut asked).await {
             return done;
         }
         let (group, sandbox, main) = (self.group.clone(), self.sandbox.clone(), self.pid());
-        let _ = tokio::task::spawn_blocking(move || strike(&group, &sandbox, main)).await;
+        let _ = tokio::task::spawn_blocking(move || kill_directly(&group, &sandbox, main)).await;
         asked.await
     }
 
@@ -219,10 +219,10 @@ impl Container for OciContainer {
         if request.command.is_empty() {
             return Err(RuntimeError::Config("the command to run in the container is empty".to_owned()));
         }
-        let told = RuntimeError::io("cannot run a command in the container of", &self.spec.dir);
+        let to_error = RuntimeError::io("cannot run a command in the container of", &self.spec.dir);
         let opened =
             if request.tty { self.exec_with_terminal(request).await } else { self.exec_with_pipes(request).await };
-        opened.map_err(told)
+        opened.map_err(to_error)
     }
 
     async fn attach(&self) -> Result<Session, RuntimeError> {
@@ -235,7 +235,7 @@ impl Container for OciContainer {
             let mut link = Link::connect(&self.sandbox).await?;
             let files = [out.as_fd(), err.as_fd()];
             let files = if self.spec.tty { &files[..1] } else { &files[..] };
-            link.tell(&Request::Attach { dir: self.spec.dir.clone() }, files).await?;
+            link.send(&Request::Attach { dir: self.spec.dir.clone() }, files).await?;
             match link.answer().await? {
                 Answer::Failed(why) => return Err(io::Error::other(why)),
                 _ => drop((out, err)),
@@ -279,8 +279,8 @@ impl Container for OciContainer {
 
     async fn cleanup(&self) -> Result<(), RuntimeError> {
         let dir = &self.spec.dir;
-        if living_shim(&self.sandbox).is_some() {
-            ask(&self.sandbox, &Request::Forget { dir: dir.clone() }, ANSWER).await?;
+        if running_shim(&self.sandbox).is_some() {
+            ask(&self.sandbox, &Request::Forget { dir: dir.clone() }, ANSWER_TIMEOUT).await?;
         }
         super::remove_dir(dir).await
     }
@@ -298,7 +298,7 @@ impl OciContainer {
         let exec = wire::Exec { command: request.command, ..wire::Exec::default() };
         let mut link = Link::connect(&self.sandbox).await?;
         let files = [input.as_fd(), out.as_fd(), err.as_fd()];
-        link.tell(&Request::Exec { dir: self.spec.dir.clone(), exec }, &files).await?;
+        link.send(&Request::Exec { dir: self.spec.dir.clone(), exec }, &files).await?;
         drop((input, out, err));
         let output =
             |from: io::PipeReader| Ok::<Output, io::Error>(Box::pin(pipe::Receiver::from_owned_fd(from.into())?));
@@ -317,7 +317,7 @@ impl OciContainer {
         let size = request.size.map(|size| (size.width, size.height));
         let exec = wire::Exec { command: request.command, console: Some(path.0.clone()), size };
         let mut link = Link::connect(&self.sandbox).await?;
-        link.tell(&Request::Exec { dir: self.spec.dir.clone(), exec }, &[]).await?;
+        link.send(&Request::Exec { dir: self.spec.dir.clone(), exec }, &[]).await?;
         let stream = tokio::select! {
             accepted = listener.accept() => accepted?.0,
             answer = link.answer() => return Err(io::Error::other(match answer? {
@@ -335,7 +335,7 @@ impl OciContainer {
     }
 }
 
-/// Removes a file when it goes.
+/// Removes a file on drop.
 struct Remove(PathBuf);
 
 impl Drop for Remove {
@@ -344,10 +344,10 @@ impl Drop for Remove {
     }
 }
 
-/// A pipe for somebody who reads along.
+/// Creates an output pipe for an attached client.
 fn follower() -> io::Result<(Output, io::PipeWriter)> {
     let (from, to) = io::pipe()?;
-    // Refused where the user has too many already: then it is shorter.
+    // This fails if the user's pipe quota is used up. The pipe then keeps its default size.
     let _ = fcntl(&to, FcntlArg::F_SETPIPE_SZ(FOLLOWER_BYTES));
     Ok((Box::pin(pipe::Receiver::from_owned_fd(from.into())?), to))
 }

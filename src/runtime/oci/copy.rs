@@ -1,7 +1,7 @@
-//! The files of an image as one tree of plain copies, for machines whose kernel cannot lay its layers over each other.
+//! Copies an image's layers into one directory tree, for kernels that cannot mount them with overlayfs.
 //!
-//! Slow, and takes the whole size of the image for each container; the container sees the same. Must never write through a link that a layer
-//! below has left. Called by `root`.
+//! This is slow and uses the full size of the image for each container, but the container sees the same files. Never
+//! writes through a symbolic link from a lower layer. Called by `root`.
 use std::collections::HashMap;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
@@ -13,9 +13,9 @@ use nix::unistd::mkfifo;
 use rustix::fs::{SeekFrom, XattrFlags, lgetxattr, lsetxattr, seek};
 use rustix::io::Errno;
 
-/// Says that nothing of the layers below is seen in a directory: as root and as another user writes it.
+/// The extended attributes that hide a directory's lower layers, as written by root and by other users.
 const OPAQUE: [&str; 2] = ["trusted.overlay.opaque", "user.overlay.opaque"];
-/// What a program may do whoever starts it.
+/// The extended attribute for file capabilities.
 const CAPABILITY: &str = "security.capability";
 
 /// Copies `layers`, the lowest first, into `root`.
@@ -26,7 +26,7 @@ pub fn copy_layers(layers: &[PathBuf], root: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// `linked`: where files with several names went, by number.
+/// `linked` maps the inode of each hard-linked file to its first copy.
 fn copy(from: &Path, to: &Path, linked: &mut HashMap<u64, PathBuf>) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
@@ -39,7 +39,8 @@ fn copy(from: &Path, to: &Path, linked: &mut HashMap<u64, PathBuf>) -> io::Resul
             return Err(io::Error::other(format!("cannot replace {}", target.display())));
         }
         if kind.is_char_device() || kind.is_block_device() {
-            // Number 0 is a file that a layer has deleted. Real ones are no way to the machine's devices.
+            // Device number 0 is a whiteout. Real device nodes are skipped too, so that an image cannot reach host
+            // devices.
             continue;
         }
         if let Some(first) = linked.get(&about.ino()) {
@@ -78,13 +79,13 @@ fn copy(from: &Path, to: &Path, linked: &mut HashMap<u64, PathBuf>) -> io::Resul
     Ok(())
 }
 
-/// Leaves the holes of a file: they may be larger than the disk.
+/// Preserves holes, because a sparse file may be larger than the disk.
 fn copy_content(source: &Path, target: &Path) -> io::Result<()> {
     let (mut from, mut to) = (File::open(source)?, File::create_new(target)?);
     let (bytes, mut at) = (from.metadata()?.len(), 0);
     while at < bytes {
         let begin = match seek(&from, SeekFrom::Data(at)) {
-            // Nothing but a hole follows.
+            // The rest of the file is a hole.
             Err(Errno::NXIO) => break,
             begin => begin?,
         };

@@ -1,13 +1,14 @@
-//! Who is making something of a pod: a container, or a command in one. They write to the pod's directories and enter its control groups, so whoever
-//! ends what a killed shim has left, and removes it, waits for them.
+//! Locks that show whether a container or an exec is being started. The helper processes that do this write to the
+//! pod's directories and join its cgroups, so the cleanup after a killed shim must wait for them.
 //!
 //! ```text
 //! shim ──locks──> <sandbox>/making, <container>/making
-//!   └──spawns, with both open──> launch, exec ──fork──> what helps them ──exec──> the container's program, without them
+//!   └──spawns, with both open──> launch, exec ──fork──> their helpers ──exec──> the container's program (locks closed)
 //! ```
-//! The locks are there before the process is, and the kernel takes them back with the last one that has the files open. A process that took them for
-//! itself would be known to nobody until then, and make its file where all others are just being removed. Must never reach a program of the
-//! container's: see `launch` and `exec`, which keep the files to themselves. Called by `shim`; asked by whoever ends a pod or a container.
+//! The shim takes the locks before it spawns the helper, and the kernel releases them when the last process closes the
+//! files. If the helper took them itself, it would be invisible until then and could create its lock file in a
+//! directory that is being removed. The descriptors must never reach a container's program, so `launch` and `exec` mark
+//! them close-on-exec. `shim` takes the locks, and any code that tears down a pod or a container checks them.
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -17,26 +18,27 @@ use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 
 use super::wire::MAKING_FILE;
 
-/// Says that something is being made in `dir`, of a pod or of a container, for as long as this process, or one that it starts meanwhile, has the file
-/// open.
-fn say(dir: &Path) -> io::Result<File> {
+/// Marks the pod or container in `dir` as being created, for as long as this process or a child that inherits the file
+/// keeps it open.
+fn acquire(dir: &Path) -> io::Result<File> {
     let file = File::create(dir.join(MAKING_FILE))?;
-    // Whoever asks holds it alone for a moment; but while the shim lives, nobody else asks.
+    // `is_idle` briefly takes the lock exclusively, but only the shim calls it while the shim is alive.
     file.lock_shared()?;
     fcntl(&file, FcntlArg::F_SETFD(FdFlag::empty()))?;
     Ok(file)
 }
 
-/// Starts a process that makes something of the container whose state is in `dir`. For the shim alone: it stands in its pod's sandbox, and has one
-/// thread, so that nothing else that it starts gets the files.
+/// Spawns a helper, holding the locks, for the container whose state is in `dir`. Only the shim may call this: its
+/// working directory is the sandbox, and it has one thread, so no other child can inherit the locks.
 pub fn spawn(command: &mut Command, dir: &Path) -> io::Result<i32> {
-    let _pod = say(Path::new(""))?;
-    let _container = say(dir)?;
+    let _pod = acquire(Path::new(""))?;
+    let _container = acquire(dir)?;
     Ok(command.spawn()?.id() as i32)
 }
 
-/// Whether nothing is being made in `dir`, of a pod or of a container. Once its shim is dead, or told of the end, this stays so.
-pub fn is_made(dir: &Path) -> bool {
+/// Whether no helper is running for the pod or container in `dir`. Once the shim is dead or is tearing it down, a true
+/// result stays true.
+pub fn is_idle(dir: &Path) -> bool {
     File::open(dir.join(MAKING_FILE)).map_or(true, |file| file.try_lock().is_ok())
 }
 
@@ -49,15 +51,15 @@ mod tests {
     #[test]
     fn a_process_says_that_it_makes_something_from_its_first_moment_to_its_end() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(is_made(dir.path()), "nothing has begun");
-        let said = say(dir.path()).unwrap();
-        // It knows nothing of the file, and waits for its input.
+        assert!(is_idle(dir.path()), "nothing has begun");
+        let guard = acquire(dir.path()).unwrap();
+        // The child inherits the file and blocks on its stdin.
         let mut maker = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
-        drop(said);
-        assert!(!is_made(dir.path()));
-        // Closes its input first.
+        drop(guard);
+        assert!(!is_idle(dir.path()));
+        // `wait` closes the child's stdin first.
         maker.wait().unwrap();
-        // Returns when nobody has the file open any more: a child of another test may have been born with it, too.
+        // Blocks until every holder has closed the file. A child of another test may have inherited it too.
         File::open(dir.path().join(MAKING_FILE)).unwrap().lock().unwrap();
     }
 }

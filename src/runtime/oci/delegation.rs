@@ -1,14 +1,14 @@
-//! Which control group a node may share out among its pods: for root the topmost one, and for an ordinary user the one that the node was started
-//! in, if the machine has delegated it to that user (systemd's `Delegate=yes`).
+//! Chooses the cgroup under which a node creates its pods' cgroups. For root this is the root cgroup. For another user
+//! it is the cgroup that the node was started in, if that is delegated to the user (systemd's `Delegate=yes`).
 //!
 //! ```text
-//! <base>            hands its controllers down, and so may have no processes
-//!   phalanx-nodes   the processes that were in it
+//! <base>            enables controllers for its children, so it must have no processes
+//!   phalanx-nodes   the processes that were in <base>
 //!   phalanx/...     the pods
 //! ```
-//! A group that has processes cannot limit the groups in it, so the first node moves them one below. The agent notes in its directory which group
-//! it is, for the command that cleans up after it. Groups of version 1 are root's alone. Must never touch a group that this process was not started
-//! in. Called once when an agent starts.
+//! A cgroup with processes cannot limit its children, so the first node moves those processes into a child cgroup. The
+//! agent records the base in its directory for the command that cleans up after it. Only root can use cgroup v1. This
+//! module never changes a cgroup that this process was not started in. Called once at agent startup.
 use std::path::{Path, PathBuf};
 
 use procfs::ProcessCGroup;
@@ -16,24 +16,25 @@ use procfs::ProcessCGroup;
 use super::cgroup::Cgroup;
 use crate::proc;
 
-/// The group of nodes, and of what else was started where they were.
+/// The cgroup for the node processes and anything else that was in the base cgroup.
 const NODES: &str = "phalanx-nodes";
 
-/// Makes the group ready, and says where it is below the root of the hierarchy.
+/// Prepares the base cgroup and returns its path relative to the root of the hierarchy.
 ///
 /// # Errors
-/// Why an ordinary user has none.
+/// The reason why a non-root user has no usable cgroup.
 pub fn claim(rootless: bool) -> Result<PathBuf, String> {
     let all = Cgroup::at(Path::new(""));
     if !rootless {
-        // In a container even that has processes. What is refused there is refused to pods, too, and said then.
+        // Inside a container, even the root cgroup must be emptied. If this fails, creating a pod's cgroup fails too
+        // and reports the error.
         let _ = all.is_unified().then(|| all.vacate(NODES));
         return Ok(PathBuf::new());
     }
     if !all.is_unified() {
-        return Err("control groups of version 1 cannot be delegated to him".to_owned());
+        return Err("cgroup v1 cannot be delegated to that user".to_owned());
     }
-    let base = base(&proc::own_groups()).ok_or("there are no control groups")?;
+    let base = base(&proc::own_groups()).ok_or("there are no cgroups")?;
     let group = Cgroup::at(&base);
     let vacated = if group.is_delegated() {
         group.vacate(NODES).map_err(|error| format!(": {error}"))
@@ -43,13 +44,14 @@ pub fn claim(rootless: bool) -> Result<PathBuf, String> {
     match vacated {
         Ok(()) => Ok(base),
         Err(why) => Err(format!(
-            "his control group, /{}, was not delegated to him{why}; `systemd-run --user --scope -p Delegate=yes` starts a program in one that is",
+            "the cgroup /{} is not delegated to that user{why}; `systemd-run --user --scope -p Delegate=yes` starts a program in a delegated cgroup",
             base.display()
         )),
     }
 }
 
-/// The group to share out, by those that this process is in. Another node may have moved it before.
+/// Derives the base cgroup from this process's cgroups. Another node may already have moved this process into the
+/// child.
 fn base(own: &[ProcessCGroup]) -> Option<PathBuf> {
     let own = Path::new(own.iter().find(|group| group.hierarchy == 0)?.pathname.strip_prefix('/')?);
     Some(if own.ends_with(NODES) { own.parent()? } else { own }.to_owned())

@@ -1,5 +1,5 @@
-//! What goes wrong in the processes that make pods and containers, with its causes. It stays whole until it leaves its process; there
-//! [`in_one_line`](phalanx_sys::errors::in_one_line) makes text of it.
+//! The error type of the processes that create pods and containers. An error keeps its chain of causes until it leaves
+//! the process, where [`in_one_line`](phalanx_sys::errors::in_one_line) converts it to text.
 use std::error::Error;
 use std::io;
 
@@ -10,19 +10,19 @@ use crate::RuntimeError;
 /// Any error.
 pub type Cause = Box<dyn Error + Send + Sync>;
 
-/// Why something cannot be done for a pod.
+/// A failed operation on a pod or container.
 #[derive(Debug, thiserror::Error)]
 pub enum OciError {
-    /// What was tried.
+    /// An operation and the cause of its failure.
     #[error("{what}")]
-    Tried { what: String, source: Cause },
-    /// What is wrong, as a sentence.
+    Operation { what: String, source: Cause },
+    /// A plain message.
     #[error("{0}")]
-    Said(String),
-    /// A program is there, and cannot be executed, as a sentence.
+    Message(String),
+    /// A program exists but cannot be executed.
     #[error("{0}")]
     NotExecutable(String),
-    /// The kernel refuses, in its words without its number.
+    /// A system call failed. Displays the description without the error number.
     #[error("{}", .0.desc())]
     Kernel(Errno),
     #[error(transparent)]
@@ -39,26 +39,26 @@ impl From<Errno> for OciError {
 
 impl From<String> for OciError {
     fn from(what: String) -> Self {
-        Self::Said(what)
+        Self::Message(what)
     }
 }
 
 impl From<&str> for OciError {
     fn from(what: &str) -> Self {
-        Self::Said(what.to_owned())
+        Self::Message(what.to_owned())
     }
 }
 
-/// Says what was being done when something went wrong.
-pub trait Doing<T> {
-    fn doing<S: Into<String>>(self, what: impl FnOnce() -> S) -> Result<T, OciError>;
+/// Adds the attempted operation to an error as context.
+pub trait Context<T> {
+    fn context<S: Into<String>>(self, what: impl FnOnce() -> S) -> Result<T, OciError>;
 }
 
-impl<T, E: Into<Cause>> Doing<T> for Result<T, E> {
-    fn doing<S: Into<String>>(self, what: impl FnOnce() -> S) -> Result<T, OciError> {
+impl<T, E: Into<Cause>> Context<T> for Result<T, E> {
+    fn context<S: Into<String>>(self, what: impl FnOnce() -> S) -> Result<T, OciError> {
         self.map_err(|error| {
             let source = error.into().downcast().map_or_else(|other| other, |errno| OciError::Kernel(*errno).into());
-            OciError::Tried { what: what().into(), source }
+            OciError::Operation { what: what().into(), source }
         })
     }
 }
@@ -71,9 +71,9 @@ mod tests {
 
     #[test]
     fn each_cause_is_said_once_and_in_words() {
-        let refused: Result<(), OciError> = Err(Errno::EPERM).doing(|| "cannot mount /a");
-        let all = refused.doing(|| "cannot make the pod's namespaces").unwrap_err();
-        assert_eq!(all.to_string(), "cannot make the pod's namespaces");
-        assert_eq!(in_one_line(&all), "cannot make the pod's namespaces: cannot mount /a: Operation not permitted");
+        let refused: Result<(), OciError> = Err(Errno::EPERM).context(|| "cannot mount /a");
+        let all = refused.context(|| "cannot create the pod's namespaces").unwrap_err();
+        assert_eq!(all.to_string(), "cannot create the pod's namespaces");
+        assert_eq!(in_one_line(&all), "cannot create the pod's namespaces: cannot mount /a: Operation not permitted");
     }
 }

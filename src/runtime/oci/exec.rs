@@ -1,8 +1,9 @@
-//! Runs a command in a container that runs: joins its control group and namespaces, and becomes the command.
+//! Runs a command in a running container: joins its cgroup and namespaces, then executes the command.
 //!
-//! Two processes, for the first one's children alone are in the container's namespace of processes: [`exec`] is what the shim starts, [`join`]
-//! is its child, which it leaves to the shim. Nothing of libcontainer's own exec: it would join no user namespace and know no filter.
-//! Must be out of reach for the container until it has the container's own rights.
+//! This takes two processes, because joining a PID namespace affects only children. The shim starts [`exec`], which
+//! starts [`join`] and leaves it to be reparented to the shim. libcontainer's own exec is not used, because it would
+//! neither join a user namespace nor install a seccomp filter. The container must not be able to access these processes
+//! until they have dropped to its privileges.
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
@@ -19,31 +20,31 @@ use phalanx_sys::errors::in_one_line;
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
-use super::error::{Doing, OciError};
+use super::error::{Context, OciError};
 use super::launch::{Launched, cgroup, config_file, confinement, load, set_oom_score};
 use super::wire::{self, MAIN_FILE, Main, read_json, write_json};
 use super::{EXECUTABLE, Role, start, stdio};
 
-/// What shells exit with when there is no such program.
+/// The shell exit code for a program that was not found.
 const NOT_FOUND_EXIT_CODE: i32 = 127;
-/// What they exit with when it is there, and cannot be executed.
+/// The shell exit code for a program that cannot be executed.
 const NOT_EXECUTABLE_EXIT_CODE: i32 = 126;
 
-/// The container's main process, by what the shim noted.
+/// Returns the PID of the container's main process, as recorded by the shim.
 pub fn main_of(dir: &Path) -> Result<i32, OciError> {
     let main: Option<Main> = read_json(&dir.join(MAIN_FILE))?;
     main.map(|main| main.pid).ok_or_else(|| "the container is not running".into())
 }
 
 fn namespace(pid: i32, name: &str) -> Result<File, OciError> {
-    File::open(format!("/proc/{pid}/ns/{name}")).doing(|| format!("cannot join the container's {name}"))
+    File::open(format!("/proc/{pid}/ns/{name}")).context(|| format!("cannot join the container's {name}"))
 }
 
 fn enter(namespace: &File, kind: CloneFlags) -> Result<(), OciError> {
-    setns(namespace, kind).doing(|| format!("cannot join {kind:?} of the container"))
+    setns(namespace, kind).context(|| format!("cannot join {kind:?} of the container"))
 }
 
-/// Starts `exec` (JSON) in the container whose state is in `dir`, and writes to `result` which process it is.
+/// Starts `exec` (JSON) in the container whose state is in `dir`, and writes its PID to `result`.
 pub fn exec(dir: &Path, result: &Path, exec: &str) -> io::Result<()> {
     let started = (|| -> Result<i32, OciError> {
         let (spec, isolation, pod) = load(dir)?;
@@ -65,23 +66,24 @@ pub fn exec(dir: &Path, result: &Path, exec: &str) -> io::Result<()> {
     write_json(result, &result_is).map(drop)
 }
 
-/// Where a command whose launch is told of in `result` says why it could not begin. Its exit code may be any command's.
+/// Returns the file in which the command recorded in `result` reports a failure to start. The exit code alone would be
+/// ambiguous.
 pub fn refusal_of(result: &Path) -> PathBuf {
     result.with_extension("refusal")
 }
 
-/// Becomes the command `exec` (JSON). Returns the exit code of a command that could not begin, and says why in `refusal`.
+/// Executes the command `exec` (JSON). If that fails, writes the reason to `refusal` and returns an exit code.
 pub fn join(dir: &Path, exec: &str, refusal: &Path) -> i32 {
-    // What says that a command is being started (see `making`) is not for the command.
+    // The command must not inherit the creation locks (see `creation_lock`).
     phalanx_sys::keep_files();
-    // Opened out here, where the container cannot reach it, and closed as this process becomes the command.
+    // Opened before joining the container, which cannot reach the path. Closed on exec.
     let refusal = File::create(refusal);
     let Err(error) = become_command(dir, exec);
     let why = in_one_line(&error);
     if let Ok(mut file) = refusal {
         let _ = file.write_all(why.as_bytes());
     }
-    // To whoever reads the command's output.
+    // Also report it in the command's output.
     eprintln!("phalanx: {why}");
     if matches!(error, OciError::NotExecutable(_)) { NOT_EXECUTABLE_EXIT_CODE } else { NOT_FOUND_EXIT_CODE }
 }
@@ -93,14 +95,14 @@ fn become_command(dir: &Path, exec: &str) -> Result<std::convert::Infallible, Oc
     let (_, filter) = confinement(&isolation)?;
     let main = main_of(dir)?;
     let mut process = Spec::load(config_file(dir, &spec))
-        .doing(|| "the container's configuration cannot be read")?
+        .context(|| "the container's configuration cannot be read")?
         .process()
         .clone()
         .unwrap_or_default();
     describe(&mut process, &exec);
     let console = exec.console.as_deref().map(connect).transpose()?;
 
-    // Before it enters the pod's own users, where it could no longer.
+    // This is no longer possible after entering the pod's user namespace.
     stdio::give("self", process.user().uid(), pod.spec.user_ids);
     let (group, files) = (namespace(main, "cgroup")?, namespace(main, "mnt")?);
     let users = pod.shim.user_namespace.is_some().then(|| namespace(main, "user")).transpose()?;
@@ -110,7 +112,7 @@ fn become_command(dir: &Path, exec: &str) -> Result<std::convert::Infallible, Oc
     if let Some(users) = users {
         enter(&users, CloneFlags::CLONE_NEWUSER)?;
     }
-    std::env::set_current_dir(process.cwd()).doing(|| format!("chdir {}", process.cwd().display()))?;
+    std::env::set_current_dir(process.cwd()).context(|| format!("chdir {}", process.cwd().display()))?;
 
     let user = process.user();
     let groups = user.additional_gids().as_deref().unwrap_or_default().iter().copied().map(Gid::from_raw);
@@ -122,20 +124,20 @@ fn become_command(dir: &Path, exec: &str) -> Result<std::convert::Infallible, Oc
     let (uid, gid) = (Uid::from_raw(user.uid()), Gid::from_raw(user.gid()));
     setresgid(gid, gid, gid)?;
     setresuid(uid, uid, uid)?;
-    // The change of user has made this process accessible to it again.
+    // Changing the user has made this process dumpable again.
     nix::sys::prctl::set_dumpable(false)?;
     if let Some(console) = console {
-        take_terminal(&console, exec.size).doing(|| "cannot get a terminal")?;
+        take_terminal(&console, exec.size).context(|| "cannot get a terminal")?;
     }
     let syscall = create_syscall();
-    let what = || "cannot take the container's capabilities";
-    reset_effective(&*syscall).doing(what)?;
+    let what = || "cannot apply the container's capabilities";
+    reset_effective(&*syscall).context(what)?;
     if let Some(capabilities) = process.capabilities() {
-        drop_privileges(capabilities, &*syscall).doing(what)?;
+        drop_privileges(capabilities, &*syscall).context(what)?;
     }
     if let Some(profile) = process.apparmor_profile() {
         libcontainer::apparmor::apply_profile(profile)
-            .doing(|| format!("cannot enter the AppArmor profile {profile}"))?;
+            .context(|| format!("cannot enter the AppArmor profile {profile}"))?;
     }
     if process.no_new_privileges() == Some(true) {
         nix::sys::prctl::set_no_new_privs()?;
@@ -143,7 +145,7 @@ fn become_command(dir: &Path, exec: &str) -> Result<std::convert::Infallible, Oc
     start::take_over(&process, filter.as_ref(), isolation.privileges.landlock.as_ref())
 }
 
-/// The container's own process, with another command.
+/// Adapts the container's process configuration to the exec's command.
 fn describe(process: &mut Process, exec: &wire::Exec) {
     process.set_args(Some(exec.command.clone()));
     let mut env = process.env().clone().unwrap_or_default();
@@ -153,7 +155,7 @@ fn describe(process: &mut Process, exec: &wire::Exec) {
     process.set_env(Some(env));
 }
 
-/// Connects to a socket whose path may be longer than a socket's may be.
+/// Connects to a Unix socket, even if its path exceeds the socket address limit.
 fn connect(path: &Path) -> io::Result<UnixStream> {
     let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::ErrorKind::InvalidInput.into());
@@ -162,7 +164,7 @@ fn connect(path: &Path) -> io::Result<UnixStream> {
     UnixStream::connect(PathBuf::from(name))
 }
 
-/// A terminal of the container's own for this process; its other end goes to whoever asked for it.
+/// Opens a terminal in the container for this process and sends the master side over `console`.
 fn take_terminal(console: &UnixStream, size: Option<(u16, u16)>) -> io::Result<()> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let ours = openpt(flags)?;

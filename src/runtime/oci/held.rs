@@ -1,6 +1,7 @@
-//! One container as its shim holds it: what it writes goes to its log and to whoever is attached; what it reads comes from them.
+//! The shim's state for one container: copies its output to the log and to attached clients, and keeps its stdin for
+//! them.
 //!
-//! Must never wait for anybody: a client that does not read is dropped, the container goes on. Driven by `shim`.
+//! Never blocks: a client that does not read is dropped and the container keeps running. Driven by `shim`.
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -15,18 +16,18 @@ use super::wire::{self, Answer, Main};
 use crate::container_log::{Lines, LogFile, Rotation, Stream, record_time};
 use crate::{ContainerSpec, ExitStatus, terminal};
 
-/// How much output is read at the end, when nobody can write any more.
+/// The maximum output to drain after all writers have exited.
 const DRAIN_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 pub enum Phase {
-    /// `launch` is at work.
+    /// `launch` is running.
     Starting,
     Running(Main),
-    /// The main process has ended; what it left behind is being ended.
+    /// The main process has exited, and the remaining processes are being killed.
     Ending {
         exit: ExitStatus,
         since: Instant,
-        /// What is told instead of an exit: it never was.
+        /// If the container never started, the answer to send instead of an exit status.
         refusal: Option<Answer>,
     },
 }
@@ -37,12 +38,12 @@ pub struct Held {
     pub group: Cgroup,
     pub stdout: Option<Source>,
     pub stderr: Option<Source>,
-    /// The other end of its stdin, or its terminal.
+    /// The write end of the container's stdin, or its terminal.
     pub input: Option<OwnedFd>,
-    /// Where its terminal will arrive.
+    /// The socket on which the terminal is received.
     pub console: Option<UnixListener>,
     pub followers: Vec<Follower>,
-    /// When all of it was first sent SIGKILL.
+    /// When SIGKILL was first sent to the whole container.
     pub killed_at: Option<Instant>,
     log: LogFile,
     records: Vec<u8>,
@@ -56,7 +57,7 @@ pub struct Source {
 
 impl Source {
     pub fn new(from: OwnedFd, stream: Stream) -> io::Result<Self> {
-        Ok(Self { from: File::from(without_waiting(from)?), lines: Lines::new(stream) })
+        Ok(Self { from: File::from(nonblocking(from)?), lines: Lines::new(stream) })
     }
 
     pub fn fd(&self) -> BorrowedFd<'_> {
@@ -64,15 +65,15 @@ impl Source {
     }
 }
 
-/// Somebody who reads along.
+/// An attached client.
 pub struct Follower {
     pub client: u64,
     pub stdout: Option<File>,
     pub stderr: Option<File>,
 }
 
-/// A file that answers at once.
-pub fn without_waiting(file: OwnedFd) -> io::Result<OwnedFd> {
+/// Makes a descriptor non-blocking.
+pub fn nonblocking(file: OwnedFd) -> io::Result<OwnedFd> {
     terminal::set_nonblocking(&file)?;
     Ok(file)
 }
@@ -101,19 +102,20 @@ impl Held {
         }
     }
 
-    /// The terminal that the main process was given: it was sent before the process was ready.
+    /// Receives the main process's terminal, which was sent before the process became ready.
     pub fn take_terminal(&mut self) -> io::Result<()> {
         let Some(console) = self.console.take() else { return Ok(()) };
         let (stream, _) = console.accept()?;
         let mut files = Vec::new();
         wire::receive(&stream, &mut [0; 256], &mut files)?;
-        let terminal = files.pop().ok_or_else(|| io::Error::other("no terminal came from the container"))?;
+        let terminal = files.pop().ok_or_else(|| io::Error::other("the container did not send its terminal"))?;
         self.input = Some(terminal.try_clone()?);
         self.stdout = Some(Source::new(terminal, Stream::Stdout)?);
         Ok(())
     }
 
-    /// Reads once from an output and hands it on. How much there was; 0 at the end or where nothing is there.
+    /// Reads once from an output stream and forwards the data. Returns the byte count, or 0 at EOF or if no data is
+    /// ready.
     pub fn read(&mut self, stream: Stream, buffer: &mut [u8]) -> usize {
         let slot = match stream {
             Stream::Stdout => &mut self.stdout,
@@ -123,7 +125,7 @@ impl Held {
         let count = match source.from.read(buffer) {
             Ok(count) => count,
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => return 0,
-            // A terminal that nobody has open any more.
+            // The other side of the terminal is closed.
             Err(_) => 0,
         };
         if count == 0 {
@@ -139,13 +141,13 @@ impl Held {
                 Stream::Stdout => &mut follower.stdout,
                 Stream::Stderr => &mut follower.stderr,
             };
-            // A part is as bad as nothing: the rest would be missing in the middle.
+            // Drop the client after a partial write too, since its stream would have a gap.
             to.as_mut().is_none_or(|to| matches!(to.write(&buffer[..count]), Ok(written) if written == count))
         });
         count
     }
 
-    /// Everything is dead: takes what is left.
+    /// Reads the remaining output after all processes have exited.
     pub fn drain(&mut self, buffer: &mut [u8]) {
         let mut total = 0;
         while total < DRAIN_BYTES_MAX {
@@ -168,7 +170,7 @@ impl Held {
         self.records.clear();
     }
 
-    /// A file of its state.
+    /// Returns the path of a file in the container's state directory.
     pub fn file(&self, name: &str) -> PathBuf {
         self.spec.dir.join(name)
     }

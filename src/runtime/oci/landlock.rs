@@ -1,9 +1,9 @@
-//! Confines a process by Landlock, as its container's rules say: which files, TCP ports and processes are out of its reach.
+//! Applies a container's Landlock rules, which restrict access to files, TCP ports and other processes.
 //!
-//! Called by `start` right before a program takes over, and before its seccomp filter, which may refuse Landlock's calls. So each command that is
-//! run in a container is confined by itself, by the rules of the main process, and has no power over it: it cannot trace the main process, nor
-//! signal it where signals are scoped. Must never restrict less than was asked for: what the kernel does not know, or a path that is not there, is
-//! an error.
+//! `start` calls this just before exec and before installing the seccomp filter, which may deny the Landlock system
+//! calls. Each exec'd command therefore gets its own Landlock domain with the same rules as the main process. It cannot
+//! trace the main process, nor signal it if signals are scoped. The rules are never applied partially: an unsupported
+//! kernel feature or a missing path is an error.
 use std::path::Path;
 
 use ::landlock::{
@@ -12,38 +12,39 @@ use ::landlock::{
 };
 use rustix::fs::{FileType, fstat};
 
-use super::error::{Cause, Doing, OciError};
+use super::error::{Cause, Context, OciError};
 use phalanx_sys::landlock::Landlock;
 
-/// Before it, whoever could not write a file could still empty it. (Later ones add ioctls of devices, which control groups are for.)
+/// The first ABI that also restricts truncation. (Later ones add device ioctls, which cgroups cover.)
 const FILES: ABI = ABI::V3;
-/// What every container has, and programs take for granted: as free as without rules. Terminals are below the last.
+/// Standard devices that programs expect, and that the rules never restrict. The last entry contains the terminals.
 const DEVICES: [&str; 7] =
     ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty", "/dev/pts"];
 
-/// Whether the kernel can do what these rules ask for.
+/// Checks that the kernel supports these rules.
 ///
 /// # Errors
-/// What it cannot, in a sentence.
+/// The message names the missing feature.
 pub fn check(rules: &Landlock) -> Result<(), OciError> {
     ruleset(rules).map(drop)
 }
 
-/// Whether the kernel can restrict files, without which a node counts as one without Landlock.
+/// Checks that the kernel can restrict file access. Otherwise the node counts as having no Landlock.
 ///
 /// # Errors
-/// As a sentence, that it cannot.
+/// The kernel cannot restrict file access.
 pub fn probe() -> Result<(), OciError> {
     check(&Landlock { read: Some(Vec::new()), write: Some(Vec::new()), ..Landlock::default() })
 }
 
-/// Confines this thread, for good, and all that it will start.
+/// Permanently confines this thread and its future children.
 ///
 /// # Errors
-/// The kernel cannot do it; a path is not there; this process has neither `no_new_privs` nor `CAP_SYS_ADMIN`.
+/// The kernel does not support the rules, a path does not exist, or this process has neither `no_new_privs` nor
+/// `CAP_SYS_ADMIN`.
 pub fn confine(rules: &Landlock) -> Result<(), OciError> {
     let set = ruleset(rules)?;
-    restrict(set, rules).doing(|| "cannot confine the container by Landlock")
+    restrict(set, rules).context(|| "cannot apply the container's Landlock rules")
 }
 
 fn restrict(mut set: RulesetCreated, rules: &Landlock) -> Result<(), Cause> {
@@ -66,7 +67,7 @@ fn restrict(mut set: RulesetCreated, rules: &Landlock) -> Result<(), Cause> {
     }
 }
 
-/// What the rules take away of files, before they give some back.
+/// Returns the file access rights that are denied unless a rule grants them.
 fn files(rules: &Landlock) -> BitFlags<AccessFs> {
     let mut taken = BitFlags::EMPTY;
     for (paths, access) in [
@@ -89,7 +90,7 @@ fn ruleset(rules: &Landlock) -> Result<RulesetCreated, OciError> {
     };
     let mut set = Ruleset::default().set_compatibility(CompatLevel::HardRequirement);
     if !files(rules).is_empty() {
-        // All of them are asked for, so that what is refused does not depend on which words were used.
+        // Handle all access rights, so that what is denied does not depend on which rights the rules mention.
         Ruleset::default()
             .set_compatibility(CompatLevel::HardRequirement)
             .handle_access(AccessFs::from_all(FILES))
@@ -106,17 +107,17 @@ fn ruleset(rules: &Landlock) -> Result<RulesetCreated, OciError> {
             set = set.scope(scope).map_err(|_| lacks("signals and abstract sockets", "6.12"))?;
         }
     }
-    set.create().doing(|| "the kernel takes no Landlock rules")
+    set.create().context(|| "cannot create a Landlock ruleset")
 }
 
 fn allow(set: RulesetCreated, path: &Path, access: BitFlags<AccessFs>) -> Result<RulesetCreated, Cause> {
     let file = PathFd::new(path)?;
     let what = || path.display().to_string();
-    let mode = fstat(&file).doing(what)?.st_mode;
+    let mode = fstat(&file).context(what)?.st_mode;
     let directory = FileType::from_raw_mode(mode) == FileType::Directory;
     let access = if directory { access } else { access & AccessFs::from_file(FILES) };
     if access.is_empty() {
         return Ok(set);
     }
-    Ok(set.add_rule(PathBeneath::new(file, access)).doing(what)?)
+    Ok(set.add_rule(PathBeneath::new(file, access)).context(what)?)
 }

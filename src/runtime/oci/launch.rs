@@ -1,11 +1,12 @@
-//! Starts one container: a short-lived process of its own, because libcontainer changes the process that it is called in (its directory,
-//! its out-of-memory score, its memory), and the shim is to stay small.
+//! Starts one container. This runs in a separate short-lived process, because libcontainer changes the calling process
+//! (its working directory, OOM score and memory) and the shim must stay small.
 //!
 //! ```text
-//! shim ──spawns──> launch ── root, volumes, control group, config.json ──> libcontainer ──> the container's main process,
-//!   └──────────────── parent of ────────────────────────────────────────────────────────────┘ which launch leaves to the shim
+//! shim ──spawns──> launch ── root, volumes, cgroup, config.json ──> libcontainer ──> the container's main process
+//!   └──────────────── becomes its parent when launch exits ──────────────────────────┘
 //! ```
-//! It must end when the container runs, and with the shim. Its stdio is the container's. What came of it is in [`RESULT_FILE`].
+//! The process exits once the container runs, and is killed if the shim dies. The container inherits its stdio. The
+//! outcome is written to [`RESULT_FILE`].
 use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -22,7 +23,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::capabilities::{self, Capabilities};
 use super::cgroup::Cgroup;
 use super::config::{Place, Processes, config};
-use super::error::{Doing, OciError};
+use super::error::{Context, OciError};
 use super::root::{OPEN_DIR, Users};
 use super::sandbox::CGROUPS;
 use super::seccomp::{self, Filter};
@@ -30,17 +31,17 @@ use super::wire::{SANDBOX_FILE, SHIM_FILE, Shim, TERMINATION_LOG_FILE, read_json
 use super::{SHM_DIR, exec, landlock, root, start, stdio, user};
 use crate::{ContainerSpec, Isolation, Mount, Resources, SandboxSpec, Seccomp, proc};
 
-/// What came of it, for the shim.
+/// The outcome of the launch, read by the shim.
 pub const RESULT_FILE: &str = "launch.json";
 /// The terminal of the main process is sent here.
 pub const CONSOLE_FILE: &str = "console.sock";
 /// libcontainer's own state.
 const STATE_DIR: &str = "state";
 const BUNDLE_DIR: &str = "bundle";
-/// libcontainer's name for it; ours is the directory.
+/// The container ID for libcontainer. Phalanx identifies a container by its directory.
 const ID: &str = "c";
-/// What libcontainer's processes put before the words of each other, from the outermost on.
-const WRAPPINGS: [&str; 4] = [
+/// The prefixes that libcontainer's processes add to each other's errors, outermost first.
+const ERROR_PREFIXES: [&str; 4] = [
     "failed to create container: ",
     "intermediate process error ",
     "exec process failed with error ",
@@ -53,10 +54,10 @@ pub enum Launched {
     Running {
         pid: i32,
     },
-    /// It cannot run as it is written.
+    /// The container's configuration is invalid.
     Refused(String),
     Failed(String),
-    /// It cannot be made: its image, or this machine, does not have what it asks for.
+    /// The container cannot be created, because its image or this machine lacks something that it needs.
     Unmade(String),
 }
 
@@ -82,8 +83,8 @@ fn unmade(error: impl Into<OciError>) -> Failure {
 
 /// Starts the container whose state is in `dir`.
 pub fn launch(dir: &Path) -> std::io::Result<()> {
-    // Each process that this one makes has what says so, too (see `making`), until it becomes the container's program or ends: libcontainer's would
-    // else enter, and make again, a control group that was just removed.
+    // Every child keeps the creation locks (see `creation_lock`) until it execs or exits. Otherwise libcontainer's
+    // processes could recreate and join a cgroup that was just removed.
     phalanx_sys::keep_files();
     let result = match run(dir) {
         Ok(pid) => Launched::Running { pid },
@@ -94,9 +95,10 @@ pub fn launch(dir: &Path) -> std::io::Result<()> {
     write_json(&dir.join(RESULT_FILE), &result).map(drop)
 }
 
-/// Why it did not start, with the cause first. Of a program runc's own words say all: `exec: "web": executable file not found in $PATH`.
+/// Strips libcontainer's prefixes from a start error. runc-style messages such as `exec: "web": executable file not
+/// found in $PATH` get no prefix at all.
 fn plain(why: &str) -> String {
-    let why = WRAPPINGS.iter().fold(why, |why, wrapping| why.strip_prefix(wrapping).unwrap_or(why));
+    let why = ERROR_PREFIXES.iter().fold(why, |why, wrapping| why.strip_prefix(wrapping).unwrap_or(why));
     if why.starts_with("exec: ") { why.to_owned() } else { format!("failed to start container: {why}") }
 }
 
@@ -107,10 +109,10 @@ pub struct Pod {
 }
 
 impl Pod {
-    /// For what the shim has started: it may have been killed before that could bind itself to it.
+    /// Checks that the shim is alive. It may have been killed before this helper set its parent-death signal.
     ///
     /// # Errors
-    /// The shim is dead, and nobody would hold what is made.
+    /// The shim is dead, so the new process would be unmanaged.
     pub fn check_shim(&self) -> Result<(), OciError> {
         let lives = nix::unistd::getppid().as_raw() == self.shim.pid;
         if lives { Ok(()) } else { Err("the pod's shim is dead".into()) }
@@ -119,7 +121,7 @@ impl Pod {
 
 /// The spec of the container in `dir`, and its pod.
 pub fn load(dir: &Path) -> Result<(ContainerSpec, Isolation, Pod), OciError> {
-    let spec = read_spec(dir).doing(|| format!("cannot read the spec in {}", dir.display()))?;
+    let spec = read_spec(dir).context(|| format!("cannot read the spec in {}", dir.display()))?;
     let spec = spec.ok_or_else(|| format!("the spec in {} is missing", dir.display()))?;
     let isolation = spec.isolation.clone().ok_or("the container has no sandbox")?;
     let sandbox = &isolation.sandbox;
@@ -128,21 +130,21 @@ pub fn load(dir: &Path) -> Result<(ContainerSpec, Isolation, Pod), OciError> {
 }
 
 fn read<T: DeserializeOwned>(file: &Path) -> Result<T, OciError> {
-    let found = read_json(file).doing(|| format!("cannot read {}", file.display()))?;
+    let found = read_json(file).context(|| format!("cannot read {}", file.display()))?;
     found.ok_or_else(|| format!("{} is missing", file.display()).into())
 }
 
-/// What the container may do, and the filter that holds it to that.
+/// Returns the container's capabilities and seccomp filter.
 pub fn confinement(isolation: &Isolation) -> Result<(Capabilities, Option<Filter>), OciError> {
     let privileges = &isolation.privileges;
-    let held = capabilities::of_mask(proc::bounding_set().doing(|| "cannot find this node's own capabilities")?);
+    let held = capabilities::of_mask(proc::bounding_set().context(|| "cannot find this node's own capabilities")?);
     let mut capabilities = capabilities::choose(privileges, &held)?;
-    // Nothing else keeps a container there from the devices that it could make itself.
+    // On cgroup v2, nothing else would stop a container from using device nodes that it creates.
     if !privileges.privileged && Cgroup::at(Path::new("")).is_unified() && capabilities.remove("MKNOD") {
         let asked = |name: &String| name.to_ascii_uppercase().trim_start_matches("CAP_") == "MKNOD";
         if privileges.add_capabilities.iter().any(asked) {
             return Err(
-                "the capability MKNOD cannot be given: control groups of version 2 do not limit devices here".into()
+                "the capability MKNOD cannot be granted: this runtime does not restrict devices on cgroup v2".into()
             );
         }
     }
@@ -152,20 +154,20 @@ pub fn confinement(isolation: &Isolation) -> Result<(Capabilities, Option<Filter
     Ok((capabilities, filter))
 }
 
-/// The control group of a container.
+/// Returns the cgroup of a container.
 pub fn cgroup(pod: &SandboxSpec, spec: &ContainerSpec) -> Cgroup {
     Cgroup::at(&pod.cgroup).child(&format!("{}-{}", spec.container, spec.attempt))
 }
 
-/// Sets how soon the kernel ends this process, and its children, when memory is short: as wished, or left as it is where that is refused.
+/// Sets the OOM score adjustment of this process and its future children. Leaves it unchanged if that is not permitted.
 pub fn set_oom_score(resources: &Resources) {
     let _ = fs::write("/proc/self/oom_score_adj", resources.oom_score_adj.clamp(-1000, 1000).to_string());
 }
 
-/// The namespace of processes of the container whose state is in `dir`.
+/// Returns the PID namespace of the container whose state is in `dir`.
 fn processes_of(dir: &Path, shim: &Shim) -> Result<PathBuf, OciError> {
     let main = exec::main_of(dir)?;
-    // It may have ended, and its number be somebody else's: the shim is the parent of main processes, and of nobody's else.
+    // The PID may have been reused, so check that the shim is the parent.
     let runs = proc::stat(main).is_some_and(|stat| stat.parent == shim.pid && stat.lives());
     runs.then(|| format!("/proc/{main}/ns/pid").into()).ok_or_else(|| "the target container is not running".into())
 }
@@ -188,7 +190,7 @@ fn run(dir: &Path) -> Result<i32, Failure> {
     let whose = format!("(pod: \"{}_{}({})\", container: {})", spec.pod, spec.namespace, spec.pod_uid, spec.container);
     user::check(&isolation.user, &identity).map_err(|why| refused(format!("{why} {whose}")))?;
     if pod.shim.alone && (identity.uid, identity.gid) != (0, 0) {
-        let why = "the agent of this node does not run as root: its containers have no user but 0";
+        let why = "this node's agent does not run as root, so its containers can only run as user 0";
         return Err(refused(why));
     }
     let machine = pod.shim.machine_mounts.as_deref();
@@ -207,11 +209,13 @@ fn run(dir: &Path) -> Result<i32, Failure> {
     let own = own.collect::<Result<Vec<_>, _>>()?;
     let owner = users.as_ref().map_or(0, |users| users.ids.first);
     for (volume, source) in isolation.mounts.iter().zip(&volumes) {
-        // libcontainer makes nothing behind a link that leads nowhere. What cannot be made here fails there, and it says why.
+        // libcontainer does not create the target of a dangling link. If this fails, libcontainer fails too and reports
+        // the error.
         let _ = root::make(&root, &volume.destination, source.is_dir(), owner);
     }
     if let Some(cwd) = &spec.working_dir {
-        root::make_dir(&root, cwd, owner).doing(|| format!("cannot make the working directory {}", cwd.display()))?;
+        root::make_dir(&root, cwd, owner)
+            .context(|| format!("cannot create the working directory {}", cwd.display()))?;
     }
     let group = cgroup(&pod.spec, &spec);
     if pod.shim.limited {
@@ -228,11 +232,10 @@ fn run(dir: &Path) -> Result<i32, Failure> {
     let writable = disks.iter().find(|disk| disk.read_only && !root::is_read_only(&disk.device));
     if let Some(disk) = writable.filter(|_| !privileges.privileged && group.is_unified()) {
         let path = disk.device.path.display();
-        let why =
-            "control groups of version 2 do not limit devices here, and it is not so by itself (blockdev --setro)";
+        let why = "this runtime does not restrict devices on cgroup v2, and the device itself is writable (see blockdev --setro)";
         return Err(refused(format!("the block device {path} cannot be read-only: {why}")));
     }
-    // Of two at one place the volume is meant.
+    // A block volume overrides a device at the same path.
     devices.retain(|device| disks.iter().all(|disk| disk.device.path != device.path));
     if let Some(isolation) = &mut spec.isolation {
         root::follow_links(&root, isolation, &mut disks)?;
@@ -265,9 +268,9 @@ fn run(dir: &Path) -> Result<i32, Failure> {
     fs::create_dir_all(&state)?;
     let file = config_file(dir, &spec);
     write_json(&file, &config)?;
-    // As libcontainer will read it. The hooks are not of our making, and may be wrong.
+    // Validate the file as libcontainer will read it. Hooks come from outside and may be invalid.
     let read = Spec::load(&file).map_err(|error| root_cause(&error).to_string());
-    read.doing(|| "the container cannot be described to the kernel").map_err(unmade)?;
+    read.context(|| "the container's OCI configuration is invalid").map_err(unmade)?;
 
     let (mut failure, hears) = std::io::pipe()?;
     let main =
@@ -283,17 +286,18 @@ fn run(dir: &Path) -> Result<i32, Failure> {
         .as_sibling(true)
         .build();
     let mut container = built.map_err(|error| in_one_line(&error))?;
-    let pid = container.pid().ok_or("it ended before it began")?.as_raw();
-    // For an ordinary user libcontainer goes on where it may not enter the group.
+    let pid = container.pid().ok_or("the process exited before it was started")?.as_raw();
+    // For a non-root user, libcontainer ignores a failure to join the cgroup.
     if pod.shim.limited && !group.processes().contains(&pid) {
         let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-        return Err(format!("it is not in its control group {}", group.path().display()).into());
+        return Err(format!("the process is not in its cgroup {}", group.path().display()).into());
     }
-    // This process has the container's own pipes; a terminal is the main process's alone, which waits for its start.
+    // This process shares the container's pipes. Only the main process, which is waiting to be started, has the
+    // terminal.
     let whose = if spec.tty { pid.to_string() } else { "self".to_owned() };
     stdio::give(&whose, identity.uid, users.as_ref().map(|users| users.ids));
     container.start().map_err(|error| in_one_line(&error))?;
-    // Ends when the program has taken over.
+    // The pipe reaches EOF when the exec succeeds.
     let mut why = String::new();
     failure.read_to_string(&mut why)?;
     if why.is_empty() { Ok(pid) } else { Err(why.into()) }
@@ -304,7 +308,7 @@ pub fn config_file(dir: &Path, spec: &ContainerSpec) -> PathBuf {
     bundle_dir(dir, spec).join("config.json")
 }
 
-/// It has the whole environment.
+/// The bundle contains the whole environment, so it goes into the private directory if there is one.
 fn bundle_dir(dir: &Path, spec: &ContainerSpec) -> PathBuf {
     spec.private_dir.as_deref().unwrap_or(dir).join(BUNDLE_DIR)
 }

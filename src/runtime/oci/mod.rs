@@ -1,14 +1,16 @@
-//! The runtime `oci`: real containers from image layers, isolated by the kernel, with nothing to install and no daemon.
+//! The `oci` runtime: runs kernel-isolated containers from image layers, with no daemon and nothing to install.
 //!
 //! ```text
 //! agent: OciRuntime, OciContainer ──shim.sock──> shim, one for each pod (see [`shim`]): namespaces, mounts, output, exits
 //!                                                  └── launch ──> libcontainer ──> the container
 //! ```
-//! All of these are this very binary, see [`Role`]. The agent may die at any time and finds everything again; when a shim is killed, everything
-//! that it held is ended, by the kernel at once and by the agent through the pod's control group for good. The shim holds the pod by being in its
-//! namespaces and in a mount namespace of its own; nothing is pinned by a mount or a file. So when everything is killed at once, only directories
-//! and control groups are left, which the next agent removes. Must never touch the machine's own network, mounts or control groups outside of those
-//! that it was given.
+//! Every one of these processes is this same binary, started with a different subcommand. The agent may die at any
+//! time, and adopts its pods when it restarts. If a shim is killed, its containers are killed too: the kernel kills the
+//! main processes immediately, and the agent kills the rest through the pod's cgroup.
+//!
+//! The shim keeps the pod's namespaces alive by being in them, and has its own mount namespace. No namespace is pinned
+//! by a mount or a file. So if all processes are killed at once, only directories and cgroups remain, and the next
+//! agent removes them. The runtime never changes the host's network, mounts or cgroups, except those assigned to it.
 mod apparmor;
 mod capabilities;
 pub mod cgroup;
@@ -53,7 +55,7 @@ use self::cgroup::Cgroup;
 use self::client::Link;
 use self::container::OciContainer;
 pub use self::privileges::{Feature, Privileges};
-/// Below [`ContainerSpec::dir`]: what a container has changed in its image. Empty where the kernel cannot lay layers over each other.
+/// The container's writable layer, relative to [`ContainerSpec::dir`]. It stays empty if overlayfs is unavailable.
 pub use self::root::UPPER as WRITABLE_LAYER;
 use self::wire::*;
 #[doc(hidden)]
@@ -65,7 +67,7 @@ use super::shim::{prepare, start_shim};
 use super::{Container, ContainerSpec, Resources, Runtime, RuntimeError, Sandbox, SandboxSpec, proc, signal};
 use phalanx_rootless::PodHost;
 
-/// While what is to enter a control group is made, the kernel gets ready for it.
+/// Prepares the kernel for a cgroup migration while the process to be migrated is still starting.
 fn expect_moves() {
     drop(tokio::task::spawn_blocking(cgroup::expect_moves));
 }
@@ -74,31 +76,32 @@ fn expect_moves() {
 pub(crate) const SHIM_COMMAND: &str = "pod-shim";
 /// The file with the [`SandboxSpec`], in the sandbox's directory.
 pub(crate) const SANDBOX_SPEC: &str = SANDBOX_FILE;
-/// This program, also where its file is out of sight or was replaced.
+/// This binary. The path works even if the file was replaced or is not visible in the mount namespace.
 const EXECUTABLE: &str = "/proc/self/exe";
 /// The pod's shared memory, in the sandbox's directory.
 const SHM_DIR: &str = "shm";
-/// What files lack that a container makes, as with runc, whatever the agent's do.
+/// The umask of containers, as in runc. It does not depend on the agent's umask.
 const CONTAINER_UMASK: u32 = 0o022;
-/// A shim that says nothing for this long has failed to start.
+/// The timeout for a new shim's first message.
 const SHIM_START_MS_MAX: u64 = 30_000;
-const SHIM_LOOK_MS: u64 = 5;
-/// How often a shim that hangs up is asked again while it seems to live.
+const SHIM_POLL_MS: u64 = 5;
+/// How many times to retry a shim that closes the connection but still appears to be alive.
 const HANG_UPS_MAX: usize = 400;
-/// How long the start of a container may take: its image is unpacked, but the machine may be busy. An agent that begins waits no longer for a shim.
+/// The timeout for starting a container. The image is already unpacked, but the machine may be busy. A restarted agent
+/// uses the same timeout to wait for a shim.
 const START_MS_MAX: u64 = 120_000;
-/// How long a shim that is killed may go on: after that it hangs in the kernel.
+/// How long to wait for a killed shim to exit. After that it is assumed to be stuck in the kernel.
 const SHIM_END_MS_MAX: u64 = 5_000;
-/// How long everything in a pod may take to die.
+/// How long to wait for all processes of a pod to die.
 const END_MS_MAX: u64 = 15_000;
-/// The pause between two looks at what should end.
-const END_LOOK_MS: u64 = 2;
-/// The first one of those at a shim, which is mostly about to end by itself.
-const SHIM_END_LOOK_US_MIN: u64 = 100;
-/// How deep below a directory of pods sandboxes are looked for.
+/// The poll interval while waiting for processes to exit.
+const END_POLL_MS: u64 = 2;
+/// The initial poll interval for a shim, which is usually about to exit anyway.
+const SHIM_END_POLL_US_MIN: u64 = 100;
+/// The maximum depth at which sandboxes are searched below the pods directory.
 const DEPTH_MAX: usize = 4;
 
-/// What this binary is when this runtime starts it.
+/// The roles in which this runtime starts its own binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
     Shim,
@@ -127,22 +130,22 @@ impl Role {
     }
 }
 
-/// Becomes a part of this runtime, and does not return, if `role` is one. See
+/// If `role` names a helper of this runtime, runs it and does not return. See
 /// [`run_shim_if_invoked`](super::shim::run_shim_if_invoked), its only caller.
 pub(crate) fn run_if_invoked(role: &OsString, args: impl Iterator<Item = OsString>) {
     let Some(role) = Role::ALL.into_iter().find(|known| role == known.name()) else { return };
     let args: Vec<String> = args.map(|arg| arg.to_string_lossy().into_owned()).collect();
-    // The shim hears its signals through a file; nobody else should be deaf to them.
+    // The shim blocks signals to read them from a signalfd. Its children must not inherit that mask.
     let _ = SigSet::empty().thread_set_mask();
     signal::hear_all();
-    // A program's users may be others than root, and must get at what is made for it: the places of its mounts, for one. The shim keeps what
-    // the agent has, for the logs that it writes.
+    // A container may run as a non-root user, who needs access to the files created for it, such as mount points. The
+    // shim keeps the agent's umask for the logs that it writes.
     if role != Role::Shim {
         umask(Mode::from_bits_truncate(CONTAINER_UMASK));
     }
     let path = |n: usize| Path::new(args.get(n).map_or("", String::as_str));
     let text = |n: usize| args.get(n).map_or("", String::as_str);
-    // What makes something for the shim. If that was killed before this, it finds out by itself.
+    // Helpers die with the shim. If the shim died before this call, they detect that themselves.
     let end_with_shim = || nix::sys::prctl::set_pdeathsig(Signal::SIGKILL).map_err(io::Error::from);
     let done = match role {
         Role::Shim => shim::run(path(0), args.get(1).map(Path::new)),
@@ -161,42 +164,42 @@ pub(crate) fn run_if_invoked(role: &OsString, args: impl Iterator<Item = OsStrin
 
 /// Runs containers from images.
 pub struct OciRuntime {
-    /// The program that becomes the shim.
+    /// The binary that is started as the shim.
     binary: PathBuf,
-    /// What shims hold beside their pods.
+    /// The lock file that shims hold to keep the rootless namespaces in use.
     users: Option<PathBuf>,
     owner: Option<String>,
 }
 
 impl OciRuntime {
-    /// With this very program as the shim: its `main` must call
+    /// Uses the current binary as the shim. Its `main` must call
     /// [`run_shim_if_invoked`](super::shim::run_shim_if_invoked) first.
     pub fn new() -> io::Result<Self> {
         Ok(Self::with_binary(std::env::current_exe()?))
     }
 
-    /// With another program as the shim, whose `main` does so.
+    /// Uses another binary as the shim. The same requirement applies to its `main`.
     pub fn with_binary(binary: PathBuf) -> Self {
         Self { binary, users: None, owner: None }
     }
 
-    /// Marks its shims as those of one node: see [`running`](crate::shim::running).
+    /// Tags the shims with the node that owns them; see [`running`](crate::shim::running).
     #[must_use]
     pub fn owned_by(self, owner: String) -> Self {
         Self { owner: Some(owner), ..self }
     }
 
-    /// For a user's own nodes: their pods keep what these share.
+    /// For rootless nodes: keeps the namespaces of `host` alive for as long as any pod runs.
     #[must_use]
     pub fn kept_by_pods(self, host: &PodHost) -> Self {
         Self { users: Some(host.users_file()), ..self }
     }
 
     async fn spawn_shim(&self, dir: &Path) -> Result<(), RuntimeError> {
-        let patience = Duration::from_millis(SHIM_START_MS_MAX);
+        let timeout = Duration::from_millis(SHIM_START_MS_MAX);
         let failed = |why| Err(RuntimeError::Start(why));
         let (users, owner) = (self.users.as_deref(), self.owner.as_deref());
-        match start_shim(&self.binary, SHIM_COMMAND, dir, users, owner, patience).await? {
+        match start_shim(&self.binary, SHIM_COMMAND, dir, users, owner, timeout).await? {
             Ok(Ready::Serving(_)) => Ok(()),
             Ok(Ready::Failed(why)) => failed(why),
             Ok(Ready::NoVolume { volume, why }) => Err(RuntimeError::Volume { volume, why }),
@@ -222,20 +225,21 @@ impl Runtime for OciRuntime {
         let mut created = false;
         if find_shim(&dir).await.is_none() {
             expect_moves();
-            // What a killed shim left behind.
+            // Clean up after a killed shim.
             end_pod(&dir, &spec.cgroup).await?;
             let file = dir.join(SANDBOX_FILE);
             write_json(&file, &spec).map_err(RuntimeError::io("cannot write", &file))?;
             self.spawn_shim(&dir).await?;
             created = true;
         }
-        let shim = living_shim(&dir).ok_or_else(|| RuntimeError::Start("the pod's shim has ended again".to_owned()))?;
+        let shim = running_shim(&dir)
+            .ok_or_else(|| RuntimeError::Start("the pod's shim exited right after it started".to_owned()))?;
         let network_namespace = (!spec.host_network).then(|| format!("/proc/{}/ns/net", shim.pid).into());
         Ok(Sandbox { network_namespace, created })
     }
 
     async fn find_sandbox(&self, dir: &Path) -> Option<Sandbox> {
-        let shim = living_shim(&absolute(dir).ok()?)?;
+        let shim = running_shim(&absolute(dir).ok()?)?;
         Some(Sandbox { network_namespace: Some(format!("/proc/{}/ns/net", shim.pid).into()), created: false })
     }
 
@@ -253,12 +257,12 @@ impl Runtime for OciRuntime {
         if let Some(shim) = find_shim(&dir).await {
             let asked = async {
                 let mut link = Link::connect(&dir).await?;
-                link.tell(&Request::Shutdown, &[]).await?;
-                // It says no more, but hangs up when everything is dead.
+                link.send(&Request::Shutdown, &[]).await?;
+                // The shim sends no answer. It closes the connection when all processes are dead.
                 link.answer().await
             };
             let _ = tokio::time::timeout(Duration::from_millis(END_MS_MAX), asked).await;
-            // It can only fail by a panic, which has been logged.
+            // This fails only on a panic, which has already been logged.
             let _ = tokio::task::spawn_blocking(move || kill_shim(&shim)).await;
         }
         if let Some(spec) = read_json::<SandboxSpec>(&dir.join(SANDBOX_FILE)).ok().flatten() {
@@ -275,20 +279,21 @@ impl Runtime for OciRuntime {
         isolation.sandbox = absolute(&isolation.sandbox)?;
         let sandbox = isolation.sandbox.clone();
         if let Some(profile) = apparmor::profile(&isolation.privileges).map(str::to_owned) {
-            if living_shim(&sandbox).is_some_and(|shim| !shim.apparmor) {
-                let why = "the pod's shim is of an earlier version without AppArmor: delete the pod, and make it anew";
+            if running_shim(&sandbox).is_some_and(|shim| !shim.apparmor) {
+                let why =
+                    "the pod's shim is from an earlier version without AppArmor support: delete and recreate the pod";
                 return Err(RuntimeError::not_created(why));
             }
             let loaded = tokio::task::spawn_blocking(move || apparmor::require(&profile));
             let loaded = loaded.await.unwrap_or_else(|error| Err(error.to_string()));
             loaded.map_err(RuntimeError::not_created)?;
         }
-        if !isolation.block_volumes.is_empty() && living_shim(&sandbox).is_some_and(|shim| !shim.block_volumes) {
-            let why = "the pod's shim is of an earlier version without block devices: delete the pod, and make it anew";
+        if !isolation.block_volumes.is_empty() && running_shim(&sandbox).is_some_and(|shim| !shim.block_volumes) {
+            let why = "the pod's shim is from an earlier version without support for block devices: delete and recreate the pod";
             return Err(RuntimeError::not_created(why));
         }
-        if living_shim(&sandbox).is_some_and(|shim| !shim.private_specs) {
-            // To a shim of an earlier version it would be a container without a command: the pod's could never be started again.
+        if running_shim(&sandbox).is_some_and(|shim| !shim.private_specs) {
+            // An older shim would see a spec without a command, and could never restart the pod's containers.
             spec.private_dir = None;
         }
         spec.dir = absolute(&spec.dir)?;
@@ -298,7 +303,7 @@ impl Runtime for OciRuntime {
         let request = Request::Start { dir: dir.clone() };
         match client::ask(&sandbox, &request, Duration::from_millis(START_MS_MAX)).await? {
             Answer::Running(main) => Ok(OciContainer::watch(spec, sandbox, main)),
-            // It never was: the same directory serves when the pod's manifest, or the image, is better.
+            // The container never started, so its directory can be reused once the pod spec or image is fixed.
             Answer::Refused(why) => {
                 remove_dir(&dir).await?;
                 Err(RuntimeError::Config(why))
@@ -308,7 +313,7 @@ impl Runtime for OciRuntime {
                 Err(RuntimeError::not_created(why))
             }
             Answer::Exited(exit) => {
-                Err(RuntimeError::Start(exit.message.unwrap_or_else(|| "it has ended before".to_owned())))
+                Err(RuntimeError::Start(exit.message.unwrap_or_else(|| "the container has already exited".to_owned())))
             }
             Answer::Failed(why) => Err(RuntimeError::Start(why)),
             Answer::Done | Answer::Unknown => {
@@ -327,22 +332,23 @@ impl Runtime for OciRuntime {
         }) else {
             return Ok(None);
         };
-        if living_shim(&sandbox).is_some() {
+        if running_shim(&sandbox).is_some() {
             match tokio::time::timeout(Duration::from_millis(START_MS_MAX), find(&sandbox, &dir)).await {
                 Ok(Ok(Answer::Running(main))) => return Ok(Some(OciContainer::watch(spec, sandbox, main))),
                 Ok(Ok(Answer::Exited(exit))) => return Ok(Some(OciContainer::ended(spec, sandbox, exit))),
-                // A new shim does not know what the one before it held.
+                // A new shim does not know its predecessor's containers.
                 Ok(Ok(_)) => {}
-                Ok(Err(error)) if living_shim(&sandbox).is_some() => return Err(error),
+                Ok(Err(error)) if running_shim(&sandbox).is_some() => return Err(error),
                 Ok(Err(_)) => {}
-                // Of what has begun it tells at once, unless it stands still. What it holds would run on beside its replacement: both end.
+                // A shim answers immediately for a started container, so this one is frozen. Kill it with its pod, or
+                // the container would keep running next to its replacement.
                 Err(_) if dir.join(MAIN_FILE).exists() => {
-                    tracing::warn!(dir = %sandbox.display(), "a shim does not answer, and is killed with its pod");
-                    if let Some(shim) = living_shim(&sandbox) {
+                    tracing::warn!(dir = %sandbox.display(), "killing an unresponsive shim and its pod");
+                    if let Some(shim) = running_shim(&sandbox) {
                         let _ = tokio::task::spawn_blocking(move || kill_shim(&shim)).await;
                     }
                 }
-                // It may be making the container still, while others of the pod run.
+                // The shim may still be creating this container while the pod's other containers run.
                 Err(_) => {
                     let late = io::ErrorKind::TimedOut.into();
                     return Err(RuntimeError::io("no answer from the pod's shim in", &sandbox)(late));
@@ -353,9 +359,10 @@ impl Runtime for OciRuntime {
             return Ok(Some(OciContainer::ended(spec, sandbox, exit)));
         }
         let began = dir.join(MAIN_FILE).exists();
-        let exit = container::bury(&spec, &sandbox).await;
+        let exit = container::clean_up_after_shim(&spec, &sandbox).await;
         if !began {
-            // It never was, and the next shim would take the exit in there for its end.
+            // The container never started. Remove its directory, or the next shim would treat the exit file as its
+            // exit.
             remove_dir(&dir).await?;
             return Ok(None);
         }
@@ -363,60 +370,62 @@ impl Runtime for OciRuntime {
     }
 }
 
-/// Changes the limits of what runs.
+/// Changes the limits of a running pod or container.
 async fn limit(group: Cgroup, resources: Resources) -> Result<(), RuntimeError> {
-    // The kernel first takes what has to go.
+    // This can block while the kernel reclaims memory.
     let limited = tokio::task::spawn_blocking(move || match group.exists() {
         true => group.limit(&resources),
-        false => Ok(()), // nothing is limited here: an ordinary user's containers
+        false => Ok(()), // rootless containers without a cgroup have no limits
     });
-    let told = |error: &dyn std::fmt::Display| RuntimeError::Config(error.to_string());
-    limited.await.map_err(|error| told(&error))?.map_err(|error| told(&error))
+    let to_error = |error: &dyn std::fmt::Display| RuntimeError::Config(error.to_string());
+    limited.await.map_err(|error| to_error(&error))?.map_err(|error| to_error(&error))
 }
 
-/// The shim that holds the sandbox in `dir`, if it lives.
-fn living_shim(dir: &Path) -> Option<Shim> {
+/// Returns the shim of the sandbox in `dir`, if it is alive.
+fn running_shim(dir: &Path) -> Option<Shim> {
     let shim: Shim = read_json(&dir.join(SHIM_FILE)).ok()??;
     (shim.boot_id == proc::boot_id() && proc::is_alive(shim.pid, shim.start_ticks)).then_some(shim)
 }
 
-/// The shim of the sandbox in `dir`, also if it is just being started by an agent that was killed meanwhile.
+/// Like [`running_shim`], but also waits for a shim that is still starting because the previous agent was killed
+/// meanwhile.
 async fn find_shim(dir: &Path) -> Option<Shim> {
-    let looks = SHIM_START_MS_MAX / SHIM_LOOK_MS;
-    for _ in 0..looks {
-        let living = living_shim(dir);
+    let polls = SHIM_START_MS_MAX / SHIM_POLL_MS;
+    for _ in 0..polls {
+        let living = running_shim(dir);
         if living.is_some() || File::open(dir.join(LOCK_FILE)).map_or(true, |lock| lock.try_lock().is_ok()) {
             return living;
         }
-        tokio::time::sleep(Duration::from_millis(SHIM_LOOK_MS)).await;
+        tokio::time::sleep(Duration::from_millis(SHIM_POLL_MS)).await;
     }
     None
 }
 
-/// What the living shim of a sandbox says of the container whose state is in `dir`.
+/// Queries a sandbox's running shim for the container whose state is in `dir`.
 async fn find(sandbox: &Path, dir: &Path) -> Result<Answer, RuntimeError> {
-    let (request, patience) = (Request::Find { dir: dir.to_owned() }, Duration::from_millis(START_MS_MAX));
-    let mut answer = client::ask(sandbox, &request, patience).await;
-    // One that is dying hangs up before it is gone.
+    let (request, timeout) = (Request::Find { dir: dir.to_owned() }, Duration::from_millis(START_MS_MAX));
+    let mut answer = client::ask(sandbox, &request, timeout).await;
+    // A dying shim closes connections before its process is gone.
     for _ in 0..HANG_UPS_MAX {
-        if answer.is_ok() || living_shim(sandbox).is_none() {
+        if answer.is_ok() || running_shim(sandbox).is_none() {
             break;
         }
-        tokio::time::sleep(Duration::from_millis(SHIM_LOOK_MS)).await;
-        answer = client::ask(sandbox, &request, patience).await;
+        tokio::time::sleep(Duration::from_millis(SHIM_POLL_MS)).await;
+        answer = client::ask(sandbox, &request, timeout).await;
     }
     answer
 }
 
-/// Kills a shim, and returns when it does nothing more: else it could start something, or write a file, where all is being removed. Blocks.
+/// Kills a shim and waits until it can no longer act. Otherwise it could start a process or write a file during
+/// cleanup. Blocks.
 fn kill_shim(shim: &Shim) {
     let give_up = Instant::now() + Duration::from_millis(SHIM_END_MS_MAX);
-    let mut pause = Duration::from_micros(SHIM_END_LOOK_US_MIN);
-    // One that hangs in the kernel waits for a server that is silent, and never comes back from there.
+    let mut pause = Duration::from_micros(SHIM_END_POLL_US_MIN);
+    // A shim that is stuck in the kernel is waiting for an unresponsive NFS server, and will not return to user space.
     while proc::may_act(shim.pid, shim.start_ticks) && Instant::now() < give_up {
         let _ = kill(Pid::from_raw(shim.pid), Signal::SIGKILL);
         std::thread::sleep(pause);
-        pause = (pause * 2).min(Duration::from_millis(END_LOOK_MS));
+        pause = (pause * 2).min(Duration::from_millis(END_POLL_MS));
     }
 }
 
@@ -424,38 +433,39 @@ fn absolute(path: &Path) -> Result<PathBuf, RuntimeError> {
     std::path::absolute(path).map_err(RuntimeError::io("cannot find", path))
 }
 
-/// Ends what is left of the pod in `dir`, whose shim is dead.
+/// Kills the remaining processes of the pod in `dir`, whose shim is dead.
 async fn end_pod(dir: &Path, cgroup: &Path) -> Result<(), RuntimeError> {
     let (dir, group) = (dir.to_owned(), Cgroup::at(cgroup));
     let ended = tokio::task::spawn_blocking(move || end_group(&dir, &group, Duration::from_millis(END_MS_MAX))).await;
-    let told = |error: String| RuntimeError::Start(format!("cannot end what is left of a pod: {error}"));
-    ended.map_err(|error| told(error.to_string()))?.map_err(|error| told(error.to_string()))?;
+    let to_error =
+        |error: String| RuntimeError::Start(format!("cannot kill the remaining processes of a pod: {error}"));
+    ended.map_err(|error| to_error(error.to_string()))?.map_err(|error| to_error(error.to_string()))?;
     Cgroup::at(cgroup).weigh_class();
     Ok(())
 }
 
-/// Ends everything in a group and removes it, also what is still being made in `dir` (of the pod or container whose group it is) and would
-/// enter it late. Blocks, for as long as `patience` lasts.
-fn end_group(dir: &Path, group: &Cgroup, patience: Duration) -> io::Result<()> {
-    let give_up = Instant::now() + patience;
+/// Kills everything in a cgroup and removes it. Also waits for helpers that are still creating the pod or container in
+/// `dir`, since they could join the cgroup later. Blocks for up to `timeout`.
+fn end_group(dir: &Path, group: &Cgroup, timeout: Duration) -> io::Result<()> {
+    let give_up = Instant::now() + timeout;
     loop {
-        // Asked first: what enters the group afterwards does not exist.
-        let made = creation_lock::is_made(dir);
-        group.destroy(patience)?;
+        // Check this first: if no helper is running now, nothing can join the cgroup afterwards.
+        let made = creation_lock::is_idle(dir);
+        group.destroy(timeout)?;
         if made {
             return Ok(());
         }
         if Instant::now() > give_up {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "a container that was being made does not end"));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "a container that was being created did not exit"));
         }
-        std::thread::sleep(Duration::from_millis(END_LOOK_MS));
+        std::thread::sleep(Duration::from_millis(END_POLL_MS));
     }
 }
 
 async fn remove_dir(dir: &Path) -> Result<(), RuntimeError> {
     let mut removed = tokio::fs::remove_dir_all(dir).await;
     if removed.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
-        // Whoever is not root is kept out of directories by their mode, also of his own: by the kernel's, or by a container's.
+        // The kernel or a container may have created directories whose mode locks out even their non-root owner.
         let own = dir.to_owned();
         let _ = tokio::task::spawn_blocking(move || open_up(&own)).await;
         removed = tokio::fs::remove_dir_all(dir).await;
@@ -487,18 +497,19 @@ fn sandboxes(dir: &Path, depth: usize, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// Ends and removes every control group of a node that no living sandbox below `pods` holds: `node` is the node's own group
-/// (`phalanx/<node>`), with the pods' groups directly in it or in those of their class. For an agent's start; blocks. Returns what was found.
+/// Kills and removes every cgroup of a node that does not belong to a running sandbox below `pods`, and returns those
+/// cgroups. `node` is the node's cgroup (`phalanx/<node>`). Pod cgroups are its children, or children of its QoS class
+/// cgroups. Called at agent startup. Blocks.
 pub fn remove_leftovers(node: &Path, pods: &Path) -> Vec<PathBuf> {
     let mut dirs = Vec::new();
     sandboxes(pods, DEPTH_MAX, &mut dirs);
-    let living = dirs.iter().filter(|dir| living_shim(dir).is_some());
+    let living = dirs.iter().filter(|dir| running_shim(dir).is_some());
     let held: Vec<PathBuf> = living
         .filter_map(|dir| Some(read_json::<SandboxSpec>(&dir.join(SANDBOX_FILE)).ok()??.cgroup))
         .map(|group| Cgroup::at(&group).path().to_owned())
         .collect();
-    // What a killed shim was making may enter the pod's group, or make it, until it has ended.
-    for dir in dirs.iter().filter(|dir| living_shim(dir).is_none() && !creation_lock::is_made(dir)) {
+    // Until it exits, a helper of a killed shim may still create or join the pod's cgroup.
+    for dir in dirs.iter().filter(|dir| running_shim(dir).is_none() && !creation_lock::is_idle(dir)) {
         if let Some(spec) = read_json::<SandboxSpec>(&dir.join(SANDBOX_FILE)).ok().flatten() {
             let _ = end_group(dir, &Cgroup::at(&spec.cgroup), Duration::from_millis(END_MS_MAX));
         }
@@ -516,7 +527,7 @@ pub fn remove_leftovers(node: &Path, pods: &Path) -> Vec<PathBuf> {
         }
     }
     if held.is_empty() {
-        // The node's own, and what all nodes of the machine share if this was the last.
+        // Remove the node's cgroup, and the parent that all nodes share if this node was the last.
         let shared = node.parent().filter(|path| !path.as_os_str().is_empty());
         for group in [Some(node), shared].into_iter().flatten() {
             Cgroup::at(group).remove_empty();
@@ -525,14 +536,15 @@ pub fn remove_leftovers(node: &Path, pods: &Path) -> Vec<PathBuf> {
     removed
 }
 
-/// Kills every shim below a node's directory of pods and everything that it holds, as the loss of the machine would: no exit is written,
-/// nobody is told. For pods that are isolated no longer, and for tests; blocks. Returns the number of pods hit.
+/// Kills every shim below a node's pods directory together with its containers, as a machine failure would: no exit is
+/// recorded or reported. Used when a node no longer isolates its pods, and in tests. Returns the number of pods killed.
+/// Blocks.
 pub fn kill_node_sandboxes(pods: &Path) -> usize {
     let mut dirs = Vec::new();
     sandboxes(pods, DEPTH_MAX, &mut dirs);
     let mut hit = 0;
     for dir in dirs {
-        let Some(shim) = living_shim(&dir) else { continue };
+        let Some(shim) = running_shim(&dir) else { continue };
         kill_shim(&shim);
         if let Some(spec) = read_json::<SandboxSpec>(&dir.join(SANDBOX_FILE)).ok().flatten() {
             let _ = end_group(&dir, &Cgroup::at(&spec.cgroup), Duration::from_millis(END_MS_MAX));
@@ -553,7 +565,7 @@ mod tests {
     use super::*;
     use crate::{Isolation, SHIM_KILLED};
 
-    /// Has this process count as the shim of a sandbox, of a version that knew little.
+    /// Records a process as the shim of a sandbox, with the feature flags of an old version.
     fn note_shim(sandbox: &Path, pid: u32) {
         let shim = proc::stat(pid.cast_signed()).unwrap();
         let earlier = json!({
@@ -563,12 +575,12 @@ mod tests {
         std::fs::write(sandbox.join(SHIM_FILE), earlier.to_string()).unwrap();
     }
 
-    /// The directories of a sandbox and of a container in it, as an agent left them that had just asked for the container.
+    /// Creates the sandbox and container directories as an agent leaves them right after requesting the container.
     fn asked_for(place: &Path) -> (PathBuf, PathBuf) {
         let (sandbox, dir) = (place.join("sandbox"), place.join("c"));
         std::fs::create_dir(&sandbox).unwrap();
         std::fs::create_dir(&dir).unwrap();
-        // A control group that is nowhere.
+        // A cgroup that does not exist.
         let pod = SandboxSpec { cgroup: place.to_owned(), ..SandboxSpec::default() };
         write_json(&sandbox.join(SANDBOX_FILE), &pod).unwrap();
         let isolation = Some(Isolation { sandbox: sandbox.clone(), ..Isolation::default() });
@@ -582,11 +594,11 @@ mod tests {
         let (sandbox, dir) = asked_for(place.path());
         let mut shim = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         note_shim(&sandbox, shim.id());
-        // Whoever connects waits for an answer.
+        // Accepts connections but never answers.
         let _silent = UnixListener::bind(sandbox.join(SOCKET_FILE)).unwrap();
         let runtime = OciRuntime::with_binary("/bin/phalanx".into());
         assert!(runtime.adopt(&dir).await.is_err(), "it may be making the container");
-        assert!(living_shim(&sandbox).is_some());
+        assert!(running_shim(&sandbox).is_some());
 
         let main = Main { pid: shim.id().cast_signed(), started_at: Timestamp::now() };
         write_json(&dir.join(MAIN_FILE), &main).unwrap();
@@ -626,7 +638,7 @@ mod tests {
         };
         let (command, env) = (spec.command.clone(), spec.env.clone());
         assert!(OciRuntime::with_binary("/bin/phalanx".into()).start(spec).await.is_err(), "it was refused");
-        // As that version reads it.
+        // Read the spec as the old version does.
         let read: ContainerSpec = read_json(&dir.join(SPEC_FILE)).unwrap().unwrap();
         assert_eq!((read.command, read.env), (command, env));
         shim.join().unwrap();

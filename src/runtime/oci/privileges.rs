@@ -1,6 +1,8 @@
-//! What this machine and this user allow to the runtime `oci`, and in words why not.
+//! Probes which features of the `oci` runtime are available on this machine for this user, and explains the missing
+//! ones.
 //!
-//! Looks, and changes nothing that it does not undo, but for [`delegation`]. Called once when an agent starts, which says it as conditions of its node.
+//! The probe leaves no changes behind, except through `delegation`. The agent runs it once at startup and reports the
+//! results as node conditions.
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
@@ -10,33 +12,33 @@ use super::{delegation, landlock};
 use phalanx_rootless as rootless;
 use phalanx_sys::errors::in_one_line;
 
-/// Something that pods may ask for.
+/// A feature that pods may request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Feature {
     /// Limits of CPU, memory and processes.
     Limits,
-    /// Containers with other users than root.
+    /// Containers that run as non-root users.
     Users,
-    /// Privileges, namespaces and ports of the machine; user namespaces of pods' own.
+    /// Privileged containers, host namespaces, host ports and per-pod user namespaces.
     Machine,
     /// Landlock, at least for files.
     Landlock,
 }
 
-/// What cannot be had here, with the reason as a sentence.
+/// The unavailable features, each with a reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Privileges {
     missing: BTreeMap<Feature, String>,
 }
 
 impl Privileges {
-    /// Why there is none of it; `None`: there is.
+    /// Returns why `feature` is unavailable, or `None` if it is available.
     pub fn lack(&self, feature: Feature) -> Option<&str> {
         self.missing.get(&feature).map(String::as_str)
     }
 
-    /// Looks at this machine as this process, which is root or root of a user namespace, sees it. Also says below which control group pods
-    /// may have theirs.
+    /// Probes the machine. This process must be root, either on the host or in a user namespace. Also returns the base
+    /// cgroup for pods.
     pub fn probe() -> (Self, PathBuf) {
         let rootless = rootless::is_rootless();
         let claimed = delegation::claim(rootless);
@@ -53,26 +55,26 @@ impl Privileges {
         let mut missing = BTreeMap::new();
         let (has, lacks): (Vec<&str>, Vec<&str>) =
             ["cpu", "memory", "pids"].into_iter().partition(|name| facts.controllers.contains(*name));
-        let nobody = "the node's user is not root on the machine";
+        let not_root = "the node's user is not root on the machine";
         let limits = match &facts.refused {
-            Some(why) if facts.rootless => Some(format!("{nobody}, and {why}. Limits are ignored")),
+            Some(why) if facts.rootless => Some(format!("{not_root}, and {why}. Limits are ignored")),
             Some(why) => Some(format!(
-                "pods have no limits here: {why}; mount cgroup2 at {CGROUPS}, writable, and start this node's agent again"
+                "pods have no limits here: {why}; mount cgroup2 writable at {CGROUPS} and restart this node's agent"
             )),
             None if lacks.is_empty() => None,
             None if facts.rootless => Some(format!(
-                "of the controllers of control groups, {} were not delegated to the node's user: such limits are ignored. Others hold: {}",
+                "the cgroup controllers {} are not delegated to the node's user, so their limits are ignored. Enforced: {}",
                 lacks.join(", "),
                 has.join(", "),
             )),
-            None => Some(format!("the machine has no control group controller {}", lacks.join(", "))),
+            None => Some(format!("the machine lacks the cgroup controllers {}", lacks.join(", "))),
         };
         missing.extend(limits.map(|why| (Feature::Limits, why)));
         if facts.rootless {
-            missing.insert(Feature::Machine, format!("{nobody}, and cannot give away what he does not have"));
+            missing.insert(Feature::Machine, format!("{not_root}, and cannot grant host privileges to pods"));
             if facts.ids <= 1 {
-                let users = "and has no other users: give him some in /etc/subuid and /etc/subgid, and install uidmap";
-                missing.insert(Feature::Users, format!("{nobody}, {users}"));
+                let users = "and has no subordinate IDs: add ranges to /etc/subuid and /etc/subgid, and install uidmap";
+                missing.insert(Feature::Users, format!("{not_root}, {users}"));
             }
         }
         missing.extend(facts.landlock.clone().map(|why| (Feature::Landlock, why)));
@@ -80,11 +82,11 @@ impl Privileges {
     }
 }
 
-/// What was found, before it is judged.
+/// The raw results of the probe.
 struct Facts {
     rootless: bool,
     ids: u64,
-    /// Why a control group cannot be made.
+    /// Why a cgroup cannot be created.
     refused: Option<String>,
     controllers: BTreeSet<String>,
     /// Why Landlock cannot restrict files.
@@ -102,7 +104,7 @@ mod tests {
         let mut facts = Facts { rootless: false, ids: u64::MAX, refused: None, controllers, landlock: None };
         assert_eq!(Privileges::judge(&facts), Privileges::default());
         facts.controllers.remove("pids");
-        assert!(Privileges::judge(&facts).lack(Feature::Limits).is_some_and(|why| why.ends_with("controller pids")));
+        assert!(Privileges::judge(&facts).lack(Feature::Limits).is_some_and(|why| why.ends_with("controllers pids")));
         facts.refused = Some("Read-only file system".into());
         assert!(Privileges::judge(&facts).lack(Feature::Limits).is_some_and(|why| why.contains("system; mount")));
         facts.landlock = Some("too old".into());
@@ -118,7 +120,7 @@ mod tests {
         assert!(
             partly
                 .lack(Feature::Limits)
-                .is_some_and(|why| why.contains(", pids were not delegated") && why.ends_with(": cpu, memory"))
+                .is_some_and(|why| why.contains(", pids are not delegated") && why.ends_with(": cpu, memory"))
         );
         facts.ids = 1;
         assert!(Privileges::judge(&facts).lack(Feature::Users).is_some_and(|why| why.contains("/etc/subuid")));

@@ -1,7 +1,9 @@
-//! The files of a container: its root over the layers of its image, and what is mounted into it, held in the shim's own view of the machine.
+//! Mounts a container's root file system from its image layers and stages its volumes, all in the shim's mount
+//! namespace.
 //!
-//! Nothing here is seen by the machine itself, and the kernel takes it back with the shim. Must never follow a symbolic link that
-//! a container may have made: it could lead anywhere. Called by `launch`; released by the shim.
+//! The host does not see these mounts, and the kernel removes them when the shim exits. A symbolic link that a
+//! container may have created is never followed on the host, since it could point anywhere. `launch` creates the mounts
+//! and the shim releases them.
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -22,42 +24,43 @@ use nix::unistd::{Gid, Uid, fchownat};
 
 use super::config::{Device, Disk};
 use super::copy::copy_layers;
-use super::error::{Doing, OciError};
+use super::error::{Context, OciError};
 use super::shared;
 use super::wire::Shim;
 use crate::{BlockVolume, DeviceNode, IdRange, Isolation, Mount, Propagation};
 
 /// The container's root.
 const ROOT: &str = "root";
-/// What it has changed.
+/// The container's writable layer.
 pub const UPPER: &str = "upper";
 const WORK: &str = "work";
-/// Short names for the layers: the kernel takes all of them in one page.
+/// Short aliases for the layers, because all mount options must fit in one page.
 const LAYERS: &str = "l";
-/// What will be mounted into it, by number.
+/// The staged mounts, by index.
 const VOLUMES: &str = "mounts";
-/// Images that are mounted into it, by the same numbers, and what lies below each of them.
+/// Image volumes, by the same index, and the empty layer below each of them.
 const IMAGES: &str = "images";
 const NOTHING: &str = "nothing";
-/// The nodes of its volumes that are block devices, by number.
+/// The device nodes of block volumes, by index.
 const DISKS: &str = "disks";
-/// As many links as the kernel follows on one way.
+/// The kernel's limit on symbolic links in one path lookup.
 const LINKS_MAX: usize = 40;
-/// What is mounted in every container before anything of its own.
+/// The system mounts that every container gets before its own mounts.
 const SYSTEM: [&str; 3] = ["/dev", "/proc", "/sys"];
 
-/// Where a pod with users of its own has its mounts: they may not enter the directories of this node. Made on the machine, empty there.
+/// The mount location for a pod with a user namespace, whose users cannot enter the node's directories. It exists on
+/// the host but is empty there.
 pub const OPEN_DIR: &str = "/run/phalanx";
 /// `MOUNT_ATTR_IDMAP` of `mount_setattr(2)`.
 const ATTR_IDMAP: u64 = 0x0010_0000;
 
-/// The pod's own users.
+/// The pod's user namespace.
 pub struct Users {
     pub namespace: File,
     pub ids: IdRange,
 }
 
-/// Where the mounts of the container whose state is in `dir` are.
+/// Returns the directory for the mounts of the container whose state is in `dir`.
 fn place(dir: &Path, users: bool) -> io::Result<PathBuf> {
     Ok(if users { Path::new(OPEN_DIR).join(dir.metadata()?.ino().to_string()) } else { dir.to_owned() })
 }
@@ -78,21 +81,21 @@ pub fn mount_root(
     if let Some(users) = users {
         chown(dir.join(UPPER), Some(users.ids.first), Some(users.ids.first))?;
     }
-    // What the kernel notes in a file's attributes is root's alone, unless it is told otherwise.
+    // By default overlayfs uses `trusted.*` extended attributes, which only real root can access.
     let noted = if shim.rootless { ",userxattr" } else { "" };
     let own = format!(",upperdir=../{UPPER},workdir=../{WORK}{noted}");
-    // Device nodes of an image are no way to the machine's devices; those that a container may use are in its /dev.
+    // An image's device nodes must not give access to host devices. The permitted devices are in the container's /dev.
     let flags = if devices { MsFlags::empty() } else { MsFlags::MS_NODEV };
-    // What a container wrote to its own root is worth nothing after a power cut: no need to wait for the disk.
+    // The writable layer is discarded after a power failure anyway, so skip syncing it.
     let mounted = overlay(dir, layers, &root, flags, &[&format!("{own},volatile"), &own], users)?;
     match mounted {
         Ok(()) => Ok(root),
         Err(Errno::ENODEV) if users.is_none() => Ok(copy_layers(layers, &root).map(|()| root)?),
-        Err(errno) => Err(errno).doing(|| format!("cannot mount {} layers of an image as one root", layers.len())),
+        Err(errno) => Err(errno).context(|| format!("cannot mount {} layers of an image as one root", layers.len())),
     }
 }
 
-/// Lays the files of an image over each other, to be mounted as number `number`. Nobody can write there.
+/// Mounts an image's layers as a read-only overlay, for the mount with index `number`.
 pub fn lay(
     dir: &Path,
     number: usize,
@@ -101,7 +104,7 @@ pub fn lay(
     users: Option<&Users>,
 ) -> Result<PathBuf, OciError> {
     let at = place(dir, users.is_some())?.join(IMAGES).join(number.to_string());
-    // The kernel lays nothing over each other that is one.
+    // A read-only overlay needs at least two lower layers.
     let nothing = dir.join(NOTHING);
     for path in [&at, &nothing, &dir.join(LAYERS)] {
         DirBuilder::new().recursive(true).mode(0o755).create(path)?;
@@ -111,11 +114,13 @@ pub fn lay(
     match overlay(dir, &layers, &at, MsFlags::MS_NODEV | MsFlags::MS_RDONLY, &[noted], users)? {
         Ok(()) => Ok(at),
         Err(Errno::ENODEV) if users.is_none() => Ok(copy_layers(&layers, &at).map(|()| at)?),
-        Err(errno) => Err(errno).doing(|| format!("cannot mount {} layers of an image as a volume", layers.len() - 1)),
+        Err(errno) => {
+            Err(errno).context(|| format!("cannot mount {} layers of an image as a volume", layers.len() - 1))
+        }
     }
 }
 
-/// Mounts `layers` as one on `at`, with the first of these `options` that the kernel takes.
+/// Mounts `layers` as an overlay on `at`, using the first of `options` that the kernel accepts.
 fn overlay(
     dir: &Path,
     layers: &[PathBuf],
@@ -130,7 +135,8 @@ fn overlay(
             Some(users) => {
                 fs::create_dir_all(&name)?;
                 let layer = File::open(layer)?;
-                clone(&layer, &name, Some(users)).doing(|| "the image's files cannot be given to other users")?;
+                clone(&layer, &name, Some(users))
+                    .context(|| "cannot create an ID-mapped mount of the image's files")?;
             }
             None => {
                 let _ = fs::remove_file(&name);
@@ -151,7 +157,7 @@ fn overlay(
     }
     std::env::set_current_dir(back)?;
     if users.is_some() {
-        // What was mounted holds them now.
+        // The overlay now holds its own references to the layers.
         release_below(&dir.join(LAYERS));
     }
     Ok(mounted)
@@ -163,20 +169,21 @@ fn open_exactly(path: &Path) -> Result<File, Errno> {
     Ok(File::from(openat2(root, path, how)?))
 }
 
-/// A second view of what `source` is, with all that is mounted below it. It can be mounted anywhere, and ends with who holds it.
+/// Clones `source` and its submounts into a detached mount tree. It can be attached anywhere, and is freed when the
+/// descriptor is closed.
 pub fn open_tree(source: &impl AsRawFd) -> io::Result<OwnedFd> {
     let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | AT_EMPTY_PATH | AT_RECURSIVE;
     create_syscall().open_tree(source.as_raw_fd(), Some(""), flags).map_err(io::Error::other)
 }
 
-/// Mounts such a view.
+/// Attaches a detached mount tree at `target`.
 fn attach(tree: &OwnedFd, target: &Path) -> io::Result<()> {
     let target = open_exactly(target)?;
     let both = MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH;
     create_syscall().move_mount(tree.as_fd(), None, target.as_fd(), None, both).map_err(io::Error::other)
 }
 
-/// Mounts a second view of what `source` is on `target`, where `users` own what the machine's users own.
+/// Bind-mounts `source` on `target`, ID-mapped into `users` if given.
 fn clone(source: &File, target: &Path, users: Option<&Users>) -> io::Result<()> {
     let tree = open_tree(source)?;
     if let Some(users) = users {
@@ -191,7 +198,7 @@ fn clone(source: &File, target: &Path, users: Option<&Users>) -> io::Result<()> 
     attach(&tree, target)
 }
 
-/// Mounts `file`, or `tree` instead, as number `number` of what will be mounted into the container. `owners`: see [`clone`].
+/// Stages `file`, or `tree` if given, as the mount with index `number`. For `owners`, see [`clone`].
 fn put(
     dir: &Path,
     number: usize,
@@ -215,8 +222,8 @@ fn make_private(at: &Path) -> io::Result<()> {
     Ok(mount(None::<&str>, at, None::<&str>, MsFlags::MS_PRIVATE | MsFlags::MS_REC, None::<&str>)?)
 }
 
-/// Holds a volume that the image asks for: what is at `inside` in the container's own root, as a mount of its own, which stays writable where
-/// the root is not.
+/// Stages a volume that the image declares: the path `inside` of the container's root becomes a separate mount, so it
+/// stays writable even if the root is read-only.
 pub fn hold_own(
     dir: &Path,
     number: usize,
@@ -228,15 +235,15 @@ pub fn hold_own(
         make_dir(root, inside, users.map_or(0, |users| users.ids.first))?;
         let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(ResolveFlag::RESOLVE_IN_ROOT);
         let file = File::from(openat2(File::open(root)?, inside, how)?);
-        // The root shows files as its users' already.
+        // The root is already ID-mapped.
         let at = put(dir, number, users.is_some(), &file, None, None)?;
         make_private(&at).map(|()| at)
     };
-    held().doing(|| format!("cannot make the image's volume {}", inside.display()))
+    held().context(|| format!("cannot create the image's volume {}", inside.display()))
 }
 
-/// Holds what will be mounted as number `number`, so that nobody can put something else in its place. `machine`: where the machine's mount
-/// namespace is, for what is shared with it.
+/// Stages the mount with index `number`, so that its source can no longer be swapped. `machine` is the path of the
+/// host's mount namespace, for bidirectional mounts.
 pub fn hold(
     dir: &Path,
     number: usize,
@@ -246,14 +253,14 @@ pub fn hold(
 ) -> Result<PathBuf, OciError> {
     let what = || format!("cannot mount {}", volume.source.display());
     let shared = match (volume.propagation, users, machine) {
-        (Propagation::Bidirectional, None, Some(machine)) => Some(shared::tree(volume, machine).doing(what)?),
+        (Propagation::Bidirectional, None, Some(machine)) => Some(shared::tree(volume, machine).context(what)?),
         (Propagation::Bidirectional, ..) => {
-            return Err("a pod with users of its own shares no mounts with the machine").doing(what);
+            return Err("a pod with its own user namespace cannot share mounts with the host").context(what);
         }
         _ => None,
     };
     let file = File::from(volume.open_source()?);
-    // An image's layers are its users' already.
+    // Image layers are already ID-mapped.
     let owners = users.filter(|_| volume.image.is_none());
     let held = || {
         let at = put(dir, number, users.is_some(), &file, shared.as_ref(), owners)?;
@@ -262,20 +269,20 @@ pub fn hold(
         }
         Ok::<_, io::Error>(at)
     };
-    held().doing(what)
+    held().context(what)
 }
 
-/// Makes a directory inside of the root where it is missing, as a container's working directory. Links lead nowhere but into the root.
-/// New ones belong to `owner`.
+/// Creates a missing directory inside the root, such as the working directory. Links are resolved within the root. New
+/// directories belong to `owner`.
 pub fn make_dir(root: &Path, inside: &Path, owner: u32) -> io::Result<()> {
     make(root, inside, true, owner)
 }
 
-/// Makes a directory, or an empty file, likewise. A link that leads nowhere yet stays, and what it leads to is made: images in which systemd
-/// resolves names have their `/etc/resolv.conf` so.
+/// Like [`make_dir`], for a directory or an empty file. A dangling link is kept and its target is created. Images that
+/// use systemd-resolved have such a link at `/etc/resolv.conf`.
 pub fn make(root: &Path, inside: &Path, directory: bool, owner: u32) -> io::Result<()> {
     let root = File::open(root)?;
-    // Links are followed here alone: the kernel goes by none, not even by one that has just been put there.
+    // Only this function follows links. The kernel must follow none, not even one that was just created.
     let resolve = ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_SYMLINKS;
     let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(resolve);
     let (uid, gid) = (Some(Uid::from_raw(owner)), Some(Gid::from_raw(owner)));
@@ -298,8 +305,8 @@ pub fn make(root: &Path, inside: &Path, directory: bool, owner: u32) -> io::Resu
     made.map(drop)
 }
 
-/// Has all that will be mounted lie where the image's links lead. libcontainer mounts nothing behind a link that leads nowhere yet, but on a way
-/// without links it makes what is missing, also in a volume that is mounted by then.
+/// Resolves the image's symbolic links in every mount destination. libcontainer cannot mount through a dangling link.
+/// On a path without links it creates missing components, even inside a volume that it has already mounted.
 pub fn follow_links(root: &Path, isolation: &mut Isolation, disks: &mut [Disk]) -> io::Result<()> {
     let root = File::open(root)?;
     let mut mounted = SYSTEM.map(PathBuf::from).to_vec();
@@ -307,9 +314,9 @@ pub fn follow_links(root: &Path, isolation: &mut Isolation, disks: &mut [Disk]) 
     let volumes = isolation.mounts.iter_mut().map(|mount| &mut mount.destination);
     let disks = disks.iter_mut().map(|disk| &mut disk.device.path);
     let all = isolation.image_volumes.iter_mut().chain(volumes).chain(disks).chain(&mut isolation.termination_log);
-    // Others are refused by `config`.
+    // `config` rejects relative paths.
     for place in all.filter(|place| place.is_absolute()) {
-        // Links that go round fail where they are mounted, and it says why.
+        // A link loop fails later, at mount time, and is reported there.
         if let Ok(found) = follow(&root, place, &mounted) {
             *place = found;
         }
@@ -318,11 +325,11 @@ pub fn follow_links(root: &Path, isolation: &mut Isolation, disks: &mut [Disk]) 
     Ok(())
 }
 
-/// Where `inside` leads in the root, without links. What is `mounted` hides the image's own files and their links.
+/// Resolves `inside` to a path without links within the root. The `mounted` paths hide the image's files and links.
 fn follow(root: &File, inside: &Path, mounted: &[PathBuf]) -> io::Result<PathBuf> {
     let resolve = ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_SYMLINKS;
     let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(resolve);
-    // Most places have no link on their way, and stay as they are written.
+    // Most paths contain no links and are returned unchanged.
     if openat2(root, inside, how).err() != Some(Errno::ELOOP) {
         return Ok(inside.to_owned());
     }
@@ -330,19 +337,19 @@ fn follow(root: &File, inside: &Path, mounted: &[PathBuf]) -> io::Result<PathBuf
         if mounted.iter().any(|over| at.starts_with(over)) {
             return Ok(None);
         }
-        // What is missing is no link.
+        // A missing component is not a link.
         Ok(openat2(root, at, how).and_then(|parent| readlinkat(&parent, name)).ok())
     })
 }
 
-/// Goes to `inside` name by name, and gives the way there without links. `step` is told of each name in the directory that was reached, and
-/// whether it is the last; it says where the name leads if that is a link.
+/// Walks `inside` one component at a time and returns the path without links. `step` receives the current directory,
+/// the component and whether it is the last, and returns the link target if the component is a link.
 fn walk(
     inside: &Path,
     mut step: impl FnMut(&Path, &OsStr, bool) -> io::Result<Option<OsString>>,
 ) -> io::Result<PathBuf> {
     let backwards = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<_>>();
-    // There are no links in `at`, so what `..` means is in its text.
+    // `at` contains no links, so `..` can be resolved lexically.
     let (mut at, mut left, mut links) = (PathBuf::from("/"), backwards(inside), 0);
     while let Some(part) = left.pop() {
         let name = match Path::new(&part).components().next() {
@@ -370,7 +377,7 @@ fn walk(
     Ok(at)
 }
 
-/// Lets go of everything that was mounted for the container.
+/// Unmounts everything that was mounted for the container.
 pub fn release(dir: &Path) {
     for place in [place(dir, false), place(dir, true)].into_iter().flatten() {
         release_below(&place.join(VOLUMES));
@@ -383,14 +390,14 @@ pub fn release(dir: &Path) {
 
 fn release_below(dir: &Path) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        // What a container mounted for the machine to see would else go there, too.
+        // Otherwise the unmount would propagate, and remove mounts that the container shared with the host.
         let private = MsFlags::MS_PRIVATE | MsFlags::MS_REC;
         let _ = mount(None::<&str>, &entry.path(), None::<&str>, private, None::<&str>);
         let _ = umount2(&entry.path(), MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
     }
 }
 
-/// The devices of this machine that a privileged container gets: all but terminals and what every container has of its own.
+/// Lists the host devices for a privileged container: all except terminals and those that every container has anyway.
 pub fn devices() -> Vec<Device> {
     const OWN: [&str; 11] =
         ["console", "full", "mqueue", "null", "ptmx", "pts", "random", "shm", "tty", "urandom", "zero"];
@@ -413,20 +420,20 @@ pub fn devices() -> Vec<Device> {
     found
 }
 
-/// A device of this machine, as a container has it.
+/// Describes a host device as the container will see it.
 ///
 /// # Errors
-/// There is none.
+/// The source does not exist or is not a device.
 pub fn device(of: &DeviceNode) -> Result<Device, OciError> {
-    let about = fs::metadata(&of.source).doing(|| format!("cannot find the device {}", of.source.display()))?;
-    described(&about, &of.path).ok_or_else(|| format!("{} is no device", of.source.display()).into())
+    let about = fs::metadata(&of.source).context(|| format!("cannot find the device {}", of.source.display()))?;
+    described(&about, &of.path).ok_or_else(|| format!("{} is not a device", of.source.display()).into())
 }
 
-/// Makes a node for each volume that is a block device, in memory: the disk that the container's state is on may allow none. Who has a device on the
-/// machine has it inside, too.
+/// Creates a device node for each block volume. The nodes are on a tmpfs, because the state directory may be mounted
+/// `nodev`. Each has the same owner in the container as on the host.
 ///
 /// # Errors
-/// One of them is no block device.
+/// A volume is not a block device.
 pub fn disks(dir: &Path, volumes: &[BlockVolume], users: Option<&Users>) -> Result<Vec<Disk>, OciError> {
     if volumes.is_empty() {
         return Ok(Vec::new());
@@ -435,25 +442,25 @@ pub fn disks(dir: &Path, volumes: &[BlockVolume], users: Option<&Users>) -> Resu
     DirBuilder::new().recursive(true).mode(0o755).create(&home)?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
     mount(Some("tmpfs"), &home, Some("tmpfs"), flags, Some("mode=755,size=64k"))
-        .doing(|| format!("cannot mount memory on {}", home.display()))?;
+        .context(|| format!("cannot mount a tmpfs on {}", home.display()))?;
     let inside = |id: u32| users.filter(|users| id < users.ids.count).map_or(id, |users| users.ids.first + id);
     let one = |(number, volume): (usize, &BlockVolume)| -> Result<Disk, OciError> {
         let source = volume.source.display();
-        let about = fs::metadata(&volume.source).doing(|| format!("cannot find the device {source}"))?;
+        let about = fs::metadata(&volume.source).context(|| format!("cannot find the device {source}"))?;
         let device = described(&about, &volume.path).filter(|device| device.block);
-        let device = device.ok_or_else(|| format!("{source} is no block device"))?;
+        let device = device.ok_or_else(|| format!("{source} is not a block device"))?;
         let node = home.join(number.to_string());
         mknod(&node, SFlag::S_IFBLK, Mode::from_bits_truncate(device.mode), about.rdev())
             .map_err(io::Error::from)
             .and_then(|()| chown(&node, Some(inside(device.uid)), Some(inside(device.gid))))
             .and_then(|()| fs::set_permissions(&node, Permissions::from_mode(device.mode)))
-            .doing(|| format!("cannot make a node for the device {source}"))?;
+            .context(|| format!("cannot create a device node for {source}"))?;
         Ok(Disk { node, device, read_only: volume.read_only })
     };
     volumes.iter().enumerate().map(one).collect()
 }
 
-/// Whether the machine itself lets nobody write to a block device.
+/// Whether the block device itself is read-only on the host.
 pub fn is_read_only(device: &Device) -> bool {
     let file = format!("/sys/dev/block/{}:{}/ro", device.major, device.minor);
     fs::read_to_string(file).is_ok_and(|text| text.trim() == "1")
@@ -501,7 +508,7 @@ mod tests {
             ("../../run/new/conf", "etc/conf"),
             ("/var/lib/data", "data"),
             ("round", "round"),
-            // The kernel would see no circle here before the directory is made.
+            // The kernel would not detect this loop until the directory exists.
             ("missing/../again", "again"),
         ];
         for (target, link) in links {
@@ -561,7 +568,7 @@ mod tests {
         symlink("/etc", here.join("link")).unwrap();
         let volume = |path: &str| Mount { source: here.clone(), sub_path: Some(path.into()), ..Mount::default() };
         let refused = hold(&here, 0, &volume("link/passwd"), None, None).unwrap_err().to_string();
-        assert!(refused.contains("leads out of its volume"), "{refused}");
+        assert!(refused.contains("points outside its volume"), "{refused}");
         assert!(hold(&here, 0, &volume("missing"), None, None).is_err());
         assert!(hold(&here, 0, &Mount { source: here.join("missing"), ..Mount::default() }, None, None).is_err());
         assert!(!here.join(VOLUMES).exists());

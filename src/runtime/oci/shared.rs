@@ -1,7 +1,9 @@
-//! Volumes that a privileged container shares with the machine (`mountPropagation: Bidirectional`): what it mounts there, the machine sees.
+//! Volumes with `mountPropagation: Bidirectional`: mounts that a privileged container creates in them are visible on
+//! the host.
 //!
-//! The pod's own view of the machine hears of mounts and tells of none, so such a volume is taken from the machine's view. Must bring
-//! this process back to its own. Called by `root`, in a process of one thread.
+//! The pod's mount namespace receives mount events but sends none, so such a volume is cloned from the host's mount
+//! namespace. The process always returns to its own namespace afterwards. Called by `root`, in a single-threaded
+//! process.
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -12,24 +14,25 @@ use nix::sys::stat::fstat;
 use procfs::process::MountOptFields;
 use rustix::fs::{AtFlags, StatxFlags, statx};
 
-use super::error::{Doing, OciError};
+use super::error::{Context, OciError};
 use super::root::open_tree;
 use crate::{Mount, proc};
 
-/// What `volume` means, as a tree that can be mounted anywhere and stays one with the machine's. `machine`: the machine's mount namespace.
+/// Returns the source of `volume` as a detached mount tree that shares propagation with the host. `machine` is the
+/// host's mount namespace.
 ///
 /// # Errors
-/// In words for the pod's owner.
+/// The message is meant for the pod's owner.
 pub fn tree(volume: &Mount, machine: &Path) -> Result<OwnedFd, OciError> {
-    let what = || "the machine's mounts are out of reach";
+    let what = || "cannot access the host's mount namespace";
     let seen = volume.open_source()?;
-    let (own, machine) = (File::open("/proc/self/ns/mnt").doing(what)?, File::open(machine).doing(what)?);
-    let dir = std::env::current_dir().doing(what)?;
-    let enter = |namespace: &File| setns(namespace, CloneFlags::CLONE_NEWNS).doing(what);
+    let (own, machine) = (File::open("/proc/self/ns/mnt").context(what)?, File::open(machine).context(what)?);
+    let dir = std::env::current_dir().context(what)?;
+    let enter = |namespace: &File| setns(namespace, CloneFlags::CLONE_NEWNS).context(what);
     enter(&machine)?;
     let tree = take(volume, &seen);
     enter(&own)?;
-    std::env::set_current_dir(dir).doing(what)?;
+    std::env::set_current_dir(dir).context(what)?;
     tree
 }
 
@@ -37,7 +40,7 @@ fn take(volume: &Mount, seen: &OwnedFd) -> Result<OwnedFd, OciError> {
     let found = volume.open_source()?;
     let file = |of: &OwnedFd| fstat(of).map(|stat| (stat.st_dev, stat.st_ino));
     if file(&found) != file(seen) {
-        return Err("it lies in the pod's own memory, which the machine does not see".into());
+        return Err("it is on the pod's own tmpfs, which the host cannot see".into());
     }
     let mount = statx(&found, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID).map_err(io::Error::from)?.stx_mnt_id;
     let on = proc::mounts().find(|of| u64::try_from(of.mnt_id) == Ok(mount));

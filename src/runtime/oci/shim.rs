@@ -6,8 +6,9 @@
 //!                    ├── launch, exec (short-lived) ──> the processes of containers, which become the shim's children
 //!                    └── their output ──> log files, attached clients
 //! ```
-//! It must never wait for anybody, decide whether to restart, or end before everything in the pod is dead. When it is killed, the kernel
-//! kills the containers' main processes and takes back namespaces and mounts; the agent ends the rest by the control group.
+//! The shim never blocks on a peer, never decides whether to restart a container, and never exits before all processes
+//! in the pod are dead. If it is killed, the kernel kills the containers' main processes and releases the namespaces
+//! and mounts. The agent then kills the rest through the cgroup.
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
@@ -28,29 +29,31 @@ use nix::unistd::Pid;
 use super::cgroup::Cgroup;
 use super::error::OciError;
 use super::exec::refusal_of;
-use super::held::{Follower, Held, Phase, Source, without_waiting};
+use super::held::{Follower, Held, Phase, Source, nonblocking};
 use super::launch::{self, CONSOLE_FILE, Launched, RESULT_FILE};
 use super::wire::{self, *};
 use super::{EXECUTABLE, Role, creation_lock, end_group, nfs, root, sandbox};
 use crate::container_log::Stream;
 use crate::reap::{self, Child};
 use crate::shim::bound::Bound;
-use crate::shim::{say, signals};
+use crate::shim::{report_startup, signals};
 use crate::{ExitStatus, START_ERROR_EXIT_CODE, SandboxSpec, proc, signal};
 use phalanx_rootless as rootless;
 use phalanx_sys::errors::in_one_line;
 use phalanx_sys::priority;
 
-/// More connections than this at once are closed at once.
+/// Connections beyond this number are closed immediately.
 const CLIENTS_MAX: usize = 256;
-/// Processes that survive SIGKILL this long (stuck in the kernel) are given up.
-const LEFTOVERS: Duration = Duration::from_secs(5);
+/// How long to wait for processes that survive SIGKILL because they are stuck in the kernel.
+const LEFTOVERS_TIMEOUT: Duration = Duration::from_secs(5);
 const LEFTOVERS_POLL_MS: u16 = 5;
-/// How often it is looked whether something survives SIGKILL because a server is silent, and how often that is given up again.
+/// The poll interval for processes that survive SIGKILL because an NFS server does not respond, and the interval
+/// between forced unmounts.
 const STUCK_POLL_MS: u16 = 1_000;
 const READ_BYTES: usize = 32 * 1024;
 
-/// Holds the pod whose sandbox is in `dir`, until it is told to end. `users`: the lock of those who need what [`rootless`] made.
+/// Runs the shim for the sandbox in `dir` until it is shut down. `users` is the lock file that keeps the [`rootless`]
+/// namespaces in use.
 pub fn run(dir: &Path, users: Option<&Path>) -> io::Result<()> {
     priority::hold_pod();
     let users = users.map(File::open).transpose()?;
@@ -63,7 +66,7 @@ pub fn run(dir: &Path, users: Option<&Path>) -> io::Result<()> {
         return Err(io::Error::other("the sandbox was removed before it started"));
     };
     nix::sys::prctl::set_child_subreaper(true)?;
-    // Before the machine's network is left: the servers are there.
+    // Mount before leaving the host's network namespace, from which the servers are reachable.
     let failed = |error: OciError| Ready::Failed(in_one_line(&error));
     let mounted = sandbox::become_root().map_err(failed).and_then(|()| {
         nfs::mount_all(&spec.nfs).map_err(|nfs::NoVolume { volume, why }| Ready::NoVolume { volume, why })
@@ -71,8 +74,8 @@ pub fn run(dir: &Path, users: Option<&Path>) -> io::Result<()> {
     let held = match mounted.and_then(|()| sandbox::enter(dir, &spec).map_err(failed)) {
         Ok(entered) => entered,
         Err(why) => {
-            let _ = Cgroup::at(&spec.cgroup).destroy(LEFTOVERS);
-            say(&why);
+            let _ = Cgroup::at(&spec.cgroup).destroy(LEFTOVERS_TIMEOUT);
+            report_startup(&why);
             return Ok(());
         }
     };
@@ -96,7 +99,7 @@ pub fn run(dir: &Path, users: Option<&Path>) -> io::Result<()> {
         private_specs: true,
     };
     write_json(Path::new(SHIM_FILE), &me)?;
-    say(&Ready::Serving(me));
+    report_startup(&Ready::Serving(me));
     let cgroup = Cgroup::at(&spec.cgroup);
     let mut shim = Shim {
         signals,
@@ -114,7 +117,7 @@ pub fn run(dir: &Path, users: Option<&Path>) -> io::Result<()> {
     };
     shim.serve()?;
     drop(held);
-    end_group(dir, &cgroup, LEFTOVERS)
+    end_group(dir, &cgroup, LEFTOVERS_TIMEOUT)
 }
 
 struct Client {
@@ -124,14 +127,14 @@ struct Client {
     waits: Vec<Wait>,
 }
 
-/// What a client will be told of a container.
+/// The event that a client is waiting for.
 #[derive(Clone, PartialEq, Eq)]
 enum Wait {
     Start(PathBuf),
     End(PathBuf),
 }
 
-/// A short-lived process that starts another for us.
+/// A short-lived helper that starts a container or an exec.
 struct Launch {
     pid: i32,
     of: Of,
@@ -140,7 +143,7 @@ struct Launch {
 #[derive(Clone)]
 enum Of {
     Container(PathBuf),
-    /// For a client.
+    /// An exec for a client.
     Exec(u64, PathBuf),
 }
 
@@ -148,7 +151,7 @@ enum Of {
 struct Exec {
     client: u64,
     pid: i32,
-    /// Has a text if it could not begin.
+    /// This file contains an error message if the command could not start.
     refusal: PathBuf,
 }
 
@@ -160,18 +163,18 @@ struct Shim {
     clients_seen: u64,
     /// By state directory.
     containers: BTreeMap<PathBuf, Held>,
-    /// Exits that could not be written down.
+    /// Exit statuses that could not be written to disk.
     ended: BTreeMap<PathBuf, ExitStatus>,
     launches: Vec<Launch>,
     execs: Vec<Exec>,
-    /// Ended children that a launch may still name.
+    /// Exited children whose PID a launch helper may still report.
     strays: Vec<(i32, ExitStatus)>,
     leaving: bool,
-    /// When a silent server was last given up.
+    /// When requests to an unresponsive NFS server were last aborted.
     gave_up_at: Option<Instant>,
 }
 
-/// What is ready to be read.
+/// A descriptor that is ready for reading.
 enum Event {
     Signals,
     Listener,
@@ -196,12 +199,12 @@ impl Shim {
                     }
                 }
             }
-            self.look_after_bound();
-            self.look_after_stuck();
+            self.enforce_fencing();
+            self.abort_stuck_nfs();
             if self.leaving {
                 self.end_all();
             }
-            self.bury(&mut buffer);
+            self.finish_exited(&mut buffer);
         }
         Ok(())
     }
@@ -209,10 +212,10 @@ impl Shim {
     /// Waits until something is ready or due.
     fn wait(&self) -> io::Result<Vec<Event>> {
         let held = || self.containers.values();
-        let patience = if self.leaving || held().any(|held| matches!(held.phase, Phase::Ending { .. })) {
+        let timeout = if self.leaving || held().any(|held| matches!(held.phase, Phase::Ending { .. })) {
             PollTimeout::from(LEFTOVERS_POLL_MS)
-        } else if let Some(look_ms) = held().filter_map(|held| Bound::of(&held.spec).next_look_ms()).min() {
-            PollTimeout::from(look_ms)
+        } else if let Some(poll_ms) = held().filter_map(|held| Bound::of(&held.spec).next_look_ms()).min() {
+            PollTimeout::from(poll_ms)
         } else if !self.pod.nfs.is_empty() && held().any(|held| held.killed_at.is_some()) {
             PollTimeout::from(STUCK_POLL_MS)
         } else {
@@ -230,7 +233,7 @@ impl Shim {
             );
         }
         let mut fds: Vec<PollFd<'_>> = known.iter().map(|(_, fd)| PollFd::new(*fd, PollFlags::POLLIN)).collect();
-        match poll(&mut fds, patience) {
+        match poll(&mut fds, timeout) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(error) => return Err(error.into()),
         }
@@ -277,7 +280,7 @@ impl Shim {
                         self.answer(id, &answer, file.as_ref());
                     }
                 }
-                Err(error) => self.answer(id, &Answer::Failed(format!("not a request: {error}")), None),
+                Err(error) => self.answer(id, &Answer::Failed(format!("invalid request: {error}")), None),
             }
         }
     }
@@ -292,7 +295,7 @@ impl Shim {
         }
     }
 
-    /// An answer is small: a client whose socket has no room for it loses its connection.
+    /// Answers are small, so a client whose socket buffer is full is disconnected.
     fn answer(&mut self, id: u64, answer: &Answer, file: Option<&OwnedFd>) {
         let Some(client) = self.clients.iter().find(|client| client.id == id) else { return };
         let files: Vec<BorrowedFd<'_>> = file.iter().map(|file| file.as_fd()).collect();
@@ -302,8 +305,8 @@ impl Shim {
         }
     }
 
-    /// Tells everybody who waits for this.
-    fn tell(&mut self, wait: &Wait, answer: &Answer) {
+    /// Answers all clients that are waiting for this event.
+    fn notify(&mut self, wait: &Wait, answer: &Answer) {
         let waiting: Vec<u64> = self
             .clients
             .iter_mut()
@@ -318,7 +321,7 @@ impl Shim {
         }
     }
 
-    /// `None`: answered later.
+    /// Returns `None` if the request will be answered later.
     fn request(&mut self, id: u64, request: Request, files: Vec<OwnedFd>) -> Option<(Answer, Option<OwnedFd>)> {
         let done = |answer| Some((answer, None));
         match request {
@@ -398,7 +401,7 @@ impl Shim {
         Bound::of(&spec).allows_start()?;
         let mut held = Held::new(spec, Cgroup::at(&self.pod.cgroup));
         held.group = launch::cgroup(&self.pod, &held.spec);
-        // Leftovers of an attempt that was refused.
+        // Clean up after an earlier attempt that was rejected.
         root::release(dir);
         let words = held.file(TERMINATION_LOG_FILE);
         File::create(&words)?.set_permissions(Permissions::from_mode(0o666))?;
@@ -425,14 +428,14 @@ impl Shim {
         Ok(())
     }
 
-    /// A launch is over: its file says what came of it.
+    /// Handles the result file of a launch helper that has exited.
     fn launched(&mut self, of: Of) {
         let file = match &of {
             Of::Container(dir) => dir.join(RESULT_FILE),
             Of::Exec(_, result) => result.clone(),
         };
         let result = read_json::<Launched>(&file).ok().flatten();
-        let result = result.unwrap_or_else(|| Launched::Failed("what started it was killed".to_owned()));
+        let result = result.unwrap_or_else(|| Launched::Failed("the launch helper was killed".to_owned()));
         match of {
             Of::Exec(client, _) => {
                 let _ = fs::remove_file(&file);
@@ -464,7 +467,7 @@ impl Shim {
                 match running {
                     Ok(main) => {
                         held.phase = Phase::Running(main.clone());
-                        self.tell(&Wait::Start(dir), &Answer::Running(main.clone()));
+                        self.notify(&Wait::Start(dir), &Answer::Running(main.clone()));
                         self.recall(main.pid);
                     }
                     Err((why, refusal)) => {
@@ -476,7 +479,7 @@ impl Shim {
         }
     }
 
-    /// A process that ended before its launch named it.
+    /// Handles a process that exited before its launch helper reported the PID.
     fn recall(&mut self, pid: i32) {
         if let Some(at) = self.strays.iter().position(|(stray, _)| *stray == pid) {
             let (_, exit) = self.strays.swap_remove(at);
@@ -505,8 +508,8 @@ impl Shim {
         }
     }
 
-    /// Containers that must not run without their agent, nor without their node's lease.
-    fn look_after_bound(&mut self) {
+    /// Kills fenced containers whose agent has died or whose lease has expired.
+    fn enforce_fencing(&mut self) {
         let bound =
             self.containers.iter().filter(|(_, held)| matches!(held.phase, Phase::Starting | Phase::Running(_)));
         let over = bound.filter(|(_, held)| Bound::of(&held.spec).is_over());
@@ -516,8 +519,8 @@ impl Shim {
         }
     }
 
-    /// Where nobody is meant to live any more and somebody does, he waits for a server: not for ever.
-    fn look_after_stuck(&mut self) {
+    /// Aborts NFS requests after a timeout if killed processes are still blocked on an unresponsive server.
+    fn abort_stuck_nfs(&mut self) {
         let volumes = &self.pod.nfs;
         let since = |held: &Held| Some(held.killed_at?.elapsed());
         let waited: Option<Vec<Duration>> = self.containers.values().map(since).collect();
@@ -532,14 +535,14 @@ impl Shim {
         }
     }
 
-    /// Ends what ended containers left behind, and reports them when nothing is left.
-    fn bury(&mut self, buffer: &mut [u8]) {
+    /// Kills the remaining processes of exited containers, and reports each exit once none are left.
+    fn finish_exited(&mut self, buffer: &mut [u8]) {
         let mut done = Vec::new();
         for (dir, held) in &mut self.containers {
             let Phase::Ending { since, .. } = &held.phase else { continue };
-            let patient = since.elapsed() < LEFTOVERS;
-            // Asked first, see `end_group`.
-            let made = creation_lock::is_made(dir);
+            let patient = since.elapsed() < LEFTOVERS_TIMEOUT;
+            // Check this first; see `end_group`.
+            let made = creation_lock::is_idle(dir);
             if (held.group.kill() || !made) && patient {
                 continue;
             }
@@ -555,23 +558,23 @@ impl Shim {
                 continue;
             };
             root::release(&dir);
-            // Its group knows of all its processes together, where there is one.
+            // Prefer the cgroup's value, which covers all processes.
             exit.memory_peak_bytes = memory_peak_bytes.or(exit.memory_peak_bytes);
             if killed_for_memory && !exit.success() {
                 exit.reason = Some("OOMKilled".to_owned());
             }
             if let Some(refusal) = refusal {
-                self.tell(&Wait::Start(dir.clone()), &refusal);
-                self.tell(&Wait::End(dir), &Answer::Unknown);
+                self.notify(&Wait::Start(dir.clone()), &refusal);
+                self.notify(&Wait::End(dir), &Answer::Unknown);
                 continue;
             }
             if let Err(error) = write_json(&dir.join(EXIT_FILE), &exit) {
-                // This may find no room either, and must not end the pod.
+                // This write may fail on a full disk too, and must not take down the pod.
                 let _ = writeln!(io::stderr(), "cannot write the exit of {}: {error}", dir.display());
                 self.ended.insert(dir.clone(), exit.clone());
             }
-            self.tell(&Wait::Start(dir.clone()), &Answer::Exited(exit.clone()));
-            self.tell(&Wait::End(dir), &Answer::Exited(exit));
+            self.notify(&Wait::Start(dir.clone()), &Answer::Exited(exit.clone()));
+            self.notify(&Wait::End(dir), &Answer::Exited(exit));
         }
     }
 
@@ -625,7 +628,7 @@ impl Shim {
     fn attach(&mut self, client: u64, dir: &Path, files: Vec<OwnedFd>) -> io::Result<Option<OwnedFd>> {
         let running = self.containers.get_mut(dir).filter(|held| held.main_pid().is_some());
         let held = running.ok_or_else(|| io::Error::other("the container is not running"))?;
-        let mut files = files.into_iter().map(|file| without_waiting(file).map(File::from));
+        let mut files = files.into_iter().map(|file| nonblocking(file).map(File::from));
         let (stdout, stderr) = (files.next().transpose()?, files.next().transpose()?);
         held.followers.push(Follower { client, stdout, stderr });
         if held.spec.stdin_once && !held.spec.tty {
@@ -635,13 +638,13 @@ impl Shim {
     }
 }
 
-/// Ends a command and what it started in its session's first group.
+/// Kills a command and its process group.
 fn end_session(pid: i32) {
     let _ = killpg(Pid::from_raw(pid), Signal::SIGKILL);
     let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
 }
 
-/// A socket in `dir`, whose path may be longer than a socket's may be.
+/// Binds a Unix socket in `dir`, even if the path exceeds the socket address limit.
 fn listen_in(dir: &Path, name: &str) -> io::Result<UnixListener> {
     let back = std::env::current_dir()?;
     std::env::set_current_dir(dir)?;

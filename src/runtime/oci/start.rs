@@ -1,7 +1,9 @@
-//! The last step of every process in a container: it is confined, by Landlock and its seccomp filter, and its program takes over.
+//! The last step in starting any process in a container: applies Landlock and the seccomp filter, then executes the
+//! program.
 //!
-//! Runs inside the container, with the container's user and capabilities. Must never do more between the filter and the program than
-//! any program does. Called by libcontainer for main processes (as its [`Executor`]) and by `exec` for all others.
+//! Runs inside the container, with the container's user and capabilities. Between the filter and exec, it makes only
+//! system calls that any program needs. libcontainer calls it for main processes (as its [`Executor`]), and `exec`
+//! calls it for all others.
 use std::collections::HashMap;
 use std::io::{self, PipeWriter, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -14,7 +16,7 @@ use libcontainer::workload::{Executor, ExecutorError, ExecutorSetEnvsError, Exec
 use nix::sys::signal::Signal;
 use oci_spec::runtime::{Process, Spec};
 
-use super::error::{Doing, OciError};
+use super::error::{Context, OciError};
 use super::landlock;
 use super::seccomp::{Filter, install::install};
 use crate::env_text;
@@ -26,14 +28,14 @@ use phalanx_sys::landlock::Landlock;
 pub struct Main {
     pub filter: Option<Arc<Filter>>,
     pub landlock: Option<Landlock>,
-    /// Hears why the program could not take over. Closed by the kernel when it does.
+    /// Receives the error if exec fails. The kernel closes it when exec succeeds.
     pub failure: Arc<PipeWriter>,
 }
 
 impl Executor for Main {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
-        // The parent is the pod's shim: a container must not outlive it. (The kernel forgets this for programs that gain privileges by
-        // their file; those are found by their control group.)
+        // A container must not outlive its parent, the pod's shim. (The kernel clears this setting for setuid programs
+        // and those with file capabilities. They are found through their cgroup.)
         let bound = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL).map_err(OciError::from);
         let Err(error) = bound.and_then(|()| match spec.process() {
             Some(process) => take_over(process, self.filter.as_deref(), self.landlock.as_ref()),
@@ -55,7 +57,7 @@ impl Executor for Main {
     }
 }
 
-/// Becomes the program of `process`. Returns only if that failed, with the reason.
+/// Executes the program of `process`. Returns only on failure.
 pub fn take_over(
     process: &Process,
     filter: Option<&Filter>,
@@ -66,25 +68,25 @@ pub fn take_over(
     let env = process.env().as_deref().unwrap_or_default().iter().filter_map(|entry| entry.split_once('='));
     let mut command = Command::new(path);
     command.arg0(&words[0]).args(&words[1..]).env_clear().envs(env.map(|(name, value)| (name, env_text::os(value))));
-    // First: a filter may refuse the calls that this takes.
+    // Landlock comes first, because the filter may deny its system calls.
     if let Some(rules) = rules {
         landlock::confine(rules)?;
     }
     if let Some(filter) = filter {
         for program in &filter.programs {
-            install(program, filter.flags).doing(|| "cannot install the seccomp filter")?;
+            install(program, filter.flags).context(|| "cannot install the seccomp filter")?;
         }
     }
-    // What this process may still do to confine itself ends here: exec gives the program what its own sets allow.
+    // Exec drops the extra capability that confinement needed: the program gets only what its own sets allow.
     let error = command.exec();
     let denied = rules.is_some() && error.kind() == io::ErrorKind::PermissionDenied;
     let hint = if denied { " (do the container's Landlock rules let it be read and executed?)" } else { "" };
     let why = format!("exec: {:?}: {error}{hint}", words[0]);
-    // Of a script, what it is written for may be missing.
-    Err(if error.kind() == io::ErrorKind::NotFound { OciError::Said(why) } else { OciError::NotExecutable(why) })
+    // For a script, the interpreter may be missing.
+    Err(if error.kind() == io::ErrorKind::NotFound { OciError::Message(why) } else { OciError::NotExecutable(why) })
 }
 
-/// Where the program of a process is, in the words of runc where it is nowhere.
+/// Finds the program of a process. Errors match runc's messages.
 fn program(process: &Process) -> Result<PathBuf, OciError> {
     let name = process.args().as_deref().unwrap_or_default().first().ok_or("no command specified")?;
     let path = process.env().as_deref().unwrap_or_default().iter().find_map(|entry| entry.strip_prefix("PATH="));

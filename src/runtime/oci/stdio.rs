@@ -1,7 +1,9 @@
-//! Whose the standard streams of a process in a container are: its user's, as with runc. A program that is not root may then open them by name,
-//! as `/dev/stdout`, which many images have as their log file; the kernel asks whose the pipe or the terminal behind that name is.
+//! Changes the owner of a container process's standard streams to the container's user, as runc does. A non-root
+//! program can then open them by path. Many images use `/dev/stdout` as their log file, and the kernel checks the owner
+//! of the pipe or terminal behind that path.
 //!
-//! Must never change what is not the process's own, such as the machine's `/dev/null`. Called by `launch` and `exec`.
+//! Never changes a file that the process shares with others, such as the host's `/dev/null`. Called by `launch` and
+//! `exec`.
 use std::fs::{self, Metadata};
 use std::ops::RangeInclusive;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, chown};
@@ -10,11 +12,11 @@ use nix::sys::stat::major;
 
 use crate::IdRange;
 
-/// The kernel's numbers for the terminals in `/dev/pts`.
+/// The major device numbers of the terminals in `/dev/pts`.
 const TERMINAL_MAJORS: RangeInclusive<u64> = 136..=143;
 
-/// Gives the streams of `process`, as `/proc` names it, to the user `uid` of a pod that may have `users` of its own. Where the kernel refuses, they
-/// can still be read and written, and only not opened anew.
+/// Changes the owner of the streams of `/proc/<process>` to `uid`, mapped through `users` if the pod has a user
+/// namespace. If that fails, the streams still work but cannot be reopened.
 pub fn give(process: &str, uid: u32, users: Option<IdRange>) {
     let Some(uid) = outside(uid, users) else { return };
     for stream in 0..=2 {
@@ -25,7 +27,8 @@ pub fn give(process: &str, uid: u32, users: Option<IdRange>) {
     }
 }
 
-/// A user of the pod, as the node knows him. `None`: the pod has no such user, and the node's own of that number is somebody else.
+/// Maps a UID in the pod to the host. Returns `None` if it is unmapped, because the same number on the host is a
+/// different user.
 fn outside(uid: u32, users: Option<IdRange>) -> Option<u32> {
     match users {
         Some(users) => users.first.checked_add(uid).filter(|_| uid < users.count),

@@ -1,7 +1,7 @@
-//! The live streams of a process in a container, as the agent holds them: terminals, and what is behind a [`Session`].
+//! The agent's side of a container process's live streams: terminals, and the controls behind a
+//! [`Session`](crate::Session).
 //!
-//! [`Session`]: crate::Session
-//! Must never copy a byte that the kernel can carry itself. Made by `container`.
+//! The streams are descriptors that the kernel connects directly, so this module copies no data. Used by `container`.
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -11,56 +11,56 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
 use super::client::Link;
-use super::held::without_waiting;
+use super::held::nonblocking;
 use super::wire::Answer;
 use crate::{
     ExitStatus, Input, Output, RuntimeError, SIGKILL_EXIT_CODE, START_ERROR_EXIT_CODE, SessionControl, TerminalSize,
     seen_end, terminal,
 };
 
-/// Our end of a terminal.
+/// The master side of a terminal.
 pub struct Terminal(File);
 
 impl Terminal {
     pub fn new(file: OwnedFd) -> io::Result<Self> {
-        Ok(Self(File::from(without_waiting(file)?)))
+        Ok(Self(File::from(nonblocking(file)?)))
     }
 
-    /// What is typed.
+    /// Returns the terminal's input stream.
     pub fn input(&self) -> io::Result<Input> {
         Ok(Box::pin(terminal::keys(&self.0)?))
     }
 
-    /// What is shown.
+    /// Returns the terminal's output stream.
     pub fn output(&self) -> io::Result<Output> {
         Ok(Box::pin(terminal::screen(&self.0)?))
     }
 
     fn resize(&self, size: TerminalSize) -> Result<(), RuntimeError> {
-        let told = |error| RuntimeError::Start(format!("cannot resize the terminal: {error}"));
-        terminal::resize(&self.0, size).map_err(told)
+        let to_error = |error| RuntimeError::Start(format!("cannot resize the terminal: {error}"));
+        terminal::resize(&self.0, size).map_err(to_error)
     }
 }
 
-/// Behind the session of an exec: when it goes, so does the command.
+/// Controls an exec session. Dropping it kills the command.
 pub struct ExecControl {
     exit: watch::Receiver<Option<ExitStatus>>,
     terminal: Option<Terminal>,
-    /// Holds the connection that the command ends with.
+    /// The task that owns the connection to the shim. Closing the connection kills the command.
     link: AbortHandle,
 }
 
 impl ExecControl {
-    /// `link`: where the command was asked for.
+    /// `link` is the connection on which the exec was requested.
     pub fn new(mut link: Link, terminal: Option<Terminal>) -> Self {
-        let (tell, exit) = watch::channel(None);
+        let (exit_tx, exit) = watch::channel(None);
         let waits = tokio::spawn(async move {
             let status = match link.answer().await {
                 Ok(Answer::Exited(exit)) => exit,
                 Ok(Answer::Failed(why)) => ExitStatus::exited(START_ERROR_EXIT_CODE).because("StartError", why),
                 _ => ExitStatus::exited(SIGKILL_EXIT_CODE).because("Error", "the pod's shim is gone"),
             };
-            let _ = tell.send(Some(status));
+            let _ = exit_tx.send(Some(status));
         });
         Self { exit, terminal, link: waits.abort_handle() }
     }
@@ -83,11 +83,11 @@ impl SessionControl for ExecControl {
     }
 }
 
-/// Behind the session of somebody who is attached: when it goes, he is no longer told of output.
+/// Controls an attach session. Dropping it detaches the client.
 pub struct WatchControl {
     pub exit: watch::Receiver<Option<ExitStatus>>,
     pub terminal: Option<Terminal>,
-    /// What the shim tells him over, for as long as it is open.
+    /// The shim sends output for as long as this connection is open.
     pub _link: Link,
 }
 

@@ -1,6 +1,8 @@
-//! Whom a container runs as: ids, groups and home, from what the pod asks for and the image's own `/etc/passwd` and `/etc/group`.
+//! Resolves a container's UID, groups and home directory from the pod spec and the image's `/etc/passwd` and
+//! `/etc/group`.
 //!
-//! Pure but for [`read_in`]. Must never look a name up in this machine's users, nor follow a link out of the image. Called by `launch`.
+//! Only [`read_in`] does I/O. Never uses the host's user database and never follows a link out of the image. Called by
+//! `launch`.
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -9,10 +11,10 @@ use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 
 use crate::User;
 
-/// More of an image's file is not read: nobody has that many users.
+/// The size limit for reading these files. No real image has that many users.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// A user, found.
+/// A resolved user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     pub uid: u32,
@@ -22,10 +24,10 @@ pub struct Identity {
     pub home: PathBuf,
 }
 
-/// The text of a file of an image, whose links lead nowhere but into the image. Empty where there is none.
+/// Reads a file from an image, resolving links within the image. Returns an empty string if it does not exist.
 pub fn read_in(root: &Path, file: &str) -> String {
     let open = || {
-        // A pipe must not hold us up.
+        // Opening a FIFO must not block.
         let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
         let how =
             OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
@@ -49,7 +51,7 @@ struct Entry<'a> {
 fn entries(passwd: &str) -> impl Iterator<Item = Entry<'_>> {
     passwd.lines().filter_map(|line| {
         let fields: Vec<&str> = line.split(':').collect();
-        // Images made by hand leave out what follows.
+        // Hand-written images may omit the remaining fields.
         let [name, _, uid, gid, ..] = fields[..] else { return None };
         let home = fields.get(5).copied().unwrap_or_default();
         Some(Entry { name, uid: uid.trim().parse().ok()?, gid: gid.trim().parse().ok()?, home })
@@ -65,10 +67,11 @@ fn groups(group: &str) -> impl Iterator<Item = (&str, u32, &str)> {
     })
 }
 
-/// Finds the user by the rules of containerd: the pod's ids win over the image's `USER`; who has no line in `/etc/passwd` has group 0.
+/// Resolves the user as containerd does: the pod's IDs override the image's `USER`, and a user without an `/etc/passwd`
+/// entry gets group 0.
 ///
 /// # Errors
-/// A name that the image does not know.
+/// The image does not define a given user or group name.
 pub fn identify(wanted: &User, passwd: &str, group: &str) -> Result<Identity, String> {
     let (user, own_group) = match wanted.image.split_once(':') {
         Some((user, group)) => (user, Some(group).filter(|group| !group.is_empty())),
@@ -104,10 +107,11 @@ pub fn identify(wanted: &User, passwd: &str, group: &str) -> Result<Identity, St
     Ok(Identity { uid, gid, groups: all, home })
 }
 
-/// `runAsNonRoot`, by whom the container would really run as. A kubelet refuses names that it does not know; here they are known.
+/// Enforces `runAsNonRoot` against the resolved user. The kubelet rejects non-numeric user names because it cannot
+/// resolve them, but this runtime can.
 ///
 /// # Errors
-/// In a kubelet's words: it would be root.
+/// The container would run as root. The messages match the kubelet's.
 pub fn check(wanted: &User, found: &Identity) -> Result<(), &'static str> {
     match (wanted.never_root && found.uid == 0, wanted.uid) {
         (false, _) => Ok(()),

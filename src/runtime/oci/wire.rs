@@ -1,18 +1,18 @@
-//! What agent and shim of a pod say to each other: a line of JSON for each message, and with it open files (`SCM_RIGHTS`), so that the
-//! streams of an exec run between the agent and the command and never through the shim.
+//! The protocol between the agent and a pod's shim. Each message is one line of JSON and may carry file descriptors
+//! (`SCM_RIGHTS`), so the streams of an exec connect the agent directly to the command and bypass the shim.
 //!
 //! ```text
 //! <sandbox>/sandbox.json  the SandboxSpec, written by the agent before the shim starts
 //!           lock          held (flock) by the living shim
 //!           shim.sock     the shim's socket
-//!           shim.json     which process it is, and the namespaces that it holds
-//!           making        held (flock) by whatever is making a container or starting a command, also when the shim is dead
+//!           shim.json     the shim's PID and the namespaces that it holds
+//!           making        held (flock) by helpers that start a container or an exec, even after the shim has died
 //! <container>/spec.json   the ContainerSpec, written by the agent before it asks for the container
 //!             making      the same for this container alone
-//!             main.json   which process runs, written by the shim once it runs
+//!             main.json   the PID of the main process, written by the shim once it runs
 //!             exit.json   the ExitStatus, written once by the shim, or by the agent when the shim was killed
 //! ```
-//! Must never block: a peer that does not read loses its connection.
+//! Sending never blocks: a peer that does not read is disconnected.
 use std::io;
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -34,7 +34,7 @@ pub const SHIM_FILE: &str = "shim.json";
 pub const MAKING_FILE: &str = "making";
 pub const MAIN_FILE: &str = "main.json";
 
-/// A message longer than this ends the connection: commands and their arguments are the longest.
+/// A longer message closes the connection. The longest messages are commands with their arguments.
 pub const MESSAGE_BYTES_MAX: usize = 256 * 1024;
 /// stdin, stdout and stderr.
 const FILES_MAX: usize = 3;
@@ -42,25 +42,26 @@ const FILES_MAX: usize = 3;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
-    /// Starts the container whose spec is in the directory, or finds it. Answered once it runs, or has not started.
+    /// Starts the container whose spec is in `dir`, unless it exists already. Answered once it runs or has failed to
+    /// start.
     Start { dir: PathBuf },
-    /// The container, if it is known here. Answered once it is known whether it started.
+    /// Looks up a container. Answered once it is known whether the container started.
     Find { dir: PathBuf },
-    /// Answered when it has ended.
+    /// Answered when the container has exited.
     Wait { dir: PathBuf },
-    /// To its main process.
+    /// Sends a signal to the main process.
     Signal { dir: PathBuf, signal: i32 },
-    /// SIGKILL to everything in it.
+    /// Sends SIGKILL to all of the container's processes.
     Kill { dir: PathBuf },
-    /// Runs a command in it. Comes with the command's stdin, stdout and stderr, or with the socket that gets its terminal. It ends with
-    /// the connection. Answered when it has ended.
+    /// Runs a command in the container. Carries the command's stdin, stdout and stderr, or the socket that receives its
+    /// terminal. Closing the connection kills the command. Answered when the command has exited.
     Exec { dir: PathBuf, exec: Exec },
-    /// Copies its output into the files that come along, from now on and for as long as the connection lasts. Answered with its
-    /// terminal, or with its stdin where that is open.
+    /// Copies the container's output to the attached descriptors for as long as the connection is open. The answer
+    /// carries the container's terminal, or its stdin if that is open.
     Attach { dir: PathBuf },
-    /// Lets go of the mounts of an ended container.
+    /// Releases the mounts of an exited container.
     Forget { dir: PathBuf },
-    /// Ends everything, and the shim.
+    /// Kills all containers and stops the shim.
     Shutdown,
 }
 
@@ -68,7 +69,7 @@ pub enum Request {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exec {
     pub command: Vec<String>,
-    /// Where a terminal is wanted: a Unix socket that the terminal is sent to.
+    /// If a terminal is requested, the Unix socket to send it to.
     pub console: Option<PathBuf>,
     /// Columns and rows.
     pub size: Option<(u16, u16)>,
@@ -80,46 +81,47 @@ pub enum Answer {
     Done,
     Running(Main),
     Exited(ExitStatus),
-    /// Nothing is known of it.
+    /// The shim does not know the container.
     Unknown,
-    /// The container cannot run as it is written.
+    /// The container's configuration is invalid.
     Refused(String),
-    /// It did not start, or could not be done.
+    /// The container did not start, or the request failed.
     Failed(String),
-    /// The container cannot be made.
+    /// The container cannot be created.
     Unmade(String),
 }
 
-/// The living shim of a sandbox.
+/// The record of a sandbox's running shim.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shim {
     pub pid: i32,
-    /// In clock ticks since boot: tells it from a later process with its number.
+    /// The start time in clock ticks since boot, which guards against PID reuse.
     pub start_ticks: u64,
     pub boot_id: String,
-    /// The pod has one user, root, who is the agent's own outside.
+    /// The pod has only one user, root, which maps to the agent's user on the host.
     #[serde(default)]
     pub alone: bool,
-    /// Root in here is an ordinary user of the machine.
+    /// Root in the pod is an unprivileged user on the host.
     #[serde(default)]
     pub rootless: bool,
-    /// The pod has a control group.
+    /// The pod has a cgroup.
     #[serde(default)]
     pub limited: bool,
-    /// The machine's mount namespace, out of which the shim went.
+    /// The host's mount namespace, which the shim has left.
     #[serde(default)]
     pub machine_mounts: Option<PathBuf>,
     /// The pod's own user namespace.
     pub user_namespace: Option<PathBuf>,
-    /// The pod's own namespace of processes, where its containers share one.
+    /// The pod's PID namespace, if its containers share one.
     pub pid_namespace: Option<PathBuf>,
-    /// It puts containers under profiles of AppArmor. One that an earlier version of this program began runs them without.
+    /// The shim applies AppArmor profiles. Shims from earlier versions ignore them.
     #[serde(default)]
     pub apparmor: bool,
-    /// It gives containers their volumes that are block devices. One that an earlier version began leaves them out.
+    /// The shim supports block volumes. Shims from earlier versions omit them.
     #[serde(default)]
     pub block_volumes: bool,
-    /// It finds what of a container's spec lies in memory, see `shim::files`. One that an earlier version began reads the spec's own file alone.
+    /// The shim reads the in-memory part of a spec (see `shim::files`). Shims from earlier versions read only the spec
+    /// file.
     #[serde(default)]
     pub private_specs: bool,
 }
@@ -132,7 +134,7 @@ pub struct Main {
     pub started_at: Timestamp,
 }
 
-/// What the shim says on its stdout, once.
+/// The one message that the shim prints to stdout at startup.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ready {
@@ -145,14 +147,14 @@ pub enum Ready {
     },
 }
 
-/// A message as it is sent.
+/// Encodes a message.
 pub fn line(message: &impl Serialize) -> io::Result<Vec<u8>> {
     let mut line = serde_json::to_vec(message)?;
     line.push(b'\n');
     Ok(line)
 }
 
-/// Sends bytes, and open files with the first of them. Returns how many bytes went.
+/// Sends bytes, attaching the descriptors to the first byte. Returns the number of bytes sent.
 pub fn send(socket: impl AsFd, bytes: &[u8], files: &[BorrowedFd<'_>]) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
@@ -162,7 +164,7 @@ pub fn send(socket: impl AsFd, bytes: &[u8], files: &[BorrowedFd<'_>]) -> io::Re
     Ok(sendmsg(socket, &[IoSlice::new(bytes)], &mut control, SendFlags::NOSIGNAL)?)
 }
 
-/// Receives bytes, and the open files that came with them. 0 at the end.
+/// Receives bytes and any attached descriptors. Returns 0 at EOF.
 pub fn receive(socket: impl AsFd, bytes: &mut [u8], files: &mut Vec<OwnedFd>) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -175,7 +177,7 @@ pub fn receive(socket: impl AsFd, bytes: &mut [u8], files: &mut Vec<OwnedFd>) ->
     Ok(received.bytes)
 }
 
-/// The messages of one connection, put together from what arrives.
+/// Reassembles the messages of one connection.
 #[derive(Debug, Default)]
 pub struct Inbox {
     bytes: Vec<u8>,
@@ -183,7 +185,7 @@ pub struct Inbox {
 }
 
 impl Inbox {
-    /// Reads once. False when the connection is over.
+    /// Reads once. Returns false if the connection is closed.
     pub fn fill(&mut self, socket: impl AsFd) -> io::Result<bool> {
         let mut chunk = [0; 4096];
         let count = receive(socket, &mut chunk, &mut self.files)?;

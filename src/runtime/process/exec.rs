@@ -1,10 +1,12 @@
-//! Commands that run beside a container's own process, with live streams: `exec -it`.
+//! Runs commands with live streams next to a container's main process, as for `exec -it`.
 //!
 //! ```text
-//! agent ──spawns──> phalanx shim-exec [--tty] -- COMMAND   (new session, noted on disk; the terminal becomes its controlling one)
+//! agent ──spawns──> phalanx shim-exec [--tty] -- COMMAND   (new session, recorded on disk, with a controlling
+//! terminal)
 //!                       └─exec─> COMMAND
 //! ```
-//! A command lives as long as its [`Session`] and no longer than its container; then its whole session of processes is killed.
+//! A command runs until its [`Session`] is dropped or its container exits. Then all processes in its Unix session are
+//! killed.
 use std::fs::File;
 use std::io;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -28,22 +30,22 @@ use crate::{
     TerminalSize, env_text, terminal,
 };
 
-/// The subcommand that makes this binary the beginning of a command with a session of its own.
+/// The subcommand that runs a command in a new Unix session.
 pub const EXEC_COMMAND: &str = "shim-exec";
 const TTY_FLAG: &str = "--tty";
-/// What a shell answers for a command that cannot be run.
+/// The shell exit code for a command that cannot be executed.
 const CANNOT_RUN: i32 = 126;
-/// How often the processes of an ended command are looked for and killed.
+/// How many times to search for and kill the remaining processes of a command.
 const KILL_ROUNDS: usize = 50;
 const KILL_PAUSE: Duration = Duration::from_millis(2);
 
-/// The words that make `binary` run a command in a session of its own. With `tty`, its stdin must be a terminal.
+/// Returns the arguments that make this binary run `command` in a new session. With `tty`, stdin must be a terminal.
 pub fn in_own_session<'a>(tty: bool, command: impl IntoIterator<Item = &'a str>) -> Vec<&'a str> {
     let flag = tty.then_some(TTY_FLAG);
     [EXEC_COMMAND].into_iter().chain(flag).chain(["--"]).chain(command).collect()
 }
 
-/// Becomes the command in `args`. Returns only when it cannot, with an exit code.
+/// Executes the command in `args`. Returns an exit code only on failure.
 pub fn exec_main(args: impl Iterator<Item = std::ffi::OsString>) -> i32 {
     let mut args = args.peekable();
     let tty = args.next_if(|arg| arg == TTY_FLAG).is_some();
@@ -52,10 +54,10 @@ pub fn exec_main(args: impl Iterator<Item = std::ffi::OsString>) -> i32 {
         eprintln!("phalanx {EXEC_COMMAND}: the command is missing");
         return CANNOT_RUN;
     };
-    let _ = nix::unistd::setsid(); // fails only for who leads a session already
+    let _ = nix::unistd::setsid(); // fails only if this process is already a session leader
     note();
     if tty {
-        // A leader without a terminal that opens one has it as its controlling terminal from then on.
+        // The first terminal that a session leader opens becomes its controlling terminal.
         let opened = std::fs::File::options().read(true).write(true).open("/proc/self/fd/0");
         if let Err(error) = opened {
             eprintln!("phalanx {EXEC_COMMAND}: cannot open the terminal: {error}");
@@ -66,16 +68,16 @@ pub fn exec_main(args: impl Iterator<Item = std::ffi::OsString>) -> i32 {
     CANNOT_RUN
 }
 
-/// Writes down which process this is, for whoever has to end it when its agent or its shim is dead.
+/// Records this process on disk, so that it can be killed after its agent or shim has died.
 fn note() {
     let me = proc::stat(std::process::id().cast_signed());
     if let (Some(dir), Some(me)) = (std::env::var_os(CONTAINER_DIR_ENV), me) {
-        // Where this fails it is found all the same, unless its program changes its environment.
+        // If this fails, the process is still found by its environment, unless the program changes that.
         let _ = File::create(Path::new(&dir).join(session_file(&me)));
     }
 }
 
-/// Whether execvp(3) would find the program in the container; else why not.
+/// Checks that execvp(3) would find the program in the container.
 pub fn find(program: &str, spec: &ContainerSpec) -> Result<(), RuntimeError> {
     let dir = spec.working_dir.as_deref().unwrap_or(Path::new("/"));
     let missing = |what: &str| Err(RuntimeError::Start(format!("exec: {program:?}: {what}")));
@@ -92,7 +94,7 @@ pub fn find(program: &str, spec: &ContainerSpec) -> Result<(), RuntimeError> {
     }
 }
 
-/// Runs a command beside the container of `spec`, which ends when `container` says so.
+/// Runs a command next to the container of `spec`. `container` reports the container's exit.
 pub async fn open(
     spec: &ContainerSpec,
     request: ExecRequest,
@@ -133,8 +135,8 @@ pub async fn open(
             None
         }
     };
-    // Creating a process blocks until its program is loaded. The command goes with the closure, and our side of the
-    // process's terminal with it.
+    // Spawning blocks until the program is loaded. The closure drops `command`, which closes our copy of the process's
+    // side of the terminal.
     let spawned = tokio::task::spawn_blocking(move || command.spawn()).await;
     let mut child = spawned.map_err(|error| failed(error.into()))?.map_err(failed)?;
 
@@ -155,7 +157,8 @@ pub async fn open(
     Ok(Session { stdin, stdout, stderr, control: Arc::new(Control { exit, terminal, _over: over.drop_guard() }) })
 }
 
-/// Keeps a command until it ends, its session is dropped or its container ends; then nothing is left of it.
+/// Waits until the command exits, its session is dropped or its container exits. Then kills all of the command's
+/// processes.
 async fn hold(
     mut child: Child,
     dir: PathBuf,
@@ -168,7 +171,7 @@ async fn hold(
     let status = tokio::select! {
         status = child.wait() => status.ok(),
         () = over.cancelled() => None,
-        // An error: the agent ends, and cannot see to it any longer.
+        // An error means that the agent is exiting and can no longer manage the command.
         _ = container.wait_for(Option::is_some) => None,
     };
     let status = match status {
@@ -179,22 +182,22 @@ async fn hold(
         None => ExitStatus::signalled(Signal::SIGKILL as i32),
     };
     if let Some(leader) = begun {
-        // Before anybody is told: what is over leaves nothing behind.
+        // Clean up before reporting the exit.
         let ended = tokio::task::spawn_blocking(move || {
             kill_session(&leader);
             std::fs::remove_file(dir.join(session_file(&leader)))
         });
-        // A container that has ended may be gone with its directory.
+        // An exited container's directory may already be gone.
         let _ = ended.await;
     }
     let _ = child.wait().await;
     exited.send_replace(Some(status));
 }
 
-/// SIGKILL to all processes of the session that `leader` began, whatever process groups a shell has made of them.
+/// Sends SIGKILL to all processes in the session of `leader`, in whichever process group they are.
 fn kill_session(leader: &Stat) {
     for _ in 0..KILL_ROUNDS {
-        // A number cannot be given to another session while a process is in this one.
+        // A session ID cannot be reused while any process is in that session.
         if proc::stat(leader.pid).is_some_and(|now| now.start_ticks != leader.start_ticks) {
             return;
         }
@@ -216,7 +219,7 @@ fn kill_session(leader: &Stat) {
 struct Control {
     exit: watch::Receiver<Option<ExitStatus>>,
     terminal: Option<File>,
-    /// Ends the command with the session.
+    /// Kills the command when the session is dropped.
     _over: DropGuard,
 }
 

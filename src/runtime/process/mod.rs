@@ -1,15 +1,17 @@
-//! The runtime `process`: a container is a plain child process of this machine, held by a shim (see [`shim`]).
+//! The `process` runtime: a container is a plain host process, whose parent is a shim (see [`shim`]).
 //!
-//! No root, no image: the container's `command` is what runs. The agent may die at any time; the shim keeps the
-//! container, its output and its exit status, and [`ProcessRuntime::adopt`](Runtime::adopt) finds it again.
-//! If the shim itself is killed, the agent kills what it held: a container never runs without a keeper for longer
-//! than its agent lives, or needs to come back.
+//! It needs neither root nor an image, and runs the container's `command` directly. The agent may die at any time: the
+//! shim keeps the container, its output and its exit status, and [`ProcessRuntime::adopt`](Runtime::adopt) finds it
+//! again. If the shim is killed, the agent kills the container, either immediately or as soon as the agent restarts.
 //!
-//! Environment that a container gets beside what its pod asks for (the pod's own entries win):
-//! `PATH`, `HOME`, `LANG`, `TZ`, `USER` of the agent; `HOSTNAME` (the pod's name); `HOST` (the pod's address, which the
-//! container should listen on: the machine's ports are shared by all pods) and `PORT` (the first declared
-//! `containerPort`); `PHALANX_BIN` (this binary); `PHALANX_CONTAINER_DIR`; `PHALANX_TERMINATION_LOG` (a file whose
-//! content becomes the termination message). A command `phalanx` without a slash is this binary.
+//! A container gets these environment variables, unless its pod sets them:
+//! - `PATH`, `HOME`, `LANG`, `TZ` and `USER`, from the agent
+//! - `HOSTNAME`: the pod's name
+//! - `HOST`: the pod's address. The container should listen on it, because all pods share the machine's ports.
+//! - `PORT`: the first declared `containerPort`
+//! - `PHALANX_BIN`: this binary. The command `phalanx` without a slash also runs this binary.
+//! - `PHALANX_CONTAINER_DIR`: the container's state directory
+//! - `PHALANX_TERMINATION_LOG`: a file whose content becomes the termination message
 #[doc(hidden)]
 pub mod exec;
 #[doc(hidden)]
@@ -18,7 +20,7 @@ pub mod protocol;
 pub mod shim;
 mod survivors;
 
-/// What was here once.
+/// Re-exports under the former module path.
 #[doc(hidden)]
 pub mod procfs {
     pub use super::survivors::*;
@@ -50,47 +52,48 @@ use super::{
     Container, ContainerSpec, ExecRequest, ExecResult, ExitStatus, Runtime, RuntimeError, SHIM_KILLED,
     SIGKILL_EXIT_CODE, Session, Stats, attach, env_text, exec_output, proc, seen_end,
 };
-use crate::shim::{KILLS_WITHIN, connect, prepare, start_shim};
+use crate::shim::{KILL_TIMEOUT, connect, prepare, start_shim};
 
-/// A shim that says nothing for this long has failed to start.
+/// The timeout for a new shim's first message.
 const SHIM_START_MS_MAX: u64 = 10_000;
-/// How long an answer of a living shim may take.
+/// The timeout for an answer from a running shim.
 const SHIM_ANSWER_MS_MAX: u64 = 5_000;
-/// The same for an agent that begins. Many may begin at once on a busy machine, and whoever takes a container for lost that runs starts it twice.
-const SHIM_FOUND_MS_MAX: u64 = 30_000;
+/// The answer timeout during adoption. It is longer because many agents may start at once on a busy machine, and
+/// treating a running container as lost would start it twice.
+const SHIM_ADOPT_MS_MAX: u64 = 30_000;
 const SHIM_CONNECT_RETRY_MS: u64 = 5;
-/// How often survivors of a killed shim, or of a killed agent's commands, are looked for and killed.
+/// How many times to search for and kill processes that outlived a killed shim or agent.
 const SURVIVOR_ROUNDS: usize = 200;
-/// What of the agent's own environment a container gets.
+/// The variables that a container inherits from the agent.
 const INHERITED_ENV: [&str; 5] = ["PATH", "HOME", "LANG", "TZ", "USER"];
 
 /// Runs containers as processes.
 pub struct ProcessRuntime {
-    /// The program that becomes the shim with the arguments `shim <dir>`, and `phalanx` for containers.
+    /// The binary that is started as the shim (`shim <dir>`), and that containers get as `phalanx`.
     binary: PathBuf,
     owner: Option<String>,
 }
 
 impl ProcessRuntime {
-    /// With this very program as the shim: its `main` must call
+    /// Uses the current binary as the shim. Its `main` must call
     /// [`run_shim_if_invoked`](crate::shim::run_shim_if_invoked) first.
     pub fn new() -> io::Result<Self> {
         Ok(Self::with_binary(std::env::current_exe()?))
     }
 
-    /// With another program as the shim: one whose `main` calls
-    /// [`run_shim_if_invoked`](crate::shim::run_shim_if_invoked), such as `phalanx`.
+    /// Uses another binary, such as `phalanx`, as the shim. Its `main` must call
+    /// [`run_shim_if_invoked`](crate::shim::run_shim_if_invoked).
     pub fn with_binary(binary: PathBuf) -> Self {
         Self { binary, owner: None }
     }
 
-    /// Marks its shims as those of one node: see [`running`](crate::shim::running).
+    /// Tags the shims with the node that owns them; see [`running`](crate::shim::running).
     #[must_use]
     pub fn owned_by(self, owner: String) -> Self {
         Self { owner: Some(owner), ..self }
     }
 
-    /// Completes a spec: the environment of this runtime, and what `phalanx` means.
+    /// Adds this runtime's environment variables to a spec, and resolves the command `phalanx`.
     fn complete(&self, mut spec: ContainerSpec) -> Result<ContainerSpec, RuntimeError> {
         let program = spec.command.first_mut().or(spec.args.first_mut()).ok_or_else(|| {
             RuntimeError::Config(format!(
@@ -136,12 +139,12 @@ impl Runtime for ProcessRuntime {
     async fn start(&self, spec: ContainerSpec) -> Result<Arc<dyn Container>, RuntimeError> {
         let spec = self.complete(spec)?;
         prepare(&spec)?;
-        let patience = Duration::from_millis(SHIM_START_MS_MAX);
-        match start_shim(&self.binary, shim::SHIM_COMMAND, &spec.dir, None, self.owner.as_deref(), patience).await? {
+        let timeout = Duration::from_millis(SHIM_START_MS_MAX);
+        match start_shim(&self.binary, shim::SHIM_COMMAND, &spec.dir, None, self.owner.as_deref(), timeout).await? {
             Ok(Started::Running(state)) => Ok(ProcessContainer::watch(spec, state, None)),
             Ok(Started::Failed(exit)) => Err(RuntimeError::Start(exit.message.unwrap_or_default())),
             Err(why) => {
-                // It may run all the same, or begin yet, and would do so beside what replaces it.
+                // The container may be running or about to start anyway, and would then run next to its replacement.
                 let found = self.adopt(&spec.dir).await?;
                 let why = format!("failed to start the shim {}: {why}", self.binary.display());
                 found.ok_or(RuntimeError::Start(why))
@@ -156,16 +159,17 @@ impl Runtime for ProcessRuntime {
         let (exit_file, state_file) = (dir.join(EXIT_FILE), dir.join(STATE_FILE));
         let lock = File::create(dir.join(LOCK_FILE)).map_err(RuntimeError::io("cannot open", &dir))?;
         if lock.try_lock().is_err() {
-            // The shim lives, or is about to end and to leave an exit file.
-            match tokio::time::timeout(Duration::from_millis(SHIM_FOUND_MS_MAX), find_shim(&dir)).await {
+            // The shim is alive, or is about to exit and write an exit file.
+            match tokio::time::timeout(Duration::from_millis(SHIM_ADOPT_MS_MAX), find_shim(&dir)).await {
                 Ok(Some((state, stream))) => {
                     end_strays(&dir, &state).await;
                     return Ok(Some(ProcessContainer::watch(spec, state, Some(stream))));
                 }
                 Ok(None) => {}
-                // It may hang for ever, and what it holds would run on beside its replacement: both end.
+                // The shim may hang forever. Kill it with its container, which would otherwise run next to its
+                // replacement.
                 Err(_) if state_file.exists() => {
-                    tracing::warn!(dir = %dir.display(), "a shim does not answer, and is killed with its container");
+                    tracing::warn!(dir = %dir.display(), "killing an unresponsive shim and its container");
                 }
                 Err(_) => {
                     return Err(RuntimeError::Start(format!("the shim in {} does not answer", dir.display())));
@@ -179,18 +183,18 @@ impl Runtime for ProcessRuntime {
             }
             return Ok(Some(ProcessContainer::ended(spec, state, exit)));
         }
-        // No exit, and no shim that answers: it was killed, or it never came to start anything, which it would have noted first. Without its spec it
-        // never will.
+        // There is no exit file and no responsive shim. Either the shim was killed, or it never started a process,
+        // since it writes the state file first. Removing the spec ensures that it never will.
         let Some(state) = state else {
             std::fs::remove_file(dir.join(SPEC_FILE)).map_err(RuntimeError::io("cannot remove", &dir))?;
             return Ok(None);
         };
-        let exit = bury(&dir, &state).await;
+        let exit = clean_up_after_shim(&dir, &state).await;
         Ok(Some(ProcessContainer::ended(spec, Some(state), exit)))
     }
 }
 
-/// Connects to a living shim. `None` when it ended meanwhile.
+/// Connects to a running shim. Returns `None` if it exited meanwhile.
 async fn find_shim(dir: &Path) -> Option<(State, UnixStream)> {
     loop {
         if let Ok(stream) = connect(dir).await {
@@ -217,25 +221,25 @@ async fn ask(stream: &mut BufReader<UnixStream>, request: &Request) -> io::Resul
     Ok(serde_json::from_str(&reply)?)
 }
 
-/// Ends the commands that an earlier agent ran beside the container and that outlived it.
+/// Kills exec'd commands that outlived the previous agent.
 async fn end_strays(dir: &Path, state: &State) {
     let (dir, state) = (dir.to_owned(), state.clone());
     let ended = tokio::task::spawn_blocking(move || kill_strays(&state, &dir, SURVIVOR_ROUNDS));
-    // It can only fail by a panic, which has been logged.
+    // This fails only on a panic, which has already been logged.
     let _ = ended.await;
 }
 
-/// Whether the shim of a container lives.
+/// Whether the container's shim is alive.
 fn has_shim(state: &State) -> bool {
     state.boot_id == proc::boot_id() && proc::is_alive(state.shim_pid, state.shim_start_ticks)
 }
 
-/// Whether a living shim holds the container whose state is in `dir`: it runs, or has just ended.
+/// Whether the container whose state is in `dir` has a live shim, which means that it is running or has just exited.
 pub fn is_held(dir: &Path) -> bool {
     read_json::<State>(&dir.join(STATE_FILE)).ok().flatten().is_some_and(|state| has_shim(&state))
 }
 
-/// Kills a shim, if it lives, and everything that it holds. Returns how many processes were killed. Blocks.
+/// Kills a shim, if it is alive, and all processes of its container. Returns the number of processes killed. Blocks.
 fn kill_held(state: &State, dir: &Path) -> usize {
     let lives = has_shim(state);
     if lives {
@@ -244,21 +248,21 @@ fn kill_held(state: &State, dir: &Path) -> usize {
     usize::from(lives) + kill_survivors(state, dir, SURVIVOR_ROUNDS)
 }
 
-/// The shim is dead, or hangs, and left no exit: ends what it held, and writes the exit in its place.
-async fn bury(dir: &Path, state: &State) -> ExitStatus {
+/// Cleans up after a shim that died or hung without recording an exit: kills the container and writes the exit file.
+async fn clean_up_after_shim(dir: &Path, state: &State) -> ExitStatus {
     let (of, own) = (state.clone(), dir.to_owned());
     let _ = tokio::task::spawn_blocking(move || kill_held(&of, &own)).await;
     let exit = ExitStatus { code: SIGKILL_EXIT_CODE, ..ExitStatus::signalled(Signal::SIGKILL as i32) }
         .because("Error", SHIM_KILLED);
     if let Err(error) = write_json(&dir.join(EXIT_FILE), &exit) {
-        tracing::warn!(dir = %dir.display(), %error, "cannot write the exit of a container whose shim was killed");
+        tracing::warn!(dir = %dir.display(), %error, "cannot record the exit of a container whose shim was killed");
     }
     exit
 }
 
 struct ProcessContainer {
     spec: ContainerSpec,
-    /// `None` where nobody knows which processes it was.
+    /// `None` if the container's PIDs are unknown.
     state: Option<State>,
     started_at: Timestamp,
     exit: watch::Receiver<Option<ExitStatus>>,
@@ -266,11 +270,11 @@ struct ProcessContainer {
 
 impl ProcessContainer {
     fn watch(spec: ContainerSpec, state: State, stream: Option<UnixStream>) -> Arc<dyn Container> {
-        let (tell, exit) = watch::channel(None);
+        let (exit_tx, exit) = watch::channel(None);
         let container = Self { started_at: state.started_at, state: Some(state.clone()), spec: spec.clone(), exit };
         tokio::spawn(async move {
             let status = watch_shim(&spec, &state, stream).await;
-            let _ = tell.send(Some(status));
+            let _ = exit_tx.send(Some(status));
         });
         Arc::new(container)
     }
@@ -292,7 +296,7 @@ impl ProcessContainer {
         match tokio::time::timeout(Duration::from_millis(SHIM_ANSWER_MS_MAX), asked).await {
             Ok(Ok(Answer::Error(error))) => Err(RuntimeError::Start(error)),
             Ok(Ok(_)) => Ok(()),
-            // It ended while we asked, which is as good.
+            // The container exited during the request, which counts as success.
             Ok(Err(_)) if dir.join(EXIT_FILE).exists() => Ok(()),
             Ok(Err(source)) => Err(RuntimeError::io("cannot reach the shim in", dir)(source)),
             Err(_) => Err(RuntimeError::io("no answer from the shim in", dir)(io::ErrorKind::TimedOut.into())),
@@ -300,7 +304,7 @@ impl ProcessContainer {
     }
 }
 
-/// Follows a container to its end, whoever ends first: the container or its shim.
+/// Waits for a container to exit, even if its shim dies first.
 async fn watch_shim(spec: &ContainerSpec, state: &State, mut known: Option<UnixStream>) -> ExitStatus {
     let dir = &spec.dir;
     loop {
@@ -313,13 +317,13 @@ async fn watch_shim(spec: &ContainerSpec, state: &State, mut known: Option<UnixS
         {
             return exit;
         }
-        // Asked before the exit file is looked at: a shim that is gone wrote all that it will ever write.
+        // Check this before reading the exit file: once the shim is gone, the file can no longer change.
         let shim_is_gone = !proc::is_alive(state.shim_pid, state.shim_start_ticks);
         if let Ok(Some(exit)) = read_json(&dir.join(EXIT_FILE)) {
             return exit;
         }
         if shim_is_gone {
-            return bury(dir, state).await;
+            return clean_up_after_shim(dir, state).await;
         }
         tokio::time::sleep(Duration::from_millis(SHIM_CONNECT_RETRY_MS)).await;
     }
@@ -357,7 +361,7 @@ impl Container for ProcessContainer {
 
     async fn kill(&self) -> Result<(), RuntimeError> {
         let mut asked = pin!(self.ask(Request::Kill));
-        if let Ok(done) = tokio::time::timeout(KILLS_WITHIN, &mut asked).await {
+        if let Ok(done) = tokio::time::timeout(KILL_TIMEOUT, &mut asked).await {
             return done;
         }
         let Some(state) = &self.state else { return asked.await };
@@ -365,10 +369,10 @@ impl Container for ProcessContainer {
             let _ = killpg(Pid::from_raw(state.pid), Signal::SIGKILL);
         }
         match asked.await {
-            // What else it holds would run on.
+            // Otherwise the container's other processes would keep running.
             Err(RuntimeError::Io { source, .. }) if source.kind() == io::ErrorKind::TimedOut => {
                 let (state, dir) = (state.clone(), self.spec.dir.clone());
-                tracing::warn!(dir = %dir.display(), "a shim does not answer, and is killed with its container");
+                tracing::warn!(dir = %dir.display(), "killing an unresponsive shim and its container");
                 let _ = tokio::task::spawn_blocking(move || kill_held(&state, &dir)).await;
                 Ok(())
             }
@@ -400,7 +404,7 @@ impl Container for ProcessContainer {
         }
         let spawned = tokio::task::spawn_blocking(move || {
             let child = process.spawn()?;
-            // It came from the agent, which goes first. At once: what it starts has the same.
+            // The command inherited the agent's raised priority. Reset it immediately, before its children inherit it.
             let pid = child.id().and_then(|pid| rustix::process::Pid::from_raw(pid as i32));
             pid.into_iter().for_each(open_files::restore_for);
             pid.into_iter().for_each(priority::give_up);
@@ -473,7 +477,7 @@ impl Container for ProcessContainer {
     async fn cleanup(&self) -> Result<(), RuntimeError> {
         let dir = self.spec.dir.clone();
         let mut removed = tokio::fs::remove_dir_all(&dir).await;
-        // A command that was just beginning has noted itself meanwhile. It ends with the container.
+        // A starting command has written its session file meanwhile. Kill it with the container.
         if removed.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::DirectoryNotEmpty) {
             removed = tokio::fs::remove_dir_all(&dir).await;
         }
@@ -486,7 +490,7 @@ impl Container for ProcessContainer {
     }
 }
 
-/// Ends the process group of an exec however its future ends.
+/// Kills the process group of an exec on drop, so also if its future is canceled.
 struct KillGroup(Pid);
 
 impl Drop for KillGroup {
@@ -495,8 +499,9 @@ impl Drop for KillGroup {
     }
 }
 
-/// Kills every shim and everything that it holds under a node's directory of containers, as the loss of the machine
-/// would: no exit is written, nobody is told. For chaos commands, pods that are isolated now, and tests. Returns the number of containers hit.
+/// Kills every shim below a node's containers directory together with its container, as a machine failure would: no
+/// exit is recorded or reported. Used by chaos commands, when a node switches to isolated pods, and in tests. Returns
+/// the number of containers killed.
 pub fn kill_node_processes(containers: &Path) -> usize {
     let Ok(containers) = std::path::absolute(containers) else { return 0 };
     fn state_dirs(dir: &Path, depth: usize, found: &mut Vec<PathBuf>) {
@@ -510,7 +515,7 @@ pub fn kill_node_processes(containers: &Path) -> usize {
         }
     }
     let mut hit = BTreeSet::new();
-    // First, for one that has just begun has noted nothing yet, and would start its container afterwards.
+    // Kill the shims first. One that has just started has no state file yet and would start its container later.
     for (shim, dir) in shims(&containers) {
         if kill(Pid::from_raw(shim), Signal::SIGKILL).is_ok() {
             hit.insert(dir);
@@ -527,7 +532,8 @@ pub fn kill_node_processes(containers: &Path) -> usize {
     hit.len()
 }
 
-/// The living shims of containers below a directory, by their command lines, each with the directory of its container.
+/// Finds, by command line, the running shims of containers below a directory. Returns each PID with its container
+/// directory.
 fn shims(containers: &Path) -> impl Iterator<Item = (i32, PathBuf)> {
     proc::processes().filter(proc::Stat::lives).filter_map(move |stat| {
         let mut words = proc::arguments(stat.pid).into_iter().skip(1);
@@ -543,7 +549,7 @@ mod tests {
 
     use super::*;
 
-    /// A process of the container whose state is in `dir`, or its shim.
+    /// Spawns a process that stands in for the container in `dir` or for its shim.
     fn sleeper(dir: &Path) -> std::process::Child {
         let mut sleeper = std::process::Command::new("sleep");
         sleeper.arg("60").env(CONTAINER_DIR_ENV, dir).process_group(0).spawn().unwrap()
@@ -584,7 +590,7 @@ mod tests {
         write_json(&dir.join(SPEC_FILE), &ContainerSpec { dir: dir.to_owned(), ..spec(&["serve"], &[]) }).unwrap();
         let lock = File::create(dir.join(LOCK_FILE)).unwrap();
         lock.lock().unwrap();
-        // Time goes on by itself only while no such work is under way.
+        // Paused time auto-advances only while no blocking task is running.
         let (over, waits) = std::sync::mpsc::channel::<()>();
         let _work = tokio::task::spawn_blocking(move || waits.recv().is_ok());
 
@@ -639,7 +645,7 @@ mod tests {
     async fn a_container_is_killed_though_its_shim_stands_still() {
         let place = tempfile::tempdir().unwrap();
         let dir = place.path();
-        // Whoever connects waits for an answer.
+        // Accepts connections but never answers.
         let silent = std::os::unix::net::UnixListener::bind(dir.join(SOCKET_FILE)).unwrap();
         let (mut shim, mut main) = (sleeper(dir), sleeper(dir));
         let [holds, runs] = [&shim, &main].map(|of| proc::stat(of.id().cast_signed()).unwrap());
@@ -653,7 +659,7 @@ mod tests {
         };
         let spec = ContainerSpec { dir: dir.to_owned(), ..spec(&["serve"], &[]) };
         let container = ProcessContainer::watch(spec, state, None);
-        assert!(tokio::time::timeout(KILLS_WITHIN * 2, container.kill()).await.is_err(), "its shim says nothing");
+        assert!(tokio::time::timeout(KILL_TIMEOUT * 2, container.kill()).await.is_err(), "its shim says nothing");
         assert!(!main.wait().unwrap().success(), "it slept to its end");
         container.kill().await.unwrap();
         assert!(!shim.wait().unwrap().success(), "it holds nothing any more");

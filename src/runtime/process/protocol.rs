@@ -1,11 +1,12 @@
-//! What the agent and a shim say to each other: the files in a container's state directory and the lines on its socket.
+//! The protocol between the agent and a shim: the files in a container's state directory and the messages on its
+//! socket.
 //!
 //! ```text
 //! <dir>/spec.json    the ContainerSpec, written by the agent before the shim starts
 //!       lock         held (flock) by the living shim
-//!       shim.sock    the shim's socket: one JSON request a line, one JSON answer a line
-//!       state.json   which processes run, written by the shim before it starts the container, and again once that runs
-//!       session-*    which processes lead sessions of their own: programs with a terminal, and commands beside the container
+//!       shim.sock    the shim's socket: JSON requests and answers, one per line
+//!       state.json   the PIDs, written by the shim before it starts the container and again once that runs
+//!       session-*    the leaders of separate sessions: programs with a terminal, and exec'd commands
 //!       exit.json    the ExitStatus, written once by the shim, or by the agent when the shim was killed
 //! ```
 use jiff::Timestamp;
@@ -17,30 +18,30 @@ pub use crate::shim::files::*;
 
 pub const STATE_FILE: &str = "state.json";
 
-/// A request longer than this ends the connection.
+/// A longer request closes the connection.
 pub const REQUEST_BYTES_MAX: usize = 4096;
-/// More connections than this at once are closed at once.
+/// Connections beyond this number are closed immediately.
 pub const CLIENTS_MAX: usize = 32;
-/// More than this cannot be attached at once.
+/// The maximum number of attached clients.
 pub const ATTACHED_MAX: usize = 32;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
 pub enum Request {
     Status,
-    /// To the process group of the container.
+    /// Sends a signal to the container's process group.
     Signal {
         signal: i32,
     },
-    /// SIGKILL to everything that the container ever started.
+    /// Sends SIGKILL to every process that the container started.
     Kill,
-    /// Answered when the container has ended.
+    /// Answered when the container has exited.
     Wait,
-    /// The connection becomes one of the container's streams, see `runtime::attach`.
+    /// Switches the connection to the container's streams; see `runtime::attach`.
     Attach {
         stdin: bool,
     },
-    /// Kill, and leave.
+    /// Kills the container and stops the shim.
     Shutdown,
 }
 
@@ -50,7 +51,7 @@ pub enum Answer {
     Done,
     Running(State),
     Exited(ExitStatus),
-    /// What follows are frames.
+    /// The connection carries frames from here on.
     Attached {
         /// Whether what the client sends as stdin reaches the container.
         stdin: bool,
@@ -59,16 +60,16 @@ pub enum Answer {
     Error(String),
 }
 
-/// Which processes hold a container. Start times tell a process from a later one with the same number.
+/// The processes of a container and its shim. Start times guard against PID reuse.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     pub shim_pid: i32,
     /// In clock ticks since boot, `/proc/<pid>/stat` field 22.
     pub shim_start_ticks: u64,
-    /// The main process, leader of its process group, in the session of the shim; with a terminal in one of its own. 0 where the shim has not noted
-    /// it yet: it is about to start it, or was killed meanwhile.
+    /// The main process. It leads its own process group in the shim's session, or its own session if it has a terminal.
+    /// 0 if the shim has not recorded it yet, because the shim is about to start it or was killed meanwhile.
     pub pid: i32,
-    /// Of the main process; nothing of the container is older.
+    /// The start time of the main process. No process of the container is older.
     pub start_ticks: u64,
     pub boot_id: String,
     #[serde(with = "crate::rfc3339")]
@@ -82,7 +83,7 @@ impl State {
     }
 }
 
-/// What the shim says on its stdout, once.
+/// The one message that the shim prints to stdout at startup.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Started {

@@ -6,8 +6,9 @@
 //!                    ├── shim.sock <── status, signal, kill, wait, attach
 //!                    └── the container's main process (own process group) and all that descend from it
 //! ```
-//! It must never start the actor system or an async runtime, never decide whether to restart, never start a program before it has noted itself, and
-//! never end before everything that the container started is dead and the exit file is written. Called by [`run_shim_if_invoked`].
+//! The shim never starts the actor system or an async runtime, and never decides whether to restart a container. It
+//! records itself on disk before it starts the program, and exits only after all of the container's processes are dead
+//! and the exit file is written. Called by [`run_shim_if_invoked`].
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -34,21 +35,21 @@ use crate::reap::{self, Child};
 use crate::shim::bound::Bound;
 #[doc(hidden)]
 pub use crate::shim::run_shim_if_invoked;
-use crate::shim::{say, signals};
+use crate::shim::{report_startup, signals};
 use crate::{ContainerSpec, ExitStatus, START_ERROR_EXIT_CODE, proc, signal, terminal};
 
 /// The subcommand that makes this binary a shim.
 pub const SHIM_COMMAND: &str = "shim";
-/// Processes that survive SIGKILL this long (stuck in the kernel) are given up.
+/// How long to wait for processes that survive SIGKILL because they are stuck in the kernel.
 const LEFTOVERS_MS_MAX: u64 = 5_000;
 const LEFTOVERS_POLL_MS: u16 = 10;
-/// How much output is read at the end, when nobody can write any more.
+/// The maximum output to drain after all writers have exited.
 const DRAIN_BYTES_MAX: usize = 4 * 1024 * 1024;
 const READ_BYTES: usize = 64 * 1024;
-/// How long those who are attached get to take the last output.
+/// How long attached clients get to read the remaining output.
 const LAST_OUTPUT_MS_MAX: u64 = 5_000;
 
-/// Runs the container whose state directory is the one argument, until it has ended.
+/// Runs a container until it exits. The only argument is its state directory.
 pub fn shim_main(mut args: impl Iterator<Item = OsString>) -> ExitCode {
     let Some(dir) = args.next() else {
         eprintln!("phalanx shim: the directory of the container is missing");
@@ -65,7 +66,7 @@ pub fn shim_main(mut args: impl Iterator<Item = OsString>) -> ExitCode {
 
 fn run(dir: &Path) -> io::Result<()> {
     let _ = nix::unistd::setsid(); // fails only for a session leader, which is what we want to be
-    // Everything below uses names relative to the state directory: a socket's path may have 107 bytes, ours is longer.
+    // Use relative paths from here on: a socket path is limited to 107 bytes, and the absolute path is longer.
     std::env::set_current_dir(dir)?;
     let lock = File::create(LOCK_FILE)?;
     lock.try_lock().map_err(|_| io::Error::other("another shim holds this container"))?;
@@ -92,9 +93,9 @@ fn run(dir: &Path) -> io::Result<()> {
         boot_id: proc::boot_id(),
         started_at: Timestamp::now(),
     };
-    // Before there is a program: should this shim be killed while it starts that, whoever comes next looks for it in this session.
+    // Record the shim first. If it is killed while starting the program, the agent searches its session.
     write_json(Path::new(STATE_FILE), &state)?;
-    // A child inherits the signal mask: not this one. What arrives meanwhile is found by the first `reap`.
+    // The child must not inherit the blocked signals. The first `reap` finds any exit that happens meanwhile.
     watched.thread_unblock()?;
     let started = start(&spec);
     watched.thread_block()?;
@@ -102,9 +103,9 @@ fn run(dir: &Path) -> io::Result<()> {
         Ok((child, streams)) => {
             let start_ticks = proc::stat(child).map_or(start_ticks, |stat| stat.start_ticks);
             let state = State { pid: child, start_ticks, started_at: Timestamp::now(), ..state };
-            // Where the disk is full, the first note has to do: it leads to the program, too.
+            // If the disk is full, the first record is enough to find the program.
             let _ = write_json(Path::new(STATE_FILE), &state);
-            say(&Started::Running(state.clone()));
+            report_startup(&Started::Running(state.clone()));
             Shim {
                 state,
                 signals,
@@ -129,15 +130,15 @@ fn run(dir: &Path) -> io::Result<()> {
         Err(error) => {
             let exit = ExitStatus::exited(START_ERROR_EXIT_CODE).because("StartError", start_failure(&spec, &error));
             let file = write_json(Path::new(EXIT_FILE), &exit)?;
-            // Nothing runs.
+            // No process was started.
             let _ = std::fs::remove_file(STATE_FILE);
-            say(&Started::Failed(exit));
+            report_startup(&Started::Failed(exit));
             file.sync_all()
         }
     }
 }
 
-/// In the words of containerd and runc, which people search for.
+/// Formats a start error like containerd and runc, so that users can search for it.
 fn start_failure(spec: &ContainerSpec, error: &io::Error) -> String {
     let program = spec.command.iter().chain(&spec.args).next().map_or("", String::as_str);
     let lost = spec.working_dir.as_deref().filter(|dir| !dir.is_dir());
@@ -153,12 +154,12 @@ fn start_failure(spec: &ContainerSpec, error: &io::Error) -> String {
     }
 }
 
-/// Our ends of a container's stdio.
+/// The shim's ends of a container's stdio.
 struct Streams {
     /// Non-blocking.
     stdin: Option<File>,
     stdout: File,
-    /// `None` with a terminal, which is both.
+    /// `None` with a terminal, which carries both stdout and stderr.
     stderr: Option<File>,
     terminal: Option<File>,
 }
@@ -168,7 +169,7 @@ fn start(spec: &ContainerSpec) -> io::Result<(i32, Streams)> {
     let mut words = spec.command.iter().chain(&spec.args).map(String::as_str);
     let program = words.next().ok_or_else(|| io::Error::other("no command"))?;
     let mut command = match spec.tty {
-        // It begins a session of its own, so that the terminal can be its controlling one.
+        // The program needs its own session to get a controlling terminal.
         true => {
             exec::find(program, spec).map_err(|_| io::Error::from(io::ErrorKind::NotFound))?;
             let mut command = Command::new("/proc/self/exe");
@@ -190,7 +191,7 @@ fn start(spec: &ContainerSpec) -> io::Result<(i32, Streams)> {
         command.stdin(process.try_clone()?).stdout(process.try_clone()?).stderr(process);
         let stdin = if spec.stdin { Some(master.try_clone()?) } else { None };
         let streams = Streams { stdin, stdout: master.try_clone()?, stderr: None, terminal: Some(master) };
-        // Last: nothing that fails after this would end it.
+        // Spawn last, because a later error would leave the process running.
         return Ok((command.spawn()?.id() as i32, streams));
     }
     command.stdin(if spec.stdin { Stdio::piped() } else { Stdio::null() });
@@ -227,7 +228,8 @@ impl Pipe {
         self.from.as_ref().map(AsFd::as_fd)
     }
 
-    /// Reads once, for the log and for who is attached. Returns how much was read; 0 at the end or where nothing is there.
+    /// Reads once and forwards the data to the log and attached clients. Returns the byte count, or 0 at EOF or if no
+    /// data is ready.
     fn read(&mut self, buffer: &mut [u8], records: &mut Vec<u8>, attached: &mut Fanout) -> usize {
         let Some(from) = self.from.as_mut() else {
             return 0;
@@ -256,7 +258,7 @@ struct Client {
     stream: UnixStream,
     input: Vec<u8>,
     waits: bool,
-    /// It asked to be attached: with the container's stdin, or without.
+    /// Set if the client requested to attach. The value is whether it wants stdin.
     attaches: Option<bool>,
 }
 
@@ -277,18 +279,18 @@ struct Shim {
     main_exit: Option<ExitStatus>,
     bound_to: Option<PathBuf>,
     lease: Option<PathBuf>,
-    /// The shim itself was asked to end: the container goes with it.
+    /// The shim was asked to stop, and kills the container first.
     leaving: bool,
 }
 
 impl Shim {
-    /// Serves until the main process ends, then ends what it left behind, and reports.
+    /// Serves requests until the main process exits, then kills the remaining processes and reports the exit.
     fn hold(mut self) -> io::Result<()> {
         let mut buffer = vec![0; READ_BYTES];
         self.reap();
         while self.main_exit.is_none() {
-            let patience = self.bound().next_look_ms().map_or(PollTimeout::NONE, PollTimeout::from);
-            self.turn(patience, &mut buffer)?;
+            let timeout = self.bound().next_look_ms().map_or(PollTimeout::NONE, PollTimeout::from);
+            self.turn(timeout, &mut buffer)?;
             if !self.leaving && self.bound().is_over() {
                 self.leaving = true;
                 self.kill_all();
@@ -302,8 +304,8 @@ impl Shim {
 
         let exit = self.main_exit.take().unwrap_or_else(|| ExitStatus::signalled(Signal::SIGKILL as i32));
         let written = write_json(Path::new(EXIT_FILE), &exit);
-        // Told before the file is on the disk: a restart need not wait for that, and a machine that loses power has
-        // no containers to be told of. Told also where the disk has no room for it: who hears nothing takes the container for killed.
+        // Answer before the file is synced: a restart need not wait for that, and after a power failure no containers
+        // are left anyway. Answer even if the disk is full, or the agent would assume that the container was killed.
         for client in &mut self.clients {
             if client.waits {
                 answer(&mut client.stream, &Answer::Exited(exit.clone()));
@@ -319,7 +321,7 @@ impl Shim {
         Bound { lock: self.bound_to.as_deref(), lease: self.lease.as_deref() }
     }
 
-    /// Waits for something to happen and handles all of it.
+    /// Runs one iteration of the poll loop.
     fn turn(&mut self, timeout: PollTimeout, buffer: &mut [u8]) -> io::Result<()> {
         let (stdout, stderr, attached, ready) = {
             let mut fds = vec![
@@ -342,7 +344,7 @@ impl Shim {
             let stdout = self.stdout.from.is_some() && outputs.next().unwrap_or(false);
             (stdout, self.stderr.from.is_some() && outputs.next().unwrap_or(false), attached, ready)
         };
-        // First, while they are in the order in which they were polled.
+        // Serve these first, while they are still in the order in which they were polled.
         self.serve_attached(&ready[attached..]);
         if stdout {
             self.stdout.read(buffer, &mut self.records, &mut self.attached);
@@ -355,7 +357,7 @@ impl Shim {
             if ready[index + 2] && !self.serve(index) {
                 let client = self.clients.swap_remove(index);
                 if let Some(stdin) = client.attaches {
-                    // One that cannot be made non-blocking is gone.
+                    // A client that cannot be made non-blocking is dropped.
                     let _ = self.attached.add(client.stream, &client.input, stdin);
                 }
             }
@@ -408,7 +410,7 @@ impl Shim {
         }
     }
 
-    /// Handles what a client sent. False when the connection is over, or is to be attached.
+    /// Handles a client's requests. Returns false if the connection is closed or is switching to attach mode.
     fn serve(&mut self, index: usize) -> bool {
         let mut chunk = [0; 1024];
         let client = &mut self.clients[index];
@@ -423,7 +425,7 @@ impl Shim {
             let line: Vec<u8> = self.clients[index].input.drain(..=end).collect();
             let reply = match serde_json::from_slice(&line) {
                 Ok(request) => self.request(index, request),
-                Err(error) => Some(Answer::Error(format!("not a request: {error}"))),
+                Err(error) => Some(Answer::Error(format!("invalid request: {error}"))),
             };
             if let Some(reply) = reply
                 && !answer(&mut self.clients[index].stream, &reply)
@@ -447,7 +449,7 @@ impl Shim {
             }
             Request::Signal { signal } => {
                 let pid = self.state.pid;
-                // One with a terminal has no group yet for a moment.
+                // A process with a terminal briefly has no process group of its own.
                 let sent = || signal::send(-pid, signal).or_else(|_| signal::send(pid, signal));
                 Some(match self.main_exit.is_none().then(sent) {
                     Some(Err(error)) if error.kind() == io::ErrorKind::InvalidInput => {
@@ -471,9 +473,11 @@ impl Shim {
         }
     }
 
-    /// SIGKILL to the process group and to every process that was left to us. True while any child remains.
+    /// Sends SIGKILL to the process group and to every orphan reparented to the shim. Returns true while any child
+    /// remains.
     ///
-    /// Descendants outside the group become our children when their parent dies, so repeating this ends them all.
+    /// Descendants outside the group become the shim's children when their parent dies, so repeated calls kill them
+    /// all.
     fn kill_all(&mut self) -> bool {
         if self.main_exit.is_none() {
             let _ = killpg(Pid::from_raw(self.state.pid), Signal::SIGKILL);
@@ -485,7 +489,7 @@ impl Shim {
         self.reap()
     }
 
-    /// Collects the dead. True while any child remains.
+    /// Reaps exited children. Returns true while any child remains.
     fn reap(&mut self) -> bool {
         loop {
             match reap::next() {
@@ -499,7 +503,7 @@ impl Shim {
         }
     }
 
-    /// Everything is dead: takes what is left in the pipes.
+    /// Reads the remaining output after all processes have exited.
     fn drain(&mut self, buffer: &mut [u8]) {
         let mut total = 0;
         while total < DRAIN_BYTES_MAX {

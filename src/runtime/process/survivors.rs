@@ -1,6 +1,7 @@
-//! Finding and ending what containers of this runtime leave behind when their shim is dead: nothing but `/proc` holds them together.
+//! Finds and kills the processes that a container leaves behind when its shim dies. This runtime has no cgroups, so it
+//! searches `/proc`.
 //!
-//! Must never signal a process that it has not just found to be the container's: process numbers are recycled.
+//! PIDs are reused, so a process is signaled only right after it was identified as the container's.
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -10,22 +11,25 @@ use nix::unistd::Pid;
 use super::protocol::State;
 use crate::proc::{Stat, boot_id, environment, processes, stat};
 
-/// Holds the state directory of a container in the environment of all its processes; finds those that left its session.
-/// The directory, not the id: no other node, cluster or test of this machine has it.
+/// Set to the container's state directory in all its processes, to find those that left its session. Unlike the
+/// container ID, the directory is unique across all nodes, clusters and tests on this machine.
 pub const CONTAINER_DIR_ENV: &str = "PHALANX_CONTAINER_DIR";
 
-/// The name of an empty file in a container's directory: this process leads a session of its own there. It writes that itself before it becomes its
-/// program, which may change the environment that it is found by.
+/// Returns the name of the empty file in a container's directory that marks `leader` as a session leader of that
+/// container. The process creates it before exec, because the program may change the environment that would otherwise
+/// identify it.
 pub(super) fn session_file(leader: &Stat) -> String {
     format!("session-{}-{}", leader.pid, leader.start_ticks)
 }
 
-/// The living processes of a container whose shim is dead: those of its session, and those that are known by the container's directory.
+/// Returns the live processes of a container whose shim is dead: those in the shim's session, and those identified by
+/// the container's directory.
 pub fn survivors(state: &State, dir: &Path) -> Vec<i32> {
     if state.boot_id != boot_id() {
         return Vec::new();
     }
-    // A session number cannot be reused while a process is in it; if its leader's number was, this session is gone.
+    // A session ID cannot be reused while any process is in the session. So if the leader's PID was reused, the session
+    // is gone.
     let session_is_ours = stat(state.shim_pid).is_none_or(|leader| leader.start_ticks == state.shim_start_ticks);
     let all = table();
     all.values()
@@ -35,8 +39,8 @@ pub fn survivors(state: &State, dir: &Path) -> Vec<i32> {
         .collect()
 }
 
-/// What is known by a container's directory without being held by its shim or by this very process: commands that an earlier agent ran
-/// beside the container, and could not end.
+/// Returns the container's processes that descend from neither its shim nor this process. These are exec'd commands
+/// that an earlier agent could not kill.
 pub fn strays(state: &State, dir: &Path) -> Vec<i32> {
     if state.boot_id != boot_id() {
         return Vec::new();
@@ -45,7 +49,7 @@ pub fn strays(state: &State, dir: &Path) -> Vec<i32> {
     let keepers = [state.shim_pid, std::process::id().cast_signed()];
     let is_held = |stat: &Stat| {
         let ancestors = std::iter::successors(Some(stat), |child| all.get(&child.parent));
-        // The table was read while processes came and went: it may even hold a circle.
+        // The process table is not an atomic snapshot, so it may even contain a cycle.
         ancestors.take(all.len()).any(|ancestor| keepers.contains(&ancestor.pid))
     };
     all.values()
@@ -59,7 +63,7 @@ fn table() -> BTreeMap<i32, Stat> {
     processes().map(|stat| (stat.pid, stat)).collect()
 }
 
-/// Whether a process carries a container's directory, or the leader of its session is noted there.
+/// Whether the process has the container's directory in its environment, or its session leader is recorded there.
 fn is_of(process: &Stat, all: &BTreeMap<i32, Stat>, dir: &Path) -> bool {
     let is_noted = |leader: &Stat| dir.join(session_file(leader)).exists();
     let marker = format!("{CONTAINER_DIR_ENV}={}", dir.display());
@@ -67,12 +71,12 @@ fn is_of(process: &Stat, all: &BTreeMap<i32, Stat>, dir: &Path) -> bool {
         || environment(process.pid).split(|byte| *byte == 0).any(|entry| entry == marker.as_bytes())
 }
 
-/// Kills what a dead shim left behind, until nothing is left or `rounds` were not enough. Returns how many were killed.
+/// Kills the processes that a dead shim left behind, in at most `rounds` passes. Returns the number killed.
 pub fn kill_survivors(state: &State, dir: &Path, rounds: usize) -> usize {
     kill_all(rounds, || survivors(state, dir))
 }
 
-/// The same for [`strays`]: what one of them starts while they are looked for is found next time.
+/// Like [`kill_survivors`], for [`strays`]. A process that is forked during one pass is found in the next.
 pub fn kill_strays(state: &State, dir: &Path, rounds: usize) -> usize {
     kill_all(rounds, || strays(state, dir))
 }

@@ -1,15 +1,17 @@
-//! What ends a fenced container: the end of its lease, also while its agent is frozen, dead or restarting.
+//! Fencing in the shim: kills a fenced container when its lease expires, even if the agent is frozen, dead or
+//! restarting.
 //!
 //! ```text
-//! agent ── with each renewal of the lease ──> a file in memory: until when it is held
-//!       ── holds ──> a lock, which the kernel gives back when it dies; it counts where there is no such file
-//!                   ▲ both are looked at by the shims of fenced containers, and by the guards of `containerd`
+//! agent ── on each lease renewal ──> an in-memory file with the expiry time
+//!       ── holds ──> a lock that the kernel releases when the agent dies; used if there is no such file
+//!                   ▲ both are polled by the shims of fenced containers and by the guards of `containerd`
 //! ```
-//! A process that is frozen (SIGSTOP, a debugger, swap) keeps its locks and says nothing, so its shims know the time themselves. It is that of
-//! `CLOCK_BOOTTIME`, which goes on while the machine sleeps and which nobody can set (clock_gettime(2)). Where all servers sleep with the machine it
-//! is that of `CLOCK_MONOTONIC`, which does not go on.
+//! A frozen agent (SIGSTOP, a debugger, swapping) keeps its locks and cannot act, so the shims check the expiry time
+//! themselves. It is measured on `CLOCK_BOOTTIME`, which keeps running during suspend and cannot be set
+//! (clock_gettime(2)). If all servers are suspended together with this machine, it is measured on `CLOCK_MONOTONIC`,
+//! which stops during suspend.
 //!
-//! The file must lie in memory: whoever writes it renews the lease, and must not wait for a disk.
+//! The file must be in memory, because the task that writes it also renews the lease and must not wait for a disk.
 
 use std::fs::File;
 use std::io;
@@ -24,15 +26,15 @@ use tokio::sync::Notify;
 
 use crate::ContainerSpec;
 
-/// How often it is looked whether the agent lives, in milliseconds. Much less than the time between a lease's last renewal and its end.
-const LOOK_MS: u16 = 50;
-/// No more often than this, in milliseconds: what was killed may take its time.
-const LOOK_MS_MIN: u16 = 5;
+/// The poll interval in milliseconds. It is much shorter than the time from a lease's last renewal to its expiry.
+const POLL_MS: u16 = 50;
+/// The minimum poll interval in milliseconds, since killed processes may take a while to exit.
+const POLL_MS_MIN: u16 = 5;
 
-/// Marks a time of `CLOCK_MONOTONIC` in the file.
-const STANDS_STILL: u64 = 1 << 63;
+/// The flag bit that marks a `CLOCK_MONOTONIC` time in the file.
+const MONOTONIC_FLAG: u64 = 1 << 63;
 
-/// Milliseconds of this clock; 0 where there is none.
+/// Returns the clock's time in milliseconds, or 0 if the clock is unavailable.
 fn now_ms(clock: ClockId) -> u64 {
     let now = clock_gettime(clock).map(Duration::from).unwrap_or_default();
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
@@ -40,13 +42,13 @@ fn now_ms(clock: ClockId) -> u64 {
 
 // ---- the agent's side -----------------------------------------------------------------------------------------------------------
 
-/// The end of a pod's own lease, on the clock that shims read.
+/// The expiry time of a pod's own lease, on the clock that shims read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Deadline(u64);
 
 impl Deadline {
-    /// That of a pod whose fence is lifted.
-    pub const NEVER: Self = Self(!STANDS_STILL);
+    /// The deadline of a pod that is no longer fenced.
+    pub const NEVER: Self = Self(!MONOTONIC_FLAG);
 
     pub fn now() -> Self {
         Self(now_ms(ClockId::CLOCK_BOOTTIME))
@@ -61,7 +63,7 @@ impl Deadline {
         Duration::from_millis(left_of(self.0))
     }
 
-    /// The deadline in a lease file; `None` where it cannot be read.
+    /// Reads the deadline from a lease file. Returns `None` if it cannot be read.
     pub fn read(lease: &Path) -> Option<Self> {
         let mut until_ms = [0; 8];
         File::open(lease).and_then(|file| file.read_exact_at(&mut until_ms, 0)).ok()?;
@@ -71,7 +73,7 @@ impl Deadline {
     /// Replaces a lease file, or a link to one.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The file cannot be written.
     pub fn write(self, lease: &Path) -> io::Result<()> {
         let next = lease.with_extension("next");
         std::fs::write(&next, self.0.to_le_bytes())?;
@@ -79,21 +81,22 @@ impl Deadline {
     }
 }
 
-/// Until when a node holds its lease, for its shims. Nothing is written before somebody needs it.
+/// Publishes the expiry time of a node's lease to its shims. The file is not written until a container needs it.
 #[derive(Debug, Default)]
 pub struct LeaseFile {
-    /// 0 where nobody has said.
+    /// The published expiry time, or 0 if none has been set.
     until_ms: AtomicU64,
-    /// What was said last. Not for shims yet where the lease had been over before.
+    /// The latest expiry time. After an expiry it is not published until `settle` is called.
     latest_ms: AtomicU64,
-    /// It was renewed since then.
+    /// Notified when the lease is renewed after an expiry.
     renewed: Notify,
     file: OnceLock<(PathBuf, File)>,
     is_inherited: bool,
 }
 
 impl LeaseFile {
-    /// Continues the file of the node's previous agent, if its lease is still held: the containers that it guards run on.
+    /// Takes over the file of the node's previous agent if its lease is still valid, so that its fenced containers keep
+    /// running.
     pub fn inherited(path: PathBuf) -> Self {
         let mut lease = Self::default();
         let held = Deadline::read(&path).filter(|until| !until.left().is_zero());
@@ -112,15 +115,15 @@ impl LeaseFile {
         self.is_inherited
     }
 
-    /// For how many milliseconds shims take the lease as held.
+    /// Returns the remaining lease time as the shims see it, in milliseconds.
     pub fn left_ms(&self) -> u64 {
         left_of(self.until_ms.load(Ordering::SeqCst))
     }
 
-    /// The lease is held until then, in milliseconds of `CLOCK_BOOTTIME`. Never blocks.
+    /// Sets the expiry time, in milliseconds of `CLOCK_BOOTTIME`. Never blocks.
     ///
-    /// Once it has been over, shims hear of it again with [`LeaseFile::settle`], however long that takes: the pods may run elsewhere, and an agent that
-    /// has stood still would start them again before it knows.
+    /// After an expiry, shims do not see new times until [`LeaseFile::settle`] is called, however long that takes. The
+    /// pods may be running elsewhere, and an agent that was frozen would otherwise restart them before it learns that.
     pub fn hold_until(&self, until_ms: u64) {
         self.latest_ms.store(until_ms, Ordering::SeqCst);
         match self.is_over() {
@@ -129,8 +132,8 @@ impl LeaseFile {
         }
     }
 
-    /// Resolves when the lease is held again after it has been over, and nobody has settled that. The node itself may not know: it was renewed in the
-    /// very moment of its end.
+    /// Resolves when the lease has been renewed after an expiry that is not yet settled. The node itself may have
+    /// missed the expiry, if the renewal arrived at that very moment.
     pub async fn held_again(&self) {
         loop {
             self.renewed.notified().await;
@@ -140,27 +143,30 @@ impl LeaseFile {
         }
     }
 
-    /// Whether the lease is over, or has been and nobody has settled that: shims end what is exclusive.
+    /// Whether the lease has expired, or an earlier expiry is not yet settled. In both cases shims kill exclusive pods.
     pub fn is_over(&self) -> bool {
         let until_ms = self.until_ms.load(Ordering::SeqCst);
         until_ms != 0 && left_of(until_ms) == 0
     }
 
-    /// What was exclusive while the lease was over has ended. Others may begin.
+    /// Declares that the exclusive pods affected by the expiry have stopped, so that new ones may start.
     pub fn settle(&self) {
         self.until_ms.store(self.latest_ms.load(Ordering::SeqCst), Ordering::SeqCst);
         self.write();
     }
 
-    /// The same in milliseconds of `CLOCK_MONOTONIC`: the lease does not lapse while the machine sleeps.
+    /// Like [`LeaseFile::hold_until`], in milliseconds of `CLOCK_MONOTONIC`, so the lease does not expire during
+    /// suspend.
     pub fn hold_awake_until(&self, until_ms: u64) {
-        self.hold_until(until_ms | STANDS_STILL);
+        self.hold_until(until_ms | MONOTONIC_FLAG);
     }
 
-    /// The file, which is made by the first who asks. `None` where nobody says until when the lease is held, or where there is no `place` in memory.
+    /// Returns the file's path, creating the file on the first call. Returns `None` if no expiry time has been set, or
+    /// if `place` finds no in-memory location.
     ///
     /// # Errors
-    /// It cannot be written, or the lease is over: a shim that is started now may look only when others may begin again.
+    /// The file cannot be written, or the lease has expired. A shim that started now might not check the file until
+    /// after the expiry is settled.
     pub fn open(&self, place: impl FnOnce() -> io::Result<Option<PathBuf>>) -> io::Result<Option<&Path>> {
         match self.until_ms.load(Ordering::SeqCst) {
             0 => return Ok(None),
@@ -169,7 +175,7 @@ impl LeaseFile {
         }
         if self.file.get().is_none() {
             let Some(path) = place()? else { return Ok(None) };
-            // As it is: somebody else may have been quicker, and a shim may be reading it.
+            // Do not truncate: another caller may have created the file, and a shim may be reading it.
             let file = File::options().write(true).create(true).truncate(false).open(&path)?;
             let _ = self.file.set((path, file));
             self.write();
@@ -181,14 +187,14 @@ impl LeaseFile {
         let Some((path, file)) = self.file.get() else { return };
         let until_ms = self.until_ms.load(Ordering::SeqCst);
         if let Err(error) = file.write_all_at(&until_ms.to_le_bytes(), 0) {
-            tracing::warn!(path = %path.display(), %error, "exclusive pods end: they cannot be told that the lease is held");
+            tracing::warn!(path = %path.display(), %error, "cannot write the lease file: exclusive pods will be killed");
         }
     }
 }
 
 // ---- the shim's side ------------------------------------------------------------------------------------------------------------
 
-/// What a container must not outlive.
+/// The lock and lease that a container must not outlive.
 #[derive(Clone, Copy, Debug, Default)]
 #[doc(hidden)]
 pub struct Bound<'a> {
@@ -203,20 +209,20 @@ impl<'a> Bound<'a> {
         Self { lock: spec.bound_to.as_deref(), lease: spec.lease.as_deref() }
     }
 
-    /// Whether it has to end.
+    /// Whether the container must be killed.
     pub fn is_over(&self) -> bool {
         match self.lease.and_then(left_ms) {
-            // Who reads while the agent writes may find half of it, and looks again.
+            // A read that races with the agent's write may be torn, so confirm with a second read.
             Some(left) => left == 0 && self.lease.and_then(left_ms) == Some(0),
             None => self.lock.is_some_and(is_abandoned),
         }
     }
 
-    /// Asked before anything is started: an agent that has stood still finds its container dead, and would start it again before it hears that the pod
-    /// runs elsewhere.
+    /// Checked before starting any process. An agent that was frozen finds its container dead, and would restart it
+    /// before learning that the pod runs elsewhere.
     ///
     /// # Errors
-    /// It would have to end at once.
+    /// The container would have to be killed immediately.
     pub fn allows_start(&self) -> io::Result<()> {
         match self.is_over() {
             false => Ok(()),
@@ -224,36 +230,36 @@ impl<'a> Bound<'a> {
         }
     }
 
-    /// In how many milliseconds to look again; `None` where there is nothing to look for.
+    /// Returns the delay until the next check in milliseconds, or `None` if the container is not fenced.
     pub fn next_look_ms(&self) -> Option<u16> {
-        // A moment after the end, and not a moment before it.
+        // Wake just after the expiry, not just before it.
         let end_ms = self.lease.and_then(left_ms).unwrap_or(u64::MAX).saturating_add(1);
-        let look_ms = u16::try_from(end_ms).map_or(LOOK_MS, |end_ms| end_ms.clamp(LOOK_MS_MIN, LOOK_MS));
-        (self.lock.is_some() || self.lease.is_some()).then_some(look_ms)
+        let poll_ms = u16::try_from(end_ms).map_or(POLL_MS, |end_ms| end_ms.clamp(POLL_MS_MIN, POLL_MS));
+        (self.lock.is_some() || self.lease.is_some()).then_some(poll_ms)
     }
 }
 
 fn over() -> io::Error {
-    io::Error::other("this node may have been declared lost, and the pod run elsewhere")
+    io::Error::other("this node may have been declared lost, and the pod may be running elsewhere")
 }
 
-/// Whether nobody holds the lock: the agent that what runs here is bound to is dead. A file that cannot be opened is nobody's.
+/// Whether the lock is free, which means that the agent is dead. A file that cannot be opened counts as free.
 fn is_abandoned(lock: &Path) -> bool {
     match File::open(lock) {
-        // Given back at once, with the file.
+        // Closing the file releases the lock again.
         Ok(file) => file.try_lock().is_ok(),
         Err(_) => true,
     }
 }
 
-/// For how long the lease is held still. `None` for a file that cannot be read: then the lock has to do.
+/// Returns the remaining lease time, or `None` if the file cannot be read. The caller then falls back to the lock.
 fn left_ms(lease: &Path) -> Option<u64> {
     Deadline::read(lease).map(|Deadline(until_ms)| left_of(until_ms))
 }
 
 fn left_of(until_ms: u64) -> u64 {
-    let clock = if until_ms & STANDS_STILL == 0 { ClockId::CLOCK_BOOTTIME } else { ClockId::CLOCK_MONOTONIC };
-    (until_ms & !STANDS_STILL).saturating_sub(now_ms(clock))
+    let clock = if until_ms & MONOTONIC_FLAG == 0 { ClockId::CLOCK_BOOTTIME } else { ClockId::CLOCK_MONOTONIC };
+    (until_ms & !MONOTONIC_FLAG).saturating_sub(now_ms(clock))
 }
 
 #[cfg(test)]
@@ -294,8 +300,8 @@ mod tests {
 
         let bound = Bound { lock: Some(&lock), lease: Some(&path) };
         assert!(!bound.is_over() && bound.allows_start().is_ok());
-        assert_eq!(bound.next_look_ms(), Some(LOOK_MS));
-        // Renewed, and then not any more. The agent's lock stays held.
+        assert_eq!(bound.next_look_ms(), Some(POLL_MS));
+        // Renew once and then stop renewing. The agent's lock stays held.
         lease.hold_until(now_ms() + 20);
         assert!(bound.next_look_ms().is_some_and(|ms| ms <= 21), "on time, and not with the next look");
         while !bound.is_over() {

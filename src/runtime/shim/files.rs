@@ -1,9 +1,12 @@
-//! The files in the directory of what a shim holds, a container or a pod's sandbox: by them agent and shim find each other again.
+//! The files in the state directory of a container or sandbox, through which the agent and the shim find each other
+//! after a restart.
 //!
-//! Each runtime adds its own to these (see `process::protocol` and `oci::wire`). Must never make that directory: one that was removed stays so.
+//! Each runtime adds its own files (see `process::protocol` and `oci::wire`). This module never creates the directory,
+//! so a removed directory stays removed.
 //!
-//! A container whose environment has Secrets names a directory in memory ([`ContainerSpec::private_dir`]). Its command line and environment are there,
-//! in [`PRIVATE_FILE`], and not in its spec: after the machine's end nobody reads them from the disk, and how the container ended is known still.
+//! A container whose environment contains Secrets has an in-memory directory ([`ContainerSpec::private_dir`]). Its
+//! command line and environment are stored there in [`PRIVATE_FILE`] instead of in the spec file. They therefore never
+//! reach the disk, while the container's exit status still survives a reboot.
 use std::fs::{DirBuilder, File};
 use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
@@ -15,7 +18,7 @@ use crate::ContainerSpec;
 
 /// The [`ContainerSpec`], written by the agent before the container starts.
 pub const SPEC_FILE: &str = "spec.json";
-/// What of it must not lie on a disk.
+/// The part of the spec that must not be written to disk.
 pub const PRIVATE_FILE: &str = "private.json";
 /// Held (flock) by the living shim.
 pub const LOCK_FILE: &str = "lock";
@@ -23,12 +26,12 @@ pub const LOCK_FILE: &str = "lock";
 pub const SOCKET_FILE: &str = "shim.sock";
 /// The [`ExitStatus`](crate::ExitStatus), written once by the shim, or by the agent when the shim was killed.
 pub const EXIT_FILE: &str = "exit.json";
-/// What the shim itself had to complain about.
+/// The shim's own stderr.
 pub const SHIM_ERROR_FILE: &str = "shim.err";
-/// The container may write its last words here.
+/// The container may write its termination message here.
 pub const TERMINATION_LOG_FILE: &str = "termination-log";
 
-/// Writes a state file so that a reader sees the old or the new one, never a part. Not yet safe against power loss.
+/// Atomically replaces a state file. Does not sync it, so it may be lost on a power failure.
 pub fn write_json<T: Serialize>(path: &Path, value: &T) -> io::Result<File> {
     let temporary = path.with_extension("tmp");
     let mut file = File::create(&temporary)?;
@@ -45,7 +48,7 @@ struct Private {
     env: Vec<(String, String)>,
 }
 
-/// Writes what a shim, or an agent that comes later, has to know of a container.
+/// Writes a container's spec for its shim and for later agents.
 pub fn write_spec(spec: &ContainerSpec) -> io::Result<()> {
     let file = spec.dir.join(SPEC_FILE);
     let Some(place) = &spec.private_dir else { return write_json(&file, spec).map(drop) };
@@ -60,7 +63,8 @@ pub fn write_spec(spec: &ContainerSpec) -> io::Result<()> {
     write_json(&file, &open).map(drop)
 }
 
-/// The spec of the container whose state is in `dir`; `None` where there is none. After the machine's end without what was private.
+/// Reads the spec of the container whose state is in `dir`, or returns `None` if there is none. After a reboot the
+/// private part is missing.
 pub fn read_spec(dir: &Path) -> io::Result<Option<ContainerSpec>> {
     let Some(mut spec) = read_json::<ContainerSpec>(&dir.join(SPEC_FILE))? else { return Ok(None) };
     let private = spec.private_dir.as_ref().map(|place| read_json::<Private>(&place.join(PRIVATE_FILE)));
@@ -70,7 +74,7 @@ pub fn read_spec(dir: &Path) -> io::Result<Option<ContainerSpec>> {
     Ok(Some(spec))
 }
 
-/// `None` where the file is absent.
+/// Returns `None` if the file does not exist.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     match std::fs::read(path) {
         Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),

@@ -1,6 +1,6 @@
-//! Which shim, or other helper of a runtime, this process was started as: the subcommands by which this binary starts itself.
+//! Dispatches the subcommands with which this binary starts itself as a shim or another runtime helper.
 //!
-//! Must never cost a program that is none of them more than a look at its arguments and its environment.
+//! For any other invocation, the only cost is a check of the arguments and the environment.
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -11,8 +11,8 @@ use super::files::SHIM_ERROR_FILE;
 use crate::process::{exec, shim};
 use crate::{added, signal};
 
-/// For the `main` of a program that embeds Phalanx with the process runtime or the runtime `oci`: becomes a shim, and does
-/// not return, if this process was started as one. Call it first, before any thread is started.
+/// Runs a shim and does not return if this process was started as one. A program that embeds Phalanx with the `process`
+/// or `oci` runtime must call this first in `main`, before it starts any thread.
 pub fn run_shim_if_invoked() {
     open_files::restore();
     let added = added::runtime();
@@ -39,11 +39,11 @@ pub fn run_shim_if_invoked() {
     crate::oci::run_if_invoked(&first, args);
 }
 
-/// Whether this process was started as the shim of a container, and is none: its `main` did not call [`run_shim_if_invoked`].
+/// Whether this process was started as a container's shim, but its `main` did not call [`run_shim_if_invoked`].
 #[doc(hidden)]
 pub fn has_missed_call() -> bool {
     let mut args = std::env::args_os().skip(1);
-    // A program may have a command of its own with this name.
+    // The program may have its own subcommand with this name.
     args.next().is_some_and(|first| first == shim::SHIM_COMMAND)
         && args.next().is_some_and(|dir| Path::new(&dir).join(SHIM_ERROR_FILE).exists())
 }

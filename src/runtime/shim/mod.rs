@@ -1,11 +1,11 @@
-//! What the shims of all runtimes have in common. A shim is a small process that holds what it runs, so that it outlives the agent.
+//! Code shared by the shims of all runtimes. A shim is a small parent process that lets containers outlive the agent.
 //!
 //! ```text
-//! agent ──start_shim──> this very binary ──invoked──> the shim of `process`, of `oci`, the guard of `containerd`
-//!   └─────connect, files───── the directory of what it holds ─────┘
+//! agent ──start_shim──> this same binary ──invoked──> the shim of `process` or `oci`, or the guard of `containerd`
+//!   └─────connect, files───── the shim's state directory ──────────┘
 //! ```
-//! A shim has one thread and no async runtime, and ends when all that it held is dead. Must never know what a shim runs: only `invoked`
-//! knows which there are.
+//! A shim has one thread and no async runtime, and exits when all its containers are dead. Apart from `invoked`, this
+//! module is independent of the individual runtimes.
 pub mod bound;
 #[doc(hidden)]
 pub mod files;
@@ -33,10 +33,11 @@ pub use invoked::{has_missed_call, run_shim_if_invoked};
 
 // ---- the agent's side -----------------------------------------------------------------------------------------------------------
 
-/// How long a shim may take to kill a container. Then the agent does so itself: the shim may stand still, and the container run elsewhere by now.
-pub(crate) const KILLS_WITHIN: Duration = Duration::from_millis(50);
+/// How long a shim gets to kill a container before the agent does it directly. The shim may be frozen while the pod
+/// already runs elsewhere.
+pub(crate) const KILL_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Makes the directory of a container, with what its shim, or an agent that comes later, has to know.
+/// Creates a container's directory and writes its spec there.
 #[doc(hidden)]
 pub fn prepare(spec: &ContainerSpec) -> Result<(), RuntimeError> {
     let dir = &spec.dir;
@@ -47,42 +48,42 @@ pub fn prepare(spec: &ContainerSpec) -> Result<(), RuntimeError> {
     write_spec(spec).map_err(RuntimeError::io("cannot write the spec in", dir))
 }
 
-/// Starts `program` as the shim `role` of `dir`, with more arguments if it takes any, and hears what it says first. The inner error is why
-/// it said nothing.
+/// Starts `program` as the shim `role` for `dir`, with any extra arguments, and reads its first message. The inner
+/// error explains why no message arrived.
 pub(crate) async fn start_shim<T: DeserializeOwned>(
     program: &Path,
     role: &str,
     dir: &Path,
     more: Option<&Path>,
     owner: Option<&str>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Result<T, String>, RuntimeError> {
     let errors = File::create(dir.join(SHIM_ERROR_FILE)).map_err(RuntimeError::io("cannot write", dir))?;
     let mut command = Command::new(program);
     command.arg(role).arg(dir).args(more).env_clear().envs(phalanx_sys::open_files::pod_env());
     command.envs(owner.map(|owner| (running::OWNER_ENV, owner)));
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors);
-    // Creating a process blocks until its program is loaded: not on the thread of the actors.
+    // Spawning blocks until the program is loaded, so keep it off the actors' thread.
     let spawned = tokio::task::spawn_blocking(move || command.spawn()).await;
     let mut shim = spawned
         .map_err(|error| RuntimeError::Start(format!("starting the shim panicked: {error}")))?
         .map_err(RuntimeError::io("cannot start the shim", program))?;
     let stdout = shim.stdout.take();
-    // Reaps the shim; what it holds does not depend on it.
+    // Reaps the shim. The containers do not depend on this task.
     tokio::spawn(async move { shim.wait().await });
     let mut line = String::new();
-    let said = async {
+    let first_message = async {
         let Some(stdout) = stdout else { return Ok(0) };
         BufReader::new(stdout).read_line(&mut line).await
     };
-    let outcome = tokio::time::timeout(patience, said).await;
+    let outcome = tokio::time::timeout(timeout, first_message).await;
     Ok(serde_json::from_str(&line).map_err(|_| match outcome {
-        Err(_) => format!("it did not answer within {} ms", patience.as_millis()),
+        Err(_) => format!("it did not answer within {} ms", timeout.as_millis()),
         Ok(_) => std::fs::read_to_string(dir.join(SHIM_ERROR_FILE)).unwrap_or_default().trim().to_owned(),
     }))
 }
 
-/// Connects to the shim that listens in `dir`, whose path may be longer than a socket's may be (unix(7)).
+/// Connects to the shim that listens in `dir`, even if the path exceeds the socket address limit (unix(7)).
 pub(crate) async fn connect(dir: &Path) -> io::Result<UnixStream> {
     let dir = File::open(dir)?;
     UnixStream::connect(format!("/proc/self/fd/{}/{SOCKET_FILE}", dir.as_raw_fd())).await
@@ -90,7 +91,7 @@ pub(crate) async fn connect(dir: &Path) -> io::Result<UnixStream> {
 
 // ---- the shim's side ------------------------------------------------------------------------------------------------------------
 
-/// The signals that a shim hears through a file, and that file. They are blocked from here on, which children inherit.
+/// Blocks the signals that a shim handles, and returns them with a signalfd for them. Children inherit the mask.
 pub(crate) fn signals() -> io::Result<(SigSet, SignalFd)> {
     let watched = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
     watched.thread_block()?;
@@ -98,8 +99,8 @@ pub(crate) fn signals() -> io::Result<(SigSet, SignalFd)> {
     Ok((watched, signals))
 }
 
-/// Tells the agent how the start went; once, and whether or not it still listens. Then stdout is let go.
-pub(crate) fn say(message: &impl Serialize) {
+/// Reports the outcome of startup to the agent, ignoring write errors, and then releases stdout.
+pub(crate) fn report_startup(message: &impl Serialize) {
     if let Ok(mut line) = serde_json::to_vec(message) {
         line.push(b'\n');
         let _ = io::stdout().write_all(&line).and_then(|()| io::stdout().flush());

@@ -1,6 +1,7 @@
-//! Finds the shims that run on this machine through `/proc`, so also those whose directory was moved or deleted.
+//! Finds the running shims through `/proc`, including those whose directory was moved or deleted.
 //!
-//! Must never report a process of another user or another PID namespace: its arguments are not trusted, and its paths may mean other files.
+//! Never reports a process of another user or PID namespace: its arguments are untrusted, and its paths may refer to
+//! other files.
 use std::path::{Path, PathBuf};
 
 use procfs::process::Process;
@@ -10,7 +11,8 @@ use super::files::{SPEC_FILE, read_json};
 use crate::process::shim::SHIM_COMMAND;
 use crate::{oci, proc};
 
-/// In a shim's environment: the node that started it. Unlike a file, it lasts exactly as long as the shim.
+/// The environment variable that names the node that started a shim. Unlike a file, it lasts exactly as long as the
+/// shim.
 pub(super) const OWNER_ENV: &str = "PHALANX_SHIM_OWNER";
 
 /// A running shim.
@@ -20,7 +22,7 @@ pub struct RunningShim {
     pub start_ticks: u64,
     /// The directory of its container or sandbox, at the time it was started.
     pub dir: PathBuf,
-    /// What its runtime was given in `owned_by`. Earlier versions did not record it.
+    /// The value passed to the runtime's `owned_by`. Earlier versions did not record it.
     pub owner: Option<String>,
 }
 

@@ -8,7 +8,7 @@ fn headers(pairs: &[(&str, &str)]) -> Headers {
 
 #[test]
 fn the_dictionary_is_the_one_that_every_peer_has() {
-    // Its Adler-32 (RFC 1950) begins every first block of headers, after the two bytes of zlib's head.
+    // The dictionary's Adler-32 (RFC 1950) follows the two-byte zlib header in the first header block.
     let (mut a, mut b) = (1_u32, 0_u32);
     for byte in dictionary() {
         a = (a + u32::from(byte)) % 65_521;

@@ -1,12 +1,14 @@
-//! Directories of NFS servers, mounted for a pod by the kernel's own client: no program of the machine is asked.
+//! Mounts a pod's NFS volumes with the kernel's NFS client. No host program such as `mount.nfs` is needed.
 //!
 //! ```text
-//! the pod's shim ──spawns──> pod-nfs mount (mounts: the sandbox's; network: the machine's) ──mount(2)──> kernel ──> server
+//! the pod's shim ──spawns──> pod-nfs mount (sandbox's mounts, host's network) ──mount(2)──> kernel ──> server
 //! ```
-//! A process that talks to a server waits for as long as the server is silent. So only these short-lived processes do, which can be killed, and
-//! the pod's own: a silent server holds up the pods that need it, and no agent. What is mounted is seen in the sandbox alone: it ends with the pod,
-//! whatever is killed. What a killed container could not write is given up after a minute, or after ten where other pods of the machine use the
-//! same server. Must never touch a path below what is mounted.
+//! A process that accesses an NFS server blocks for as long as the server does not respond. Only the pod's own
+//! processes and short-lived, killable helpers therefore access it, so an unresponsive server blocks the pods that need
+//! it but never the agent. The mounts are visible only in the sandbox and disappear with the pod, however it is killed.
+//!
+//! The unwritten data of a killed container is discarded after one minute, or after ten if other pods on the machine
+//! use the same server. This module never accesses a path below a mount point.
 mod options;
 
 use std::collections::HashSet;
@@ -30,27 +32,29 @@ use self::options::Plan;
 use super::{EXECUTABLE, Role};
 use crate::{NfsMount, proc};
 
-/// How long all servers of a pod together may take to answer; less than a shim may take to start. Then the pod waits and tries again.
+/// The timeout for mounting all of a pod's volumes. It is shorter than the shim's start timeout. After it, the pod
+/// waits and retries.
 const MOUNT_MS_MAX: u64 = 15_000;
-/// How long a server that is silent is waited for by processes that are to die, with what they have not written yet: as long as a server
-/// takes to start anew.
+/// How long killed processes may wait to flush their data to an unresponsive server. This is about as long as a server
+/// takes to restart.
 pub const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
-/// The same while other pods of this machine use what would be given up for them, too.
+/// Like [`GIVE_UP_AFTER`], if aborting would also affect other pods on this machine.
 pub const GIVE_UP_SHARED_AFTER: Duration = Duration::from_secs(600);
 
-/// What a helper does.
+/// The helper's operations.
 const MOUNT: &str = "mount";
 const GIVE_UP: &str = "give-up";
 
-/// A volume that cannot be had now, and why.
+/// A volume that is currently unavailable, and the reason.
 #[derive(Debug)]
 pub struct NoVolume {
     pub volume: String,
     pub why: String,
 }
 
-/// Mounts all of a pod's, at once. For its shim, still in the machine's network: where there are any, it has mounts of its own from here on,
-/// of which the sandbox's are a copy.
+/// Mounts all of a pod's NFS volumes in parallel. The shim calls this while it is still in the host's network
+/// namespace. If there are any volumes, the shim enters a new mount namespace, which the sandbox's namespace later
+/// copies.
 pub fn mount_all(volumes: &[NfsMount]) -> Result<(), NoVolume> {
     let Some(first) = volumes.first() else { return Ok(()) };
     let deadline = Instant::now() + Duration::from_millis(MOUNT_MS_MAX);
@@ -58,7 +62,7 @@ pub fn mount_all(volumes: &[NfsMount]) -> Result<(), NoVolume> {
     let slave = MsFlags::MS_REC | MsFlags::MS_SLAVE;
     unshare(CloneFlags::CLONE_NEWNS)
         .and_then(|()| mount(None::<&str>, "/", None::<&str>, slave, None::<&str>))
-        .map_err(|errno| failed(first, format!("cannot make a mount namespace: {}", errno.desc())))?;
+        .map_err(|errno| failed(first, format!("cannot create a mount namespace: {}", errno.desc())))?;
     let mut helpers = Vec::new();
     for volume in volumes {
         let started = start(MOUNT, volume).map_err(|error| failed(volume, error.to_string()))?;
@@ -70,23 +74,24 @@ pub fn mount_all(volumes: &[NfsMount]) -> Result<(), NoVolume> {
     Ok(())
 }
 
-/// Has processes that wait for a silent server go on, with an error: what they had not written yet is lost. As `umount -f`, this is for all on
-/// this machine who use the same. Does not wait; whoever calls it buries the children.
+/// Aborts pending requests to an unresponsive server. Blocked processes get an error and lose their unwritten data.
+/// Like `umount -f`, this affects every user of the same file system on this machine. Does not wait: the caller must
+/// reap the helpers.
 pub fn give_up(volumes: &[NfsMount]) {
     for volume in volumes {
         let _ = start(GIVE_UP, volume);
     }
 }
 
-/// Whether somebody else on this machine has one of these mounted than the pod of this shim.
+/// Whether a process outside this shim's pod has one of these volumes mounted.
 pub fn is_shared(volumes: &[NfsMount]) -> bool {
     let own: Vec<MountInfo> = proc::mounts().collect();
     let devices: HashSet<&str> = volumes.iter().filter_map(|volume| device(&own, &volume.path)).collect();
-    // Containers have mounts of their own, in which these are, too.
+    // The pod's containers have their own mount namespaces, which also contain these mounts.
     let own = std::process::id().cast_signed();
     let mut seen: HashSet<u64> = proc::children(own).into_iter().chain([own]).map(namespace).collect();
     let mut others = all_processes().into_iter().flatten();
-    // Only the mounts of processes that can be looked at, once for each namespace.
+    // Check each mount namespace once, skipping processes that cannot be inspected.
     others.any(|process| {
         process.as_ref().is_ok_and(|process| seen.insert(namespace(process.pid)))
             && proc::mounts_of(process).any(|mount| devices.contains(&*mount.majmin))
@@ -97,7 +102,7 @@ fn namespace(process: i32) -> u64 {
     fs::metadata(format!("/proc/{process}/ns/mnt")).map_or(0, |found| found.ino())
 }
 
-/// The number of the file system that is mounted on a path, and lies on top.
+/// Returns the device number of the topmost mount on `path`.
 fn device<'a>(mounts: &'a [MountInfo], path: &Path) -> Option<&'a str> {
     mounts.iter().rfind(|mount| mount.mount_point == path).map(|mount| &*mount.majmin)
 }
@@ -109,30 +114,32 @@ fn start(what: &str, volume: &NfsMount) -> io::Result<Child> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()
 }
 
-/// A process that asks a server, and ends with this.
+/// A helper process that talks to a server. It is killed on drop.
 struct Helper(Child);
 
 impl Helper {
-    /// Waits for its end; what it says is why it failed.
+    /// Waits for the helper to exit. Any output is its error message.
     fn finish(&mut self, deadline: Instant) -> Result<(), String> {
         let silent = || format!("the server did not answer within {} s", MOUNT_MS_MAX / 1000);
-        let Some(mut said) = self.0.stdout.take() else { return Err("the helper cannot be heard".to_owned()) };
+        let Some(mut pipe) = self.0.stdout.take() else {
+            return Err("cannot read the mount helper's output".to_owned());
+        };
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            let patience = PollTimeout::try_from(left).unwrap_or(PollTimeout::ZERO);
-            match poll(&mut [PollFd::new(said.as_fd(), PollFlags::POLLIN)], patience) {
+            let timeout = PollTimeout::try_from(left).unwrap_or(PollTimeout::ZERO);
+            match poll(&mut [PollFd::new(pipe.as_fd(), PollFlags::POLLIN)], timeout) {
                 Ok(0) => return Err(silent()),
                 Err(Errno::EINTR) => {}
                 Err(errno) => return Err(errno.desc().to_owned()),
                 Ok(_) => break,
             }
         }
-        // It speaks right before its end.
+        // The helper prints only just before it exits.
         let mut why = String::new();
-        let heard = said.read_to_string(&mut why).and_then(|_| self.0.wait());
-        match heard {
+        let outcome = pipe.read_to_string(&mut why).and_then(|_| self.0.wait());
+        match outcome {
             Ok(status) if status.success() => Ok(()),
-            Ok(status) if why.is_empty() => Err(format!("the helper that mounts has ended: {status}")),
+            Ok(status) if why.is_empty() => Err(format!("the mount helper failed: {status}")),
             Ok(_) => Err(why),
             Err(error) => Err(error.to_string()),
         }
@@ -141,17 +148,17 @@ impl Helper {
 
 impl Drop for Helper {
     fn drop(&mut self) {
-        // Not waited for: where the kernel holds it, it ends later.
+        // Do not wait: a helper that is stuck in the kernel exits later.
         let _ = self.0.kill();
     }
 }
 
-/// The helper.
+/// The entry point of the helper process.
 pub fn helper(what: &str, volume: &str) -> io::Result<()> {
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
     let volume: NfsMount = serde_json::from_str(volume)?;
     if what == GIVE_UP {
-        // Busy, as long as anybody is left: the answers that they wait for have come to an end all the same.
+        // This fails with EBUSY while the mount is in use, but still aborts the pending requests.
         let _ = umount2(&volume.path, MntFlags::MNT_FORCE | MntFlags::UMOUNT_NOFOLLOW);
         return Ok(());
     }
@@ -176,7 +183,7 @@ fn mount_one(volume: &NfsMount) -> Result<(), String> {
             let data = plan.data(version, address);
             match mount(Some(&*source), &volume.path, Some("nfs"), plan.flags, Some(&*data)) {
                 Ok(()) => return if plan.read_only { make_read_only(volume, plan.flags) } else { Ok(()) },
-                // This server, or this kernel, has an older one.
+                // The server or this kernel supports only older versions.
                 Err(errno @ (Errno::EPROTONOSUPPORT | Errno::EINVAL)) => failed = failed.or(Some(errno)),
                 Err(errno) => {
                     failed = Some(errno);
@@ -188,20 +195,20 @@ fn mount_one(volume: &NfsMount) -> Result<(), String> {
     Err(format!("{}: {source}", failed.map_or("the server has no address".to_owned(), |errno| reason(errno, &plan))))
 }
 
-/// For this mount alone: others may mount the same directory to write.
+/// Makes only this mount read-only. Other pods may mount the same export read-write.
 fn make_read_only(volume: &NfsMount, flags: MsFlags) -> Result<(), String> {
     let flags = flags | MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY;
     mount(None::<&str>, &volume.path, None::<&str>, flags, None::<&str>)
         .map_err(|errno| format!("cannot be made read-only: {}", errno.desc()))
 }
 
-/// In the words of `mount.nfs`, where it has some.
+/// Describes an error, using the message of `mount.nfs` if it has one.
 fn reason(errno: Errno, plan: &Plan) -> String {
     match errno {
         Errno::ENODEV => "the kernel of this machine has no NFS client".to_owned(),
-        Errno::EPERM => "this node may not mount: it must be root's".to_owned(),
+        Errno::EPERM => "this node is not permitted to mount: its agent must run as root".to_owned(),
         Errno::EACCES => "access denied by server".to_owned(),
-        Errno::EPROTONOSUPPORT => format!("the server has none of the versions {}", plan.versions.join(", ")),
+        Errno::EPROTONOSUPPORT => format!("the server supports none of the versions {}", plan.versions.join(", ")),
         Errno::EINVAL => "an incorrect mount option was specified".to_owned(),
         errno => format!("mounting failed, reason given by server: {}", errno.desc()),
     }

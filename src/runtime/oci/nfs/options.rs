@@ -1,14 +1,14 @@
-//! From the options that people give `mount.nfs` to what the kernel's client reads, and which versions are tried.
+//! Translates `mount.nfs` options into options for the kernel's NFS client and a list of versions to try.
 //!
-//! Pure. What this does not know is left to the kernel, which refuses what it does not know either.
+//! Does no I/O. Unknown options are passed to the kernel, which rejects those that it does not know either.
 use std::net::SocketAddr;
 
 use nix::mount::MsFlags;
 
-/// Tried in this order where nobody chose one.
+/// The versions to try, in order, if the options select none.
 const VERSIONS: [&str; 3] = ["4.2", "4.1", "4.0"];
-/// Words for programs that mount at boot, or that try again by themselves.
-const OF_THE_PROGRAM: [&str; 11] =
+/// Options that are meant for mount programs (boot-time mounting, retries) and not for the kernel.
+const USERSPACE_OPTIONS: [&str; 11] =
     ["_netdev", "auto", "bg", "defaults", "fg", "group", "noauto", "nofail", "nouser", "retry", "user"];
 
 /// How a directory is mounted.
@@ -17,29 +17,31 @@ pub struct Plan {
     /// To be tried in this order.
     pub versions: Vec<&'static str>,
     pub read_only: bool,
-    /// What the kernel keeps beside the file system. Never `MS_RDONLY`, which would be shared with all who mount the same.
+    /// Generic mount flags. Never includes `MS_RDONLY`, which would apply to every mount of the same export.
     pub flags: MsFlags,
-    /// For the client, in the order given.
+    /// Options for the NFS client, in the order given.
     rest: Vec<String>,
 }
 
 impl Plan {
     /// # Errors
-    /// An option that cannot be had, in words for who wrote it.
+    /// An option is not supported. The message is meant for the volume's author.
     pub fn of(options: &[String], read_only: bool) -> Result<Self, String> {
         let mut plan = Self { versions: Vec::new(), read_only, flags: MsFlags::empty(), rest: Vec::new() };
         let (mut version, mut minor, mut locks) = (None, None, true);
         for option in options.iter().flat_map(|text| text.split(',')).map(str::trim).filter(|text| !text.is_empty()) {
             let (name, value) = option.split_once('=').unwrap_or((option, ""));
             match name {
-                // Who asked for a read-only volume keeps it.
+                // A volume that was requested read-only stays read-only.
                 "ro" => plan.read_only = true,
                 "rw" => {}
                 "nfsvers" | "vers" => version = Some(value.to_owned()),
                 "v3" | "v4" | "v4.0" | "v4.1" | "v4.2" => version = Some(name[1..].to_owned()),
                 "minorversion" => minor = Some(value.to_owned()),
-                "addr" => return Err("the option addr is found by the node".to_owned()),
-                _ if OF_THE_PROGRAM.contains(&name) || name.starts_with("x-") => {}
+                "addr" => {
+                    return Err("the option addr is not allowed: the node resolves the server's address".to_owned());
+                }
+                _ if USERSPACE_OPTIONS.contains(&name) || name.starts_with("x-") => {}
                 _ => match flag(name) {
                     Some((flag, set)) => plan.flags.set(flag, set),
                     None => {
@@ -56,19 +58,19 @@ impl Plan {
         plan.versions = match wanted.as_deref() {
             None | Some("4") => VERSIONS.to_vec(),
             Some("3") if locks => {
-                let why = "version 3 needs the option nolock here: locks between machines are a matter of version 4";
+                let why = "version 3 needs the option nolock here: locking across machines requires version 4";
                 return Err(why.to_owned());
             }
             Some("3") => vec!["3"],
             Some(wanted) => match VERSIONS.into_iter().find(|known| *known == wanted) {
                 Some(version) => vec![version],
-                None => return Err(format!("{wanted:?} is no version of NFS that this node mounts: 4.2, 4.1, 4.0, 3")),
+                None => return Err(format!("{wanted:?} is not a supported NFS version: use 4.2, 4.1, 4.0 or 3")),
             },
         };
         Ok(plan)
     }
 
-    /// What the kernel's client is told.
+    /// Returns the data argument of mount(2).
     pub fn data(&self, version: &str, server: &SocketAddr) -> String {
         let address = match server {
             SocketAddr::V6(server) if server.scope_id() != 0 => format!("{}%{}", server.ip(), server.scope_id()),
@@ -79,7 +81,7 @@ impl Plan {
     }
 }
 
-/// The kernel's word for an option of any file system, and whether it sets or clears it.
+/// Returns the mount flag for a generic option, and whether the option sets or clears it.
 fn flag(name: &str) -> Option<(MsFlags, bool)> {
     Some(match name {
         "nosuid" => (MsFlags::MS_NOSUID, true),
@@ -120,7 +122,7 @@ mod tests {
         let server = "[fe80::1%3]:0".parse().unwrap();
         assert_eq!(plan(&["soft"]).unwrap().data("4.2", &server), "vers=4.2,addr=fe80::1%3,soft");
         assert_eq!(plan(&["noexec,exec"]).unwrap().flags, MsFlags::empty());
-        // Not shared with who mounts the same to write.
+        // Read-only must not spread to read-write mounts of the same export.
         let of = plan(&["ro"]).unwrap();
         assert!(of.read_only && of.flags.is_empty());
         assert!(Plan::of(&["rw".to_owned()], true).unwrap().read_only);
@@ -139,9 +141,9 @@ mod tests {
         }
         for (options, why) in [
             (&["vers=3"][..], "needs the option nolock"),
-            (&["vers=2"], "\"2\" is no version of NFS"),
-            (&["minorversion=7"], "\"4.7\" is no version of NFS"),
-            (&["addr=192.0.2.1"], "is found by the node"),
+            (&["vers=2"], "\"2\" is not a supported NFS version"),
+            (&["minorversion=7"], "\"4.7\" is not a supported NFS version"),
+            (&["addr=192.0.2.1"], "addr is not allowed"),
         ] {
             assert!(plan(options).unwrap_err().contains(why), "{options:?}");
         }

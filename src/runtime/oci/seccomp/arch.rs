@@ -1,22 +1,23 @@
-//! The architectures whose programs run on this machine: its own, and that of 32-bit programs, which make other calls by other numbers.
+//! The architectures that this machine can run: the native one, and its 32-bit variant, which has different system
+//! calls and numbers.
 //!
-//! Pure. Used by `seccomp`, its profiles and their compiler.
+//! Does no I/O. Used by `seccomp` to parse and compile profiles.
 use super::{names, names_32};
 
-/// Whose programs they are.
+/// A system call architecture.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arch {
-    /// Those of this machine's architecture, which is this program's.
+    /// The architecture that this binary was built for.
     Native,
-    /// 32-bit ones on x86_64.
+    /// 32-bit programs on x86_64.
     X86,
-    /// 32-bit ones on aarch64.
+    /// 32-bit programs on aarch64.
     Arm,
 }
 
 impl Arch {
-    /// That of 32-bit programs on this machine.
-    pub const SMALL: Option<Self> = if cfg!(target_arch = "x86_64") {
+    /// The 32-bit architecture of this machine.
+    pub const COMPAT: Option<Self> = if cfg!(target_arch = "x86_64") {
         Some(Self::X86)
     } else if cfg!(target_arch = "aarch64") {
         Some(Self::Arm)
@@ -24,7 +25,7 @@ impl Arch {
         None
     };
 
-    /// As profiles call it.
+    /// Returns the name used in profiles.
     pub fn name(self) -> &'static str {
         match self {
             Self::Native if cfg!(target_arch = "aarch64") => "SCMP_ARCH_AARCH64",
@@ -34,7 +35,7 @@ impl Arch {
         }
     }
 
-    /// As the kernel calls it (`AUDIT_ARCH_*`).
+    /// Returns the kernel's identifier (`AUDIT_ARCH_*`).
     pub fn audit(self) -> u32 {
         match self {
             Self::Native if cfg!(target_arch = "aarch64") => 0xc000_00b7,
@@ -52,7 +53,7 @@ impl Arch {
         }
     }
 
-    /// The number of a system call. `None`: there is none of this name.
+    /// Returns the number of a system call, or `None` if this architecture lacks it.
     pub fn number(self, name: &str) -> Option<i64> {
         match self {
             Self::Native => names::number(name),

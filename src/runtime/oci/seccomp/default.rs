@@ -1,8 +1,10 @@
-//! The profile `RuntimeDefault`: what the usual default of container runtimes lets pass, said the other way round.
+//! The `RuntimeDefault` profile. It allows the same calls as the common default of container runtimes, but is written
+//! as a list of exceptions.
 //!
-//! All calls of the table pass but those listed here: some never, some with a capability that makes them the container's business, some
-//! with harmless arguments only. 32-bit programs have the same rules; their `socketcall` hides its arguments, so that no family of sockets is
-//! kept from them. Pure; must never let pass what is not in the table. Called by `seccomp`.
+//! Every call in the system call table is allowed except those listed here. Some are always denied, some need a
+//! capability, and some are allowed only with harmless arguments. A call that is not in the table is never allowed. The
+//! same rules apply to 32-bit programs, but `socketcall` hides its arguments from the filter, so their socket families
+//! are not restricted. Does no I/O. Called by `seccomp`.
 use std::collections::BTreeSet;
 
 use seccompiler::{SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition};
@@ -11,7 +13,7 @@ use super::arch::Arch;
 use super::{Profile, Rule};
 use crate::oci::capabilities::Capabilities;
 
-/// Not namespaced, obsolete, or a source of too many holes in the kernel.
+/// Calls that are not namespaced, are obsolete, or have caused too many kernel vulnerabilities.
 const NEVER: [&str; 41] = [
     "_sysctl",
     "add_key",
@@ -49,7 +51,7 @@ const NEVER: [&str; 41] = [
     "listmount",
     "statmount",
     "open_tree_attr",
-    // Of 32-bit programs alone.
+    // Only on 32-bit architectures.
     "pciconfig_iobase",
     "pciconfig_read",
     "pciconfig_write",
@@ -98,11 +100,12 @@ const PRIVILEGED: [(&[&str], &[&str]); 15] = [
     (&["SYS_ADMIN"], &["clone3"]),
 ];
 
-/// `personality` may ask for these and change nothing else: Linux, the same with a fixed address space, and the question itself.
+/// The allowed arguments of `personality`: the Linux personalities, and the query of the current one.
 const PERSONALITIES: [u64; 5] = [0x0, 0x0008, 0x0002_0000, 0x0002_0008, 0xffff_ffff];
-/// The flags of `clone` that make namespaces.
+/// The `clone` flags that create namespaces.
 const CLONE_NAMESPACES: u64 = 0x7e02_0000;
-/// Sockets to the machine below a virtual one, which no namespace holds, and to the kernel's ciphers, with holes of their own.
+/// Denied socket families: vsock reaches the hypervisor and is not namespaced, and the kernel's crypto API has had
+/// vulnerabilities.
 const AF_VSOCK: u64 = 40;
 const AF_ALG: u64 = 38;
 
@@ -116,7 +119,7 @@ pub fn profile(capabilities: &Capabilities) -> Profile {
     let first = |op, value| SeccompCondition::new(0, SeccompCmpArgLen::Qword, op, value).into_iter();
     let only = |name: &str, conditions| Rule { calls: call(name), action: SeccompAction::Allow, conditions };
 
-    let all = Arch::SMALL.into_iter().chain([Arch::Native]).flat_map(Arch::names).collect::<BTreeSet<&str>>();
+    let all = Arch::COMPAT.into_iter().chain([Arch::Native]).flat_map(Arch::names).collect::<BTreeSet<&str>>();
     let free = all.into_iter().filter(|name| !refused(name) && !conditional(name)).map(str::to_owned).collect();
     let mut rules = vec![Rule { calls: free, action: SeccompAction::Allow, conditions: vec![] }];
     rules.extend(PERSONALITIES.map(|persona| only("personality", first(SeccompCmpOp::Eq, persona).collect())));
@@ -124,11 +127,12 @@ pub fn profile(capabilities: &Capabilities) -> Profile {
     rules.push(only("socket", families.collect()));
     if !has(&["SYS_ADMIN"]) {
         rules.push(only("clone", first(SeccompCmpOp::MaskedEq(CLONE_NAMESPACES), 0).collect()));
-        // Its flags are in memory, where no filter sees them: C libraries take `clone` where this one does not exist.
+        // A filter cannot inspect the flags of `clone3`, which are in memory. C libraries fall back to `clone` on
+        // ENOSYS.
         let missing = SeccompAction::Errno(nix::libc::ENOSYS as u32);
         rules.push(Rule { calls: call("clone3"), action: missing, conditions: vec![] });
     }
-    Profile { otherwise: SeccompAction::Errno(nix::libc::EPERM as u32), rules, flags: 0, beside: Arch::SMALL }
+    Profile { otherwise: SeccompAction::Errno(nix::libc::EPERM as u32), rules, flags: 0, beside: Arch::COMPAT }
 }
 
 #[cfg(test)]
@@ -174,10 +178,10 @@ mod tests {
 
     #[test]
     fn programs_of_32_bits_run_and_reach_no_further() {
-        let Some(arch) = Arch::SMALL else { return };
+        let Some(arch) = Arch::COMPAT else { return };
         let filter = compile(&profile(&Capabilities::from(["KILL"]))).unwrap();
         let says = |name: &str, first| answer_to(arch, &filter, arch.number(name).unwrap(), [first, 0, 0, 0, 0, 0]);
-        // What a C library of that kind calls on its way to `main`, and what it opens sockets and waits with.
+        // The calls that a 32-bit C library makes before `main`, and for sockets and waiting.
         for name in
             ["execve", "brk", "mmap2", "fstat64", "fcntl64", "ugetrlimit", "setuid32", "futex_time64", "sigreturn"]
         {

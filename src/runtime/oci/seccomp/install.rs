@@ -1,7 +1,8 @@
-//! `seccomp(2)`, by a call of our own, and so unsafe: no library offers it without forcing `no_new_privs` on the container.
+//! Calls `seccomp(2)` directly. This needs `unsafe`, because no library offers the call without forcing `no_new_privs`
+//! on the container.
 //!
-//! The call reads a program that lives longer than the call, and changes nothing in this process but which system calls it may make.
-//! Must never hold anything else. Called by `start`, right before a container's program takes over.
+//! The call only reads a program that outlives it, and changes only which system calls this process may make. Keep all
+//! other code out of this module. `start` calls it just before exec.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -9,10 +10,10 @@ use std::io;
 use nix::libc;
 use seccompiler::sock_filter;
 
-/// Lets the kernel run `program` for each system call of this thread and of its children, for good.
+/// Permanently installs `program` as a filter for this thread and its children.
 ///
 /// # Errors
-/// Without `no_new_privs` it takes `CAP_SYS_ADMIN`.
+/// Fails if the process has neither `no_new_privs` nor `CAP_SYS_ADMIN`.
 pub fn install(program: &[sock_filter], flags: u32) -> io::Result<()> {
     let mut steps: Vec<libc::sock_filter> =
         program.iter().map(|step| libc::sock_filter { code: step.code, jt: step.jt, jf: step.jf, k: step.k }).collect();

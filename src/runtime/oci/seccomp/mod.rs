@@ -1,9 +1,9 @@
-//! Which system calls a container may make: profiles, and the programs that the kernel runs for each call.
+//! Seccomp profiles, and their compilation into BPF filters.
 //!
-//! libcontainer ignores seccomp without a C library that we do not want, so profiles are compiled here (by `seccompiler`) and installed by
-//! `start` right before the container's program takes over. A profile that asks for what cannot be done is refused, never thinned out. Programs
-//! of an architecture that it does not name (`arch`) are killed at their first call.
-//! Pure but for reading a profile's file. Called by `launch` and `exec`.
+//! libcontainer ignores seccomp unless it is linked with the libseccomp C library. Profiles are therefore compiled here
+//! with `seccompiler`, and `start` installs them just before exec. A profile with unsupported features is rejected,
+//! never weakened. A program of an architecture that the profile does not list (see `arch`) is killed on its first
+//! system call. The only I/O is reading a profile file. Called by `launch` and `exec`.
 mod arch;
 mod default;
 pub mod install;
@@ -19,7 +19,7 @@ use seccompiler::{
 
 use self::arch::Arch;
 use super::capabilities::Capabilities;
-use super::error::{Doing, OciError};
+use super::error::{Context, OciError};
 use crate::Seccomp;
 
 /// `BPF_LD | BPF_W | BPF_ABS`, `BPF_JMP | BPF_JGE | BPF_K` and `BPF_RET | BPF_K`.
@@ -28,14 +28,15 @@ const JUMP_IF_AT_LEAST: u16 = 0x35;
 const RETURN: u16 = 0x06;
 /// `SECCOMP_RET_ALLOW`.
 const PASS: u32 = 0x7fff_0000;
-/// Where programs begin behind the look at whose call it is: its steps are a load, a comparison, and the end of who is none of theirs.
+/// The length of the architecture check at the start of a program: a load, a comparison, and a kill for other
+/// architectures.
 const BEGIN: usize = 3;
-/// ARM's own calls begin here.
+/// The first number of ARM's private system calls.
 const ARM_PRIVATE: u32 = 0x000f_0000;
 /// `SECCOMP_RET_ERRNO | ENOSYS`.
 const NO_SUCH_CALL: u32 = 0x0005_0000 | nix::libc::ENOSYS as u32;
 
-/// What the kernel is given, in this order.
+/// The BPF programs to install, in order.
 #[derive(Clone, Debug, Default)]
 pub struct Filter {
     pub programs: Vec<BpfProgram>,
@@ -43,14 +44,14 @@ pub struct Filter {
     pub flags: u32,
 }
 
-/// A profile, whatever it was written in.
+/// A parsed profile.
 #[derive(Clone, Debug)]
 struct Profile {
     /// For calls that no rule matches.
     otherwise: SeccompAction,
     rules: Vec<Rule>,
     flags: u32,
-    /// Whose programs may run beside this machine's own, by the same rules.
+    /// An additional architecture to which the same rules apply.
     beside: Option<Arch>,
 }
 
@@ -59,31 +60,32 @@ struct Rule {
     /// By name. An architecture may lack some.
     calls: Vec<String>,
     action: SeccompAction,
-    /// All must hold. None: always.
+    /// All conditions must hold. An empty list always matches.
     conditions: Vec<SeccompCondition>,
 }
 
-/// The filter for a container with these capabilities. `None`: it is not confined.
+/// Returns the filter for a container with these capabilities, or `None` if it is unconfined.
 ///
 /// # Errors
-/// The profile cannot be read, or asks for what cannot be done.
+/// The profile cannot be read or uses an unsupported feature.
 pub fn filter(wanted: &Seccomp, capabilities: &Capabilities) -> Result<Option<Filter>, OciError> {
     let profile = match wanted {
         Seccomp::Unconfined => return Ok(None),
         Seccomp::RuntimeDefault => default::profile(capabilities),
         Seccomp::Localhost(path) => {
             let what = || format!("cannot use the seccomp profile {}", path.display());
-            let text = std::fs::read_to_string(path).doing(what)?;
-            profile::parse(&text, capabilities).doing(what)?
+            let text = std::fs::read_to_string(path).context(what)?;
+            profile::parse(&text, capabilities).context(what)?
         }
     };
-    compile(&profile).map(Some).doing(|| "the seccomp profile cannot be a program of the kernel's")
+    compile(&profile).map(Some).context(|| "cannot compile the seccomp profile")
 }
 
-/// The programs for all architectures of a profile. Each knows the numbers of one, and lets the calls of the other pass, which that one's judge.
+/// Compiles programs for each architecture of a profile. Each program checks one architecture and allows the other's
+/// calls, which that architecture's programs check.
 fn compile(profile: &Profile) -> Result<Filter, BackendError> {
     let mut programs = Vec::new();
-    // This program's own are last: they may refuse to take another.
+    // Native programs come last, because they may deny installing further filters.
     for arch in profile.beside.into_iter().chain([Arch::Native]) {
         for mut program in programs_for(profile, arch)? {
             if profile.beside.is_some() {
@@ -95,8 +97,8 @@ fn compile(profile: &Profile) -> Result<Filter, BackendError> {
     Ok(Filter { programs, flags: profile.flags })
 }
 
-/// A program can answer with one action and its default alone; the kernel runs several and takes the strictest answer. So one program
-/// lets pass whatever has a rule, and one for each action that is not to let pass catches its own.
+/// A program can return only one action besides its default, but the kernel runs all programs and takes the strictest
+/// result. So one program allows every call that has a rule, and each action other than allow gets its own program.
 fn programs_for(profile: &Profile, arch: Arch) -> Result<Vec<BpfProgram>, BackendError> {
     let mut actions: Vec<SeccompAction> = Vec::new();
     for rule in &profile.rules {
@@ -109,7 +111,7 @@ fn programs_for(profile: &Profile, arch: Arch) -> Result<Vec<BpfProgram>, Backen
         let own = profile.rules.iter().filter(|rule| rule.action == action);
         programs.push(program(own, SeccompAction::Allow, action.clone(), arch)?);
     }
-    // Last: it may refuse to take another.
+    // This comes last, because it may deny installing further filters.
     if profile.otherwise != SeccompAction::Allow {
         let ruled = profile.rules.iter().filter(|rule| rule.action != profile.otherwise);
         let mut last = program(ruled, profile.otherwise.clone(), SeccompAction::Allow, arch)?;
@@ -128,7 +130,7 @@ fn program<'a>(
     arch: Arch,
 ) -> Result<BpfProgram, BackendError> {
     let mut calls: BTreeMap<i64, Vec<SeccompRule>> = BTreeMap::new();
-    // Those with a rule that always holds, which an empty list means.
+    // Calls with an unconditional rule, which is represented by an empty list.
     let mut always = Vec::new();
     for rule in rules {
         for call in rule.calls.iter().filter_map(|name| arch.number(name)) {
@@ -147,7 +149,7 @@ fn program<'a>(
     SeccompFilter::new(calls, otherwise, action, native)?.try_into()
 }
 
-/// Calls that are newer than our table do not exist, so that programs do without them. A refusal would make them give up.
+/// Returns ENOSYS for calls that are newer than our table, so that programs fall back. EPERM would make them fail.
 fn unknown_calls(arch: Arch) -> Vec<sock_filter> {
     let step = |code, jt, jf, k| sock_filter { code, jt, jf, k };
     let mut steps = vec![step(LOAD, 0, 0, 0)];
@@ -162,7 +164,7 @@ fn unknown_calls(arch: Arch) -> Vec<sock_filter> {
 pub(super) mod tests {
     use super::*;
 
-    /// What the kernel would answer to this machine's own programs: runs the filter's as it does.
+    /// Interprets the filter as the kernel would, for a native system call.
     pub fn answer(filter: &Filter, call: i64, args: [u64; 6]) -> u32 {
         answer_to(Arch::Native, filter, call, args)
     }
@@ -173,7 +175,7 @@ pub(super) mod tests {
         data.extend(arch.audit().to_ne_bytes());
         data.extend(0u64.to_ne_bytes());
         data.extend(args.iter().flat_map(|arg| arg.to_ne_bytes()));
-        // The strictest has the lowest number, as a signed one; of equals the newest counts.
+        // The strictest action has the lowest signed value. On a tie, the newest filter wins.
         let strictness = |answer: &u32| (answer & 0xffff_0000) as i32;
         filter.programs.iter().rev().map(|program| run(program, &data)).min_by_key(strictness).unwrap_or(0x7fff_0000)
     }
@@ -225,7 +227,7 @@ pub(super) mod tests {
         assert_eq!(says(names::NEWEST + 1), errno(nix::libc::ENOSYS));
     }
 
-    /// By their own numbers: 4 is `write` to them and something else to this machine.
+    /// 32-bit programs use their own numbers: 4 is `write` for them but a different call natively.
     #[test]
     fn programs_of_32_bits_obey_the_same_rules() {
         let rule = |call: &str, action| Rule { calls: vec![call.to_owned()], action, conditions: vec![] };

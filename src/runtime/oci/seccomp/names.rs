@@ -1,10 +1,9 @@
-//! System calls by name, with their numbers on the architecture that this is built for.
+//! The system call names and numbers of the target architecture.
 //!
-//! Data. Must never hold a name without its number. Read by the profiles of `seccomp`.
+//! Contains only data, and every name must have its number. Read by the profiles in `seccomp`.
 use nix::libc;
 
-/// The highest number below. What is above came after this table was written: a program that tries it must hear that the kernel does not
-/// have it, so that it does without.
+/// The highest number in the table. Newer calls must fail with ENOSYS, so that programs fall back to older ones.
 pub const NEWEST: i64 = 467;
 
 /// The number of a system call. `None`: this architecture does not have it.
@@ -17,7 +16,7 @@ pub fn all() -> impl Iterator<Item = &'static str> {
     ALL.iter().chain(OLD).chain(&NEW).map(|(name, _)| *name)
 }
 
-/// Whether `name` is a system call of another architecture, perhaps of one whose programs do not run here.
+/// Whether `name` is a system call of another architecture, even one that this machine cannot run.
 pub fn is_foreign(name: &str) -> bool {
     FOREIGN.contains(&name) || OLD_NAMES.contains(&name)
 }
@@ -123,7 +122,8 @@ const ALL: &[(&str, i64)] = &[
     libc::SYS_write), ("writev", libc::SYS_writev),
 ];
 
-/// Newer than the C library's headers; their numbers are the same everywhere, but for the first.
+/// Calls that are newer than the C library's headers. Except for the first, their numbers are the same on all
+/// architectures.
 const NEW: [(&str, i64); 17] = [
     ("io_pgetevents", if cfg!(target_arch = "x86_64") { 333 } else { 292 }),
     ("cachestat", 451),
@@ -144,7 +144,7 @@ const NEW: [(&str, i64); 17] = [
     ("open_tree_attr", 467),
 ];
 
-/// What newer architectures never had.
+/// Legacy calls that newer architectures never had.
 #[cfg(target_arch = "x86_64")]
 #[rustfmt::skip]
 const OLD: &[(&str, i64)] = &[

@@ -1,8 +1,9 @@
-//! System calls of 32-bit programs on machines of 64 bits, with their numbers there (`syscall_32.tbl` of x86, `syscall.tbl` of ARM).
+//! The system call names and numbers of 32-bit programs on 64-bit machines (x86's `syscall_32.tbl` and ARM's
+//! `syscall.tbl`).
 //!
-//! Data. Read through `arch`.
+//! Contains only data. Read through `arch`.
 
-/// The same on all architectures of 32 bits.
+/// Calls with the same number on all 32-bit architectures.
 #[rustfmt::skip]
 pub const SHARED: &[(&str, i64)] = &[
     ("clock_gettime64", 403), ("clock_settime64", 404), ("clock_adjtime64", 405), ("clock_getres_time64", 406),
@@ -98,7 +99,7 @@ pub const X86: &[(&str, i64)] = &[
     ("msgsnd", 400), ("msgrcv", 401), ("msgctl", 402),
 ];
 
-/// The last ones are ARM's own, of which programs need `set_tls` to begin.
+/// The last entries are ARM's private calls. Programs need `set_tls` to start.
 #[rustfmt::skip]
 pub const ARM: &[(&str, i64)] = &[
     ("restart_syscall", 0), ("exit", 1), ("fork", 2), ("read", 3), ("write", 4), ("open", 5), ("close", 6),

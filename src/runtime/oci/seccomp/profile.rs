@@ -1,6 +1,6 @@
-//! Profiles in JSON, as the OCI runtime specification and Docker write them.
+//! Parses JSON seccomp profiles in the formats of the OCI runtime specification and Docker.
 //!
-//! Pure. Must never drop a part of a profile that makes it stricter: what cannot be done is an error. Called by `seccomp`.
+//! Does no I/O. A restriction is never dropped: an unsupported feature is an error. Called by `seccomp`.
 use seccompiler::{SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition};
 use serde::Deserialize;
 
@@ -21,7 +21,7 @@ struct Document {
     #[serde(default)]
     flags: Vec<String>,
     listener_path: Option<String>,
-    /// Whose programs may run beside this machine's own: as the specification says it, and as Docker does.
+    /// Additional architectures, in the OCI format and in Docker's.
     #[serde(default)]
     architectures: Vec<String>,
     #[serde(default)]
@@ -65,7 +65,7 @@ struct Arg {
     op: String,
 }
 
-/// Docker's conditions: whether an entry is there at all.
+/// Docker's conditions for including or excluding an entry.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct When {
@@ -129,7 +129,7 @@ pub fn parse(text: &str, capabilities: &Capabilities) -> Result<Profile, Cause> 
     let related = document.arch_map.iter().filter(|of| of.architecture == Arch::Native.name());
     let named: Vec<&String> =
         document.architectures.iter().chain(related.flat_map(|of| &of.sub_architectures)).collect();
-    let beside = Arch::SMALL.filter(|arch| named.iter().any(|name| **name == arch.name()));
+    let beside = Arch::COMPAT.filter(|arch| named.iter().any(|name| **name == arch.name()));
     let exists =
         |name: &str| [Some(Arch::Native), beside].into_iter().flatten().any(|arch| arch.number(name).is_some());
     let otherwise = action(&document.default_action, document.default_errno_ret)?;
@@ -146,8 +146,8 @@ pub fn parse(text: &str, capabilities: &Capabilities) -> Result<Profile, Cause> 
             if exists(name) {
                 calls.push(name.clone());
             } else if !names::is_foreign(name) && action != SeccompAction::Allow {
-                // One that nobody can make here is nothing. A refusal of what does not exist at all may be a slip of the pen.
-                return Err(format!("{name} is no system call").into());
+                // Calls of other architectures are ignored. A rule that denies an unknown call may be a typo.
+                return Err(format!("{name} is not a system call").into());
             }
         }
         for conditions in conditions(entry.args.unwrap_or_default())? {
@@ -170,7 +170,8 @@ fn action(name: &str, errno: Option<u32>) -> Result<SeccompAction, String> {
     })
 }
 
-/// Each list holds if all of it does. Two conditions on one argument are alternatives, as runc reads them.
+/// Returns alternative lists of conditions that must all hold. As in runc, two conditions on the same argument are
+/// alternatives.
 fn conditions(args: Vec<Arg>) -> Result<Vec<Vec<SeccompCondition>>, Cause> {
     let twice = args.iter().enumerate().any(|(n, arg)| args[..n].iter().any(|before| before.index == arg.index));
     let mut all = Vec::new();
@@ -223,7 +224,7 @@ mod tests {
         assert_eq!((says("personality", 0), says("personality", 8), says("personality", 1)), (ALLOW, ALLOW, errno(13)));
         assert_eq!((says("clone", 17), says("clone", 0x1000_0000)), (ALLOW, errno(13)));
         assert_eq!((says("reboot", 0), says("ptrace", 0), says("mount", 0)), (ALLOW, ALLOW, errno(13)));
-        if let Some(arch) = Arch::SMALL.filter(|arch| *arch == Arch::X86) {
+        if let Some(arch) = Arch::COMPAT.filter(|arch| *arch == Arch::X86) {
             let says = |name: &str| answer_to(arch, &filter, arch.number(name).unwrap(), [0; 6]);
             assert_eq!((says("read"), says("socketcall"), says("openat")), (ALLOW, ALLOW, errno(13)));
         }
@@ -240,6 +241,6 @@ mod tests {
         refuses(r#"{"defaultAction":"SCMP_ACT_ALLOW","listenerPath":"/x"}"#, "listenerPath");
         refuses(r#"{"defaultAction":"SCMP_ACT_ALLOW","flags":["X"]}"#, "the flag X");
         let typo = r#"{"defaultAction":"SCMP_ACT_ALLOW","syscalls":[{"names":["mkdirr"],"action":"SCMP_ACT_ERRNO"}]}"#;
-        refuses(typo, "mkdirr is no system call");
+        refuses(typo, "mkdirr is not a system call");
     }
 }
