@@ -189,10 +189,10 @@ fn without_a_cluster_each_command_says_what_to_do() {
             ("up --detach --dir file", &["/file is a file, not a directory", "--dir"]),
             ("up --detach --dir file/below", &["/file is a file, not a directory", "--dir"]),
             // Nobody may make anything there, not even root.
-            ("up --detach --dir /proc/phalanx", &["cannot make the directory /proc/phalanx: ", "--dir"]),
-            ("server --name a --dir /proc/phalanx", &["cannot make the directory /proc/phalanx: ", "--dir"]),
+            ("up --detach --dir /proc/phalanx", &["cannot create the directory /proc/phalanx: ", "--dir"]),
+            ("server --name a --dir /proc/phalanx", &["cannot create the directory /proc/phalanx: ", "--dir"]),
             ("server --name a --dir file", &["/file is a file, not a directory", "--dir"]),
-            ("server --name A_b --dir d", &["\"A_b\" cannot be the name of a node: use 1 to 63 of a-z"]),
+            ("server --name A_b --dir d", &["\"A_b\" is not a valid node name: use 1 to 63 characters of a-z"]),
             ("agent --name a --dir d --join nonsense", &["the join token is not valid", "`phalanx token create`"]),
         ],
     );
@@ -405,7 +405,7 @@ fn bad_manifests_and_wrong_names_get_one_line_and_change_nothing() {
         ("up --detach --nodes 1", &["is running already (n1 is process ", "`phalanx down --dir "][..]),
         ("chaos kill n9", &["there is no node n9 in this cluster; its nodes are n1"]),
         ("chaos start n1", &["n1 is running already"]),
-        ("node remove n1", &["n1 is the only server that votes"]),
+        ("node remove n1", &["n1 is the only voting server"]),
         ("tree nothing/here", &["no node has an actor at nothing/here"]),
         ("tree --node n9", &["the cluster has no node \"n9\""]),
         ("get frobs", &["the server doesn't have a resource type \"frobs\"; `phalanx api-resources`"]),
@@ -646,11 +646,11 @@ fn a_full_disk_makes_the_cluster_read_only_until_there_is_room() {
     cluster.must(&["chaos", "heal", "n1"]);
     cluster.until("writable", |s| s["nodes"][0]["readOnly"].is_null());
     cluster.must(&["apply", "-f", "second.yaml"]);
-    cluster.refuses("recover", &["n1 runs (process ", "; stop it first"]);
+    cluster.refuses("recover", &["n1 is running (process ", "; stop it first"]);
     cluster.must(&["down"]);
     cluster.refuses("backup kept", &["no node runs in "]);
-    cluster.refuses("restore kept", &["is not empty; give a new directory with --dir"]);
-    cluster.refuses("recover", &["nothing has to be given up: n1 can be read"]);
+    cluster.refuses("restore kept", &["is not empty; specify a new directory with --dir"]);
+    cluster.refuses("recover", &["no recovery is needed: n1 can be read"]);
     cluster.must(&["up", "--detach"]);
     let names = cluster.must(&["get", "cm", "-o", "name"]);
     let names: Vec<&str> = names.lines().filter(|name| *name != "configmap/kube-root-ca.crt").collect();
@@ -684,7 +684,7 @@ async fn a_wrong_clock_token_or_key_lets_nobody_in_and_takes_no_name() {
         (request(&token, -two_hours), " s behind the cluster's (allowed: 300 s); set it and join again"),
         (request(&ended, 0), "the join token expired "),
         (nonsense, "the certificate signing request is not valid"),
-        (named, "\"Late!\" cannot be the name of a node"),
+        (named, "\"Late!\" is not a valid node name"),
         (other, "the cluster does not know this join token"),
         (server, "this join token is for an agent; a server needs one from `phalanx token create --role server`"),
     ] {

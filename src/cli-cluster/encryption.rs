@@ -125,7 +125,7 @@ mod tests {
             shown(&json!({"prefixes": ["/registry/secrets/"], "key": "aa", "lacksKey": lacks, "trouble": trouble}))
         };
         let without = response(json!({"id": "aa", "with": []}));
-        let first = "Secrets cannot be read or written through this server until the key aa is there: \
+        let first = "Secrets cannot be read or written through this server until the key aa is available: \
                      /c/encryption.yaml: /key: No such file\nEncrypted with key aa: secrets; ";
         assert!(without.starts_with(first) && !without.contains("keeps its previous configuration"), "{without}");
         assert!(

@@ -240,7 +240,7 @@ mod tests {
             json!({"voters": ["n1", "n2", "n3"], "silent": ["n3"], "startable": true, "spare": 0, "led": true});
         let text = render(&json!({"nodes": nodes, "servers": servers}));
         let remarks: Vec<&str> = text.lines().skip(3).collect();
-        let next = "one more lost server, and nothing can be written: start n3 again with `phalanx chaos start n3`";
+        let next = "losing one more server would stop all writes: start n3 again with `phalanx chaos start n3`";
         assert_eq!(remarks, ["n4 is not running: start it with `phalanx chaos start n4`", next]);
         let text = render(&json!({"nodes": nodes, "servers": null, "start": "phalanx up"}));
         assert_eq!(text.lines().count(), 4, "one command starts both: {text}");
@@ -318,7 +318,7 @@ mod tests {
             text.lines().skip(1).take(3).filter_map(|line| line.split_whitespace().nth(1)).collect();
         assert_eq!(states, ["Ready", "Ready,ShutDown", "Ready,ShutDown"]);
         let remark = text.lines().last().expect("a remark");
-        assert!(remark.starts_with("no new pods go to n2, n3 since `phalanx shutdown`: "), "{text}");
+        assert!(remark.starts_with("no new pods are scheduled on n2, n3 after `phalanx shutdown`: "), "{text}");
     }
 
     #[test]

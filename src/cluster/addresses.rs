@@ -1,9 +1,8 @@
-//! The addresses of a member beyond those that it binds: what it advertises from behind NAT or a load balancer, and where it goes when its machine gets
-//! another address. Both are kept in `addresses.json`, so later starts need no flags.
+//! The addresses that a member advertises from behind NAT or a load balancer, and how it follows a change of its
+//! machine's address. Both are stored in `addresses.json`, so later starts need no flags.
 //!
-//! A member follows only to an address of the same interface. A VPN that comes up late must not move it to the machine's public address.
-//!
-//! Must never leave an address that the machine still has, or one that a flag names. Called by `enrol`, `member` and the CLI.
+//! A member moves only to another address of the same interface, so that a VPN that comes up late does not move it to
+//! the machine's public address. It never leaves an address that the machine still has, or one that was set by a flag.
 
 pub(crate) mod ports;
 pub(crate) mod reachability;
@@ -28,32 +27,32 @@ pub use super::addresses::ports::{API_PORT, TRANSPORT_PORT};
 /// How often a running member checks that the machine still has its address.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
-/// How others reach a member, where that is not the address that it listens on.
+/// The addresses at which others reach a member, if they differ from those that it listens on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 #[non_exhaustive]
 pub struct Advertised {
     /// The address that other nodes connect to. The ports are those that the member listens on.
     pub address: Option<IpAddr>,
-    /// What kubeconfigs and join tokens name; servers only.
+    /// The API endpoint written to kubeconfigs and join tokens. Servers only.
     pub api: Option<ApiEndpoint>,
-    /// More names and addresses for a server's certificate, as [`parse_san`] returns them.
+    /// Additional names and addresses for a server's certificate, as returned by [`parse_san`].
     pub tls_sans: Vec<String>,
 }
 
 impl Advertised {
-    /// What the member of this directory advertised at its last start.
+    /// Returns what the member in `dir` advertised at its last start.
     pub fn of(dir: &NodeDir) -> Result<Self, LayoutError> {
         Ok(AddressFile::load(dir)?.advertised)
     }
 
-    /// All that a server's certificate must name for this.
+    /// The advertised names and addresses that a server's certificate must contain.
     pub(super) fn names(&self) -> Vec<String> {
         let (address, api) = (self.address.map(|ip| ip.to_string()), self.api.as_ref().map(|api| api.host.clone()));
         address.into_iter().chain(api).chain(self.tls_sans.iter().cloned()).collect()
     }
 
-    /// The record of a member that listens as `local` says, as other members are to know it.
+    /// Returns the record that other members see: `local`, with the advertised address in place of the bound one.
     pub(super) fn record(&self, local: &MemberRecord) -> MemberRecord {
         let outside = |at: &String| match (self.address, at.parse::<SocketAddr>()) {
             (Some(ip), Ok(at)) => SocketAddr::new(ip, at.port()).to_string(),
@@ -99,13 +98,13 @@ impl std::str::FromStr for ApiEndpoint {
 /// Checks a subject alternative name of a certificate, and returns its canonical form.
 ///
 /// # Errors
-/// It is neither the address of a host nor a DNS name, or it is reserved.
+/// Fails if `text` is neither a host address nor a DNS name, or if the name is reserved.
 pub fn parse_san(text: &str) -> Result<String, String> {
     let name = text.trim_end_matches('.').to_ascii_lowercase();
     match name.parse::<IpAddr>() {
         Ok(ip) if ip.is_unspecified() || ip.is_multicast() => Err(format!("{ip} is not the address of a host")),
         Ok(ip) => Ok(ip.to_string()),
-        // The transport takes a node's identity from such a name.
+        // The transport derives a node's identity from such a name.
         Err(_) if name.ends_with(".phalanx") => Err("names that end in .phalanx are reserved for nodes".to_owned()),
         Err(_) if DnsName::try_from(name.strip_prefix("*.").unwrap_or(&name)).is_ok() => Ok(name),
         Err(_) => Err("expected an IP address or a DNS name, without a port".to_owned()),
@@ -117,7 +116,7 @@ pub fn parse_san(text: &str) -> Result<String, String> {
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct AddressFile {
     pub advertised: Advertised,
-    /// Where the member's address was at its last start.
+    /// The interface that had the member's address at its last start.
     interface: Option<Interface>,
     /// SHA-256 of the machine's id at that start.
     machine: Option<String>,
@@ -128,11 +127,11 @@ impl AddressFile {
         Ok(layout::load(&dir.addresses())?.unwrap_or_default())
     }
 
-    /// Records this start of a member that listens as `local` says.
+    /// Records the advertised addresses, interface and machine of this start. `local` has the bound addresses.
     pub(super) fn record(dir: &NodeDir, advertised: Advertised, local: &MemberRecord) -> Result<Self, LayoutError> {
         let own = local.transport.parse::<SocketAddr>().ok().map(|at| at.ip()).filter(|ip| !ip.is_loopback());
         let interface = own.and_then(|own| assigned().into_iter().find(|(ip, _)| *ip == own));
-        // The nodes of `up` are always given their names, and never move.
+        // The nodes of `up` always get explicit names, and never move to another machine.
         let machine = machine().filter(|_| !dir.is_in_cluster());
         let file = Self { advertised, interface: interface.map(|(_, interface)| interface), machine };
         if file != Self::load(dir)? {
@@ -145,7 +144,7 @@ impl AddressFile {
         self.machine.is_some() && machine().is_some_and(|here| Some(&here) != self.machine.as_ref())
     }
 
-    /// Moves a starting member from an address that its machine no longer has to the one that took its place.
+    /// Moves a starting member from an address that its machine no longer has to the address that replaced it.
     pub(super) fn follow(&self, member: &mut MemberRecord, members: &[MemberRecord]) {
         let Ok(old) = member.transport.parse::<SocketAddr>().map(|at| at.ip()) else { return };
         // A cloned machine must not take over the node of its original.
@@ -163,12 +162,12 @@ impl AddressFile {
 
     fn successor(&self, old: IpAddr, members: &[MemberRecord]) -> Option<IpAddr> {
         let routed = ports::sources(old, members);
-        // An IPv6 address cannot be bound until it is known to be unique.
+        // An IPv6 address cannot be bound until duplicate address detection has finished.
         successor(old, self.interface.as_ref(), &assigned(), &routed).filter(|new| !ports::is_elsewhere(*new))
     }
 }
 
-/// Whether the member of this directory last ran on another machine, as far as `/etc/machine-id` tells.
+/// Returns whether the member in `dir` last ran on another machine, according to `/etc/machine-id`.
 pub fn is_of_another_machine(dir: &NodeDir) -> bool {
     AddressFile::load(dir).is_ok_and(|file| file.is_of_another_machine())
 }
@@ -183,7 +182,7 @@ fn machine() -> Option<String> {
 #[serde(rename_all = "camelCase")]
 struct Interface {
     name: String,
-    /// An IPv4 address with a /32 mask. So are the addresses of load balancers, which a node must not take for its own.
+    /// An IPv4 address with a /32 mask. Load balancer addresses have one, and a node must not adopt those.
     single: bool,
 }
 
@@ -204,8 +203,9 @@ fn assigned() -> Vec<(IpAddr, Interface)> {
     getifaddrs().into_iter().flatten().filter_map(assignment).collect()
 }
 
-/// The address that takes the place of `old`. `routed` are the source addresses that the routes choose, best first: they decide among the addresses of
-/// the interface, and alone where the interface is not known.
+/// Returns the address that replaces `old`. `routed` has the source addresses that the routing table selects, best
+/// first. They break ties between the addresses of the interface, and are the only candidates if the interface is
+/// unknown.
 fn successor(
     old: IpAddr,
     interface: Option<&Interface>,
@@ -221,12 +221,12 @@ fn successor(
     routed.iter().find(|ip| fitting.contains(ip)).or(interface.and(fitting.first())).copied()
 }
 
-/// The addresses that the flags of a member name.
+/// The addresses that were set by the member's flags.
 pub(super) fn pinned(config: &MemberConfig) -> Vec<IpAddr> {
     [config.transport, config.api, config.shared_api].into_iter().flatten().map(|at| at.ip()).collect()
 }
 
-/// Resolves when the machine has another address in place of the member's, and a restart would follow it.
+/// Resolves when the member's address has been replaced by one that a restart would move to.
 pub(super) async fn moved(me: &NodeIdentity, roster: &Roster) -> IpAddr {
     let own = me.node.member.transport.parse::<SocketAddr>().ok().map(|at| at.ip());
     let Some(old) = own.filter(|ip| !ip.is_loopback() && !ip.is_unspecified()) else {
@@ -245,7 +245,7 @@ pub(super) async fn moved(me: &NodeIdentity, roster: &Roster) -> IpAddr {
         }
         match (std::mem::replace(&mut was_gone, is_gone), is_gone, pinned) {
             (false, true, Some(named)) => tracing::error!(
-                "this machine no longer has the address {named}, which --listen or --api names; restart the node with its new address, or with 0.0.0.0 to follow such changes"
+                "this machine no longer has the address {named} given in --listen or --api; restart the node with its new address, or with 0.0.0.0 to follow such changes"
             ),
             (false, true, None) => {
                 tracing::warn!("this machine no longer has the address {old}; waiting for its interface to get one");

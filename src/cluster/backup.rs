@@ -1,16 +1,18 @@
-//! Backups, and what is made of them: a cluster that begins anew, from a file or from the last server that is left.
+//! Backups and disaster recovery: restoring a cluster from a backup file or from its last surviving server.
 //!
 //! ```text
-//!   backup    a running server ─▶ a copy of its store, with the roots ─▶ a file in its directory ─▶ the command, which takes it away
-//!   schedule  the same, made by the servers themselves          `place`: a file, or an object in S3 or its like
-//!   restore   such a file ─▶ the directory of a server, which begins alone
-//!   recover   the directory of the last server ─▶ the same in its place; the old store stays beside it
+//!   backup    a running server copies its store and CA to a file in its directory; the CLI moves the file away
+//!   schedule  the servers do the same periodically, to a directory or an S3 bucket
+//!   restore   creates the directory of a single server from a backup
+//!   recover   rebuilds the last server's store in place, and keeps the old store next to it
 //! ```
-//! A backup is a copy of the store (see `phalanx_store::StoreCopy`), closed by a passphrase if there is one (`phalanx_security::sealed`). It has
-//! every Secret and the key of the cluster's root, so only who may open a server's directory gets one. Where the cluster encrypts what it stores, it is so
-//! in the copy, too, and so are the keys that sign certificates and tokens: without the cluster's own key nobody can begin it anew, nor be anybody in it.
+//! A backup is a copy of the store (`phalanx_store::StoreCopy`), optionally encrypted with a passphrase
+//! (`phalanx_security::sealed`). It contains every Secret and the CA key, so creating one requires access to a server's
+//! directory. With encryption at rest, encrypted values stay encrypted in the backup, and the keys that sign
+//! certificates and tokens are encrypted too. Such a backup cannot be restored, or used to impersonate a user, without
+//! the cluster's encryption key.
 //!
-//! Must never touch the directory of a member that runs, and never throw a store away. Called by the CLI and by `administration`.
+//! This module never modifies the directory of a running member, and never deletes an existing store.
 mod disk_space;
 mod location;
 mod s3;
@@ -51,42 +53,43 @@ use phalanx_store::{Peer, RESERVE_BYTES, Remains, Revision, StartError, StoreCop
 pub use self::location::{Fetched, Place, fetch, passphrase, store_at};
 pub use self::s3::{S3, S3Error};
 
-/// Only backups have it.
+/// The key of the [`Label`], which exists only in backups.
 const LABEL_KEY: &str = "/phalanx/backup";
-/// What signs certificates and tokens, and what other API servers believe: whoever has it can be anybody in the cluster.
+/// The CA, service account and front proxy keys. Any of them lets its holder impersonate users.
 const SIGNING_KEYS: [&str; 3] = [ROOTS_KEY, ACCOUNT_KEY, FRONT_PROXY_KEY];
-/// What the names of backups on their way begin with. They lie beside a server's snapshots, where its next start removes what ends so.
-const ON_ITS_WAY: &str = "backup-";
+/// The prefix of temporary backup files. They are in the snapshot directory, where the server deletes `*.tmp` at its
+/// next start.
+const TEMP_PREFIX: &str = "backup-";
 const ENDING: &str = ".tmp";
-/// A command takes its backup away at once. One that has not changed for so long is nobody's, or is open where it is still read.
+/// The age at which a temporary backup is deleted. The CLI moves its file at once, and an open file remains readable.
 const ABANDONED: Duration = Duration::from_secs(600);
-/// Bytes of a file that say whether it was sealed.
-const BEGIN_BYTES: u64 = 8;
+/// The length of the header that identifies an encrypted backup.
+const HEADER_BYTES: u64 = 8;
 
-/// What a backup says of itself.
+/// A backup's metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Label {
-    /// The server that made it.
+    /// The server that created the backup.
     by: String,
-    /// When, in seconds since the epoch.
+    /// The creation time, in seconds since the epoch.
     at_s: i64,
 }
 
-/// A cluster that begins anew with one server.
+/// A cluster that was restored or recovered with a single server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Begun {
-    /// Its name.
+    /// The cluster's name.
     pub cluster: String,
-    /// Its server.
+    /// The server's name.
     pub name: String,
-    /// Where that one listened for the other nodes, which look for it there.
+    /// The server's previous transport address, which the other nodes still dial.
     pub transport: String,
-    /// When its state was written down, in seconds since the epoch; `None`: it is all that the server had.
+    /// When the backup was created, in seconds since the epoch. `None` if the state came from the server's own store.
     pub at_s: Option<i64>,
-    /// The revision up to which everything is there.
+    /// The last revision that was restored.
     pub revision: Revision,
-    /// The servers that are no members any more.
+    /// The former servers, which can no longer rejoin.
     pub gone: Vec<String>,
 }
 
@@ -103,22 +106,22 @@ fn record<T: DeserializeOwned>(copy: &StoreCopy, key: &'static str) -> Result<T,
     Ok(super::membership::decoded(key, &value)?)
 }
 
-/// Runs what blocks where that is allowed.
+/// Runs `work` on the blocking thread pool.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await?
 }
 
-/// Writes all that the cluster knows to a file in this server's directory, and says where.
+/// Writes a backup to a file in this server's directory and returns its path.
 pub(super) async fn take(member: &Shared) -> Result<Value, MemberError> {
     take_towards(member, None).await
 }
 
-/// The same where it is known that another file of its size will be written below `next`: there must be room for both if that is the same disk.
+/// Like [`take`], but if the directory `next` is on the same disk, also requires space for a second copy there.
 async fn take_towards(member: &Shared, next: Option<PathBuf>) -> Result<Value, MemberError> {
     let server = member.as_server().map_err(refused)?;
     let credentials = &member.me.credentials;
     let mut copy = server.store.copy().await.map_err(MembershipError::from)?;
-    // A cluster that has had one root alone keeps it on its servers' disks.
+    // Until the first CA rotation, the root is only on the servers' disks, not in the store.
     if copy.get(ROOTS_KEY).is_none()
         && let Some(roots) = credentials.roots()
     {
@@ -134,14 +137,14 @@ async fn take_towards(member: &Shared, next: Option<PathBuf>) -> Result<Value, M
         super::membership::encoded(&Label { by: member.name().to_owned(), at_s: now_s(&credentials.clock) }),
     );
     let (revision, keys, dir) = (copy.revision(), copy.keys(), member.me.dir.store().join("snapshots"));
-    // Others may be made, or taken away, at the same time.
-    let path = dir.join(format!("{ON_ITS_WAY}{}{ENDING}", uuid::Uuid::new_v4()));
+    // The name is unique because backups may run concurrently.
+    let path = dir.join(format!("{TEMP_PREFIX}{}{ENDING}", uuid::Uuid::new_v4()));
     let (to, place, faults) = (path.clone(), dir.clone(), server.faults.clone());
     let written = blocking(move || {
         remove_abandoned(&place);
         let (here, next) = (fs::metadata(&place)?, next.and_then(|next| fs::metadata(next).ok()));
         let later = if next.is_some_and(|next| disk_space::is_one_disk(&next, &here)) { copy.bytes() } else { 0 };
-        // What a test or `phalanx chaos` has made of it.
+        // Honors a low-disk fault injected by a test or by `phalanx chaos`.
         let most = if faults.disk_low() { RESERVE_BYTES - 1 } else { u64::MAX };
         let free = || free_bytes(&place).map(|free| free.min(most));
         copy.write_within(&to, |bytes| disk_space::leave(free(), bytes + later))
@@ -150,24 +153,24 @@ async fn take_towards(member: &Shared, next: Option<PathBuf>) -> Result<Value, M
     Ok(json!({"path": path, "cluster": member.me.node.cluster, "revision": revision, "keys": keys}))
 }
 
-/// Removes backups that nobody took away: they have every Secret, and take room.
+/// Deletes abandoned temporary backups, which contain every Secret and use disk space.
 fn remove_abandoned(dir: &Path) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let written = entry.metadata().and_then(|about| about.modified()).ok();
         let is_old = written.and_then(|at| at.elapsed().ok()).is_some_and(|age| age >= ABANDONED);
         let name = entry.file_name().to_string_lossy().into_owned();
-        if is_old && name.starts_with(ON_ITS_WAY) && name.ends_with(ENDING) {
-            // Whatever stays is tried again with the next one.
+        if is_old && name.starts_with(TEMP_PREFIX) && name.ends_with(ENDING) {
+            // On failure, the next backup retries.
             let _ = fs::remove_file(entry.path());
         }
     }
 }
 
-/// Takes the file that a server has written to where it is to be kept, closed by a passphrase if there is one. What is there is replaced once the
-/// new one is whole. Blocking.
+/// Moves the backup that a server wrote to `made` to `file`, and encrypts it if a passphrase is given. An existing
+/// `file` is replaced only once the new one is complete. Blocks.
 ///
 /// # Errors
-/// One of the files cannot be read or written. The server's own is gone in any case.
+/// Fails if either file cannot be read or written. `made` is deleted in any case.
 pub fn keep(made: &Path, file: &Path, passphrase: Option<&[u8]>) -> Result<(), LayoutError> {
     let fail = |verb, path: &Path| {
         let path = path.to_owned();
@@ -177,25 +180,25 @@ pub fn keep(made: &Path, file: &Path, passphrase: Option<&[u8]>) -> Result<(), L
     name.push(format!(".{}.tmp", std::process::id()));
     let beside = file.with_file_name(name);
     let opened = File::open(made);
-    // It has every Secret: not to lie about if this process ends.
+    // Unlink it now: it contains every Secret and must not be left behind if this process dies.
     let removed = fs::remove_file(made);
     let mut from = opened.map_err(fail("read", made))?;
     removed.map_err(fail("remove", made))?;
-    let kept = write_closed(&mut from, &beside, passphrase).and_then(|()| fs::rename(&beside, file));
+    let kept = write_sealed(&mut from, &beside, passphrase).and_then(|()| fs::rename(&beside, file));
     if kept.is_err() {
-        // It may never have been made.
+        // The file may not exist.
         let _ = fs::remove_file(&beside);
     }
     let place = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     Ok(kept.and_then(|()| sync_directory(place)).map_err(fail("write", file))?)
 }
 
-fn write_closed(from: &mut File, path: &Path, passphrase: Option<&[u8]>) -> io::Result<()> {
+fn write_sealed(from: &mut File, path: &Path, passphrase: Option<&[u8]>) -> io::Result<()> {
     let to = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     let made = from.metadata()?;
     let is_beside_store = disk_space::is_one_disk(&made, &to.metadata()?);
     let room = |bytes: u64| if is_beside_store { disk_space::leave(free_bytes(path), bytes) } else { Ok(()) };
-    let mut from = BufReader::new(disk_space::Sparing::new(from, made.len(), room));
+    let mut from = BufReader::new(disk_space::SpaceChecked::new(from, made.len(), room));
     let mut to = BufWriter::new(to);
     match passphrase {
         Some(passphrase) => sealed::seal(from, &mut to, passphrase)?,
@@ -205,11 +208,13 @@ fn write_closed(from: &mut File, path: &Path, passphrase: Option<&[u8]>) -> io::
     to.get_ref().sync_all()
 }
 
-/// Makes the directory of a server from a backup: `name`, or the one that made it. `key_file` is the `encryption.yaml` that names the keys of a
-/// cluster that encrypts; it is kept for the server. Nothing stays there after a failure.
+/// Creates a server directory from a backup. Leaves nothing behind on failure.
+///
+/// `name` defaults to the server that created the backup. `key_file` is the `encryption.yaml` of a cluster with
+/// encryption at rest; it is copied into the directory.
 ///
 /// # Errors
-/// The directory is not empty, the file is no backup or damaged, or passphrase or key are not the right ones.
+/// Fails if the directory is not empty, the file is not a valid backup, or the passphrase or key is wrong.
 pub async fn restore(
     file: &Path,
     passphrase: Option<Vec<u8>>,
@@ -218,7 +223,7 @@ pub async fn restore(
     name: Option<&str>,
     clock: &Clock,
 ) -> Result<Begun, MemberError> {
-    refuse_full(dir)?;
+    require_empty(dir)?;
     let was_there = dir.0.exists();
     make_directory(&dir.0)?;
     let restored = async {
@@ -228,13 +233,13 @@ pub async fn restore(
     };
     let restored = restored.await;
     if restored.is_err() {
-        // What cannot be removed is named by the next try.
+        // If the cleanup fails, the next attempt reports that the directory is not empty.
         let _ = if was_there { empty(&dir.0) } else { fs::remove_dir_all(&dir.0) };
     }
     restored
 }
 
-/// Removes what is in a directory, which stays: it may be a link to another disk, where the next try is to write, too.
+/// Empties a directory but keeps it, because it may be a symlink to another disk.
 fn empty(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -246,27 +251,27 @@ fn empty(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Who begins anew does not begin where something is.
-fn refuse_full(dir: &NodeDir) -> Result<(), MemberError> {
+/// Fails if the directory is not empty.
+fn require_empty(dir: &NodeDir) -> Result<(), MemberError> {
     match fs::read_dir(&dir.0).is_ok_and(|mut found| found.next().is_some()) {
-        true => Err(refused(format!("{} is not empty; give a new directory with --dir", dir.0.display()))),
+        true => Err(refused(format!("{} is not empty; specify a new directory with --dir", dir.0.display()))),
         false => Ok(()),
     }
 }
 
-/// Reads a backup; one with a passphrase by way of a file that nobody else can read.
+/// Reads a backup. An encrypted one is first decrypted to the private temporary file `open`.
 async fn read(file: &Path, passphrase: Option<Vec<u8>>, open: PathBuf) -> Result<StoreCopy, MemberError> {
     let path = file.to_owned();
     let copy = blocking(move || {
         let mut from = File::open(&path)?;
         let mut begin = Vec::new();
-        Read::by_ref(&mut from).take(BEGIN_BYTES).read_to_end(&mut begin)?;
+        Read::by_ref(&mut from).take(HEADER_BYTES).read_to_end(&mut begin)?;
         from.rewind()?;
         let invalid = |why: &str| io::Error::new(io::ErrorKind::InvalidInput, why);
         match (sealed::is_sealed(&begin), passphrase) {
             (false, None) => StoreCopy::read(&path),
-            (false, Some(_)) => Err(invalid("it has no passphrase; leave out --passphrase-file")),
-            (true, None) => Err(invalid("it was made with a passphrase; give --passphrase-file")),
+            (false, Some(_)) => Err(invalid("the backup has no passphrase; omit --passphrase-file")),
+            (true, None) => Err(invalid("the backup is encrypted with a passphrase; specify --passphrase-file")),
             (true, Some(passphrase)) => {
                 let to = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&open)?;
                 let opened = sealed::open(BufReader::new(from), BufWriter::new(to), &passphrase);
@@ -279,14 +284,14 @@ async fn read(file: &Path, passphrase: Option<Vec<u8>>, open: PathBuf) -> Result
     copy.await.map_err(failed("read", file))
 }
 
-/// Opens what a new server needs of a copy whose cluster encrypts.
+/// Decrypts the signing keys in the backup of a cluster with encryption at rest.
 async fn open(copy: &mut StoreCopy, key_file: Option<&Path>, dir: &NodeDir) -> Result<(), MemberError> {
     let (keys, missing) = match key_file {
         Some(path) => {
             let file = EncryptionFile::read(path).map_err(|error| refused(error.to_string()))?;
-            let file = file.ok_or_else(|| refused(format!("{} is not there", path.display())))?;
+            let file = file.ok_or_else(|| refused(format!("{} does not exist", path.display())))?;
             let text = fs::read(path).map_err(failed("read", path))?;
-            // A command in it may have secrets among its arguments.
+            // Stored as a secret, because a key command may have secrets in its arguments.
             write_secret(&dir.encryption(), &text).map_err(LayoutError::from)?;
             encryption::keys(&file).await
         }
@@ -295,14 +300,15 @@ async fn open(copy: &mut StoreCopy, key_file: Option<&Path>, dir: &NodeDir) -> R
     let was_encrypted = copy.is_encrypted();
     let closed = SIGNING_KEYS.into_iter().find(|key| copy.reveal(key, &keys).is_err());
     match (closed, missing) {
-        // A cluster that encrypts goes on with those that open it, as its servers do. No other begins in plain text for want of one.
+        // An encrypted cluster tolerates missing keys that it does not need, as its servers do. An unencrypted one must
+        // not start in plain text because a key is missing.
         (_, Some(why)) if closed.is_some() || !was_encrypted => Err(refused(why.to_string())),
         (None, _) => Ok(()),
         (Some(closed), _) => {
             let key = copy.closed_by(closed).unwrap_or_default();
             let advice = match key_file {
-                Some(file) => format!(", which {} does not have; name it there, too", file.display()),
-                None => " of its cluster; give --encryption FILE, the encryption.yaml that names it".to_owned(),
+                Some(file) => format!(", which is not listed in {}; add it there", file.display()),
+                None => " of its cluster; specify --encryption FILE, the encryption.yaml that lists it".to_owned(),
             };
             Err(refused(format!("the backup can only be read with the key {key}{advice}")))
         }
@@ -316,7 +322,7 @@ async fn fill(mut copy: StoreCopy, dir: &NodeDir, name: Option<&str>, clock: &Cl
     copy.delete(LABEL_KEY);
     let (name, now_s) = (name.unwrap_or(&label.by).to_owned(), now_s(clock));
     let Alone { members, me, gone } = leave_alone(&mut copy, &name, now_s)?;
-    // The machine that had the name may still run somewhere.
+    // Revoke the name's old certificates: the original machine may still be running.
     let after_s = cast_out(&mut copy, &name, now_s)?;
 
     let (pki, authority) = (dir.pki(), roots.signing(clock)?);
@@ -336,7 +342,7 @@ async fn fill(mut copy: StoreCopy, dir: &NodeDir, name: Option<&str>, clock: &Cl
     let peer = Peer { id: me.server_id.unwrap_or_default(), name: name.clone(), addr: me.transport.clone() };
     copy.begin(&cluster.id, peer, &store).await.map_err(failed("write", &store))?;
     dir.save_members(&members)?;
-    // The others know how often it was started before, and believe no start of an earlier number.
+    // Other members reject an incarnation lower than the last one they saw. The current time is higher.
     write_atomic(&dir.0.join("incarnation"), now_s.to_string().as_bytes()).map_err(LayoutError::from)?;
     let transport = me.transport.clone();
     let (cluster_id, network) = (cluster.id, cluster.network);
@@ -344,26 +350,27 @@ async fn fill(mut copy: StoreCopy, dir: &NodeDir, name: Option<&str>, clock: &Cl
     Ok(Begun { cluster: cluster.name, name, transport, at_s: Some(label.at_s), revision, gone })
 }
 
-/// The other servers and witnesses that answer, when one is to go on without them.
+/// The other servers and witnesses that still respond before a recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Living {
-    /// All of them: they may still have all that was acknowledged, and would go on without this one.
+    /// Their names. They may still have every acknowledged write, and could continue without this server.
     pub names: BTreeSet<String>,
-    /// The server that knows most, if it knows more than this one.
+    /// The server with the most recent log, if it is ahead of this one.
     pub ahead: Option<String>,
 }
 
-/// The server that is left of a cluster and knows most.
+/// The surviving server with the most recent log.
 pub struct Left {
     dir: NodeDir,
     node: NodeFile,
     remains: Remains,
 }
 
-/// Looks for the server that knows most, in the directory of a cluster that `up` made or in that of one server.
+/// Finds the surviving server with the most recent log. `dir` is the directory of an `up` cluster or of a single
+/// server.
 ///
 /// # Errors
-/// There is none, it runs, or so many are left that nothing has to be given up.
+/// Fails if no server is readable, a server is running, or enough servers survive to form a quorum.
 pub async fn left(dir: &Path) -> Result<Left, MemberError> {
     let place = ClusterDir(dir.into());
     let dirs: Vec<NodeDir> = match place.load()? {
@@ -382,12 +389,12 @@ pub async fn left(dir: &Path) -> Result<Left, MemberError> {
         };
         let name = &node.member.name;
         if let Some((pid, _)) = identity::running(&dir)? {
-            return Err(refused(format!("{name} runs (process {pid}); stop it first")));
+            return Err(refused(format!("{name} is running (process {pid}); stop it first")));
         }
-        take_place(&dir)?;
+        install_next_store(&dir)?;
         match Remains::of(&dir.store()).await {
             Ok(remains) if remains.voters.is_empty() => {
-                why.push(format!("{name}: it has got nothing from the others yet"))
+                why.push(format!("{name}: it has not received any data from the other servers yet"))
             }
             Ok(remains) => found.push(Left { dir, node, remains }),
             Err(error @ StartError::InUse { .. }) => return Err(MemberError::of_store(error, 0)),
@@ -402,54 +409,54 @@ pub async fn left(dir: &Path) -> Result<Left, MemberError> {
             "no server can be read in {dir}: {why}; a backup may help, see `phalanx restore`"
         )));
     };
-    // The others have the state, too, and count for no majority.
+    // Non-voting servers have the state too, but do not count toward a quorum.
     let voters = &most.remains.voters;
     let vote = known.into_iter().filter(|member| member.server_id.is_some_and(|id| voters.contains(&id)));
     let names: Vec<String> = vote.map(|member| member.name).collect();
     if names.len() * 2 > voters.len() {
         let names = names.join(" and ");
         return Err(refused(format!(
-            "nothing has to be given up: {names} can be read, which is more than half of all servers that vote. Start them as always"
+            "no recovery is needed: {names} can be read, which is a majority of the voting servers. Start them normally"
         )));
     }
     Ok(most)
 }
 
 impl Left {
-    /// Its name.
+    /// Returns the server's name.
     pub fn name(&self) -> &str {
         &self.node.member.name
     }
 
-    /// What it has, and what of it the others had not confirmed.
+    /// Returns the server's stored state, including the part that the other servers had not confirmed.
     pub fn remains(&self) -> &Remains {
         &self.remains
     }
 
-    /// The other servers, which will be members no more.
+    /// Returns the other servers and witnesses, which the recovery removes.
     ///
     /// # Errors
-    /// A record is damaged.
+    /// Fails if a member record is damaged.
     pub fn others(&self) -> Result<Vec<String>, MemberError> {
         let members = members(&self.remains.copy)?.into_iter();
         let others = members.filter(|member| member.raft_id().is_some() && member.name != self.name());
         Ok(others.map(|member| member.name).collect())
     }
 
-    /// Those of them that answer.
+    /// Probes the other servers and witnesses, and returns those that respond.
     ///
     /// # Errors
-    /// A record is damaged, or its certificate cannot be used.
+    /// Fails if a member record is damaged or this server's certificate is unusable.
     pub async fn living(&self, clock: &Clock) -> Result<Living, MemberError> {
-        // Where a cluster has all its servers in one directory, it is known which of them run.
+        // Servers in the same cluster directory need no probe if their process is known to be stopped.
         let beside = self.dir.neighbours();
         let is_stopped =
             |name: &str| beside.iter().any(|dir| dir.0.ends_with(name) && matches!(identity::running(dir), Ok(None)));
         let mut others = members(&self.remains.copy)?;
-        // A witness, too, may have what this one lacks.
+        // A witness may also have log entries that this server lacks.
         others.retain(|one| one.raft_id().is_some() && one.name != self.name() && !is_stopped(&one.name));
         let living = survivors::living(&self.dir, &self.node, &others, clock).await?;
-        // A witness has no state with which to go on.
+        // A witness has no state to recover from.
         let servers =
             others.iter().filter(|one| one.server_id.is_some()).filter_map(|one| living.get_key_value(&one.name));
         let most = servers.max_by_key(|(_, last)| **last).filter(|(_, last)| **last > self.remains.copy.position());
@@ -457,10 +464,12 @@ impl Left {
         Ok(Living { names: living.into_keys().collect(), ahead })
     }
 
-    /// Has it begin anew, alone. `dir` is where it was looked for: what the others have left running there ends. Its old store stays beside the new one.
+    /// Makes this server the only server of the cluster. Its old store is kept next to the new one. `dir` is the
+    /// directory that was passed to [`left`]; containers that the other servers left running there are killed.
     ///
     /// # Errors
-    /// The disk does not take it. Nothing has changed then, or the same command ends it.
+    /// Fails if the disk cannot be written. Either nothing has changed then, or repeating the command completes the
+    /// recovery.
     pub async fn go_on(self, dir: &Path, clock: &Clock) -> Result<Begun, MemberError> {
         let Self { dir: own, node, remains } = self;
         let (mut copy, name) = (remains.copy, node.member.name.clone());
@@ -480,7 +489,7 @@ impl Left {
         }
         let (store, old) = (own.store(), own.0.join(format!("store.before-{}", now_s(clock))));
         fs::rename(&store, &old).map_err(failed("rename", &store))?;
-        take_place(&own)?;
+        install_next_store(&own)?;
         own.save_members(&members)?;
         Ok(Begun { cluster: node.cluster, name, transport: me.transport, at_s: None, revision, gone })
     }
@@ -490,10 +499,10 @@ fn next_store(dir: &NodeDir) -> PathBuf {
     dir.0.join("store.next")
 }
 
-/// Puts a new store where the old one was, also when an earlier try ended between the two steps.
-fn take_place(dir: &NodeDir) -> Result<(), MemberError> {
+/// Moves the new store into place. Also completes an attempt that was interrupted between the two renames.
+fn install_next_store(dir: &NodeDir) -> Result<(), MemberError> {
     let (store, next) = (dir.store(), next_store(dir));
-    // That file is the last to be written.
+    // `identity.json` is written last, so it marks a complete store.
     if store.exists() || !next.join("identity.json").exists() {
         return Ok(());
     }

@@ -1,15 +1,17 @@
-//! What the cluster encrypts before it stores it: each server follows `encryption.yaml`, and the leader brings the store to what that says.
+//! Encryption at rest. Each server polls `encryption.yaml`, and the leader re-encrypts the store to match it.
 //!
 //! ```text
-//!   every server   the file changes ──▶ its keys are read anew ──▶ the others learn of them
-//!   the leader     other resources, or another first key? ──▶ once all servers begin with that key: everything is written anew
+//!   every server   the file changes ──▶ reload its keys ──▶ announce their IDs to the other servers
+//!   the leader     the resources or the first key change ──▶ once all servers list that key first, rewrite the data
 //! ```
-//! So keys change while all goes on: put the new one first in the file of each server, and take the old one out when `phalanx encryption` says that nothing
-//! needs it. A source that does not answer takes no key away from a server that has it, and keeps none of the others from one that starts. With a faulty
-//! file no server begins a cluster or joins one, since what is stored in plain text stays on its disk for long. One that has done so before starts all the
-//! same: a slip must never end a cluster.
+//! Keys can be rotated without downtime: put the new key first in each server's file, and remove the old key when
+//! `phalanx encryption` shows that it is unused.
 //!
-//! Must never log a key. Started by `member`; the store does the work.
+//! If a key source is unavailable, a running server keeps the key that it has loaded, and a starting server still loads
+//! the other keys. An invalid file keeps a new server from creating or joining a cluster, because plain text stays on
+//! its disk for a long time. An existing server starts regardless, so that a typo cannot take a cluster down.
+//!
+//! The store does the encryption. Keys are never logged.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -26,33 +28,33 @@ use serde_json::{Map, Value, json};
 use super::layout::NodeDir;
 use super::member::{MemberError, Shared};
 
-/// How often a server looks at its file, and asks for its keys.
-const LOOK: Duration = Duration::from_secs(10);
-/// Looks until the leader sees to what was written by a server that had not heard of a change.
-const REWRITE_LOOKS: u32 = 6;
-const NO_KEYS: &str = "it names no keys; name one below `keys:`, or write `resources: []` to encrypt nothing";
+/// How often a server reloads its file and keys.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// Every this many polls, the leader rewrites values from servers that had missed a change.
+const REWRITE_POLLS: u32 = 6;
+const NO_KEYS: &str = "it lists no keys; add one under `keys:`, or set `resources: []` to encrypt nothing";
 
-/// Where the store has what is to be encrypted, `None` without a file; or why that cannot be done.
+/// The store prefixes to encrypt (`None` without a file), or the error in the file.
 type Covered = Result<Option<Vec<String>>, String>;
 
-/// What a server's file says.
-struct Said {
-    /// Those of its keys that can be had.
+/// The contents of a server's `encryption.yaml`.
+struct Loaded {
+    /// The keys that could be loaded.
     keys: Vec<SecretKey>,
-    /// Why there are not all of them.
+    /// Why the other keys could not be loaded.
     missing: Option<String>,
     covered: Covered,
 }
 
-/// Those keys that a file names which can be had, and why there are not all of them.
+/// Returns the keys of `file` that can be loaded, and the error if some cannot.
 pub(super) async fn keys(file: &EncryptionFile) -> (Vec<SecretKey>, Option<KeyError>) {
     let (keys, missing) = file.keys_at_hand().await;
     (keys.into_iter().map(SecretKey::new).collect(), missing)
 }
 
-async fn read(path: &Path) -> Result<Said, String> {
+async fn read(path: &Path) -> Result<Loaded, String> {
     let Some(file) = EncryptionFile::read(path).map_err(|error| error.to_string())? else {
-        return Ok(Said { keys: Vec::new(), missing: None, covered: Ok(None) });
+        return Ok(Loaded { keys: Vec::new(), missing: None, covered: Ok(None) });
     };
     let here = |why: String| format!("{}: {why}", path.display());
     let (keys, missing) = keys(&file).await;
@@ -61,25 +63,25 @@ async fn read(path: &Path) -> Result<Said, String> {
         covered => covered,
     };
     let missing = missing.map(|why| here(why.to_string()));
-    Ok(Said { keys, missing, covered: covered.map(Some).map_err(here) })
+    Ok(Loaded { keys, missing, covered: covered.map(Some).map_err(here) })
 }
 
-/// Refuses the first start of a server whose file cannot be followed.
+/// Fails the first start of a server whose file is invalid or has an unavailable key.
 pub(super) async fn refuse_fault(dir: &NodeDir) -> Result<(), MemberError> {
     match read(&dir.encryption()).await {
-        Err(why) | Ok(Said { missing: Some(why), .. } | Said { covered: Err(why), .. }) => {
+        Err(why) | Ok(Loaded { missing: Some(why), .. } | Loaded { covered: Err(why), .. }) => {
             Err(MemberError::Encryption(why))
         }
         Ok(_) => Ok(()),
     }
 }
 
-/// Has the server read and write with the keys that its file names. Without a file it has none.
+/// Loads the keys in the server's file into the store. Without a file, the store has no keys.
 ///
 /// # Errors
-/// Not all of them can be had: it goes on with those that it has, and with those that can.
+/// Fails if a key is unavailable. The store then keeps its current keys and adds the available ones.
 pub(super) async fn take_up(dir: &NodeDir, store: &ReplicatedStore) -> Result<Covered, String> {
-    let Said { keys, missing, covered } = read(&dir.encryption()).await?;
+    let Loaded { keys, missing, covered } = read(&dir.encryption()).await?;
     let held = match missing {
         None => store.hold_keys(keys).await,
         Some(_) => store.hold_more_keys(keys).await,
@@ -88,7 +90,7 @@ pub(super) async fn take_up(dir: &NodeDir, store: &ReplicatedStore) -> Result<Co
     missing.map_or(Ok(covered), Err)
 }
 
-/// Why the file is not followed, if that lies with this server.
+/// Returns the error in this server's file or keys, if any.
 fn fault(taken: &Result<Covered, String>) -> Option<&String> {
     match taken {
         Err(why) | Ok(Err(why)) => Some(why),
@@ -96,31 +98,31 @@ fn fault(taken: &Result<Covered, String>) -> Option<&String> {
     }
 }
 
-/// Follows the file for as long as the server runs.
+/// Polls the file for as long as the server runs.
 pub(super) async fn follow(member: Shared) {
-    let mut said: Option<String> = None;
-    for look in 0_u32.. {
-        let outcome = look_at(&member, look % REWRITE_LOOKS == 0).await;
-        // Once for each reason.
-        if let Some(why) = outcome.as_ref().err().filter(|why| said.as_ref() != Some(*why)) {
-            tracing::warn!(why, "what is encrypted is not yet as {} says", member.me.dir.encryption().display());
+    let mut logged: Option<String> = None;
+    for round in 0_u32.. {
+        let outcome = poll(&member, round % REWRITE_POLLS == 0).await;
+        // Log each error only once.
+        if let Some(why) = outcome.as_ref().err().filter(|why| logged.as_ref() != Some(*why)) {
+            tracing::warn!(why, "encryption at rest does not match {} yet", member.me.dir.encryption().display());
         }
-        said = outcome.err();
-        tokio::time::sleep(LOOK).await;
+        logged = outcome.err();
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn look_at(member: &Shared, rewrites: bool) -> Result<(), String> {
+async fn poll(member: &Shared, rewrites: bool) -> Result<(), String> {
     let server = member.as_server()?;
     let store = &server.store;
     let taken = take_up(&member.me.dir, store).await;
     *server.encryption.lock() = fault(&taken).cloned();
-    // First, so that nobody gives the lead to a server for a key that it had before it was started again.
+    // Announce first, so that this server is not made leader for a key that it had before a restart.
     let told = match taken {
         Ok(_) => store.tell_keys().await,
         Err(_) => store.tell_some_keys().await,
     };
-    // Whatever keeps this one from its key.
+    // A leader that lacks the key, for any reason, transfers leadership to a server that has it.
     if store.is_heard() {
         store.give_lead_to_key().await.map_err(|error| error.to_string())?;
     }
@@ -139,20 +141,20 @@ async fn look_at(member: &Shared, rewrites: bool) -> Result<(), String> {
     Ok(())
 }
 
-/// Where the store has the objects of these resources, and what they were before.
+/// Returns the store prefixes of these resources and of their previous versions.
 fn prefixes(resources: &[String]) -> Result<Vec<String>, String> {
     let kinds = Kinds::builtin();
-    // No other can be defined: it would match nothing, and all that it was to name would stay in plain text.
+    // Reject names that no CRD can have: they would match nothing, and silently leave data in plain text.
     let can_be =
         |plural: &str, group: &str| dns_label(plural).is_ok() && dns_subdomain(group).is_ok() && group.contains('.');
     let prefix = |name: &String| match (name.as_str(), name.split_once('.')) {
         ("*", _) => Ok("/registry/".to_owned()),
         (name, group) => match (kinds.by_any_name(name), group) {
             (Some(kind), _) => Ok(kind.storage_prefix()),
-            // A user's own.
+            // A custom resource.
             (None, Some((plural, group))) if can_be(plural, group) => Ok(format!("/registry/{group}/{plural}/")),
             _ => Err(format!(
-                "there is no resource {name:?}; one of your own is named with its group, as widgets.example.com"
+                "there is no resource {name:?}; specify a custom resource with its group, as in widgets.example.com"
             )),
         },
     };
@@ -161,26 +163,26 @@ fn prefixes(resources: &[String]) -> Result<Vec<String>, String> {
     Ok([now, before].concat())
 }
 
-/// What keeps a server from reading and writing what is encrypted: `{"id", "with"}`, the key that it lacks, and the other servers that have it. Null
-/// where it has it.
+/// Returns `{"id", "with"}`: the key that this server lacks, and the servers that have it. Null if no key is missing.
 pub(super) fn lacks_key(store: &ReplicatedStore) -> Value {
     store.lacking_key().map_or(Value::Null, |id| json!({"id": id, "with": store.holders(&id)}))
 }
 
-/// What is encrypted, for `phalanx encryption`. With `forget`, what cannot be read any more is removed before.
+/// Returns the report for `phalanx encryption`. With `forget`, first deletes the objects that can no longer be
+/// decrypted.
 pub(super) async fn tell(member: &Shared, forget: bool) -> Result<Value, String> {
     let store = &member.as_server()?.store;
     let taken = take_up(&member.me.dir, store).await;
     let removed = match (forget, &taken) {
         (false, _) => Vec::new(),
-        // The key may be back in a moment.
-        (true, Err(why)) => return Err(format!("nothing was removed, since not all keys can be had: {why}")),
+        // The key may be only temporarily unavailable.
+        (true, Err(why)) => return Err(format!("nothing was removed, because some keys are unavailable: {why}")),
         (true, Ok(_)) => store.forget_closed().await.map_err(|error| in_one_line(&error))?,
     };
     let now = store.encryption().await.map_err(|error| in_one_line(&error))?;
     let wants = matches!(&taken, Ok(Ok(Some(prefixes))) if !prefixes.is_empty());
     let next = now.held.first().filter(|first| wants && now.key.as_ref() != Some(*first));
-    // What was opened stays in memory.
+    // Decrypted values stay in memory, even if their key is gone.
     let is_held = |key: &&String| now.held.contains(*key) || now.closed.contains_key(*key) || now.encrypted == 0;
     let leaves = now.key.as_ref().filter(|key| !is_held(key));
     let closed: Map<String, Value> = now.closed.iter().map(|(key, of)| (key.clone(), json!(names(of)))).collect();
@@ -234,7 +236,7 @@ mod tests {
         );
         let secrets = ["/registry/secrets/", "/phalanx/versions/registry/secrets/"];
         assert_eq!(prefixes(&names[..1]).expect("known"), secrets, "what Secrets were is as secret as what they are");
-        // The file that Kubernetes has for this may have such patterns.
+        // Kubernetes' EncryptionConfiguration allows such wildcards.
         for slip in ["sercets", "*.apps", "*.*", "*.networking.k8s.io", "secrets.core", "deployments.app"] {
             let why = prefixes(&[slip.to_owned()]).expect_err("it would encrypt nothing");
             assert!(why.contains(&format!("{slip:?}")), "{why}");
@@ -251,8 +253,8 @@ mod tests {
         store.txn(Txn::put(secret, ONE)).await.expect("written");
         let key = "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=";
         std::fs::write(dir.encryption(), format!("keys: [{{command: [echo, \"{key}\"]}}]\n")).expect("written");
-        // It looks by itself, a little later.
-        eventually("it is encrypted", || async { look_at(n1.shared(), true).await.is_ok() }).await;
+        // The server's own poll would come later.
+        eventually("it is encrypted", || async { poll(n1.shared(), true).await.is_ok() }).await;
         assert!(store.copy().await.expect("a copy").is_encrypted());
         assert_eq!(store.get(secret, Consistency::Local).await.expect("read").0.expect("there").value, ONE);
 
@@ -268,16 +270,16 @@ mod tests {
         let refusal = backup::restore(&file, None, None, &anew, None, &clock).await.expect_err("nobody's");
         let id = store.encryption().await.expect("told").key.expect("a key");
         let is_named = refusal.to_string().contains(&id);
-        assert!(is_named && refusal.to_string().contains("give --encryption FILE"), "{refusal}");
+        assert!(is_named && refusal.to_string().contains("specify --encryption FILE"), "{refusal}");
         let newer = "keys: [{command: [echo, AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=]}]\n";
         std::fs::write(&keys, newer).expect("written");
         let refusal = backup::restore(&file, None, Some(&keys), &anew, None, &clock).await.expect_err("another key");
-        let lacks = format!("with the key {id}, which {} does not have", keys.display());
+        let lacks = format!("with the key {id}, which is not listed in {}", keys.display());
         assert!(refusal.to_string().contains(&lacks), "{refusal}");
         std::fs::write(&keys, "keys: [{file: /does/not/exist}]\n").expect("written");
         let refusal = backup::restore(&file, None, Some(&keys), &anew, None, &clock).await.expect_err("gone");
         assert!(refusal.to_string().starts_with("/does/not/exist: "), "{refusal}");
-        // Nothing needs the second one.
+        // The second key is unused.
         let two = format!("keys: [{{command: [echo, \"{key}\"]}}, {{file: /does/not/exist}}]\n");
         std::fs::write(&keys, two).expect("written");
         backup::restore(&file, None, Some(&keys), &anew, None, &clock).await.expect("restored");
@@ -305,7 +307,7 @@ mod tests {
         assert!(told["encrypted"] == 0 && told["removed"].as_array().expect("a list").len() == lost.len(), "{told}");
         eventually("others can be written again", || async {
             std::fs::write(dir.encryption(), "resources: []\n").expect("written");
-            look_at(n1.shared(), true).await.is_ok() && store.txn(Txn::put(secret, ONE)).await.is_ok()
+            poll(n1.shared(), true).await.is_ok() && store.txn(Txn::put(secret, ONE)).await.is_ok()
         })
         .await;
         n1.stop(true).await;
@@ -322,12 +324,12 @@ mod tests {
         let key = "- command: [echo, AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=]";
         std::fs::write(dir.encryption(), format!("keys:\n{key}\n")).expect("written");
         eventually("it is encrypted", || async {
-            look_at(n1.shared(), true).await.is_ok() && store.copy().await.is_ok_and(|copy| copy.is_encrypted())
+            poll(n1.shared(), true).await.is_ok() && store.copy().await.is_ok_and(|copy| copy.is_encrypted())
         })
         .await;
         n1.stop(true).await;
 
-        // Nothing needs the key before that one any more, and its file is gone, but not its line.
+        // The old key is unused and its file is deleted, but it is still listed.
         let gone = "- file: /does/not/exist";
         std::fs::write(dir.encryption(), format!("keys:\n{key}\n{gone}\n")).expect("written");
         let n1 = world.start("n1", TokenRole::Server, None).await.expect("no slip ends a cluster");
@@ -347,7 +349,7 @@ mod tests {
         std::fs::write(dir.encryption(), format!("keys:\n{gone}\n")).expect("written");
         let n1 = world.start("n1", TokenRole::Server, None).await.expect("no slip ends a cluster");
         eventually("others hear that it has lost its key", || async {
-            look_at(n1.shared(), false).await.expect_err("it lacks one");
+            poll(n1.shared(), false).await.expect_err("it lacks one");
             tell(n1.shared(), false).await.is_ok_and(|told| told["without"] == json!(["n1"]))
         })
         .await;
@@ -392,9 +394,9 @@ mod tests {
         );
         for (text, why) in slips {
             write(text);
-            // The server looks, too, and may have read what was there before.
+            // The server's own poll may have read the previous file.
             eventually("it says what is wrong", || async {
-                let is_wrong = look_at(n1.shared(), true).await.is_err();
+                let is_wrong = poll(n1.shared(), true).await.is_err();
                 is_wrong && n1.shared().status()["encryption"].as_str().is_some_and(|told| told.contains(why))
             })
             .await;
@@ -412,7 +414,7 @@ mod tests {
 
         write(keys);
         eventually("it is encrypted", || async {
-            look_at(n1.shared(), true).await.is_ok() && n1.shared().status()["encryption"].is_null()
+            poll(n1.shared(), true).await.is_ok() && n1.shared().status()["encryption"].is_null()
         })
         .await;
         n1.stop(true).await;

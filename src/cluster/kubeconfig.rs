@@ -1,7 +1,7 @@
-//! Reads kubeconfig files for our own clients, into the types of the library that they are made with.
+//! Reads kubeconfig files into the types of the `kube` crate.
 //!
-//! YAML is read as everywhere, by way of a value, and not by that library: it compiles a reader of YAML for each of its types, which would make
-//! the program larger by half a megabyte. As in kubectl, a number where a text is wanted is that text. Called by the command line and by `embedded`.
+//! Files are parsed by `phalanx_yaml`, like all other YAML. As in kubectl, a number is accepted where a string is
+//! expected.
 
 pub(crate) mod contexts;
 
@@ -13,38 +13,38 @@ use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use phalanx_api::yaml;
 use serde_json::Value;
 
-/// Several files as one, by kubectl's rules: of what two of them have, or set, the first says it.
+/// Several kubeconfig files, merged by kubectl's rules: the first file to define an entry or set a value wins.
 #[derive(Debug, Default)]
 pub struct Merged {
-    /// What they say together.
+    /// The merged configuration.
     pub config: Kubeconfig,
-    /// The clusters by their names, each with the file that has it.
+    /// Each cluster's name, with the file that defines it.
     homes: Vec<(String, PathBuf)>,
 }
 
 impl Merged {
-    /// Adds a file behind those that are there.
+    /// Merges a file, at lower precedence than those already added.
     ///
     /// # Errors
-    /// It cannot be read, or is no kubeconfig; then all is as it was.
+    /// Fails, without changing `self`, if the file is unreadable or not a valid kubeconfig.
     pub fn add(&mut self, file: &Path) -> Result<()> {
-        // Files that call themselves differently could not be one.
+        // `merge` rejects files whose `kind` or `apiVersion` differ.
         let next = Kubeconfig { kind: None, api_version: None, ..read(file)? };
         self.homes.extend(next.clusters.iter().map(|cluster| (cluster.name.clone(), file.to_owned())));
         self.config = std::mem::take(&mut self.config).merge(next).map_err(invalid)?;
         Ok(())
     }
 
-    /// The file that says where this cluster is.
+    /// Returns the file that defines `cluster`.
     pub fn home_of(&self, cluster: &str) -> Option<&Path> {
         self.homes.iter().find(|(name, _)| name == cluster).map(|(_, file)| file.as_path())
     }
 }
 
-/// Reads a file. Paths in it are those from its directory.
+/// Reads a kubeconfig file, and resolves relative paths against its directory.
 ///
 /// # Errors
-/// It cannot be read, or is no kubeconfig; then the text says where.
+/// Fails if the file is unreadable or invalid. The message includes the position of the error.
 pub fn read(path: &Path) -> Result<Kubeconfig> {
     let mut config = parse(&phalanx_yaml::file(path)?)?;
     let Some(dir) = path.parent() else { return Ok(config) };
@@ -55,7 +55,7 @@ pub fn read(path: &Path) -> Result<Kubeconfig> {
         from(dir, &mut user.client_certificate);
         from(dir, &mut user.client_key);
         from(dir, &mut user.token_file);
-        // A bare name is looked for where programs are.
+        // A bare command name is looked up in `PATH`.
         if let Some(exec) = user.exec.as_mut().filter(|exec| exec.command.as_ref().is_some_and(|of| of.contains('/'))) {
             from(dir, &mut exec.command);
         }
@@ -63,26 +63,28 @@ pub fn read(path: &Path) -> Result<Kubeconfig> {
     Ok(config)
 }
 
-/// Reads a text, which may have several documents: what is named twice is what the first says.
+/// Parses a kubeconfig. If it has several documents, the first definition of a name wins.
 ///
 /// # Errors
-/// It is no kubeconfig; the text says where.
+/// Fails if the text is not a valid kubeconfig. The message includes the position of the error.
 pub fn parse(text: &str) -> Result<Kubeconfig> {
     let documents = yaml::documents(text).map_err(invalid)?;
     documents.into_iter().try_fold(Kubeconfig::default(), |config, (document, line)| {
         let next = phalanx_yaml::of_value(texts(document));
         let mut next: Kubeconfig = next.map_err(|error| invalid(format!("line {line}: {error}")))?;
-        // Programs write an empty one where there is none.
+        // Some tools write an empty string for an unset context.
         next.current_context = next.current_context.filter(|name| !name.is_empty());
         config.merge(next).map_err(invalid)
     })
 }
 
-/// How the cluster of the current context is reached: through a proxy only where the file names one. The proxy of the environment (`HTTPS_PROXY`) is
-/// for other places: kube refuses every server because of it, also those of this machine.
+/// Builds the client configuration for the current context.
+///
+/// Uses a proxy only if the kubeconfig specifies one. `HTTPS_PROXY` is ignored, because with it `kube` rejects every
+/// server, even a local one.
 ///
 /// # Errors
-/// The file does not say enough, or what it names cannot be read.
+/// Fails if the kubeconfig is incomplete, or a file that it refers to is unreadable.
 pub async fn way(kubeconfig: Kubeconfig) -> std::result::Result<Config, KubeconfigError> {
     let has_proxy = names_proxy(&kubeconfig);
     let mut config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
@@ -102,7 +104,7 @@ fn invalid(why: impl ToString) -> Error {
     Error::new(ErrorKind::InvalidData, why.to_string())
 }
 
-/// A kubeconfig has no numbers.
+/// Converts numbers to strings, because a kubeconfig has no numeric fields.
 fn texts(value: Value) -> Value {
     match value {
         Value::Number(number) => Value::String(number.to_string()),
@@ -207,7 +209,7 @@ contexts: [{name: second, context: {cluster: other, user: me}}]
         assert!(why.starts_with("line 1: ") && all.config.clusters.len() == 2, "{why}");
     }
 
-    /// In a process of its own, whose environment names a proxy.
+    /// Runs in a child process with a proxy in its environment.
     #[tokio::test]
     async fn a_cluster_is_reached_through_its_own_proxy_and_not_through_that_of_the_environment() {
         const PROXY: &str = "HTTPS_PROXY";

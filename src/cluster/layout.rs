@@ -1,33 +1,33 @@
-//! Where things lie on disk.
+//! The on-disk layout of cluster and node directories.
 //!
 //! ```text
-//! DIR/cluster.json              which cluster `phalanx up` made here, and of which nodes
-//! DIR/beginning.json            the same while it is started for the first time: what is left of that is no cluster
-//! DIR/lock                      held by who starts it, or runs it within its own process
+//! DIR/cluster.json              the cluster that `phalanx up` created here, and its nodes
+//! DIR/beginning.json            the same during the first start; if that is interrupted, there is no cluster
+//! DIR/lock                      held while a process starts the cluster, or runs it embedded
 //! DIR/kubeconfig                for kubectl and the CLI
-//! DIR/audit-policy.yaml         which requests its servers record; nobody has to write one
-//! DIR/encryption.yaml           what its servers encrypt before they store it, and where the keys are; likewise
-//! DIR/backup.yaml               which backups its servers make by themselves; likewise
-//! DIR/authentication.yaml       others whose tokens its servers believe (OIDC); likewise
-//! DIR/images/                   images, which all nodes of this machine share
-//! DIR/seccomp/                  profiles that pods of an ordinary user name; root's are where a kubelet has them
-//! DIR/nodes/<name>/node.json    who this member is; written once, when it joins
-//!                 /pki/         node.crt, node.key, roots.crt, roots.sha256, ca.crt and ca.key (servers only): see `credentials`
-//!                 /entering     there while a first start has not got as far as node.json: what is beside it was promised to nobody
-//!                 /incarnation  the number of its last boot
-//!                 /members.json the members as last seen: where to find the others after a full stop
-//!                 /addresses.json  what it advertises, and the interface and machine of its last start: see `addresses`
-//!                 /run.json     the running process; absent when stopped in order
-//!                 /admin.sock   local control
-//!                 /pod-network.json  its --overlay and --mtu, if they were ever given
-//!                 /api.sock     servers of `up`: hands the others the sockets of the address that they share
-//!                 /log          what the process says
-//!                 /audit.log    servers: the requests that are recorded, and beside it audit-TIME.log, those before
-//!                 /store/       servers: Raft log and snapshots; only its owner may enter
-//!                 /agent/       assignments, containers, pod logs; likewise
-//!                 /manifests/   static pods: what runs here whatever the control plane says
+//! DIR/audit-policy.yaml         optional: which requests the servers log
+//! DIR/encryption.yaml           optional: encryption at rest
+//! DIR/backup.yaml               optional: scheduled backups
+//! DIR/authentication.yaml       optional: trusted OIDC issuers
+//! DIR/images/                   images, shared by all nodes in this directory
+//! DIR/seccomp/                  seccomp profiles for rootless pods; root uses the kubelet's directory
+//! DIR/nodes/<name>/node.json         the member's identity, written when it joins
+//!                 /pki/              certificates and keys, see `pki::credentials`
+//!                 /entering          exists until the first start writes node.json; the store is disposable until then
+//!                 /incarnation       the number of the last start
+//!                 /members.json      the last known members, for finding them after a full shutdown
+//!                 /addresses.json    advertised addresses, and the last interface and machine, see `addresses`
+//!                 /run.json          the running process; absent after a graceful stop
+//!                 /admin.sock        the admin socket
+//!                 /pod-network.json  --overlay and --mtu, if they were ever given
+//!                 /api.sock          servers of `up`: passes the sockets of the shared API address to other servers
+//!                 /log               the process log
+//!                 /audit.log         servers: the audit log, rotated to audit-TIME.log
+//!                 /store/            servers: Raft log and snapshots; owner only
+//!                 /agent/            assignments, containers and pod logs; owner only
+//!                 /manifests/        static pods
 //! ```
-//! Must never open a directory of a newer format or of another cluster. Called by `cluster` and the CLI.
+//! A directory with a newer format, or one that belongs to another cluster, is rejected.
 
 use std::fs::{File, TryLockError};
 use std::net::SocketAddr;
@@ -54,82 +54,83 @@ pub enum LayoutError {
     /// Reading or writing failed.
     #[error("{error}: {}", error.source)]
     File {
-        /// Which file and what was tried.
+        /// The file and the failed operation.
         error: FileError,
     },
-    /// Another user's, whom the system protects from this one.
+    /// Permission was denied because the file belongs to another user.
     #[error("{0}")]
     Foreign(String),
-    /// A file is there but is not what it should be.
+    /// A required file is missing or invalid.
     #[error("{} is damaged ({why}); {}", path.display(), remedy(path))]
     Damaged {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// What the parser said.
+        /// The cause.
         why: String,
     },
-    /// A file where a directory should be.
+    /// The path is a file, not a directory.
     #[error("{} is a file, not a directory; choose another with --dir", path.display())]
     NotDirectory {
-        /// Which file.
+        /// The file.
         path: PathBuf,
     },
-    /// The directory cannot be made.
-    #[error("cannot make the directory {}: {source}; choose another with --dir", path.display())]
+    /// The directory cannot be created.
+    #[error("cannot create the directory {}: {source}; choose another with --dir", path.display())]
     Make {
-        /// Which directory.
+        /// The directory.
         path: PathBuf,
-        /// What the system said.
+        /// The cause.
         source: std::io::Error,
     },
-    /// There is no room for what a server stores.
-    #[error("the disk of {} is full: a server needs {} MiB there; make room, and start it again", path.display(), RESERVE_BYTES >> 20)]
+    /// The disk has too little free space for a server's store.
+    #[error("the disk of {} is full: a server needs {} MiB there; free up space and start it again", path.display(), RESERVE_BYTES >> 20)]
     Full {
-        /// Which directory.
+        /// The directory.
         path: PathBuf,
     },
-    /// Written by a newer version.
-    #[error("{} was written by a newer Phalanx (format {found}, this one knows {FORMAT}); use that version", path.display())]
+    /// The file was written by a newer version.
+    #[error("{} was written by a newer Phalanx (format {found}, this one supports {FORMAT}); use that version", path.display())]
     Newer {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// Its format.
+        /// The file's format version.
         found: u32,
     },
-    /// The directory is another member's or cluster's.
+    /// The directory belongs to another member or cluster.
     #[error("{} belongs to {found}, not to {wanted}; choose another directory with --dir", path.display())]
     Other {
-        /// Which directory.
+        /// The directory.
         path: PathBuf,
-        /// Whose it is.
+        /// The actual owner.
         found: String,
-        /// Whose it should be.
+        /// The expected owner.
         wanted: String,
     },
 }
 
-/// What may be done about one damaged file. Never to remove the directory around it: a server's holds what it has promised to others.
+/// Returns the advice for a damaged file. Never suggests deleting the directory, which holds a server's acknowledged
+/// writes and votes.
 fn remedy(path: &Path) -> &'static str {
     match path.file_name().and_then(|name| name.to_str()) {
-        Some("members.json" | "run.json" | "beginning.json") => "remove this file, it is written anew",
+        Some("members.json" | "run.json" | "beginning.json") => "remove this file, and it will be recreated",
         Some("pod-network.json") => "remove this file, and repeat --overlay and --mtu",
         Some("addresses.json") => "remove this file, and repeat --advertise-address, --advertise-api and --tls-san",
         Some("node.key" | "node.crt") => {
-            "put back a copy of node.key and node.crt, by which the cluster knows this node; without one replace it, see `phalanx node remove --help`"
+            "restore a copy of node.key and node.crt, which identify this node; without a copy, replace the node, see `phalanx node remove --help`"
         }
         Some("ca.key" | "ca.crt") => {
-            "put back a copy of ca.key and ca.crt, which are the same on all servers of the cluster"
+            "restore a copy of ca.key and ca.crt, which are the same on all servers of the cluster"
         }
-        _ => "put back a copy of this one file, it never changes, and leave all beside it as it is",
+        _ => "restore a copy of this file, which never changes, and leave the other files as they are",
     }
 }
 
 impl LayoutError {
-    /// Of a file that a member cannot do without.
+    /// Converts an error on a required file. A missing file counts as damaged.
     pub(super) fn of_needed(error: FileError) -> Self {
         match error.source.kind() {
             std::io::ErrorKind::NotFound => Self::Damaged { path: error.path, why: "it is missing".into() },
-            std::io::ErrorKind::InvalidData => Self::Damaged { path: error.path, why: "it is no text".into() },
+            std::io::ErrorKind::InvalidData => Self::Damaged { path: error.path, why: "it is not text".into() },
             _ => error.into(),
         }
     }
@@ -152,30 +153,30 @@ pub struct ClusterFile {
     pub format: u32,
     /// The cluster's name.
     pub cluster: String,
-    /// The address that all its servers answer together; clients need not know which of them live.
+    /// The API address that all servers share, so that clients need no failover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub api: Option<SocketAddr>,
-    /// What runs the pods that name no runtime class.
+    /// The runtime for pods without a runtime class.
     #[serde(default)]
     pub runtime: DefaultRuntime,
-    /// The ranges that it was told to have.
+    /// The pod and Service ranges, if they were specified.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<ClusterNetwork>,
-    /// Where clients of Ingresses come in.
+    /// The ports for Ingress traffic.
     #[serde(default)]
     pub ingress: IngressPorts,
-    /// Where its first node answers as a kubelet does; see [`ClusterFile::kubelet_port_of`].
+    /// The kubelet port of the first node; see [`ClusterFile::kubelet_port_of`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubelet_port: Option<u16>,
-    /// Where its nodes send traces, since its last start.
+    /// The trace endpoint given at the last start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub traces: Option<String>,
-    /// Its nodes in the order of their making.
+    /// The nodes, in order of creation.
     pub nodes: Vec<ClusterNode>,
 }
 
 impl ClusterFile {
-    /// Where a node answers as a kubelet does: `n2` one port above `n1`, since they share the machine's addresses.
+    /// Returns a node's kubelet port. The nodes share one machine, so `n2` uses the port after that of `n1`, and so on.
     pub fn kubelet_port_of(&self, name: &str) -> Option<u16> {
         let number: u16 = name.strip_prefix('n')?.parse().ok()?;
         self.kubelet_port?.checked_add(number.checked_sub(1)?)
@@ -186,9 +187,9 @@ impl ClusterFile {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterNode {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Part of the control plane.
+    /// Whether the node is part of the control plane.
     pub server: bool,
 }
 
@@ -202,7 +203,7 @@ pub struct NodeFile {
     pub cluster_id: String,
     /// Name of the cluster.
     pub cluster: String,
-    /// Its ranges of addresses.
+    /// The cluster's pod and Service ranges.
     #[serde(default)]
     pub network: ClusterNetwork,
     /// This member.
@@ -210,12 +211,12 @@ pub struct NodeFile {
 }
 
 impl NodeFile {
-    /// Whose the directory is, for people.
+    /// Describes the directory's owner for error messages.
     pub(super) fn owner(&self) -> String {
         format!("node {} of cluster {}", self.member.name, self.cluster)
     }
 
-    /// The command that starts it in its directory.
+    /// Returns the command that starts this member in `dir`.
     pub fn command(&self, dir: &Path) -> String {
         let role = match self.member.role() {
             TokenRole::Server => "server",
@@ -232,13 +233,13 @@ impl NodeFile {
 pub struct RunFile {
     /// Process id.
     pub pid: i32,
-    /// When that process started, in clock ticks since boot: a recycled pid has another.
+    /// The process's start time, in clock ticks since boot. Detects a reused pid.
     pub start_ticks: u64,
-    /// Inode of the directory that it runs in: a copy of the directory has another, and must not pass for running.
+    /// The inode of the node's directory, so that a copy of the directory does not appear to be running.
     #[serde(default)]
     pub inode: Option<u64>,
-    /// Which start of the machine it lives in. Each start begins much the same programs at much the same times, so that after a power cut another
-    /// process may have both this number and this time. Earlier versions do not say it.
+    /// The machine's boot ID. Boots are repetitive, so after a power failure another process may have both the same pid
+    /// and the same start time. Older versions do not write this field.
     #[serde(default)]
     pub boot: Option<String>,
 }
@@ -263,13 +264,13 @@ impl ClusterDir {
         NodeDir(self.0.join("nodes").join(name))
     }
 
-    /// What `up` made here, if anything.
+    /// Loads the cluster that `up` created here, if any.
     pub fn load(&self) -> Result<Option<ClusterFile>, LayoutError> {
         check_directory(&self.0)?;
         load_versioned(&self.cluster_file())
     }
 
-    /// Refuses the directory of a single member, for who looks for a cluster that `up` made: to make one there is not what would help.
+    /// Fails if this is the directory of a single member, where creating an `up` cluster would be a mistake.
     pub(super) fn refuse_member(&self) -> Result<(), LayoutError> {
         let place = NodeDir(self.0.clone());
         let Some(node) = place.known()? else { return Ok(()) };
@@ -277,13 +278,13 @@ impl ClusterDir {
             true => node.owner(),
             false => format!("{} (`{}` starts it)", node.owner(), node.command(&self.0)),
         };
-        Err(LayoutError::Other { path: self.0.clone(), found, wanted: "a cluster that `phalanx up` made".into() })
+        Err(LayoutError::Other { path: self.0.clone(), found, wanted: "a cluster created by `phalanx up`".into() })
     }
 
-    /// Records what `up` made here: from now on it is a cluster, and is resumed.
+    /// Writes `cluster.json`. From then on, `up` resumes this cluster.
     pub fn save(&self, file: &ClusterFile) -> Result<(), LayoutError> {
         if self.begun()?.is_some() {
-            // In one step: never both, and never neither.
+            // The rename is atomic, so exactly one of the two files exists at any time.
             save(&self.beginning(), file)?;
             let renamed = std::fs::rename(self.beginning(), self.cluster_file()).and_then(|()| sync_directory(&self.0));
             return renamed.map_err(|source| FileError { verb: "rename", path: self.beginning(), source }.into());
@@ -295,8 +296,8 @@ impl ClusterDir {
         self.0.join("beginning.json")
     }
 
-    /// Records what is about to be made here for the first time, if there is room for it. Nodes that are known already belong to something that was
-    /// not made by this start, and must outlive its failure: then nothing is recorded.
+    /// Records that a first start is in progress, after checking the free disk space. Does nothing if one of the nodes
+    /// already exists, because that node must survive a failure of this start.
     pub fn begin(&self, file: &ClusterFile) -> Result<(), LayoutError> {
         if file.nodes.iter().any(|node| self.node(&node.name).holds_member()) {
             return Ok(());
@@ -305,17 +306,16 @@ impl ClusterDir {
         save(&self.beginning(), file)
     }
 
-    /// What was about to be made here when its first start was broken off.
+    /// Loads the record of an interrupted first start, if any.
     pub fn begun(&self) -> Result<Option<ClusterFile>, LayoutError> {
         load_versioned(&self.beginning())
     }
 
-    /// Takes the directory for whoever starts its cluster, or runs it in this process, until the file is dropped; `None` while another
-    /// has it.
+    /// Locks the directory until the returned file is dropped. Returns `None` if it is already locked.
     pub fn lock(&self) -> Result<Option<File>, LayoutError> {
         let path = self.0.join("lock");
         let failed = |source| match LayoutError::from(FileError { verb: "lock", path: path.clone(), source }) {
-            // As after a start with `sudo`.
+            // Typical after a start with `sudo`.
             LayoutError::Foreign(why) => LayoutError::Foreign(format!("{why}, or choose another directory with --dir")),
             error => error,
         };
@@ -348,17 +348,17 @@ impl NodeDir {
         self.0.join("addresses.json")
     }
 
-    /// Local control socket.
+    /// The admin socket.
     pub fn admin_socket(&self) -> PathBuf {
         self.0.join("admin.sock")
     }
 
-    /// Where the other servers of this machine get the sockets of the address that they share.
+    /// The socket through which other local servers receive the listeners of the shared API address.
     pub fn api_socket(&self) -> PathBuf {
         self.0.join("api.sock")
     }
 
-    /// What the process says.
+    /// The process log.
     pub fn log(&self) -> PathBuf {
         self.0.join("log")
     }
@@ -373,27 +373,27 @@ impl NodeDir {
         self.0.join("agent")
     }
 
-    /// Manifests of static pods, for whoever looks after the machine to put there.
+    /// The directory for static pod manifests.
     pub fn manifests(&self) -> PathBuf {
         self.0.join("manifests")
     }
 
-    /// Which requests a server records, for whoever looks after the cluster to put there: one file for all servers of a cluster's directory.
+    /// The audit policy, shared by all servers in a cluster directory.
     pub fn audit_policy(&self) -> PathBuf {
         shared(&self.0).join("audit-policy.yaml")
     }
 
-    /// Whose tokens a server believes beside the cluster's own; likewise.
+    /// The configuration of trusted OIDC issuers, shared by all servers in a cluster directory.
     pub fn authentication(&self) -> PathBuf {
         shared(&self.0).join("authentication.yaml")
     }
 
-    /// What a server encrypts, and with which keys; likewise.
+    /// The configuration of encryption at rest, shared by all servers in a cluster directory.
     pub fn encryption(&self) -> PathBuf {
         shared(&self.0).join("encryption.yaml")
     }
 
-    /// Which backups servers make by themselves; likewise.
+    /// The backup schedule, shared by all servers in a cluster directory.
     pub fn backup(&self) -> PathBuf {
         shared(&self.0).join("backup.yaml")
     }
@@ -403,41 +403,43 @@ impl NodeDir {
         self.0.join("run.json")
     }
 
-    /// Where kubeconfigs may lie that a server looks after: in its own directory, and in that of its cluster.
+    /// Returns the paths of the kubeconfigs that a server maintains: in its own directory and in the cluster's.
     pub fn kubeconfigs(&self) -> Vec<PathBuf> {
         let mut dirs = vec![self.0.as_path(), shared(&self.0)];
         dirs.dedup();
         dirs.into_iter().map(|dir| dir.join("kubeconfig")).collect()
     }
 
-    /// Whether it lies in a cluster's directory, beside those of all its nodes that `up` has started on this machine.
+    /// Returns whether this directory is inside a cluster directory, as those created by `up` are.
     pub fn is_in_cluster(&self) -> bool {
         shared(&self.0) != self.0
     }
 
-    /// The other nodes of the same cluster's directory.
+    /// Returns the other node directories in the same cluster directory.
     pub fn neighbours(&self) -> Vec<NodeDir> {
         let nodes = self.0.parent().filter(|nodes| nodes.ends_with("nodes"));
         let entries = nodes.and_then(|nodes| std::fs::read_dir(nodes).ok()).into_iter().flatten().flatten();
         entries.map(|entry| NodeDir(entry.path())).filter(|node| node.0 != self.0).collect()
     }
 
-    /// Whose directory it is; `None` when nobody has joined from it.
+    /// Loads `node.json`. Returns `None` if no member has joined from this directory.
     pub fn known(&self) -> Result<Option<NodeFile>, LayoutError> {
         load_versioned(&self.node_file())
     }
 
-    /// The same of a directory in which `server` or `agent` has run, and not `up`.
+    /// Like [`known`](Self::known), but only for a standalone `server` or `agent`.
     pub fn known_alone(&self) -> Option<NodeFile> {
         self.known().ok().flatten().filter(|_| !self.is_in_cluster())
     }
 
-    /// Who this member is; `None` when it has not joined yet. Refuses another member's directory, and a store whose owner is not known:
-    /// whoever began anew there would overwrite the keys of a cluster.
+    /// Loads the identity of the member `name`. Returns `None` if it has not joined yet.
+    ///
+    /// Rejects another member's directory. Also rejects a store without `node.json`, because a fresh start would
+    /// overwrite that cluster's keys.
     pub fn load(&self, name: &str) -> Result<Option<NodeFile>, LayoutError> {
         check_directory(&self.0)?;
         let Some(file) = self.known()? else {
-            let why = || "it is missing, and there is a server's store beside it".to_owned();
+            let why = || "it is missing, although the directory contains a server's store".to_owned();
             return match self.store().exists() && !self.entering().exists() {
                 true => Err(LayoutError::Damaged { path: self.node_file(), why: why() }),
                 false => Ok(None),
@@ -457,7 +459,7 @@ impl NodeDir {
         self.0.join("entering")
     }
 
-    /// Begins a first start. What an earlier one has left that was interrupted makes room.
+    /// Marks a first start as in progress, and deletes the store of an interrupted one.
     pub(super) fn enter(&self) -> Result<(), LayoutError> {
         let entering = self.entering();
         if entering.exists() && self.store().exists() {
@@ -467,7 +469,7 @@ impl NodeDir {
         Ok(replace(&entering, b"", 0o644, Survives::Process)?)
     }
 
-    /// From now on the store counts: it may make promises to others.
+    /// Marks the first start as complete. From now on the store may vote and acknowledge writes, and must be kept.
     pub(super) fn entered(&self) -> Result<(), LayoutError> {
         let entering = self.entering();
         let removed = match std::fs::remove_file(&entering) {
@@ -477,13 +479,13 @@ impl NodeDir {
         removed.map_err(|source| FileError { verb: "remove", path: entering, source }.into())
     }
 
-    /// Whether it is a member's, or was.
+    /// Returns whether the directory has a member's identity or store.
     fn holds_member(&self) -> bool {
         self.node_file().exists() || self.store().exists()
     }
 
-    /// Removes who this member was, with all that it knew of its cluster. Only for a cluster that never was: the others of a real one
-    /// count on what this member has promised them.
+    /// Deletes the member's identity and store. Only for a cluster whose first start never completed: a real cluster
+    /// relies on this member's votes and acknowledged writes.
     pub(super) fn forget_member(&self) -> Result<(), LayoutError> {
         let remove = |path: PathBuf| {
             let removed = if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
@@ -498,7 +500,7 @@ impl NodeDir {
         known.into_iter().chain([self.api_socket(), self.node_file()]).try_for_each(remove).map_err(LayoutError::from)
     }
 
-    /// Records who this member is.
+    /// Writes `node.json`.
     pub fn save(&self, file: &NodeFile) -> Result<(), LayoutError> {
         save(&self.node_file(), file)
     }
@@ -508,7 +510,7 @@ impl NodeDir {
         save(&self.run_file(), run)
     }
 
-    /// The running process, as recorded, unless the machine was started again since.
+    /// Loads `run.json`. Returns `None` if it predates the last reboot or was copied from another directory.
     pub fn running(&self) -> Result<Option<RunFile>, LayoutError> {
         let (here, now) = (self.inode(), boot_id());
         let run: Option<RunFile> = load(&self.run_file())?;
@@ -516,29 +518,29 @@ impl NodeDir {
         Ok(run.filter(|run| run.boot.as_ref().is_none_or(|boot| *boot == now)))
     }
 
-    /// What tells this directory from a copy of it; `None` when it cannot be asked.
+    /// Returns the directory's inode, which distinguishes it from a copy, or `None` on error.
     pub fn inode(&self) -> Option<u64> {
         std::fs::metadata(&self.0).ok().map(|meta| std::os::unix::fs::MetadataExt::ino(&meta))
     }
 
-    /// The members as last seen.
+    /// Loads the last known members.
     pub fn members(&self) -> Result<Vec<MemberRecord>, LayoutError> {
         Ok(load(&self.0.join("members.json"))?.unwrap_or_default())
     }
 
-    /// Remembers the members.
+    /// Saves the known members.
     pub fn save_members(&self, members: &[MemberRecord]) -> Result<(), LayoutError> {
         save(&self.0.join("members.json"), &members)
     }
 
-    /// Counts this boot and returns its number, which is higher than any before: durable before it is used, since two
-    /// boots with one number could not be told apart by the others. `now_s` is in seconds since the epoch.
+    /// Increments and returns the incarnation number. It is synced to disk first, because other members could not
+    /// distinguish two starts with the same number. `now_s` is in seconds since the epoch.
     pub fn next_incarnation(&self, now_s: i64) -> Result<u64, LayoutError> {
         let path = self.0.join("incarnation");
         let next = match load::<u64>(&path) {
             Ok(Some(last)) => last + 1,
             Ok(None) if !self.holds_member() => 1,
-            // The others know the last one, and let in no earlier boot. Nobody has been started once a second since the epoch.
+            // The counter is lost, and other members reject lower numbers. The current time exceeds any real count.
             Ok(None) | Err(LayoutError::Damaged { .. }) => u64::try_from(now_s).unwrap_or_default().max(1),
             Err(error) => return Err(error),
         };
@@ -547,18 +549,19 @@ impl NodeDir {
     }
 }
 
-/// Where images are kept for a directory, a cluster's or a node's: all nodes below a cluster's directory share them, and `phalanx image`
-/// finds them there.
+/// Returns the image directory for a cluster or node directory. All nodes in a cluster directory share it with `phalanx
+/// image`.
 pub fn images(dir: &Path) -> PathBuf {
     shared(dir).join("images")
 }
 
-/// Where seccomp profiles are for an ordinary user's nodes.
+/// Returns the directory of seccomp profiles for rootless nodes.
 pub fn seccomp(dir: &Path) -> PathBuf {
     shared(dir).join("seccomp")
 }
 
-/// Where an ordinary user's nodes find what their pods share, see [`phalanx_rootless`]: one for all nodes below a cluster's directory.
+/// Returns the directory of the rootless pod host (see [`phalanx_rootless`]), which all nodes in a cluster directory
+/// share.
 pub fn pod_host(dir: &Path) -> PathBuf {
     shared(dir).join("pod-host")
 }
@@ -567,17 +570,17 @@ fn shared(dir: &Path) -> &Path {
     dir.parent().filter(|nodes| nodes.ends_with("nodes")).and_then(Path::parent).unwrap_or(dir)
 }
 
-/// Makes a directory with all above it.
+/// Creates a directory and its parents.
 pub fn make_directory(path: &Path) -> Result<(), LayoutError> {
     check_directory(path)?;
     std::fs::create_dir_all(path).map_err(|source| LayoutError::Make { path: path.into(), source })
 }
 
-/// Refuses a disk with so little room for a new cluster, whose store would take nothing there.
+/// Fails if the disk is so full that a new cluster's store would reject writes.
 pub(super) fn refuse_full_disk(path: &Path, free_bytes: Option<u64>) -> Result<(), LayoutError> {
     match free_bytes {
         Some(free) if free < RESERVE_BYTES => Err(LayoutError::Full { path: path.into() }),
-        // What nobody can say is taken for room: the first write will tell.
+        // If the free space is unknown, the first write will report a full disk.
         _ => Ok(()),
     }
 }
@@ -598,7 +601,7 @@ pub(super) fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Layout
     serde_json::from_str(&text).map(Some).map_err(|e| LayoutError::Damaged { path: path.into(), why: e.to_string() })
 }
 
-/// Checks the format before the rest: a newer file need not fit our types.
+/// Checks the format version first, because a newer file may not deserialize.
 fn load_versioned<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LayoutError> {
     #[derive(Deserialize)]
     struct Versioned {
@@ -652,7 +655,7 @@ mod tests {
         let refused = |free| refuse_full_disk(Path::new("/c"), free);
         assert!([None, Some(RESERVE_BYTES)].into_iter().all(|free| refused(free).is_ok()));
         let why = refused(Some(RESERVE_BYTES - 1)).expect_err("full").to_string();
-        assert_eq!(why, "the disk of /c is full: a server needs 32 MiB there; make room, and start it again");
+        assert_eq!(why, "the disk of /c is full: a server needs 32 MiB there; free up space and start it again");
     }
 
     #[test]
@@ -684,12 +687,15 @@ mod tests {
         std::fs::create_dir(here.store()).expect("made");
         std::fs::remove_file(here.node_file()).expect("removed");
         assert!(
-            here.load("n1").expect_err("whose?").to_string().contains("it is missing, and there is a server's store")
+            here.load("n1")
+                .expect_err("whose?")
+                .to_string()
+                .contains("it is missing, although the directory contains a server's store")
         );
 
         std::fs::write(here.node_file(), r#"{"format": 9, "future": true}"#).expect("write");
         let error = here.load("n1").expect_err("newer").to_string();
-        assert!(error.contains("newer Phalanx (format 9, this one knows 1)") && !error.contains('\n'), "{error}");
+        assert!(error.contains("newer Phalanx (format 9, this one supports 1)") && !error.contains('\n'), "{error}");
 
         std::fs::write(here.node_file(), "{").expect("write");
         let error = here.load("n1").expect_err("damaged");
@@ -697,7 +703,7 @@ mod tests {
         assert!(
             error
                 .to_string()
-                .ends_with("put back a copy of this one file, it never changes, and leave all beside it as it is")
+                .ends_with("restore a copy of this file, which never changes, and leave the other files as they are")
         );
     }
 }

@@ -1,17 +1,16 @@
-//! Who belongs to the cluster: member records, join tokens and the admission of a new machine, over the store.
+//! Cluster membership: member records, join tokens and the admission of new machines, all kept in the store.
 //!
 //! ```text
 //! /phalanx/cluster           {id, name, network, nextIndex}
 //! /phalanx/members/<name>    MemberRecord
 //! /phalanx/tokens/<id>       TokenRecord
-//! /phalanx/authority         Roots, once there has been a second one
-//! /phalanx/lost/<name>       nodes that the leader has declared lost, with their boot
-//! /phalanx/joining/<name>    SHA-256 of the key by which a machine was let in: it may ask again until it has come
-//! /phalanx/voteless/<name>   servers whose vote somebody took
-//! /phalanx/removed/<name>    up to when certificates of the name belong to machines that are gone, see `departed`
+//! /phalanx/authority         Roots, from the first CA rotation on
+//! /phalanx/lost/<name>       the incarnation of a node that the leader has declared lost
+//! /phalanx/joining/<name>    SHA-256 of an admitted machine's key, which may repeat its join until it has connected
+//! /phalanx/voteless/<name>   marks a demoted server
+//! /phalanx/removed/<name>    the cutoff time for the name's revoked certificates, see `departed`
 //! ```
-//! Must never give two members one index, or let a machine take a name that is another's. Called by the servers' side of
-//! `member`.
+//! Two members never have the same index or the same name.
 pub(super) mod departed;
 pub(crate) mod enroll;
 pub(super) mod list;
@@ -43,83 +42,83 @@ use phalanx_store::{Compare, Consistency, Op, RangeRequest, Revision, Store, Sto
 pub(super) const CLUSTER_KEY: &str = "/phalanx/cluster";
 /// Prefix of the member records.
 pub const MEMBERS_PREFIX: &str = "/phalanx/members/";
-/// Where the roots are, out of the API's reach.
+/// The key of the root certificates and their private keys. The Kubernetes API does not expose it.
 pub(super) const ROOTS_KEY: &str = "/phalanx/authority";
 const TOKENS_PREFIX: &str = "/phalanx/tokens/";
 const LOST_PREFIX: &str = "/phalanx/lost/";
 const JOINING_PREFIX: &str = "/phalanx/joining/";
-/// The names by which pods reach the API; in the certificates of servers alone.
+/// The names by which pods reach the API. Only server certificates contain them.
 pub const API_NAMES: [&str; 4] =
     ["kubernetes", "kubernetes.default", "kubernetes.default.svc", "kubernetes.default.svc.cluster.local"];
-/// How often a write that met another is tried again.
+/// How often a write is retried after a conflict.
 const CONFLICT_RETRIES_MAX: usize = 32;
-/// A label of DNS, since the name is one in certificates (RFC 1123).
+/// Node names appear in certificates as DNS labels (RFC 1123).
 const NODE_NAME_CHARS_MAX: usize = 63;
 
 /// `/phalanx/cluster`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterRecord {
-    /// Unique id.
+    /// The cluster's unique ID.
     pub id: String,
-    /// Its name.
+    /// The cluster's name.
     pub name: String,
-    /// Its ranges of addresses.
+    /// The pod and Service ranges.
     #[serde(default)]
     pub network: ClusterNetwork,
     /// The index of the next member.
     pub next_index: u32,
 }
 
-/// Why something about members failed. The text is for the person at the machine.
+/// A failed membership operation. The message is meant for the operator.
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
-    /// The store did not do it.
+    /// The store operation failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The token is no good.
+    /// The join token is invalid.
     #[error(transparent)]
     Token(#[from] TokenError),
-    /// The machine's signing request, or its earlier certificate, is no good, or the authority cannot sign.
+    /// The machine's signing request or previous certificate is invalid, or the CA cannot sign.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
-    /// The name is another machine's.
+    /// Another machine has the name.
     #[error(
-        "a node named {0} is a member already; choose another name, or start that node from its own directory. If its machine is gone for good, run `phalanx node remove {0}` on a server first"
+        "a node named {0} is a member already; choose another name, or start that node from its own directory. If its machine is permanently gone, run `phalanx node remove {0}` on a server first"
     )]
     Taken(String),
     /// The request cannot be granted.
     #[error("{0}")]
     Refused(String),
-    /// What the store holds is not what it should be.
+    /// A record in the store cannot be parsed.
     #[error("the record {key} in the store is damaged")]
     Damaged {
-        /// Which.
+        /// The record's key.
         key: String,
-        /// What the parser said.
+        /// The parse error.
         source: serde_json::Error,
     },
-    /// The store does not hold what every cluster has.
+    /// A required record is missing from the store.
     #[error("the record {key} in the store is damaged: it is missing")]
     Missing {
-        /// Which.
+        /// The record's key.
         key: &'static str,
     },
 }
 
-/// The members of one cluster.
+/// Reads and writes the membership records of a cluster.
 #[derive(Clone)]
 pub struct Membership {
     store: Arc<dyn Store>,
 }
 
 impl Membership {
-    /// Over a server's store.
+    /// Creates a handle on a server's store.
     pub fn new(store: Arc<dyn Store>) -> Self {
         Self { store }
     }
 
-    /// Writes the first records of a new cluster. Harmless when they are there.
+    /// Writes the first records of a new cluster. Does nothing if they exist.
     pub async fn found(&self, cluster: &ClusterRecord, first: &MemberRecord) -> Result<(), MembershipError> {
         let txn = Txn {
             compares: vec![Compare::Exists { key: CLUSTER_KEY.into() }],
@@ -133,13 +132,13 @@ impl Membership {
         Ok(())
     }
 
-    /// All members, by name.
+    /// Returns all members, sorted by name.
     pub async fn members(&self, consistency: Consistency) -> Result<Vec<MemberRecord>, MembershipError> {
         let range = self.store.range(RangeRequest::prefix(MEMBERS_PREFIX), consistency).await?;
         range.kvs.iter().map(|kv| decoded(&kv.key, &kv.value)).collect()
     }
 
-    /// Makes a token and remembers it.
+    /// Creates and stores a join token.
     pub async fn create_token(
         &self,
         api: &str,
@@ -152,7 +151,7 @@ impl Membership {
         Ok(token)
     }
 
-    /// Lets a machine in: checks its clock, token and name, gives it an index and a certificate.
+    /// Admits a machine: checks its clock, token and name, then assigns an index and issues a certificate.
     pub async fn admit(
         &self,
         authority: &Authority,
@@ -163,17 +162,18 @@ impl Membership {
         check_name(&request.node)?;
         for _ in 0..CONFLICT_RETRIES_MAX {
             let last = self.last_of(&request.node).await?;
-            // Before the machine is recorded: one that cannot be given a certificate that counts must not take a name.
+            // Sign first, so that a machine that cannot get a valid certificate does not reserve a name.
             last.check_free(&request.node, now_s)?;
             let issued = self.sign(authority, request, last.until_s).await?;
             if let Some((cluster, member)) = self.enrol(request, last.revision).await? {
                 return self.answer(authority, cluster, member, issued).await;
             }
         }
-        Err(MembershipError::Refused("too many machines join at once; try again".into()))
+        Err(MembershipError::Refused("too many machines are joining at once; try again".into()))
     }
 
-    /// Lets a machine back in whose certificate has ended, under its own name. `previous` is that certificate: only who has its key may.
+    /// Readmits a member whose certificate has expired. The request must be signed with the key of that certificate,
+    /// `previous`.
     pub async fn readmit(
         &self,
         authority: &Authority,
@@ -184,11 +184,11 @@ impl Membership {
         self.check_token(request, now_s).await?;
         let node = &request.node;
         if previous.node() != Some(node) || !previous.is_asked_by_its_holder(&request.csr_pem) {
-            return Err(MembershipError::Refused(format!("this machine does not show that it is the node {node}")));
+            return Err(MembershipError::Refused(format!("this machine cannot prove that it is the node {node}")));
         }
         let member = self.member(node).await?.ok_or_else(|| {
             MembershipError::Refused(format!(
-                "{node} is not a member of this cluster any more; join with an empty directory, as a new node"
+                "{node} is no longer a member of this cluster; join with an empty directory, as a new node"
             ))
         })?;
         if member.role() != request.role {
@@ -200,7 +200,7 @@ impl Membership {
         self.answer(authority, cluster, member, issued).await
     }
 
-    /// Whether who asks has a token that counts, and a clock that goes right.
+    /// Checks the join token and the clock of a joining machine.
     pub(super) async fn check_token(&self, request: &JoinRequest, now_s: i64) -> Result<(), MembershipError> {
         check_clock(request.clock_s, now_s).map_err(MembershipError::Refused)?;
         let token = self.read::<TokenRecord>(&format!("{TOKENS_PREFIX}{}", key_part(&request.token_id)?)).await?;
@@ -215,7 +215,7 @@ impl Membership {
     ) -> Result<IssuedCertificate, MembershipError> {
         let (cluster, _) = self.cluster().await?;
         let (csr_pem, node) = (&request.csr_pem, &request.node);
-        // All that members ask each other for. By addresses clients look for servers: who is none must not pass for one.
+        // Members verify only this name. Clients verify servers by address, so only servers get addresses.
         let mut names = vec![server_name(&cluster.name, node)];
         Ok(match request.role {
             TokenRole::Witness => authority.sign_witness_after(after_s, csr_pem, node, &names)?,
@@ -252,18 +252,19 @@ impl Membership {
         })
     }
 
-    /// One member, if it is one.
+    /// Returns the member with this name, if any.
     pub async fn member(&self, name: &str) -> Result<Option<MemberRecord>, MembershipError> {
         Ok(self.read(&member_key(name)).await?.map(|(member, _)| member))
     }
 
-    /// The authority's roots and their revision; `None` while the cluster has had one alone, which its servers have on disk.
+    /// Returns the CA's roots and their revision. Returns `None` before the first rotation, when the only root is on
+    /// the servers' disks.
     pub async fn roots(&self, consistency: Consistency) -> Result<Option<(Roots, Revision)>, MembershipError> {
         let (found, _) = self.store.get(ROOTS_KEY, consistency).await?;
         found.map(|kv| Ok((decoded(ROOTS_KEY, &kv.value)?, kv.mod_revision))).transpose()
     }
 
-    /// Changes the roots; `revision` is that of the ones that were read. Gives that of the new ones, or `None` if somebody else has changed them.
+    /// Replaces the roots if they are still at `revision`. Returns the new revision, or `None` on a conflict.
     pub async fn write_roots(
         &self,
         roots: &Roots,
@@ -278,8 +279,8 @@ impl Membership {
         Ok(done.succeeded.then_some(done.revision))
     }
 
-    /// One transaction takes the next index and writes the member, so that an index is never given twice. `None`: somebody else wrote
-    /// meanwhile. A machine that was let in and has not come yet, since it was interrupted, is known by its key and gets what it had.
+    /// Allocates the next index and writes the member in one transaction. Returns `None` on a conflict. A machine that
+    /// repeats an interrupted join is recognized by its key and gets its existing record.
     async fn enrol(
         &self,
         request: &JoinRequest,
@@ -301,7 +302,7 @@ impl Membership {
         let member = MemberRecord {
             name: request.node.clone(),
             index: index_of(number, &taken, |index| cluster.network.node(index).is_some()),
-            // Never given again: Raft knows a server by it for ever.
+            // Raft IDs are never reused.
             server_id: (request.role == TokenRole::Server).then_some(u64::from(number)),
             agent: request.role != TokenRole::Witness,
             transport: String::new(),
@@ -324,7 +325,7 @@ impl Membership {
         Ok(self.store.txn(txn).await?.succeeded.then_some((cluster, member)))
     }
 
-    /// A member says where it is now. Only its addresses can change.
+    /// Updates a member's addresses.
     pub async fn update_addresses(
         &self,
         name: &str,
@@ -349,17 +350,17 @@ impl Membership {
         Err(MembershipError::Refused(format!("the record of {name} keeps changing; try again")))
     }
 
-    /// Remembers that the leader has declared a node lost.
+    /// Records that the leader has declared a node lost.
     pub async fn mark_lost(&self, node: &str, incarnation: u64) -> Result<(), MembershipError> {
         self.mark(&[(node.to_owned(), Some(incarnation))]).await
     }
 
-    /// The node is back.
+    /// Records that a lost node has returned.
     pub async fn mark_back(&self, node: &str) -> Result<(), MembershipError> {
         self.mark(&[(node.to_owned(), None)]).await
     }
 
-    /// Both, of several nodes together: lost ones with their boot.
+    /// Marks several nodes as lost (with their incarnation) or returned, in one transaction.
     pub(super) async fn mark(&self, marks: &[Mark]) -> Result<(), MembershipError> {
         let write = |(node, lost): &Mark| {
             let key = format!("{LOST_PREFIX}{node}");
@@ -372,7 +373,7 @@ impl Membership {
         Ok(())
     }
 
-    /// The nodes that are lost.
+    /// Returns the names of the lost nodes.
     pub async fn lost(&self) -> Result<Vec<String>, MembershipError> {
         let range = self.store.range(RangeRequest::prefix(LOST_PREFIX), Consistency::Local).await?;
         Ok(range.kvs.iter().filter_map(|kv| kv.key.strip_prefix(LOST_PREFIX).map(str::to_owned)).collect())
@@ -388,13 +389,13 @@ impl Membership {
     }
 }
 
-/// The index of a new member: the next, or one that is free again where the ranges of pods' addresses do not reach further.
+/// Returns the index for a new member: `next`, or a freed index if the pod range has no subnet for `next`.
 fn index_of(next: u32, taken: &BTreeSet<u32>, has_range: impl Fn(u32) -> bool) -> u32 {
     let free = || (1..next).find(|index| !taken.contains(index) && has_range(*index));
     if has_range(next) { next } else { free().unwrap_or(next) }
 }
 
-/// Whether `name` can be a node's.
+/// Checks that `name` is a valid node name.
 pub fn check_name(name: &str) -> Result<(), MembershipError> {
     let good = !name.is_empty()
         && name.len() <= NODE_NAME_CHARS_MAX
@@ -405,11 +406,11 @@ pub fn check_name(name: &str) -> Result<(), MembershipError> {
         return Ok(());
     }
     Err(MembershipError::Refused(format!(
-        "{name:?} cannot be the name of a node: use 1 to {NODE_NAME_CHARS_MAX} of a-z, 0-9 and -, not - at either end"
+        "{name:?} is not a valid node name: use 1 to {NODE_NAME_CHARS_MAX} characters of a-z, 0-9 and -, with no - at either end"
     )))
 }
 
-/// A part of a key that comes from outside must not reach another key.
+/// Validates untrusted input that becomes part of a key, so that it cannot address another key.
 fn key_part(text: &str) -> Result<&str, MembershipError> {
     if text.bytes().all(|b| b.is_ascii_alphanumeric()) && text.len() <= NODE_NAME_CHARS_MAX {
         Ok(text)

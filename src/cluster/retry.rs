@@ -1,23 +1,20 @@
-//! Trying again, said once: what may not work yet, such as a port that is not free or a server that is busy, is tried until it does, fails for
-//! good, or its time is over.
-//!
-//! Must never be used for what may not be done twice.
+//! Retries an idempotent operation after transient errors, such as a port that is still in use or a busy server.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Does `work` until it is done, with a pause in between, for as long as its failures may pass and `patience` lasts. Answers with the last failure
-/// then.
+/// Calls `work` until it succeeds, fails permanently, or `timeout` has elapsed, sleeping for `pause` between attempts.
+/// Returns the last result.
 pub(super) async fn retry<T, E, Fut: Future<Output = Result<T, E>>>(
-    (patience, pause): (Duration, Duration),
-    may_pass: impl Fn(&E) -> bool,
+    (timeout, pause): (Duration, Duration),
+    is_transient: impl Fn(&E) -> bool,
     mut work: impl FnMut() -> Fut,
 ) -> Result<T, E> {
     let begun = Instant::now();
     loop {
         match work().await {
-            Err(error) if may_pass(&error) && begun.elapsed() < patience => tokio::time::sleep(pause).await,
+            Err(error) if is_transient(&error) && begun.elapsed() < timeout => tokio::time::sleep(pause).await,
             done => return done,
         }
     }
@@ -27,7 +24,7 @@ pub(super) async fn retry<T, E, Fut: Future<Output = Result<T, E>>>(
 mod tests {
     use super::*;
 
-    /// Fails twice with what may pass, then as told. Answers also with how often it was tried.
+    /// Fails twice with a transient error, then returns `last`. Also returns the number of attempts.
     async fn tried(last: Result<u32, u32>) -> (Result<u32, u32>, u32) {
         let times = (Duration::from_millis(100), Duration::from_millis(40));
         let mut tries = 0;

@@ -118,7 +118,7 @@ fn a_leader_cut_off_is_replaced_by_the_majority() {
     cluster.until("a new leader", |s| s["leader"].as_str().is_some_and(|l| l != first) && state(s, &first) == "Lost");
     // It would say that there is no majority.
     let refused = cluster.refused(&["server", "promote", &first]);
-    assert!(refused.contains(&format!("{first} does not run")), "{refused}");
+    assert!(refused.contains(&format!("{first} is not running")), "{refused}");
     cluster.must(&["chaos", "heal", &first]);
     cluster.all_ready();
 }

@@ -133,15 +133,16 @@ async fn bad_requests_get_one_clear_line() {
         }
         patience *= 2;
     };
-    let says = format!("ConfigMap default/good is not as awaited after {} ms: {{", patience.as_millis());
+    let says =
+        format!("ConfigMap default/good did not reach the expected state within {} ms: {{", patience.as_millis());
     assert!(error.starts_with(&says), "{error}");
     let wait = cluster.wait_for(None, "nothing", never, Duration::from_millis(200)).await;
-    let says = "ConfigMap default/nothing is not as awaited after 200 ms: it does not exist";
+    let says = "ConfigMap default/nothing did not reach the expected state within 200 ms: it does not exist";
     assert_eq!(wait.expect_err("never").to_string(), says);
 
     cluster.kill_node("n1").await.expect("killed");
     let error = cluster.get::<ConfigMap>(None, "good").await.expect_err("nobody is there").to_string();
-    assert_eq!(error, "no server of the cluster runs; start one with start_node");
+    assert_eq!(error, "no server of the cluster is running; start one with start_node");
     assert!(cluster.kill_node("n1").await.expect_err("dead").to_string().starts_with("node n1 is not running"));
     cluster.start_node("n1").await.expect("started again");
     cluster.get::<ConfigMap>(None, "good").await.expect("kept on disk");
@@ -507,7 +508,7 @@ async fn a_cluster_without_a_majority_refuses_in_time_and_recovers() {
     cluster.kill_node("n2").await.expect("killed");
     let refused = async {
         let error = cluster.apply(&config_map("lost", &[])).await.expect_err("one of three").to_string();
-        assert!(error.starts_with("the cluster did not do it within 10 s: "), "{error}");
+        assert!(error.starts_with("the cluster did not complete the request within 10 s: "), "{error}");
     };
     // The processor has nothing to do with this one meanwhile.
     tokio::join!(refused, a_watch_leaves_a_server_that_is_cut_off());
@@ -567,7 +568,7 @@ async fn a_program_that_was_started_to_hold_a_container_starts_no_cluster() {
         return;
     }
     let error = Cluster::builder().start().await.expect_err("refused").to_string();
-    assert!(error.ends_with("have `main` begin with phalanx::runtime::shim::run_shim_if_invoked()"), "{error}");
+    assert!(error.ends_with("call phalanx::runtime::shim::run_shim_if_invoked() at the start of `main`"), "{error}");
 }
 
 #[tokio::test]

@@ -33,7 +33,7 @@ fn machines_join_without_naming_addresses_and_are_told_where_that_cannot_work() 
     assert!(said.contains("the server h1 listens on 127.0.0.1:") && said.contains("--listen ADDR:PORT"), "{said}");
     let token = again(&mut world, &["--listen", "10.20.0.1:0"]);
     let said = refused(&world, &token, &["--listen", "127.0.0.1:0"]);
-    assert!(said.contains("h2 is to listen on 127.0.0.1, ") && said.contains("leave out --listen"), "{said}");
+    assert!(said.contains("h2 would listen on 127.0.0.1, ") && said.contains("omit --listen"), "{said}");
 
     world.start_alone(1, "agent", Some(&token), &[]);
     world.start_alone(2, "server", Some(&token), &[]);

@@ -1,10 +1,11 @@
-//! A member's ports: they are chosen at the first start, and every later one binds the same, since the others look for it there. A machine may
-//! have another address by then, or its user want another port: what the flags say is done, and the member tells the others where it is.
+//! Chooses and binds a member's addresses and ports.
 //!
-//! Who joins a cluster of other machines without being told an address listens on the one from which it reaches them, at the default
-//! ports unless they are taken. Everybody else begins on 127.0.0.1, at ports that the system chooses.
+//! Ports are chosen at the first start. Every later start binds the same ones, because other members dial them. Only
+//! flags change a recorded port; the member then announces its new address.
 //!
-//! Must never take another port than the one that is known, unless it is told to: others may look for the member in vain. Called by `member`.
+//! A member that joins a cluster on other machines without an explicit address listens on the source address of its
+//! route to them, on the default ports unless those are in use. Any other member starts on 127.0.0.1, on ephemeral
+//! ports.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
@@ -25,78 +26,84 @@ use phalanx_security::renewal::RENEW_AFTER;
 pub const TRANSPORT_PORT: u16 = 7443;
 /// The default TCP port of a server's API.
 pub const API_PORT: u16 = 6443;
-/// How long a join waits for the addresses of a name.
-const RESOLVE_DEADLINE: Duration = Duration::from_secs(10);
+/// Timeout for resolving the server's name during a join.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a process that was killed may hold its ports.
-const LAST_LIFE_MAX: Duration = Duration::from_secs(3);
+const REBIND_TIMEOUT: Duration = Duration::from_secs(3);
 const LISTEN_RETRY: Duration = Duration::from_millis(10);
-/// This machine alone, at a port that the system chooses.
-const HERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+/// Loopback, with an ephemeral port.
+const LOOPBACK: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-/// Where a member listens, by its record and its flags: its transport, and the HTTPS face that it has as a server.
+/// Returns the listen addresses of a member, from its record and its flags: `[transport, API]`.
 pub(crate) fn places(config: &MemberConfig, member: &MemberRecord) -> [SocketAddr; 2] {
     let known = |at: &str| at.parse::<SocketAddr>().ok();
     let api = member.api.as_deref().and_then(known);
     [place(known(&member.transport), config.transport), place(api, config.api)]
 }
 
-/// Where to listen, by what is known from before and what the flag says. To name [`HERE`] says nothing.
-fn place(known: Option<SocketAddr>, said: Option<SocketAddr>) -> SocketAddr {
-    match (known, said) {
-        (Some(known), Some(said)) if said.port() == 0 && said.ip().is_loopback() => known,
-        (Some(known), Some(said)) if said.port() == 0 => SocketAddr::new(said.ip(), known.port()),
-        (known, said) => said.or(known).unwrap_or(HERE),
+/// Combines the recorded address with the flag. A flag that is equal to [`LOOPBACK`] counts as unset.
+fn place(known: Option<SocketAddr>, flag: Option<SocketAddr>) -> SocketAddr {
+    match (known, flag) {
+        (Some(known), Some(flag)) if flag.port() == 0 && flag.ip().is_loopback() => known,
+        (Some(known), Some(flag)) if flag.port() == 0 => SocketAddr::new(flag.ip(), known.port()),
+        (known, flag) => flag.or(known).unwrap_or(LOOPBACK),
     }
 }
 
-/// The address behind the `host:port` of a join token that this machine has a route to; IPv4 if there is a choice. Empty if there is none, which the
-/// join then reports.
+/// Resolves the `host:port` of a join token to an address that this machine has a route to, preferring IPv4. Returns an
+/// empty string if there is none; the join then reports the error.
 pub(crate) async fn resolve(server: &str) -> String {
-    let found = tokio::time::timeout(RESOLVE_DEADLINE, tokio::net::lookup_host(server)).await;
-    let routed = found.into_iter().flatten().flatten().filter(|at| way_to(*at).is_some());
+    let found = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(server)).await;
+    let routed = found.into_iter().flatten().flatten().filter(|at| source_for(*at).is_some());
     routed.min_by_key(SocketAddr::is_ipv6).map(|at| at.to_string()).unwrap_or_default()
 }
 
-/// The [`places`] of a member that joins for the first time through this `server`. Once it has been let in, it also knows the `members`.
+/// The [`places`] of a member that joins through `server` for the first time. `members` is empty until it has been
+/// admitted.
 pub(crate) fn first_places(config: &MemberConfig, server: &str, members: &[MemberRecord]) -> [SocketAddr; 2] {
-    let [transport, api] = facing(server, members, way_to);
+    let [transport, api] = default_places(server, members, source_for);
     let transport = at_default(transport, TRANSPORT_PORT, members.iter().map(|member| member.transport.as_str()));
     let api = at_default(api, API_PORT, members.iter().filter_map(|member| member.api.as_deref()));
     [config.transport.unwrap_or(transport), config.api.unwrap_or(api)]
 }
 
-/// The default `port` of an address that other machines reach, unless another member has it there: that one may be stopped now, and needs it back.
+/// Uses the default `port` on a non-loopback address, unless another member has registered it there. That member may be
+/// stopped now and need the port later.
 fn at_default<'a>(at: SocketAddr, port: u16, mut taken: impl Iterator<Item = &'a str>) -> SocketAddr {
     let default = SocketAddr::new(at.ip(), port);
     if at.ip().is_loopback() || taken.any(|taken| taken.parse() == Ok(default)) { at } else { default }
 }
 
-/// The source addresses that this machine's routes choose for a member that had the address `old`: towards the servers, towards that address, and by
-/// default.
+/// For a member that had the address `old`, returns the source addresses of the routes to the servers, of the route to
+/// `old`, and of the default route.
 pub(crate) fn sources(old: IpAddr, members: &[MemberRecord]) -> Vec<IpAddr> {
     let servers = members.iter().filter(|member| member.server_id.is_some());
     let targets =
         servers.filter_map(|server| server.transport.parse().ok()).chain([SocketAddr::new(old, TRANSPORT_PORT)]);
-    targets.filter_map(way_to).chain(way_out()).collect()
+    targets.filter_map(source_for).chain(default_route_address()).collect()
 }
 
-fn way_to(to: SocketAddr) -> Option<IpAddr> {
-    way(if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }, to)
+fn source_for(to: SocketAddr) -> Option<IpAddr> {
+    route_source(if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }, to)
 }
 
-/// Where who joins listens unless it is told: its HTTPS face where it reaches the one that the token names from, and its transport where it reaches
-/// those of the servers from, which may be on another network.
-fn facing(token: &str, members: &[MemberRecord], way_to: impl Fn(SocketAddr) -> Option<IpAddr>) -> [SocketAddr; 2] {
-    let way_to = |at: &str| at.parse::<SocketAddr>().ok().and_then(&way_to);
-    let Some(api) = way_to(token).filter(|own| !own.is_loopback()) else { return [HERE; 2] };
+/// Returns the default listen addresses of a joining member. The API uses the source address of the route to the
+/// token's server. The transport uses that of the route to the servers' transports, which may be on another network.
+fn default_places(
+    token: &str,
+    members: &[MemberRecord],
+    source_for: impl Fn(SocketAddr) -> Option<IpAddr>,
+) -> [SocketAddr; 2] {
+    let source_for = |at: &str| at.parse::<SocketAddr>().ok().and_then(&source_for);
+    let Some(api) = source_for(token).filter(|own| !own.is_loopback()) else { return [LOOPBACK; 2] };
     let servers = members.iter().filter(|member| member.server_id.is_some());
-    // Some of them may listen on this machine alone, where it is theirs.
-    let transport = servers.filter_map(|server| way_to(&server.transport)).min_by_key(IpAddr::is_loopback);
+    // Prefer a non-loopback address: some servers may listen only on their own loopback.
+    let transport = servers.filter_map(|server| source_for(&server.transport)).min_by_key(IpAddr::is_loopback);
     [transport.unwrap_or(api), api].map(|own| SocketAddr::new(own, 0))
 }
 
-/// The address of this machine from which who listens on `any` of them reaches another machine, by the routes. Nothing is sent to find that out.
-fn way(any: IpAddr, to: SocketAddr) -> Option<IpAddr> {
+/// Returns the source address that a socket bound to `any` uses to reach `to`. Sends no packet.
+fn route_source(any: IpAddr, to: SocketAddr) -> Option<IpAddr> {
     if to.ip().is_unspecified() {
         return None;
     }
@@ -105,20 +112,20 @@ fn way(any: IpAddr, to: SocketAddr) -> Option<IpAddr> {
     towards.local_addr().ok().map(|here| here.ip())
 }
 
-/// Whether an address is another machine's. Where this one lets its programs listen at addresses that it does not have, none is.
+/// Returns whether `ip` is not an address of this machine. Always false if the machine allows non-local binds.
 pub(crate) fn is_elsewhere(ip: IpAddr) -> bool {
     let here = UdpSocket::bind((ip.to_canonical(), 0));
     here.is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }
 
-/// Why a machine cannot take part that asks the server `own` from elsewhere: its transport, or those of all servers, can only be reached from the
-/// machine that they are on. `None` also where that is not certain.
+/// Explains why a remote machine cannot join through the server `own`: its transport, or that of every server, listens
+/// on loopback. Returns `None` unless the join is certain to fail.
 pub(crate) fn apart(request: &JoinRequest, own: &MemberRecord, members: &[MemberRecord]) -> Option<String> {
     if let [transport, _] = request.addresses[..]
         && transport.is_loopback()
     {
         return Some(format!(
-            "{} is to listen on {transport}, where other machines do not reach it; leave out --listen, or name an address of its machine",
+            "{} would listen on {transport}, which other machines cannot reach; omit --listen, or specify an address of its machine",
             request.node
         ));
     }
@@ -127,27 +134,28 @@ pub(crate) fn apart(request: &JoinRequest, own: &MemberRecord, members: &[Member
     let are_near = ip(own)?.is_loopback() && servers.all(|ip| ip.is_loopback());
     are_near.then(|| {
         format!(
-            "the server {} listens on {}, where other machines do not reach it; start it again with --listen ADDR:PORT, an address of its machine",
+            "the server {} listens on {}, which other machines cannot reach; restart it with --listen ADDR:PORT, using an address of its machine",
             own.name, own.transport
         )
     })
 }
 
-/// Where others may reach who listens on this address; `None` where it listens on all and the machine has no way out.
+/// Returns the address at which others can reach a socket bound to `bound`. `None` for a wildcard address on a machine
+/// without a default route.
 pub(crate) fn reached(bound: SocketAddr) -> Option<IpAddr> {
     let ip = bound.ip();
-    if ip.is_unspecified() { way_out().filter(|own| own.is_ipv4() == ip.is_ipv4()) } else { Some(ip) }
+    if ip.is_unspecified() { default_route_address().filter(|own| own.is_ipv4() == ip.is_ipv4()) } else { Some(ip) }
 }
 
-/// This machine's address on the interface that its default route leads through, as Kubernetes chooses one.
-fn way_out() -> Option<IpAddr> {
+/// Returns the address of the default route's interface, which is how Kubernetes chooses a node address.
+fn default_route_address() -> Option<IpAddr> {
     let routes = std::fs::read_to_string("/proc/self/net/route").ok()?;
     let interface = default_interface(&routes)?;
     let mut all = nix::ifaddrs::getifaddrs().ok()?.filter(|of| of.interface_name == interface);
     all.find_map(|of| Some(IpAddr::V4(of.address?.as_sockaddr_in()?.ip())))
 }
 
-/// Of the kernel's table of routes: the interface of the default one, and of several the one that it prefers.
+/// Returns the interface of the default route with the lowest metric in the kernel's routing table.
 fn default_interface(routes: &str) -> Option<&str> {
     let routes = routes.lines().skip(1).filter_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -158,14 +166,18 @@ fn default_interface(routes: &str) -> Option<&str> {
     routes.min_by_key(|(metric, _)| *metric).map(|(_, interface)| interface)
 }
 
-/// What the others are told of a member that listens there. One that listens on all addresses is reached where it reaches the servers, by the machine's
-/// routes; nothing is sent to find that out. The first server reaches none, and is [where others reach it](reached).
+/// Returns the address to announce for a socket bound to `bound`. A wildcard address is replaced by the source address
+/// of the route to the servers, or by [`reached`] on the first server. Sends no packet.
 pub(crate) fn told(bound: SocketAddr, members: &[MemberRecord]) -> SocketAddr {
-    told_by(bound, members, reached)
+    announced_by(bound, members, reached)
 }
 
-fn told_by(bound: SocketAddr, members: &[MemberRecord], reached: impl Fn(SocketAddr) -> Option<IpAddr>) -> SocketAddr {
-    let reaches = |server: &MemberRecord| way(bound.ip(), server.transport.parse().ok()?);
+fn announced_by(
+    bound: SocketAddr,
+    members: &[MemberRecord],
+    reached: impl Fn(SocketAddr) -> Option<IpAddr>,
+) -> SocketAddr {
+    let reaches = |server: &MemberRecord| route_source(bound.ip(), server.transport.parse().ok()?);
     let mut servers = members.iter().filter(|member| member.server_id.is_some());
     match bound.ip().is_unspecified() {
         true => {
@@ -176,28 +188,28 @@ fn told_by(bound: SocketAddr, members: &[MemberRecord], reached: impl Fn(SocketA
     }
 }
 
-/// Binds a port; at a later start for a while: a process that was killed holds its ports until its last thread has ended, and so does a child
-/// that it was just starting.
-/// A member that joins takes a free port where the default one is in use, and no flag has `named` it.
+/// Binds a port. A restarting member retries for a while, because a killed process holds its ports until its last
+/// thread has exited, as does a child that it was spawning. A joining member falls back to a free port if the default
+/// one is in use and was not `named` by a flag.
 async fn listen<T>(
     entry: Entry,
     (at, named): (SocketAddr, bool),
     on: impl Fn(SocketAddr) -> Result<T, MemberError>,
 ) -> Result<T, MemberError> {
-    let patience = if entry == Entry::Returns { LAST_LIFE_MAX } else { Duration::ZERO };
+    let retry_for = if entry == Entry::Returns { REBIND_TIMEOUT } else { Duration::ZERO };
     let taken = |error: &MemberError| matches!(error, MemberError::Listen { .. });
-    match retry((patience, LISTEN_RETRY), taken, || std::future::ready(on(at))).await {
+    match retry((retry_for, LISTEN_RETRY), taken, || std::future::ready(on(at))).await {
         Err(MemberError::Listen { source, .. })
             if entry == Entry::Joins && !named && source.kind() == ErrorKind::AddrInUse =>
         {
-            tracing::warn!(%at, "the default port is in use; taking a free one, which firewalls must allow");
+            tracing::warn!(%at, "the default port is in use; using a free port, which firewalls must allow");
             on(SocketAddr::new(at.ip(), 0))
         }
         bound => bound,
     }
 }
 
-/// Starts the transport where the others look for it.
+/// Starts the transport on the member's listen address.
 pub(crate) async fn transport(
     config: &MemberConfig,
     node: &NodeFile,
@@ -216,7 +228,7 @@ pub(crate) async fn transport(
             StartError::Bind { addr, source } => {
                 let is_foreign = source.kind() == ErrorKind::AddrNotAvailable;
                 let flag = if is_foreign {
-                    "--listen (an address that only leads here, as with NAT, belongs in --advertise-address)"
+                    "--listen (use --advertise-address for an address that is only forwarded here, as with NAT)"
                 } else {
                     "--listen"
                 };
@@ -228,7 +240,7 @@ pub(crate) async fn transport(
     listen(entry, (at, config.transport.is_some()), start).await
 }
 
-/// Binds a server's HTTPS face.
+/// Binds a server's HTTPS listener.
 pub(crate) async fn https(
     config: &MemberConfig,
     node: &NodeFile,
@@ -280,13 +292,13 @@ mod tests {
 
     #[test]
     fn who_joins_a_cluster_elsewhere_listens_where_it_reaches_it() {
-        // It has the address 9 in each network, and no way to one of them.
-        let way_to = |to: SocketAddr| match to.ip() {
+        // The machine has the address .9 in each network, and no route to one of them.
+        let source_for = |to: SocketAddr| match to.ip() {
             IpAddr::V4(to) => Some(to.octets()[0]).filter(|of| *of != 198).map(|of| IpAddr::from([of, 0, 0, 9])),
             IpAddr::V6(_) => Some(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 9).into()),
         };
         let at = |token: &str, transports: &[&str]| {
-            facing(token, &servers(transports), way_to).map(|at| at.to_string()).join(" ")
+            default_places(token, &servers(transports), source_for).map(|at| at.to_string()).join(" ")
         };
         assert_eq!(at("192.0.2.1:6443", &[]), "192.0.0.9:0 192.0.0.9:0");
         assert_eq!(at("[fd00::1]:6443", &["[fd00::1]:5"]), "[fd00::9]:0 [fd00::9]:0");
@@ -324,10 +336,10 @@ mod tests {
         };
         let (near, far) = (["127.0.0.1", "192.0.2.2"], ["192.0.2.2", "127.0.0.1"]);
         let said = why(&near, &["192.0.2.1:5"]);
-        assert!(said.starts_with("w1 is to listen on 127.0.0.1,") && said.contains("leave out --listen"), "{said}");
+        assert!(said.starts_with("w1 would listen on 127.0.0.1,") && said.contains("omit --listen"), "{said}");
         let said = why(&far, &["127.0.0.1:5", "127.0.0.1:6", ""]);
         assert!(said.starts_with("the server n1 listens on 127.0.0.1:5,") && said.contains("with --listen"), "{said}");
-        assert_eq!(why(&far, &["192.0.2.1:5"]), "", "an agent has no HTTPS face");
+        assert_eq!(why(&far, &["192.0.2.1:5"]), "", "an agent has no API server");
         assert_eq!(why(&far, &["127.0.0.1:5", "192.0.2.1:5"]), "", "it reaches another server");
         assert_eq!(why(&near[..1], &["192.0.2.1:5"]), "", "its transport may listen on all addresses");
         assert!(!is_elsewhere([127, 0, 0, 1].into()));
@@ -338,7 +350,7 @@ mod tests {
         let all = servers(&["", "0.0.0.0:5", "127.0.0.1:5"]);
         let told = |bound: &str, members, own: Option<&str>| {
             let own = own.map(|own| own.parse().expect("an address"));
-            told_by(bound.parse().expect("an address"), members, |_| own).to_string()
+            announced_by(bound.parse().expect("an address"), members, |_| own).to_string()
         };
         assert_eq!(told("0.0.0.0:7", &all, Some("192.0.2.9")), "127.0.0.1:7");
         assert_eq!(told("0.0.0.0:7", &all[..2], Some("192.0.2.9")), "192.0.2.9:7", "the first server");
@@ -347,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_out_of_a_machine_is_its_preferred_default_route() {
+    fn the_default_route_with_the_lowest_metric_is_chosen() {
         let head = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n";
         let near = "br0\t000200C0\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n";
         let [slow, fast] = [("wlan0", 600), ("eth0", 100)]

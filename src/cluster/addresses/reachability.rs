@@ -1,7 +1,7 @@
-//! Reports a server that answers over HTTPS but not over UDP. A machine joins over HTTPS, so a firewall that drops UDP lets it join, and then nothing
-//! else happens.
+//! Reports servers that are reachable over HTTPS but not over UDP.
 //!
-//! Must never stop the member: it connects by itself once the firewall is opened. Started by `member`, on every member.
+//! A machine joins over HTTPS, so behind a firewall that drops UDP the join succeeds and the node then stays idle. This
+//! check runs on every member. It never stops the member, which connects as soon as the firewall is opened.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -26,12 +26,12 @@ use crate::membership::roster::Roster;
 const FIRST_CHECK: Duration = Duration::from_secs(1);
 /// The time between later checks. Each costs one TLS handshake for each server that is not connected.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
-/// How long a server that answers over HTTPS has to answer over UDP, at least.
-const CONNECTS_WITHIN: Duration = Duration::from_secs(2);
-/// The same in multiples of the time that HTTPS took, for a server that is far away.
+/// The minimum timeout for UDP once a server has responded over HTTPS.
+const UDP_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+/// The same timeout as a multiple of the HTTPS handshake time, for distant servers.
 const HANDSHAKES_MAX: u32 = 4;
 
-/// See the module.
+/// The actor that checks for blocked UDP.
 #[derive(Clone)]
 pub(crate) struct Reachability {
     me: Arc<NodeIdentity>,
@@ -60,7 +60,7 @@ impl Reachability {
             let mut servers = self.roster.members().borrow().clone();
             servers.retain(|one| one.server_id.is_some() && !self.transport.is_connected(&one.name));
             if !reported.is_empty() && servers.is_empty() {
-                tracing::info!("all servers answer over UDP now");
+                tracing::info!("all servers are reachable over UDP now");
             }
             reported.retain(|name| servers.iter().any(|server| server.name == *name));
             servers.retain(|server| !reported.contains(&server.name));
@@ -71,7 +71,7 @@ impl Reachability {
                 let places: Vec<String> =
                     blocked.iter().map(|one| format!("{} ({})", one.name, one.transport)).collect();
                 tracing::error!(
-                    "UDP is blocked: no answer from {}, although HTTPS works. Nodes talk over QUIC: allow UDP between {} and these addresses in both directions, in each firewall and security group. This node keeps trying",
+                    "UDP is blocked: no answer from {}, although HTTPS works. Nodes communicate over QUIC: allow UDP between {} and these addresses in both directions, in each firewall and security group. This node keeps retrying",
                     places.join(", "),
                     self.me.record().transport
                 );
@@ -82,21 +82,21 @@ impl Reachability {
     }
 
     async fn is_blocked(&self, server: &MemberRecord) -> bool {
-        // No firewall is on the way there.
+        // Loopback traffic passes no firewall.
         let is_here = server.transport.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback());
         let asked = Instant::now();
         if is_here || !self.answers_https(server).await {
             return false;
         }
-        let patience = CONNECTS_WITHIN.max(asked.elapsed() * HANDSHAKES_MAX);
-        // It may have started just now, during a pause between dials.
+        let udp_timeout = UDP_TIMEOUT_MIN.max(asked.elapsed() * HANDSHAKES_MAX);
+        // The server may have just started, during the backoff between dials.
         self.transport.nudge(&server.name);
-        sleep(patience).await;
-        // And it may have stopped since.
+        sleep(udp_timeout).await;
+        // Check HTTPS again, because the server may have stopped in the meantime.
         self.transport.is_silent(&server.name) && self.answers_https(server).await
     }
 
-    /// A whole handshake, since the kernel accepts TCP connections also for a process that is frozen.
+    /// Performs a full TLS handshake, because the kernel accepts TCP connections even for a frozen process.
     async fn answers_https(&self, server: &MemberRecord) -> bool {
         let credentials = &self.me.credentials;
         let roots = certificates(&credentials.trusted().borrow());
@@ -107,13 +107,14 @@ impl Reachability {
     }
 }
 
-/// The advice of `status` for members that have joined, and have never told their address. `members` is the list that a server has.
+/// Returns the `status` advice for members that joined but never reported their address. `members` is a server's member
+/// list.
 pub(crate) fn never_connected(members: &Value, nodes: &[NodeAnswer]) -> Option<String> {
     let is_silent =
         |name: &str| nodes.iter().any(|node| node.name == name && node.running.is_none() && node.answer.is_none());
     let all = || members.as_array().into_iter().flatten();
-    let unheard = all().filter(|member| member["transport"] == "").filter_map(|member| member["name"].as_str());
-    let names: Vec<&str> = unheard.filter(|name| is_silent(name)).collect();
+    let unreported = all().filter(|member| member["transport"] == "").filter_map(|member| member["name"].as_str());
+    let names: Vec<&str> = unreported.filter(|name| is_silent(name)).collect();
     let servers =
         all().filter(|member| !member["serverId"].is_null()).filter_map(|member| member["transport"].as_str());
     let servers: Vec<&str> = servers.filter(|at| !at.is_empty()).collect();

@@ -1,6 +1,7 @@
-//! The cluster in one table: what every node says of itself, and what the leader says of their leases. Pure.
+//! Merges each node's own status and the leader's lease table into the cluster status. Does no I/O.
 //!
-//! Called by `local`, which asks through control sockets, and by `front`, which asks over the transport.
+//! The launcher collects the nodes' answers through their admin sockets; the API server collects them over the
+//! transport.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,58 +11,76 @@ use serde_json::{Map, Value, json};
 
 use crate::membership::quorum;
 
-/// So many of the members that one has no link to are named: a machine that is cut off has thousands.
+/// The maximum number of disconnected peers listed by name. A partitioned machine may have thousands.
 const UNLINKED_NAMED_MAX: usize = 5;
-/// Up to so many links each is told.
-const LINKS_TOLD_MAX: usize = 47;
+/// Round-trip times are listed per peer up to this many peers.
+const LINKS_LISTED_MAX: usize = 47;
 
-/// Nobody else says so once the command was interrupted.
-const REPLACING: &str = "the authority is being replaced, and the old one, or the old key for tokens, still counts: if no `phalanx authority replace` runs any more, repeat it";
+/// The only reminder left if the command was interrupted.
+const REPLACING: &str = "the CA is being replaced, and the old CA or the old token signing key is still valid: if `phalanx authority replace` is no longer running, run it again";
 
-/// Shown until somebody has chosen a default.
-const INHERITS_FENCING: &str = "an earlier version founded this cluster, so StatefulSet pods that can move are killed when their node loses contact. To let them run on: `phalanx create configmap phalanx-failover -n kube-system --from-literal=exclusive=false`; `exclusive=true` keeps fencing, and hides this line";
+/// Shown until the user has chosen a default.
+const INHERITS_FENCING: &str = "an earlier version created this cluster, so StatefulSet pods that can move are killed when their node loses contact. To keep them running: `phalanx create configmap phalanx-failover -n kube-system --from-literal=exclusive=false`; `exclusive=true` keeps fencing and hides this line";
 
-/// A node, and what it answered when it was asked for its own view ([`crate::member::Shared::status`]).
+/// A node and its response to a status request ([`crate::member::Shared::status`]).
 pub struct NodeAnswer {
     pub name: String,
-    /// Part of the control plane.
+    /// Whether the node is part of the control plane.
     pub server: bool,
-    /// Whether its process runs; `None` when only the node itself could tell.
+    /// Whether its process is running; `None` if that cannot be checked from here.
     pub running: Option<bool>,
-    /// Its process, where known.
+    /// Its process ID, if known.
     pub pid: Option<i64>,
     pub answer: Option<Value>,
 }
 
 impl NodeAnswer {
-    /// Whether it runs as another user, who alone may ask it.
+    /// Returns whether the node runs as another user, so that the current user cannot query it.
     pub fn is_hidden(&self) -> bool {
-        // Where another server has asked, only the node itself has said which process it is.
+        // Over the transport, the pid is known only from the node's answer.
         self.running.is_none() && self.pid.is_some() && self.answer.is_none()
     }
 }
 
-/// `{"cluster", "leader", "nodes": [{name, roles, leader, address, api, pid, running, state, answers, pods, fenced, leaseAgeMs, timeoutMs, incarnation,
-/// readOnly, links, cutOff, diskFilled, delayMs, podsWait, podsPlain, shutDown, keptOut, castOut}], "elsewhere", "servers", "backups", "encryption",
-/// "replacingAuthority", "inheritsFencing", "advice"}`: `elsewhere` has the same of the other members that `is_elsewhere` says of a name, and to which nothing can be
-/// done from here. Nobody asks them, but for the one that leads, which comes last in `nodes` then, see `led_from_elsewhere`. `servers` is as
-/// `quorum::stand` says, `backups` what is wrong with those that are to be made, `encryption` the same of what servers are to encrypt, a line each,
-/// `replacingAuthority` whether that is not done yet, and `advice` as [`advice`] says. `running` is known only of nodes that `up` has started, where
-/// they are. `answers` is null for a node that nobody has asked, as one that is known not to run. What a node says of itself is null when it does not
-/// answer: `links` (see [`links`]), the faults on purpose `cutOff`, `diskFilled` and `delayMs`, `podsWait`, why no new pods go there, `podsPlain`,
-/// why pods are plain processes there that were to be isolated, `shutDown`, whether its pods were ended for good and no others come, and `keptOut`,
-/// why the others do not let it in. A node that is `castOut` can never come back. `podNetwork` is why no pod traffic passes between
-/// the node and others.
+/// Merges the nodes' answers into the cluster status, a JSON object with these fields:
+///
+/// - `cluster`, `leader`: names.
+/// - `nodes`: one row per node, see below.
+/// - `elsewhere`: rows for the members that `is_elsewhere` selects, which cannot be managed from here. They are not
+///   queried, except for the leader, which the caller then passes last in `nodes` (see `led_from_elsewhere`).
+/// - `servers`: the state of the quorum, from `quorum::stand`.
+/// - `backups`: the current problem with scheduled backups, if any.
+/// - `encryption`: problems with encryption at rest, one line each.
+/// - `replacingAuthority`: whether a CA replacement is unfinished.
+/// - `inheritsFencing`: whether the cluster still has the fencing default of an earlier version.
+/// - `advice`: see [`advice`].
+///
+/// A row has `name`, `roles`, `leader`, `address`, `api`, `pid`, `state`, `pods`, `fenced`, `leaseAgeMs`, `timeoutMs`,
+/// `incarnation`, `readOnly`, and:
+///
+/// - `running`: known only for local nodes started by `up`.
+/// - `answers`: null if the node was not queried, for example because it is known to be stopped.
+/// - `castOut`: the node can never rejoin.
+///
+/// These fields of a row come from the node itself, and are null if it did not respond:
+///
+/// - `links`: see [`links`].
+/// - `cutOff`, `diskFilled`, `delayMs`: injected faults.
+/// - `podsWait`: why no new pods are scheduled on the node.
+/// - `podsPlain`: why its pods run as plain processes although they should be isolated.
+/// - `podNetwork`: why pod traffic between it and other nodes fails.
+/// - `shutDown`: whether its pods were shut down permanently and it accepts no new ones.
+/// - `keptOut`: why the other members reject it.
 pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) -> bool) -> Value {
-    // Who leads keeps leases; an old leader that is cut off keeps some, too, so the newest term counts.
+    // Only a leader has a lease table. A partitioned former leader still has one, so the highest term wins.
     let leading = nodes
         .iter()
         .filter_map(|node| node.answer.as_ref())
         .filter(|a| a["leases"].as_array().is_some_and(|l| !l.is_empty()))
         .max_by_key(|a| a["store"]["term"].as_u64().unwrap_or(0));
-    // One that reaches no majority leads nobody, and calls nobody lost, however long he is dead.
-    let is_blind = leading.is_some_and(|answer| answer["fenced"] == true);
-    let leader = leading.filter(|_| !is_blind).and_then(|a| a["name"].as_str());
+    // A leader without a quorum is not shown as the leader. It cannot declare nodes lost, so its table is stale.
+    let lacks_quorum = leading.is_some_and(|answer| answer["fenced"] == true);
+    let leader = leading.filter(|_| !lacks_quorum).and_then(|a| a["name"].as_str());
     let knows = leading.or_else(|| nodes.iter().find_map(|node| node.answer.as_ref()));
     let witnesses = quorum::witnesses(knows);
     let elsewhere = elsewhere(knows, nodes, &is_elsewhere);
@@ -77,7 +96,7 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
         .map(|(node, is_asked)| {
             let lease = lease(&node.name).unwrap_or(Value::Null);
             let state = match (node.running, lease["state"].as_str()) {
-                (Some(false), Some("Ready" | "Suspect")) if is_blind => "Stopped",
+                (Some(false), Some("Ready" | "Suspect")) if lacks_quorum => "Stopped",
                 (_, Some(state)) => state,
                 (Some(false), None) => "Stopped",
                 (_, None) => "Unknown",
@@ -119,7 +138,7 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
         .collect();
     let elsewhere = rows.split_off(nodes.iter().filter(|node| !is_elsewhere(&node.name)).count());
     let backups = leading.map_or(Value::Null, |answer| answer["backups"].clone());
-    // All servers know that.
+    // Any server can report this.
     let replacing = knows.map_or(Value::Null, |answer| answer["replacingAuthority"].clone());
     let mut merged = json!({
         "cluster": cluster,
@@ -137,7 +156,7 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
     merged
 }
 
-/// Which of the nodes can ask the leader, where that is none of them: one that holds its lease hears from it.
+/// If the leader is not among `nodes`, returns a node that can query it: one that holds its lease.
 pub(crate) fn led_from_elsewhere(nodes: &[NodeAnswer]) -> Option<&str> {
     let is_here = |name: &str| nodes.iter().any(|node| node.name == name);
     let follows = |node: &&NodeAnswer| {
@@ -147,10 +166,11 @@ pub(crate) fn led_from_elsewhere(nodes: &[NodeAnswer]) -> Option<&str> {
     nodes.iter().find(follows).map(|node| node.name.as_str())
 }
 
-/// Which servers lack the key of what is encrypted, and what is wrong with the files that name it, a line each. Those of one directory share it.
+/// Returns one line per missing encryption key or invalid `encryption.yaml`. Servers with the same problem share a
+/// line.
 fn unencrypted(nodes: &[NodeAnswer]) -> Vec<String> {
     let answers = || nodes.iter().filter_map(|node| Some((node.name.as_str(), node.answer.as_ref()?)));
-    // After a start servers may not have heard yet that others have lost it, too.
+    // Right after a start, a server may not know yet that the others have lost the key too.
     let lacks = |name: &str| answers().any(|(other, answer)| other == name && !answer["lacksKey"].is_null());
     let mut faults: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for (name, answer) in answers() {
@@ -162,23 +182,24 @@ fn unencrypted(nodes: &[NodeAnswer]) -> Vec<String> {
     }
     let lines = faults.into_iter().map(|((key, why, with), names)| match (key, names.join(", ")) {
         (Some(key), names) => unreadable(&names, key, with, why),
-        (None, names) => format!("encryption on {names} stays as it was: {}", why.unwrap_or_default()),
+        (None, names) => format!("encryption on {names} is unchanged: {}", why.unwrap_or_default()),
     });
     lines.collect()
 }
 
-/// What people should know of servers that lack the key of what is encrypted. `with` is one that has it, `why` what is wrong with their file.
+/// Returns the advice for servers that lack the encryption key. `with` is a server that has the key, and `why` is the
+/// error in their `encryption.yaml`.
 pub fn unreadable(servers: &str, key: &str, with: Option<&str>, why: Option<&str>) -> String {
     let what_to_do = match (why, with) {
         (Some(why), Some(with)) => format!("{why}; {with} has it"),
         (Some(why), None) => why.to_owned(),
-        (None, Some(with)) => format!("take encryption.yaml from {with}, and the key that it names"),
-        (None, None) => "name it in encryption.yaml, or another one if it is lost".to_owned(),
+        (None, Some(with)) => format!("copy encryption.yaml and the key that it refers to from {with}"),
+        (None, None) => "add it to encryption.yaml, or add a new key if it is lost".to_owned(),
     };
-    format!("Secrets cannot be read or written through {servers} until the key {key} is there: {what_to_do}")
+    format!("Secrets cannot be read or written through {servers} until the key {key} is available: {what_to_do}")
 }
 
-/// The members that `is_elsewhere` says of a name, and that are not among `nodes`: all that is known of them is what others say.
+/// Returns the members that `is_elsewhere` selects and that are not in `nodes`. They were not queried.
 fn elsewhere(knows: Option<&Value>, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) -> bool) -> Vec<NodeAnswer> {
     let members = knows.and_then(|answer| answer["members"].as_array()).into_iter().flatten();
     let unasked = members.filter_map(|member| {
@@ -190,10 +211,12 @@ fn elsewhere(knows: Option<&Value>, nodes: &[NodeAnswer], is_elsewhere: impl Fn(
     unasked.collect()
 }
 
-/// A member's connections to the others: `{up, down, downTo, slowest, rttMs}`. `downTo` names some of those that it has none to, `slowest` is
-/// `{node, rttMs}`, or null where all are down. `rttMs` has each that is up, by its node, and null where they are many.
+/// Summarizes a member's connections as `{up, down, downTo, slowest, rttMs}`.
+///
+/// `downTo` lists some of the disconnected peers. `slowest` is `{node, rttMs}`, or null if all connections are down.
+/// `rttMs` maps each connected peer to its round-trip time, and is null in a large cluster.
 pub fn links(me: &str, members: &[MemberRecord], peers: &[PeerInfo]) -> Value {
-    // The transport remembers whom it has ever met.
+    // The transport also remembers former members.
     let others: BTreeSet<&str> = members.iter().map(|member| member.name.as_str()).filter(|name| *name != me).collect();
     let up: Vec<&PeerInfo> =
         peers.iter().filter(|peer| peer.state == PeerState::Connected && others.contains(&*peer.node)).collect();
@@ -204,7 +227,7 @@ pub fn links(me: &str, members: &[MemberRecord], peers: &[PeerInfo]) -> Value {
         .filter_map(|peer| Some((peer.rtt_ms?, &*peer.node)))
         .max_by(|(one, _), (other, _)| one.total_cmp(other))
         .map(|(rtt_ms, node)| json!({"node": node, "rttMs": tenths(rtt_ms)}));
-    let each = (others.len() <= LINKS_TOLD_MAX).then(|| {
+    let each = (others.len() <= LINKS_LISTED_MAX).then(|| {
         up.iter().map(|peer| (peer.node.to_string(), json!(peer.rtt_ms.map(tenths)))).collect::<Map<String, Value>>()
     });
     json!({
@@ -216,22 +239,22 @@ pub fn links(me: &str, members: &[MemberRecord], peers: &[PeerInfo]) -> Value {
     })
 }
 
-/// Whether anything can be written, as far as is known. Where nothing can, no member can be removed either.
+/// Returns false if the cluster is known to reject writes. No member can be removed then either.
 pub fn can_write(status: &Value) -> bool {
     quorum::can_write(&status["servers"])
 }
 
-/// Whether [`advice`] says how to have this node back, which does not answer.
+/// Returns whether [`advice`] already explains how to bring back this unresponsive node.
 pub fn is_missed(status: &Value, name: &str) -> bool {
     quorum::is_missed(&status["servers"], name)
 }
 
-/// What people should know beside the table, a line each.
+/// Returns the warnings and advice to print below the status table, one per line.
 pub fn advice(status: &Value) -> Vec<String> {
     let mut lines = quorum::advice(&status["servers"]);
     let start = status["start"].as_str();
-    lines.extend(start.map(|command| format!("nothing of this cluster runs here: `{command}` starts it again")));
-    // Without the key no backup is made either.
+    lines.extend(start.map(|command| format!("no node of this cluster is running here: `{command}` starts it again")));
+    // Listed before backups, because a missing key also makes backups fail.
     lines.extend(status["encryption"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned));
     lines.extend(status["backups"].as_str().map(|why| format!("backups: {why}")));
     if status["replacingAuthority"] == true {
@@ -249,7 +272,7 @@ pub fn advice(status: &Value) -> Vec<String> {
     let shut_down = shut_down.collect::<Vec<_>>().join(", ");
     if !shut_down.is_empty() {
         lines.push(format!(
-            "no new pods go to {shut_down} since `phalanx shutdown`: switch the machine off, or restart the node to take that back"
+            "no new pods are scheduled on {shut_down} after `phalanx shutdown`: power off the machine, or restart the node to undo the shutdown"
         ));
     }
     lines.extend(status["neverConnected"].as_str().map(str::to_owned));
@@ -258,23 +281,24 @@ pub fn advice(status: &Value) -> Vec<String> {
     lines
 }
 
-/// Which nodes were to isolate their pods and cannot, and why: a line for those where pods wait, and one for those where they are plain processes.
+/// Explains which nodes cannot isolate their pods: one line for nodes that accept no pods, and one for nodes that run
+/// them as plain processes.
 pub fn unisolated(status: &Value) -> Vec<String> {
-    let told = |field: &str| {
+    let reported = |field: &str| {
         let rows = status["nodes"].as_array().into_iter().flatten();
         let all: Vec<_> = rows.filter_map(|node| Some((node["name"].as_str()?, node[field].as_str()?))).collect();
         let names: Vec<&str> = all.iter().map(|(name, _)| *name).collect();
-        // All that one user runs on a machine have the same reason.
+        // All nodes that one user runs on a machine have the same reason.
         all.first().map(|(_, why)| (names.join(", "), *why))
     };
-    let waiting = told("podsWait").map(|(names, why)| format!("no new pods go to {names}: {why}"));
-    let plain = told("podsPlain").map(|(names, why)| {
-        format!("pods on {names} are plain processes: {why}. If that is what you want, say so with --runtime process")
+    let waiting = reported("podsWait").map(|(names, why)| format!("no new pods are scheduled on {names}: {why}"));
+    let plain = reported("podsPlain").map(|(names, why)| {
+        format!("pods on {names} are plain processes: {why}. If that is intended, pass --runtime process")
     });
     waiting.into_iter().chain(plain).collect()
 }
 
-/// The nodes of a merged status that were asked and did not answer: frozen, hung, or out of reach.
+/// Returns the nodes that were queried and did not respond because they are frozen, hung or unreachable.
 pub fn silent(status: &Value) -> Vec<&str> {
     let nodes = status["nodes"].as_array().into_iter().flatten();
     nodes.filter(|node| node["answers"] == false).filter_map(|node| node["name"].as_str()).collect()
@@ -355,7 +379,7 @@ mod tests {
             answer: Some(answer),
         };
         let follows = |fenced: bool, leader: &str| json!({"fenced": fenced, "leader": leader, "leases": []});
-        // It led until it was cut off, and does not know yet that others have.
+        // A partitioned former leader that does not know about the new one yet.
         let lost = json!([{"node": "n2", "state": "Lost"}]);
         let deposed = json!({"name": "n1", "fenced": true, "leader": "n1", "leases": lost});
         let here = |leader: &str| [node("n1", deposed.clone()), node("n2", follows(false, leader))];
@@ -395,7 +419,7 @@ mod tests {
             json!([merged["leader"], rows[0]["leader"], rows[1]["state"]])
         };
         assert_eq!(seen(true), json!([null, false, "Stopped"]));
-        // For a moment nobody has noticed, which people like to see.
+        // The loss has not been detected yet, and the status shows that.
         assert_eq!(seen(false), json!(["n1", true, "Ready"]));
     }
 
@@ -409,11 +433,11 @@ mod tests {
             answer: Some(json!({"name": name, "lacksKey": lacks, "encryption": why})),
         };
         let lacks = |with: &str| json!({"id": "aa", "with": [with]});
-        let line = "Secrets cannot be read or written through n2 until the key aa is there: \
-                    take encryption.yaml from n1, and the key that it names";
+        let line = "Secrets cannot be read or written through n2 until the key aa is available: \
+                    copy encryption.yaml and the key that it refers to from n1";
         assert_eq!(unencrypted(&[node("n1", Value::Null, None), node("n2", lacks("n1"), None)]), [line]);
         let gone = Some("/c/encryption.yaml: /key: No such file");
-        let line = "Secrets cannot be read or written through n1, n2 until the key aa is there: \
+        let line = "Secrets cannot be read or written through n1, n2 until the key aa is available: \
                     /c/encryption.yaml: /key: No such file";
         assert_eq!(unencrypted(&[node("n1", lacks("n2"), gone), node("n2", lacks("n1"), gone)]), [line]);
     }
@@ -462,14 +486,14 @@ mod tests {
         assert_eq!(answers, [&json!(true), &json!(true), &Value::Null, &json!(false)]);
         assert_eq!(silent(&merged), ["n4"]);
         assert_eq!(merged["advice"], json!(advice(&merged)));
-        let file = "encryption on n1, n2 stays as it was: /c/encryption.yaml: no";
+        let file = "encryption on n1, n2 is unchanged: /c/encryption.yaml: no";
         assert!([REPLACING, file].iter().all(|said| advice(&merged).iter().any(|line| line == said)), "{merged:#}");
         assert_eq!(advice(&json!({"backups": "the last backup failed"})), ["backups: the last backup failed"]);
         let node = |name: &str, why: Option<&str>| json!({"name": name, "state": "Ready", "podsWait": why});
         let idle = json!({"nodes": [node("n1", Some("refused")), node("n2", None), node("n3", Some("refused"))]});
-        assert_eq!(advice(&idle), ["no new pods go to n1, n3: refused"]);
+        assert_eq!(advice(&idle), ["no new pods are scheduled on n1, n3: refused"]);
         let plain = json!({"nodes": [{"name": "n1", "podsPlain": "refused"}, {"name": "n2", "podsPlain": null}]});
-        let line = "pods on n1 are plain processes: refused. If that is what you want, say so with --runtime process";
+        let line = "pods on n1 are plain processes: refused. If that is intended, pass --runtime process";
         assert_eq!(advice(&plain), [line]);
         let copy = json!({"nodes": [{"name": "n1", "keptOut": "an older copy"}, {"name": "n2", "keptOut": null}]});
         assert_eq!(advice(&copy), ["n1 is kept out of the cluster: an older copy"]);

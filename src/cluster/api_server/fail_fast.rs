@@ -1,10 +1,10 @@
-//! The store as clients of the API have it: where nobody has led for seconds, they are told so soon.
+//! A store wrapper for API requests that fails fast once the cluster has had no leader for several seconds.
 //!
-//! The store itself looks for a leader for five seconds, which outlasts elections and restarts. But a command may make several requests, and some
-//! clients ask again after each refusal, up to ten times, and say nothing meanwhile: their users would see nothing for a minute.
+//! The store waits five seconds for a leader, which covers elections and restarts. But a command may make several
+//! requests, and some clients silently retry each up to ten times, so a user could wait a minute for an error.
 //!
-//! Must never refuse what the store would do: the lease says only when to doubt, and the store whether somebody leads. Made by `server`, for the
-//! gateway alone.
+//! The wrapper never rejects a request that the store could serve: an expired lease only triggers a probe of the store,
+//! and the probe decides. Only the gateway uses it.
 
 use std::time::Duration;
 
@@ -15,16 +15,16 @@ use phalanx_store::{
 };
 use tokio::sync::watch::Receiver;
 
-/// Who asks a server that has been without its lease for so long waits only for a moment, in milliseconds. By then the store has refused whoever came
-/// when the leader was lost.
+/// Requests fail fast once this server has had no lease for this many milliseconds. By then, the requests that arrived
+/// when the leader was lost have timed out in the store.
 const LEADERLESS_MS: u64 = 5_000;
-/// That moment. A leader whom a majority follows is heard within it.
-const MOMENT: Duration = Duration::from_millis(500);
+/// The timeout of the probe. A leader with a quorum responds within it.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// See the module.
+/// A store that fails fast during a long loss of quorum.
 pub(crate) struct PromptStore {
     store: ReplicatedStore,
-    /// For how many milliseconds this server has been without its lease.
+    /// Returns how long this server has been without its lease, in milliseconds.
     lapsed_ms: Box<dyn Fn() -> u64 + Send + Sync>,
 }
 
@@ -33,22 +33,22 @@ impl PromptStore {
         Self { store, lapsed_ms: Box::new(lapsed_ms) }
     }
 
-    /// Refuses where nobody has led for long, and nobody does now. Nothing has been done then.
-    async fn look(&self) -> Result<(), StoreError> {
+    /// Fails, without side effects, if the lease expired long ago and there is still no leader.
+    async fn check_leader(&self) -> Result<(), StoreError> {
         let lapsed_ms = (self.lapsed_ms)();
         if lapsed_ms < LEADERLESS_MS {
             return Ok(());
         }
-        // Whatever it finds: only a leader whom a majority follows lets it look.
-        let led = tokio::time::timeout(MOMENT, self.store.get("", Consistency::Linearizable)).await;
+        // The result is irrelevant: a linearizable read succeeds only if a leader has a quorum.
+        let led = tokio::time::timeout(PROBE_TIMEOUT, self.store.get("", Consistency::Linearizable)).await;
         let reason = || format!("there has been none for {} s", lapsed_ms / 1_000);
         led.map_err(|_| StoreError::Unavailable { reason: reason() })?.map(drop)
     }
 
-    async fn look_for(&self, consistency: Consistency) -> Result<(), StoreError> {
+    async fn check_leader_for(&self, consistency: Consistency) -> Result<(), StoreError> {
         match consistency {
-            Consistency::Linearizable => self.look().await,
-            // What this server has itself.
+            Consistency::Linearizable => self.check_leader().await,
+            // A local read needs no leader.
             Consistency::Local => Ok(()),
         }
     }
@@ -57,22 +57,22 @@ impl PromptStore {
 #[async_trait]
 impl Store for PromptStore {
     async fn get(&self, key: &str, consistency: Consistency) -> Result<(Option<KeyValue>, Revision), StoreError> {
-        self.look_for(consistency).await?;
+        self.check_leader_for(consistency).await?;
         self.store.get(key, consistency).await
     }
 
     async fn range(&self, request: RangeRequest, consistency: Consistency) -> Result<RangeResult, StoreError> {
-        self.look_for(consistency).await?;
+        self.check_leader_for(consistency).await?;
         self.store.range(request, consistency).await
     }
 
     async fn txn(&self, txn: Txn) -> Result<TxnResult, StoreError> {
-        self.look().await?;
+        self.check_leader().await?;
         self.store.txn(txn).await
     }
 
     async fn txn_many(&self, txns: Vec<Txn>) -> Result<Vec<TxnResult>, StoreError> {
-        self.look().await?;
+        self.check_leader().await?;
         self.store.txn_many(txns).await
     }
 
@@ -81,7 +81,7 @@ impl Store for PromptStore {
     }
 
     async fn compact(&self, upto: Revision) -> Result<(), StoreError> {
-        self.look().await?;
+        self.check_leader().await?;
         self.store.compact(upto).await
     }
 
@@ -113,8 +113,8 @@ mod tests {
         let (store, second) = (config.start().await.expect("a store"), Duration::from_secs(1));
         let lapsed = |lapsed_ms: u64| PromptStore::new(store.clone(), move || lapsed_ms);
 
-        // Nobody leads: it belongs to no cluster yet.
-        for (lapsed_ms, waits) in [(LEADERLESS_MS - 1, 5 * second), (LEADERLESS_MS, MOMENT)] {
+        // There is no leader, because the store belongs to no cluster yet.
+        for (lapsed_ms, waits) in [(LEADERLESS_MS - 1, 5 * second), (LEADERLESS_MS, PROBE_TIMEOUT)] {
             let (clients, begun) = (lapsed(lapsed_ms), Instant::now());
             let read = clients.get("a", Consistency::Linearizable).await;
             assert!(matches!(read, Err(StoreError::Unavailable { .. })), "{read:?}");

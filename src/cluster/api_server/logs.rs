@@ -1,8 +1,8 @@
-//! A container's output, from the node that has it to the server that was asked: a stream over the transport.
+//! Streams a container's log over the transport, from its node to the API server that received the request.
 //!
-//! The stream begins with one frame that says whether there is a log; what follows is its bytes. Only servers may ask: they know
-//! who may read a log. Must never go on reading for a client that is gone: its end of the stream is watched. `serve` is called on every member,
-//! `open` by the gateway's seam.
+//! The first frame reports whether the log exists; the rest of the stream is the log. Nodes accept requests only from
+//! servers, which authorize the client. The node watches the stream and stops reading when the client disconnects.
+//! Every member calls `serve`; the gateway calls `open`.
 
 use std::io;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ const LOGS_PATH: &str = "agent/logs";
 /// Largest first frame, in bytes.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 
-/// What is wanted; the stream's header.
+/// The request, sent as the stream's header.
 #[derive(Serialize, Deserialize)]
 struct Wanted {
     namespace: String,
@@ -46,7 +46,7 @@ struct Wanted {
 #[derive(Serialize, Deserialize)]
 enum Answer {
     Follows,
-    /// In Kubernetes' words.
+    /// The error, in Kubernetes' wording.
     Refused(String),
 }
 
@@ -54,7 +54,7 @@ fn codec() -> LengthDelimitedCodec {
     LengthDelimitedCodec::builder().max_frame_length(ANSWER_BYTES_MAX).new_codec()
 }
 
-/// Serves the logs of this member's containers, to servers: they know who may read them.
+/// Serves this member's container logs to servers.
 pub fn serve(transport: &Transport, agent: &Arc<Agent>, servers: watch::Receiver<Vec<String>>) {
     let agent = agent.clone();
     transport.serve_stream(LOGS_PATH, move |peer, header, send, mut recv| {
@@ -62,16 +62,16 @@ pub fn serve(transport: &Transport, agent: &Arc<Agent>, servers: watch::Receiver
         let allowed = servers.borrow().iter().any(|server| **server == *peer.node);
         async move {
             if !allowed {
-                tracing::warn!(node = %peer.node, "who is no server asked for a log; refused");
+                tracing::warn!(node = %peer.node, "rejected a log request from a node that is not a server");
                 return;
             }
-            // The reader never says anything: anything from there is its end.
+            // The client sends nothing, so a completed read means that it disconnected.
             let gone = async {
                 let _ = recv.read_u8().await;
             };
             tokio::select! {
                 done = answer(&agent, &header, send) => if let Err(error) = done {
-                    tracing::debug!(node = %peer.node, %error, "a reader of a log went away");
+                    tracing::debug!(node = %peer.node, %error, "a log client disconnected");
                 },
                 () = gone => {}
             }
@@ -93,7 +93,7 @@ async fn answer(agent: &Agent, header: &[u8], mut send: SendStream) -> io::Resul
             };
             agent.open_logs(&wanted.namespace, &wanted.pod, request).map_err(|e| in_one_line(&e))
         }
-        Err(error) => Err(format!("not a request for a log: {error}")),
+        Err(error) => Err(format!("invalid log request: {error}")),
     };
     let answer = match &opened {
         Ok(_) => Answer::Follows,
@@ -113,7 +113,7 @@ async fn answer(agent: &Agent, header: &[u8], mut send: SendStream) -> io::Resul
 /// Opens a log on the node that has it.
 ///
 /// # Errors
-/// 503 when the node cannot be reached, 400 with its words when it has no such log.
+/// 503 if the node is unreachable; 400 with the node's message if the log does not exist.
 pub async fn open(transport: &Transport, node: &str, request: &LogRequest) -> Result<ByteStream, Status> {
     let since = match (request.since_seconds, &request.since_time) {
         (Some(_), Some(_)) => {
@@ -125,7 +125,7 @@ pub async fn open(transport: &Transport, node: &str, request: &LogRequest) -> Re
         }
         (None, Some(text)) => {
             let time: Result<Timestamp, _> = text.parse();
-            Some(time.map_err(|e| Status::bad_request(format!("sinceTime {text:?} is no RFC 3339 time: {e}")))?)
+            Some(time.map_err(|e| Status::bad_request(format!("sinceTime {text:?} is not an RFC 3339 time: {e}")))?)
         }
         (None, None) => None,
     };
@@ -152,12 +152,12 @@ pub async fn open(transport: &Transport, node: &str, request: &LogRequest) -> Re
     match serde_json::from_slice(&first).map_err(Status::internal)? {
         Answer::Refused(refusal) => Err(Status::bad_request(refusal)),
         Answer::Follows => {
-            // What came behind the first frame is the log's first bytes.
+            // Bytes buffered after the first frame are the start of the log.
             let parts = frames.into_parts();
             let begun = futures::stream::iter([parts.read_buf.freeze()]).filter(|b| std::future::ready(!b.is_empty()));
             let rest = ReaderStream::new(parts.io);
             let output = begun.map(Ok).chain(rest).map(move |piece| {
-                // Held for as long as somebody reads: its end tells the node to stop.
+                // Keeps the send half open while the client reads. Closing it makes the node stop.
                 let _open = &send;
                 piece
             });

@@ -1,12 +1,13 @@
-//! The way into a pod from the server that was asked to the node that has it: one stream of the transport for each command,
-//! attached client and forwarded connection, so that one that stalls holds up nobody else.
+//! Carries exec, attach and port-forward sessions from an API server to the pod's node. Each session has its own
+//! transport stream, so a stalled session blocks no other.
 //!
 //! ```text
-//! exec, attach   frames of `runtime::attach` both ways; the last one from the node is a `Status`, with the exit code of an exec alone
-//! port           one frame with a `Status`; after a success the connection's bytes, each way with an end of its own
+//! exec, attach   `runtime::attach` frames in both directions; the node's last frame is a `Status`,
+//!                which carries the exit code for exec only
+//! port           one `Status` frame; on success, the connection's bytes follow, with half-close
 //! ```
-//! Only servers may open them: they know who may. When the stream breaks off, the node ends what was started for it. `serve` is
-//! called on every member, `open` by the gateway's seam.
+//! Nodes accept streams only from servers, which authorize the client. If the stream breaks, the node stops what it
+//! started for the session. Every member calls `serve`; the gateway calls `open`.
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,39 +29,42 @@ use phalanx_runtime::attach::{Channel, FRAME_BYTES_MAX, Frame, Frames, SESSION_L
 use phalanx_runtime::{ExitStatus, Input, Output, Session, SessionControl};
 
 const STREAMS_PATH: &str = "agent/streams";
-/// Ways into the pods of one node at once; more are refused.
-const WAYS_MAX: usize = 1_000;
-/// How often the node sends an empty frame: what tells it that nobody listens, when it is itself waiting for a command to read.
-const PULSE: Duration = Duration::from_secs(2);
-/// How long output may pause after the end of a command before the rest is given up: what it left running may hold it open.
-const LAST_OUTPUT: Duration = Duration::from_millis(500);
+/// The maximum number of concurrent sessions per node.
+const SESSIONS_MAX: usize = 1_000;
+/// The interval of empty heartbeat frames. They detect a disconnected client while the node is blocked writing to the
+/// command's stdin.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+/// The idle timeout for output after the command has exited. Its child processes may keep the pipes open.
+const OUTPUT_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Serves the ways into this member's pods, to servers.
+/// Serves exec, attach and port-forward sessions for this member's pods to servers.
 pub fn serve(transport: &Transport, agent: &Arc<Agent>, servers: watch::Receiver<Vec<String>>) {
     let agent = agent.clone();
-    let room = Arc::new(Semaphore::new(WAYS_MAX));
+    let permits = Arc::new(Semaphore::new(SESSIONS_MAX));
     transport.serve_stream(STREAMS_PATH, move |peer, header, send, recv| {
-        let (agent, room) = (agent.clone(), room.clone());
+        let (agent, permits) = (agent.clone(), permits.clone());
         let allowed = servers.borrow().iter().any(|server| **server == *peer.node);
         async move {
             if !allowed {
-                tracing::warn!(node = %peer.node, "who is no server asked for a way into a pod; refused");
+                tracing::warn!(node = %peer.node, "rejected a pod stream from a node that is not a server");
                 return;
             }
-            let Ok(_place) = room.try_acquire() else {
-                let refusal =
-                    Status::too_many_requests(format!("{WAYS_MAX} connections lead into this node's pods"), 1);
+            let Ok(_permit) = permits.try_acquire() else {
+                let refusal = Status::too_many_requests(
+                    format!("this node has reached its limit of {SESSIONS_MAX} connections to pods"),
+                    1,
+                );
                 let frame = serde_json::to_vec(&refusal).map(|json| Frame::new(Channel::Status, json));
                 if let Ok(frame) = frame {
                     let mut to_server = FramedWrite::new(send, Frames);
-                    // Whoever is gone needs no refusal.
+                    // Errors are ignored: the client may have disconnected.
                     let _ = to_server.send(frame).await;
                     let _ = to_server.into_inner().finish().await;
                 }
                 return;
             };
             if let Err(error) = answer(&agent, &header, send, recv).await {
-                tracing::debug!(node = %peer.node, %error, "a connection to a pod broke off");
+                tracing::debug!(node = %peer.node, %error, "a connection to a pod was interrupted");
             }
         }
     });
@@ -81,7 +85,7 @@ async fn answer(agent: &Agent, header: &[u8], send: SendStream, recv: RecvStream
         Destination::Address(port) => return answer_port(agent.dial_address(&pod, port).await, to_server, recv).await,
     };
     match opened {
-        Ok(session) => carry(session, is_attached, &mut to_server, FramedRead::new(recv, Frames)).await?,
+        Ok(session) => forward_session(session, is_attached, &mut to_server, FramedRead::new(recv, Frames)).await?,
         Err(error) => {
             let status = Status::internal(error);
             to_server.send(Frame::new(Channel::Status, serde_json::to_vec(&status)?)).await?;
@@ -90,7 +94,7 @@ async fn answer(agent: &Agent, header: &[u8], send: SendStream, recv: RecvStream
     to_server.into_inner().finish().await
 }
 
-/// Says whether a port was reached, and carries its connection.
+/// Reports whether the port accepted the connection, then forwards it.
 async fn answer_port(
     connected: Result<TcpStream, StreamError>,
     mut to_server: FramedWrite<SendStream, Frames>,
@@ -103,11 +107,11 @@ async fn answer_port(
     to_server.send(Frame::new(Channel::Status, serde_json::to_vec(&status)?)).await?;
     let mut send = to_server.into_inner();
     let Ok(connection) = connected else { return send.finish().await };
-    carry_port(connection, send, recv).await
+    forward_port(connection, send, recv).await
 }
 
-/// Carries a session's streams until its process ends (then everything has been sent) or its client goes.
-async fn carry(
+/// Forwards a session's streams until its process has exited and all output is sent, or the client disconnects.
+async fn forward_session(
     session: Session,
     is_attached: bool,
     to_server: &mut FramedWrite<SendStream, Frames>,
@@ -120,9 +124,9 @@ async fn carry(
     }
 }
 
-/// Carries a connection to a port until the pod ends it or the client goes.
-async fn carry_port(mut connection: TcpStream, mut send: SendStream, mut recv: RecvStream) -> io::Result<()> {
-    // Only a matter of speed.
+/// Forwards a connection until the pod closes it or the client disconnects.
+async fn forward_port(mut connection: TcpStream, mut send: SendStream, mut recv: RecvStream) -> io::Result<()> {
+    // Only an optimization, so errors are ignored.
     let _ = connection.set_nodelay(true);
     let (mut from_pod, mut to_pod) = connection.split();
     let up = async {
@@ -131,10 +135,10 @@ async fn carry_port(mut connection: TcpStream, mut send: SendStream, mut recv: R
             match recv.read(&mut piece).await {
                 Ok(0) => {
                     let _ = to_pod.shutdown().await;
-                    // The pod may still have something to say.
+                    // Half-close: the pod may still send data.
                     std::future::pending::<()>().await;
                 }
-                // One that takes no more, too.
+                // So may a pod that has stopped reading.
                 Ok(count) => drop(to_pod.write_all(&piece[..count]).await),
                 Err(error) => return error,
             }
@@ -142,15 +146,15 @@ async fn carry_port(mut connection: TcpStream, mut send: SendStream, mut recv: R
     };
     let down = async {
         let mut piece = vec![0; FRAME_BYTES_MAX];
-        let mut pulse = tokio::time::interval(PULSE);
+        let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
         loop {
             tokio::select! {
                 count = from_pod.read(&mut piece) => match count? {
                     0 => return send.finish().await,
                     count => send.write_all(&piece[..count]).await?,
                 },
-                // Sends nothing, and fails when nobody listens any more.
-                _ = pulse.tick() => {
+                // An empty write fails if the client has disconnected.
+                _ = heartbeat.tick() => {
                     let _nothing = send.write(&[]).await?;
                 }
             }
@@ -162,7 +166,7 @@ async fn carry_port(mut connection: TcpStream, mut send: SendStream, mut recv: R
     }
 }
 
-/// Ends only with the stream from the server: the client is gone.
+/// Forwards the client's input. Returns only when the client disconnects.
 async fn take_input(
     mut frames: FramedRead<RecvStream, Frames>,
     mut stdin: Option<Input>,
@@ -181,7 +185,7 @@ async fn take_input(
                         open.write_all(&frame.payload).await?;
                         open.flush().await
                     };
-                    // A process that has closed its input does not care for more.
+                    // The process has closed its stdin; discard further input.
                     if written.await.is_err() {
                         stdin = None;
                     }
@@ -194,7 +198,7 @@ async fn take_input(
             }
             Channel::Resize => {
                 if let Ok(size) = serde_json::from_slice(&frame.payload) {
-                    // One that has just ended needs no size.
+                    // Fails if the process has just exited.
                     let _ = control.resize(size).await;
                 }
             }
@@ -211,7 +215,7 @@ async fn send_output(
     is_attached: bool,
 ) -> io::Result<()> {
     let (mut out, mut err) = (vec![0; FRAME_BYTES_MAX], vec![0; FRAME_BYTES_MAX]);
-    let mut pulse = tokio::time::interval(PULSE);
+    let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
     let mut exit = None;
     while exit.is_none() || stdout.is_some() || stderr.is_some() {
         let frame = tokio::select! {
@@ -221,8 +225,8 @@ async fn send_output(
                 exit = Some(status);
                 None
             }
-            () = tokio::time::sleep(LAST_OUTPUT), if exit.is_some() => break,
-            _ = pulse.tick(), if exit.is_none() => Some(Frame::new(Channel::Stdout, Vec::new())),
+            () = tokio::time::sleep(OUTPUT_IDLE_TIMEOUT), if exit.is_some() => break,
+            _ = heartbeat.tick(), if exit.is_none() => Some(Frame::new(Channel::Stdout, Vec::new())),
         };
         if let Some(frame) = frame {
             to_server.send(frame).await?;
@@ -231,8 +235,8 @@ async fn send_output(
     to_server.send(Frame::new(Channel::Status, serde_json::to_vec(&end(exit, is_attached))?)).await
 }
 
-/// How a session ended. As with a kubelet, who was attached is told of a failure only if it is one of the connection: clients would read the log
-/// instead, and ask the pod for the exit code.
+/// Returns the final status of a session. As with a kubelet, attach reports only connection failures. On any other
+/// failure clients would fall back to reading the log; they get the exit code from the pod.
 fn end(exit: Option<ExitStatus>, is_attached: bool) -> Status {
     match exit {
         Some(exit) if exit.reason.as_deref() == Some(SESSION_LOST) => {
@@ -243,7 +247,7 @@ fn end(exit: Option<ExitStatus>, is_attached: bool) -> Status {
     }
 }
 
-/// Waits for output; for ever where there is none.
+/// Waits for output. Never resolves if the stream is closed or absent.
 async fn read(from: &mut Option<Output>, into: &mut [u8]) -> io::Result<usize> {
     match from {
         Some(from) => from.read(into).await,
@@ -264,7 +268,7 @@ fn piece(channel: Channel, from: &mut Option<Output>, bytes: &[u8], read: io::Re
 /// Connects to a pod on the node that has it.
 ///
 /// # Errors
-/// 503 when the node cannot be reached, 500 with its words when nothing listens at the port.
+/// 503 if the node is unreachable; 500 with the node's message if nothing listens on the port.
 pub async fn open(transport: &Transport, node: &str, way: &Way) -> Result<Streams, Status> {
     let header = serde_json::to_vec(way).map_err(Status::internal)?;
     let opened = transport.open_stream(node, STREAMS_PATH, header.into());
@@ -283,7 +287,7 @@ pub async fn open(transport: &Transport, node: &str, way: &Way) -> Result<Stream
     if !status.success {
         return Err(status);
     }
-    // What came behind the first frame is the connection's.
+    // Bytes buffered after the first frame belong to the connection.
     let parts = frames.into_parts();
     Ok((Box::pin(io::Cursor::new(parts.read_buf).chain(parts.io)), Box::pin(send)))
 }

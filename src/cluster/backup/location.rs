@@ -1,6 +1,6 @@
-//! Where backups are kept, a file or an object of a store, and the way there and back.
+//! Stores backups in, and fetches them from, a local file or an S3 object.
 //!
-//! Must never leave a backup where it was only on its way. Called by the CLI and by `schedule`.
+//! Temporary copies are always deleted.
 
 use std::fs;
 use std::io;
@@ -10,59 +10,59 @@ use phalanx_sys::files::is_everybodys;
 use tempfile::TempDir;
 
 use super::s3::{S3, is_s3};
-use super::{failed, keep, refuse_full, refused};
+use super::{failed, keep, refused, require_empty};
 use crate::layout::{NodeDir, make_directory};
 use crate::member::MemberError;
 
-/// See the module.
+/// The location of a backup.
 #[derive(Clone, Debug)]
 pub enum Place {
-    /// A file of this machine.
+    /// A local file.
     File(PathBuf),
-    /// An object in S3 or its like.
+    /// An object in an S3-compatible store.
     Store(Box<S3>),
 }
 
-/// A backup that was fetched from a store. Its file goes with this.
+/// A backup downloaded from an object store. Dropping this value deletes the file.
 pub struct Fetched {
-    /// Where it is.
+    /// The path of the downloaded file.
     pub file: PathBuf,
     _dir: TempDir,
 }
 
 impl Place {
-    /// As a person names it: `s3://BUCKET/KEY`, with the address of the store if it is not AWS's, or a path.
+    /// Parses a path or `s3://BUCKET/KEY`. `endpoint` is the URL of an object store other than AWS S3.
     ///
     /// # Errors
-    /// It is a directory, or names no object, or the environment has no keys for it.
+    /// Fails if `named` is a directory, has no object key, or no S3 credentials are configured.
     pub fn open(named: &Path, endpoint: Option<&str>) -> Result<Self, MemberError> {
         match named.to_str().filter(|named| is_s3(named)) {
             Some(url) => Self::object(url, S3::open(url, endpoint).map_err(|error| refused(error.to_string()))?),
-            None if named.is_dir() => Err(refused(format!("{} is a directory; name a file in it", named.display()))),
+            None if named.is_dir() => Err(refused(format!("{} is a directory; specify a file in it", named.display()))),
             None => Ok(Self::File(std::path::absolute(named).map_err(failed("find", named))?)),
         }
     }
 
-    /// What `url` names in its store, unless that is for several: each backup would replace the one before.
+    /// Rejects a bucket or folder URL, where each backup would overwrite the previous one.
     fn object(url: &str, store: S3) -> Result<Self, MemberError> {
         let above = url.trim_end_matches('/');
         match store.has_key() {
-            false => Err(refused(format!("{url} has no key; name one: {above}/KEY"))),
-            true if above != url => Err(refused(format!("{url} is a folder; name an object in it: {above}/KEY"))),
+            false => Err(refused(format!("{url} has no key; specify one: {above}/KEY"))),
+            true if above != url => Err(refused(format!("{url} is a folder; specify an object in it: {above}/KEY"))),
             true => Ok(Self::Store(Box::new(store))),
         }
     }
 }
 
-/// Takes the file that a server has written to where it is to be kept, closed by a passphrase if there is one. What is there is replaced once the
-/// new one is whole.
+/// Moves the backup that a server wrote to `made` to `place`, and encrypts it if a passphrase is given. An existing
+/// backup is replaced only once the new one is complete.
 ///
 /// # Errors
-/// One of the files cannot be read or written, or the store does not take it. The server's own is gone in any case.
+/// Fails if a file cannot be read or written, or the upload fails. `made` is deleted in any case.
 pub async fn store_at(made: PathBuf, place: Place, passphrase: Option<Vec<u8>>) -> Result<(), MemberError> {
     let file = match &place {
         Place::File(file) => file.clone(),
-        // Beside the server's own, where its next start removes what ends so.
+        // In the server's snapshot directory, where its next start deletes `*.tmp`.
         Place::Store(_) => made.with_extension(format!("{}.tmp", uuid::Uuid::new_v4())),
     };
     let to = file.clone();
@@ -73,18 +73,18 @@ pub async fn store_at(made: PathBuf, place: Place, passphrase: Option<Vec<u8>>) 
     let removed = fs::remove_file(&file);
     sent.map_err(|error| refused(error.to_string()))?;
     match removed {
-        // While this was on its way for long the server has made another one, and removed what seemed abandoned.
+        // During a long upload, another backup may have deleted the file as abandoned.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed.map_err(failed("remove", &file)),
     }
 }
 
-/// Fetches a backup for a server that is to begin in `dir`.
+/// Downloads a backup that will be restored into `dir`.
 ///
 /// # Errors
-/// Something is there already, or the store does not give it, or the disk does not take it.
+/// Fails if `dir` is not empty, the download fails, or the disk cannot be written.
 pub async fn fetch(store: &S3, dir: &NodeDir) -> Result<Fetched, MemberError> {
-    refuse_full(dir)?;
+    require_empty(dir)?;
     let beside = dir.0.parent().unwrap_or(Path::new("."));
     make_directory(beside)?;
     let place = tempfile::Builder::new().prefix(".restore-").tempdir_in(beside).map_err(failed("write to", beside))?;
@@ -93,16 +93,16 @@ pub async fn fetch(store: &S3, dir: &NodeDir) -> Result<Fetched, MemberError> {
     Ok(Fetched { file, _dir: place })
 }
 
-/// Reads the passphrase of backups from a file, without the line feed that editors put behind it.
+/// Reads a backup passphrase from a file, without its trailing newline.
 ///
 /// # Errors
-/// One line for people.
+/// Returns a one-line message if the file is unreadable, world-readable or empty.
 pub fn passphrase(file: &Path) -> Result<Vec<u8>, String> {
     let place = file.display();
     let text = fs::read(file).map_err(|error| format!("cannot read {place}: {error}"))?;
     if is_everybodys(file).unwrap_or_default() {
         return Err(format!(
-            "everybody on this machine can read {place}; chmod 600, or give a copy that only you can read"
+            "every user on this machine can read {place}; run chmod 600 on it, or use a copy that only you can read"
         ));
     }
     match without_line_feed(&text) {
@@ -145,9 +145,9 @@ mod tests {
         let mock = Mock::start().await;
         let open = |url: &str| Place::object(url, mock.place(url)).map_err(|error| error.to_string());
         for (url, why) in [
-            ("s3://bucket", "s3://bucket has no key; name one: s3://bucket/KEY"),
-            ("s3://bucket/", "s3://bucket/ has no key; name one: s3://bucket/KEY"),
-            ("s3://bucket/a/b/", "s3://bucket/a/b/ is a folder; name an object in it: s3://bucket/a/b/KEY"),
+            ("s3://bucket", "s3://bucket has no key; specify one: s3://bucket/KEY"),
+            ("s3://bucket/", "s3://bucket/ has no key; specify one: s3://bucket/KEY"),
+            ("s3://bucket/a/b/", "s3://bucket/a/b/ is a folder; specify an object in it: s3://bucket/a/b/KEY"),
         ] {
             assert_eq!(open(url).expect_err("refused"), why);
         }

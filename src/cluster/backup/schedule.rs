@@ -1,17 +1,17 @@
-//! Backups that servers make by themselves, as `backup.yaml` in the cluster's directory says.
+//! Scheduled backups, configured by `backup.yaml` in the cluster's directory.
 //!
 //! ```yaml
-//! to: /mnt/backups/phalanx                  # a directory that is there, or s3://BUCKET/FOLDER
-//! every: 6h                                 # the default is 24h
-//! keep: 28                                  # the newest; the default is 7
-//! passphraseFile: /etc/phalanx/passphrase   # else whoever reads a backup has all Secrets
-//! endpoint: https://minio.example:9000      # of a store that is not AWS's
-//! by: n1                                    # the server that makes them; else the one that leads
+//! to: /mnt/backups/phalanx                  # an existing directory, or s3://BUCKET/FOLDER
+//! every: 6h                                 # default: 24h
+//! keep: 28                                  # how many to keep; default: 7
+//! passphraseFile: /etc/phalanx/passphrase   # without it, a backup exposes all Secrets
+//! endpoint: https://minio.example:9000      # for object stores other than AWS S3
+//! by: n1                                    # the server that creates them; default: the leader
 //! ```
-//! The file is read anew at each look, and a backup is made at once when it says something else. What was made last, and why nothing was, stands in
-//! the store: whoever leads next goes on from there.
+//! The file is polled, and a change triggers a backup at once. The result of the last attempt is kept in the store, so
+//! a new leader continues the schedule.
 //!
-//! Must never take a file for a backup that is not whole, nor remove the only one. Started by `member`.
+//! An incomplete file never counts as a backup, and the only backup is never deleted.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -33,19 +33,19 @@ use crate::membership::roster::is_among;
 /// See [`Last`].
 const LAST_KEY: &str = "/phalanx/backups";
 const ENDING: &str = ".backup";
-/// The time in its name, with other digits.
+/// The format of the timestamp in a backup's name.
 const TIME: &str = "00000000T000000Z";
-const LOOK: Duration = Duration::from_secs(10);
-/// What takes longer may hang.
-const LONG: Duration = Duration::from_secs(3_600);
-/// The least pause before what failed is tried again.
-const AGAIN_S: i64 = 300;
-/// So long a backup may be under way until another is begun: its server may have ended meanwhile.
-const BEGUN_S: i64 = 3_600;
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// A backup that takes longer than this is reported as possibly hung.
+const SLOW_BACKUP: Duration = Duration::from_secs(3_600);
+/// The delay before a failed backup is retried, in seconds.
+const RETRY_S: i64 = 300;
+/// How long an unfinished backup blocks the next one, in seconds. Its server may have died.
+const IN_PROGRESS_S: i64 = 3_600;
 const EVERY_S_MIN: i64 = 60;
 const COMPONENT: &str = "backup";
-/// How much of a cluster's id stands in the names of its backups.
-const ID_LETTERS: usize = 8;
+/// The number of characters of the cluster ID in a backup's name.
+const ID_CHARS: usize = 8;
 
 /// `backup.yaml`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,23 +61,24 @@ pub(super) struct Schedule {
     by: Option<String>,
 }
 
-/// What has become of the backups.
+/// The state of the scheduled backups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Last {
-    /// When the newest was made, in seconds since the epoch; 0: never.
+    /// The time of the last successful backup, in seconds since the epoch, or 0.
     made_s: i64,
-    /// When it was last tried.
+    /// The time of the last attempt.
     tried_s: i64,
-    /// Why that came to nothing; empty if it did not.
+    /// The error of the last attempt, or empty.
     failure: String,
-    /// It is one that [`prepare`] finds: it costs next to nothing to look at each time whether that is over.
+    /// Whether the error came from [`prepare`], which is cheap enough to repeat at every poll.
     unprepared: bool,
-    /// The server whose try is not over, as far as anybody has said; mostly empty. Whoever leads next begins no other beside it.
+    /// The server with an attempt in progress, or empty. Keeps a new leader from starting a second one.
     maker: String,
-    /// The [`Schedule`] of that try; null from earlier versions.
+    /// The [`Schedule`] of the last attempt. Null if an older version wrote the record.
     schedule: Value,
-    /// The newest one of this server's own file that somebody has tried. Servers may have files that differ: none tries anew because another did.
+    /// The latest version of this server's own file that has been attempted. Servers may have different files, and must
+    /// not trigger each other's backups.
     #[serde(skip)]
     followed: Value,
 }
@@ -95,11 +96,11 @@ impl Schedule {
         let schedule: Self = phalanx_yaml::read(text)?;
         schedule.every_s()?;
         if schedule.keep == 0 {
-            return Err("keep: at least 1".to_owned());
+            return Err("keep: must be at least 1".to_owned());
         }
         let to = &schedule.to;
         if !s3::is_s3(to) && !Path::new(to).is_absolute() {
-            return Err(format!("to: {to:?} is neither a path from the root nor s3://BUCKET/FOLDER"));
+            return Err(format!("to: {to:?} is neither an absolute path nor s3://BUCKET/FOLDER"));
         }
         Ok(schedule)
     }
@@ -107,69 +108,71 @@ impl Schedule {
     fn every_s(&self) -> Result<i64, String> {
         let every = self.every.parse::<SignedDuration>().ok().map(|every| every.as_secs());
         let every = every.filter(|every| *every >= EVERY_S_MIN);
-        every.ok_or_else(|| format!("every: {:?} is no time such as 30m or 24h, of a minute at least", self.every))
+        every.ok_or_else(|| {
+            format!("every: {:?} is not a duration of at least a minute, such as 30m or 24h", self.every)
+        })
     }
 
-    /// Whether a backup is to be made now.
+    /// Returns whether a backup is due.
     fn is_due(&self, last: &Last, now_s: i64) -> Result<bool, String> {
         let every_s = self.every_s()?;
-        // A clock that was ahead must not put it off.
+        // A timestamp from a clock that was ahead must not postpone the backup.
         let over = |since_s: i64, pause_s: i64| now_s < since_s || now_s - since_s >= pause_s;
-        // One may have been made, and old ones not removed.
+        // After a failure with `made_s == tried_s`, the backup exists and only the pruning failed.
         let is_over = match last.failure.is_empty() || last.made_s == last.tried_s {
-            _ if !last.maker.is_empty() => over(last.tried_s, BEGUN_S.min(every_s)),
+            _ if !last.maker.is_empty() => over(last.tried_s, IN_PROGRESS_S.min(every_s)),
             true => over(last.made_s, every_s),
-            false => over(last.tried_s, AGAIN_S.min(every_s)),
+            false => over(last.tried_s, RETRY_S.min(every_s)),
         };
-        // Another place has no backup yet, and whatever else is new may be wrong.
+        // A changed schedule is tried at once: a new destination has no backup yet, and other settings may be wrong.
         Ok(is_over || last.followed != json!(self))
     }
 
-    /// What people should know; nothing where all is well.
+    /// Returns the problem to show in `phalanx status`, if any.
     fn trouble(&self, last: &Last, now_s: i64) -> Option<String> {
         let newest = match Timestamp::from_second(last.made_s) {
-            Ok(made) if last.made_s > 0 => format!("the newest is of {made}"),
+            Ok(made) if last.made_s > 0 => format!("the latest backup is from {made}"),
             _ => "there is none yet".to_owned(),
         };
-        let late_s = self.every_s().unwrap_or_default().saturating_mul(2).max(AGAIN_S);
-        // A server that has ended over it can take back no more that it makes one.
-        let is_under_way = !last.maker.is_empty() && (now_s - last.tried_s).abs() < BEGUN_S;
+        let late_s = self.every_s().unwrap_or_default().saturating_mul(2).max(RETRY_S);
+        // A server that died during a backup never clears `maker`.
+        let is_in_progress = !last.maker.is_empty() && (now_s - last.tried_s).abs() < IN_PROGRESS_S;
         match last.failure.as_str() {
-            // What is to come was made by a clock that was ahead, and tells nothing of what has been made since.
-            "" if !is_under_way && (now_s - last.made_s).abs() > late_s => {
-                let by = self.by.as_deref().unwrap_or("the server that leads");
-                Some(format!("no backup is made: {newest}; does {by} have backup.yaml, and run?"))
+            // A future timestamp comes from a clock that was ahead, and does not prove that backups are running.
+            "" if !is_in_progress && (now_s - last.made_s).abs() > late_s => {
+                let by = self.by.as_deref().unwrap_or("the leader");
+                Some(format!("no backups are being created: {newest}; check that {by} is running and has backup.yaml"))
             }
             "" => None,
-            why if last.made_s == 0 => Some(format!("none could be made yet: {why}")),
+            why if last.made_s == 0 => Some(format!("none has succeeded yet: {why}")),
             why => Some(format!("the last one failed: {why}; {newest}")),
         }
     }
 }
 
-/// What the names of this cluster's backups begin with. Many clusters have the name that is the default, and may keep their backups in one place:
-/// none is to remove another's.
+/// Returns the name prefix of this cluster's backups. It includes the cluster ID, so that clusters with the same name
+/// can share a destination without pruning each other's backups.
 fn title(member: &Shared) -> String {
     let node = &member.me.node;
-    let id: String = node.cluster_id.chars().take(ID_LETTERS).collect();
+    let id: String = node.cluster_id.chars().take(ID_CHARS).collect();
     format!("{}-{id}", node.cluster)
 }
 
-/// The name of a backup of the cluster with this [`title`]. Names of one cluster are in the order of their times.
+/// Returns the name of a backup with the prefix [`title`]. Names sort by time.
 fn name(cluster: &str, at_s: i64) -> String {
     let at = Timestamp::from_second(at_s).unwrap_or_default().strftime("%Y%m%dT%H%M%SZ").to_string();
     format!("{cluster}-{at}{ENDING}")
 }
 
-/// When the backup of this name was made, and what stands behind that. `None`: it is somebody else's.
+/// Splits a backup's name into its timestamp and suffix. Returns `None` if it is not a backup of this cluster.
 fn parts<'a>(name: &'a str, cluster: &str) -> Option<(&'a str, &'a str)> {
     let (time, rest) = name.strip_prefix(cluster)?.strip_prefix('-')?.split_at_checked(TIME.len())?;
     let shape: String = time.chars().map(|letter| if letter.is_ascii_digit() { '0' } else { letter }).collect();
     (shape == TIME).then_some((time, rest))
 }
 
-/// Which of the names that lie there may go: all but the newest backups, and what was begun before the newest and never became whole. The newest is
-/// `made`: what has a later time is of a clock that was ahead, and goes first.
+/// Returns the names to delete: all but the latest `keep` backups, and incomplete files older than the latest. `made`
+/// is the latest backup. Names with later timestamps come from a clock that was ahead, and are deleted first.
 fn superfluous(names: &[String], cluster: &str, keep: usize, made: &str) -> Vec<String> {
     let now = parts(made, cluster).map_or("", |(time, _)| time);
     let ours = || names.iter().filter_map(move |name| parts(name, cluster).map(|(time, rest)| (time, rest, name)));
@@ -182,29 +185,29 @@ fn superfluous(names: &[String], cluster: &str, keep: usize, made: &str) -> Vec<
     old.chain(begun.map(|(_, _, name)| name)).cloned().collect()
 }
 
-/// Makes backups for as long as the server runs.
+/// Runs the backup schedule for as long as the server runs.
 pub(crate) async fn follow(member: Shared) {
     let Some(registry) = member.registry() else { return };
     let (recorder, mut last) = (Recorder::start(registry.unasked()), Last::default());
     loop {
-        let looked = look(&member, &recorder, &mut last);
-        tokio::pin!(looked);
-        let looked = match tokio::time::timeout(LONG, &mut looked).await {
-            Ok(looked) => looked,
+        let polled = poll(&member, &recorder, &mut last);
+        tokio::pin!(polled);
+        let polled = match tokio::time::timeout(SLOW_BACKUP, &mut polled).await {
+            Ok(polled) => polled,
             Err(_) => {
-                // It is waited for: each further try would hang, too, with one more thread.
-                let why = "a backup has been under way for an hour; does the place answer where it is to go?";
-                tell(&member, Some(why.to_owned()));
-                looked.await
+                // Keep waiting: another attempt would hang too, and block one more thread.
+                let why = "a backup has been running for an hour; check that its destination is responding";
+                report(&member, Some(why.to_owned()));
+                polled.await
             }
         };
-        tell(&member, looked.unwrap_or_else(Some));
-        tokio::time::sleep(LOOK).await;
+        report(&member, polled.unwrap_or_else(Some));
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Has `phalanx status` say what is wrong, if anything is.
-fn tell(member: &Shared, trouble: Option<String>) {
+/// Publishes the current problem, if any, for `phalanx status`.
+fn report(member: &Shared, trouble: Option<String>) {
     let Some(server) = &member.server else { return };
     let mut known = server.backups.lock();
     if *known != trouble
@@ -215,9 +218,9 @@ fn tell(member: &Shared, trouble: Option<String>) {
     *known = trouble;
 }
 
-/// Makes one if it is time and this server's turn, and says what people should know. `last` is what this server knows, which counts where the store
-/// cannot be written: else it would make one at each look.
-async fn look(member: &Shared, recorder: &Recorder, last: &mut Last) -> Result<Option<String>, String> {
+/// Creates a backup if one is due on this server, and returns the current problem, if any. `last` is the local state.
+/// It prevents a backup at every poll while the store cannot be written.
+async fn poll(member: &Shared, recorder: &Recorder, last: &mut Last) -> Result<Option<String>, String> {
     let path = member.me.dir.backup();
     let here = |why: String| format!("{}: {why}", path.display());
     let schedule = match tokio::fs::read(&path).await {
@@ -232,11 +235,11 @@ async fn look(member: &Shared, recorder: &Recorder, last: &mut Last) -> Result<O
         return Err(here(format!("by: there is no server {by:?}")));
     }
     let now_s = now_s(&member.me.credentials.clock);
-    attend(member, recorder, &schedule, last, now_s).await
+    poll_with(member, recorder, &schedule, last, now_s).await
 }
 
-/// The same for what the file says.
-async fn attend(
+/// Like [`poll`], with the schedule already parsed.
+async fn poll_with(
     member: &Shared,
     recorder: &Recorder,
     schedule: &Schedule,
@@ -247,39 +250,39 @@ async fn attend(
     let (found, _) = store.get(LAST_KEY, Consistency::Local).await.map_err(|error| error.to_string())?;
     let found: Last = found.and_then(|kv| serde_json::from_slice(&kv.value).ok()).unwrap_or_default();
     let may_be_over = !last.maker.is_empty() && found.tried_s == last.tried_s;
-    // Whoever makes them may have had a clock that was ahead: what it has tried since is older.
+    // If the known timestamp came from a clock that was ahead, later attempts have lower timestamps.
     if found.tried_s > last.tried_s || may_be_over || last.tried_s > now_s {
         *last = Last { followed: std::mem::take(&mut last.followed), ..found };
         if last.maker == member.name() {
-            // It was started anew since.
+            // This server has restarted since that attempt.
             last.maker.clear();
         }
     }
     let said = json!(schedule);
     let was_tried = last.schedule == said;
-    // An earlier version does not say by which file it went. An upgrade is no change of this one.
-    let is_unsaid = last.tried_s > 0 && last.schedule.is_null() && last.followed.is_null();
-    if was_tried || is_unsaid {
+    // Older versions do not record the schedule. An upgrade must not count as a change of it.
+    let is_unrecorded = last.tried_s > 0 && last.schedule.is_null() && last.followed.is_null();
+    if was_tried || is_unrecorded {
         last.followed = said.clone();
     }
     let is_mine = match &schedule.by {
         Some(by) => by == member.name(),
         None => store.is_heard(),
     };
-    // What was missing may be there by now, or something else is missing.
-    let may_look = is_mine && was_tried && last.unprepared;
-    let is_other = may_look && prepare(member, schedule).await.err().is_none_or(|why| why != last.failure);
+    // The missing prerequisite may exist by now, or the error may have changed.
+    let may_recheck = is_mine && was_tried && last.unprepared;
+    let is_other = may_recheck && prepare(member, schedule).await.err().is_none_or(|why| why != last.failure);
     if is_other || (is_mine && schedule.is_due(last, now_s)?) {
         (last.tried_s, last.schedule, last.followed) = (now_s, said.clone(), said);
         (last.maker, last.unprepared) = (member.name().to_owned(), false);
         if let Err(why) = write(store, last).await {
-            // It is wanted all the more.
-            tracing::debug!(why, "no other server hears that a backup is under way");
+            // Continue: a backup matters even more when the store cannot be written.
+            tracing::debug!(why, "cannot record that a backup is in progress");
         }
         let made = make(member, schedule, now_s, last).await;
         last.maker.clear();
         let (event_type, reason, message) = match &made {
-            Ok(name) => (EventType::Normal, "BackedUp", format!("made the backup {name}")),
+            Ok(name) => (EventType::Normal, "BackedUp", format!("created the backup {name}")),
             Err(why) => (EventType::Warning, "BackupFailed", why.clone()),
         };
         recorder.record_on(&node(member.name()), event_type, reason, &message, COMPONENT, member.name());
@@ -289,7 +292,7 @@ async fn attend(
     Ok(schedule.trouble(last, now_s))
 }
 
-/// Has all servers know it.
+/// Writes the state to the store, where all servers read it.
 async fn write(store: &ReplicatedStore, last: &Last) -> Result<(), String> {
     let text = serde_json::to_vec(last).map_err(|error| error.to_string())?;
     store.txn(Txn::put(LAST_KEY, text)).await.map(drop).map_err(|error| error.to_string())
@@ -306,9 +309,9 @@ fn node(name: &str) -> ObjectRef {
     }
 }
 
-/// The passphrase, and where the backups go; or what is missing on this server to make one.
+/// Checks this server's prerequisites for a backup, and returns the passphrase and the destination.
 async fn prepare(member: &Shared, schedule: &Schedule) -> Result<(Option<Vec<u8>>, Folder), String> {
-    // A copy has nothing in plain text that the cluster encrypts.
+    // Fails without the encryption key, which the backup needs for the signing keys.
     member.as_server()?.store.seal(ROOTS_KEY, Bytes::new()).map_err(|error| error.to_string())?;
     let secret = match schedule.passphrase_file.clone() {
         Some(path) => Some(blocking(move || passphrase(&path)).await?),
@@ -322,12 +325,12 @@ async fn prepare(member: &Shared, schedule: &Schedule) -> Result<(Option<Vec<u8>
         }
         false => {
             let to = PathBuf::from(&schedule.to);
-            // One that is made here may lie below a disk that is not mounted. A disk of another machine may hang.
+            // The directory is not created, because its disk may be unmounted. A network file system may block.
             let folder = blocking(move || match to.is_dir() {
                 true => Ok(Folder::Directory(to)),
                 false => {
                     let to = to.display();
-                    Err(format!("backup.yaml names the directory {to}, which is not there; make it, or mount its disk"))
+                    Err(format!("the directory {to} in backup.yaml does not exist; create it, or mount its disk"))
                 }
             });
             folder.await?
@@ -336,7 +339,7 @@ async fn prepare(member: &Shared, schedule: &Schedule) -> Result<(Option<Vec<u8>
     Ok((secret, folder))
 }
 
-/// Makes one, and removes those that are too many. Gives its name.
+/// Creates a backup, prunes old ones, and returns its name.
 async fn make(member: &Shared, schedule: &Schedule, now_s: i64, last: &mut Last) -> Result<String, String> {
     last.unprepared = true;
     let (secret, folder) = prepare(member, schedule).await?;
@@ -345,7 +348,7 @@ async fn make(member: &Shared, schedule: &Schedule, now_s: i64, last: &mut Last)
     let name = name(&cluster, now_s);
     let next = match &folder {
         Folder::Directory(to) => to.clone(),
-        // It is closed before it goes there.
+        // The backup is staged and encrypted locally before the upload.
         Folder::Store(_) => member.me.dir.store(),
     };
     let told = take_towards(member, Some(next)).await.map_err(|error| in_one_line(&error))?;
@@ -355,11 +358,11 @@ async fn make(member: &Shared, schedule: &Schedule, now_s: i64, last: &mut Last)
     folder
         .clear(&cluster, schedule.keep, &name)
         .await
-        .map_err(|why| format!("made {name}, and cannot remove old ones: {why}"))?;
+        .map_err(|why| format!("created {name}, but cannot remove old backups: {why}"))?;
     Ok(name)
 }
 
-/// Where the backups of a cluster lie together.
+/// The destination of scheduled backups.
 enum Folder {
     Directory(PathBuf),
     Store(Box<S3>),
@@ -373,7 +376,7 @@ impl Folder {
         }
     }
 
-    /// Removes what is [`superfluous`] once `made` is there.
+    /// Deletes the [`superfluous`] files after `made` has been stored.
     async fn clear(&self, cluster: &str, keep: usize, made: &str) -> Result<(), String> {
         match self {
             Self::Directory(dir) => {
@@ -393,8 +396,8 @@ impl Folder {
                 }
                 let ours = |name: &str| parts(name, cluster).is_some_and(|(_, rest)| rest == ENDING);
                 if let Err(error) = store.end_uploads(ours).await {
-                    // All backups are there. Not everybody's keys may ask for this, nor does every store know it.
-                    tracing::debug!(%error, "uploads that were broken off may still take room");
+                    // Not an error: the credentials or the object store may not support this request.
+                    tracing::debug!(%error, "cannot abort interrupted uploads, which may still use storage");
                 }
                 Ok(())
             }

@@ -1,7 +1,7 @@
-//! Which other servers of a cluster still run, asked before one of them goes on alone.
+//! Probes which other servers of a cluster are still running, before a recovery continues without them.
 //!
-//! To them it is as if this server had started for a moment. Must never take silence for death: it says who answers, and people decide. Called by
-//! `backup`.
+//! To those servers, the probe looks like a brief start of this server. A server that does not respond may still be
+//! alive, so the result is only reported and the user decides.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -20,14 +20,14 @@ use crate::member::MemberError;
 use crate::membership::roster::MEMBERSHIP_PATH;
 use crate::pki::credentials::Credentials;
 
-/// Longer than a connection takes to a far site, with a packet lost.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// Long enough to connect to a distant site despite one lost packet.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The names of those `servers` that answer the server of this directory, which does not run. Each with where its log ends, as
-/// [`StoreCopy::position`](phalanx_store::StoreCopy::position) says it; zeros from who does not tell.
+/// Probes `servers` with the identity of the stopped server in `dir`. Returns those that respond, each with its log
+/// position as in [`StoreCopy::position`](phalanx_store::StoreCopy::position), or zeros if it reports none.
 ///
 /// # Errors
-/// Its credentials or its directory cannot be used.
+/// Fails if the credentials or the directory are unusable.
 pub(super) async fn living(
     dir: &NodeDir,
     node: &NodeFile,
@@ -37,7 +37,7 @@ pub(super) async fn living(
     let place = |server: &MemberRecord| Some((server.name.clone(), server.transport.parse::<SocketAddr>().ok()?));
     let places: Vec<(String, SocketAddr)> = servers.iter().filter_map(place).collect();
     let Some((_, first)) = places.first() else { return Ok(BTreeMap::new()) };
-    // Its own address may have stayed with another machine.
+    // The server's recorded address may belong to another machine.
     let any: IpAddr = if first.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let credentials = Credentials::open(dir, node, clock.clone())?;
     let (quic, trust) = (credentials.quic()?, certificates(&credentials.trusted().borrow())?);
@@ -50,12 +50,12 @@ pub(super) async fn living(
         transport.set_peer(server, *at);
     }
     let asked = places.iter().map(|(server, _)| {
-        let answer = transport.ask(server, MEMBERSHIP_PATH, &StatusRequest, ANSWER_WITHIN);
+        let answer = transport.ask(server, MEMBERSHIP_PATH, &StatusRequest, PROBE_TIMEOUT);
         async move { Some((server.clone(), last_entry(&answer.await.ok()?))) }
     });
     let mut living: BTreeMap<String, (u64, u64)> = join_all(asked).await.into_iter().flatten().collect();
     while let Ok(event) = events.try_recv() {
-        // Who says no lives.
+        // A server that rejects the connection is alive.
         if let PeerEvent::Refused { node: Some(server), reason: Refusal::ByPeer(_), .. } = event {
             living.entry(server.to_string()).or_default();
         }

@@ -1,4 +1,4 @@
-//! Whole members in this process whose cluster is lost, and begins anew.
+//! Tests restore and recovery with complete in-process members.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
@@ -56,9 +56,9 @@ async fn a_lost_cluster_begins_anew_from_a_backup_and_its_agents_follow() {
         restore(&file, passphrase, None, &config.dir, name, &world.clock()).await.map_err(|error| in_one_line(&error))
     };
     for (passphrase, name, why) in [
-        (None, None, "give --passphrase-file"),
+        (None, None, "specify --passphrase-file"),
         (Some("Secret"), None, "the passphrase is not the one"),
-        (Some("secret"), Some("w1"), "w1 was no server of this cluster; its servers were n1"),
+        (Some("secret"), Some("w1"), "w1 was not a server of this cluster; its servers were n1"),
     ] {
         let error = restore(passphrase, name).await.expect_err("refused");
         assert!(error.contains(why) && !error.contains('\n') && !config.dir.0.exists(), "{error}");
@@ -79,7 +79,8 @@ async fn a_lost_cluster_begins_anew_from_a_backup_and_its_agents_follow() {
     assert_eq!((begun.name.as_str(), begun.gone.len(), begun.at_s.is_some()), ("n1", 0, true));
     assert!(restore(Some("secret"), None).await.expect_err("somebody is there").contains("is not empty"));
 
-    // Its machine is another one, with another address. It finds the agent that the backup has, and that one tells the other.
+    // The restored server has a new address. It contacts the agent that is in the backup, which informs the other
+    // agent.
     let mut config = world.config("new/n1", TokenRole::Server, None);
     let before: SocketAddr = begun.transport.parse().expect("an address");
     config.transport = Some(SocketAddr::new([127, 0, 0, 2].into(), before.port()));
@@ -150,7 +151,7 @@ async fn a_backup_does_not_take_the_room_that_the_store_needs() {
     let dir = n1.shared().me.dir.store().join("snapshots");
     assert!(why.starts_with(&format!("cannot write to {}: its disk has 31 MiB free, ", dir.display())), "{why}");
     let left = fs::read_dir(&dir).expect("read").flatten();
-    assert_eq!(left.filter(|file| file.file_name().to_string_lossy().starts_with(ON_ITS_WAY)).count(), 0);
+    assert_eq!(left.filter(|file| file.file_name().to_string_lossy().starts_with(TEMP_PREFIX)).count(), 0);
     n1.stop(true).await;
 }
 
@@ -200,7 +201,7 @@ async fn the_last_server_begins_anew_and_the_others_are_told_when_they_come_back
     assert!(!told.contains("start that node"), "it would be refused: {told}");
     assert!(matches!(membership.why_taken("n1".to_owned()).await, MembershipError::Taken(_)));
     n1.stop(true).await;
-    assert!(why().await.contains("nothing has to be given up: n1"));
+    assert!(why().await.contains("no recovery is needed: n1"));
     let stores = fs::read_dir(&dir.0).expect("read").flatten();
     assert_eq!(
         stores.filter(|file| file.file_name().to_string_lossy().starts_with("store")).count(),
@@ -226,12 +227,12 @@ async fn a_cluster_of_one_directory_begins_anew_where_too_few_of_its_voters_are_
     let file = json!({"format": FORMAT, "cluster": "years", "runtime": DefaultRuntime::Process, "nodes": nodes});
     fs::write(place.cluster_file(), file.to_string()).expect("written");
     let why = in_one_line(&left(&place.0).await.err().expect("refused"));
-    assert!(why.contains("nothing has to be given up: n1 and n2 can be read"), "{why}");
+    assert!(why.contains("no recovery is needed: n1 and n2 can be read"), "{why}");
     fs::remove_dir_all(place.node("n2").store()).expect("lost");
     let found = left(&place.0).await.expect("n1 is one of two that vote");
     assert_eq!(found.others().expect("read").len(), 2);
 
-    // Called as a shim is, which names what it holds.
+    // The command line imitates a shim, whose arguments include its container's directory.
     let agent = place.node("n2").agent();
     fs::create_dir_all(&agent).expect("made");
     let (name, held) = (place.0.join("shim"), agent.join("held"));

@@ -1,8 +1,7 @@
-//! What somebody declares becomes so: kubectl's client-side apply, next to the store.
+//! Client-side apply, as in kubectl, performed directly on a server's registry.
 //!
-//! The object is made, or changed by the three-way difference of what was applied last, what is wanted and what is there
-//! (`api::patch::three_way`). Doing it twice does no more than once, so a server that is killed meanwhile is no
-//! matter. Called by `Cluster::apply` and `Cluster::apply_yaml`.
+//! The object is created, or patched with the three-way diff of the last applied, the desired and the live state
+//! (`api::patch::three_way`). Apply is idempotent, so it can be retried if the server is killed.
 
 use std::sync::Arc;
 
@@ -15,27 +14,27 @@ use phalanx_api::patch::three_way;
 use phalanx_api::{FieldValidation, Kind, Kinds, Object, Patch, Status, conform_object, meta, yaml};
 use phalanx_objects::{Registry, WriteOptions};
 
-/// Who owns the fields that are applied.
+/// The field manager of applied fields.
 const FIELD_MANAGER: &str = "phalanx-embedded";
-/// Where objects go that name no namespace.
+/// The namespace of objects that specify none.
 pub(super) const DEFAULT_NAMESPACE: &str = "default";
 
-/// An object that was looked at and may be applied.
+/// A validated object that is ready to be applied.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Intent {
     pub kind: Arc<Kind>,
-    /// `None` for kinds that have none.
+    /// `None` for cluster-scoped kinds.
     pub namespace: Option<String>,
     pub name: String,
-    /// With its namespace, and the annotation of what was applied.
+    /// The object, with its namespace and the last-applied annotation.
     pub wanted: Object,
 }
 
 impl Intent {
-    /// Of an object as a program or a manifest gives it.
+    /// Validates an object from a program or a manifest.
     ///
     /// # Errors
-    /// What Kubernetes says to an unknown kind, an unknown or mistyped field, or a missing name.
+    /// Returns Kubernetes' error for an unknown kind, an unknown or mistyped field, or a missing name.
     pub fn of(kinds: &Kinds, object: Object) -> Result<Intent, Status> {
         let (api_version, kind) = (meta::api_version(&object), meta::kind(&object));
         if kind.is_empty() || api_version.is_empty() {
@@ -57,7 +56,7 @@ impl Intent {
         if let Some(namespace) = &namespace {
             meta::set_text(&mut object, "namespace", namespace);
         }
-        // What a program read and gives back: these are the server's, and say nothing of what is wanted.
+        // The program may have read this object from the API. Server-managed fields are not desired state.
         let metadata = meta::metadata_mut(&mut object);
         for field in ["creationTimestamp", "generation", "managedFields", "resourceVersion", "selfLink", "uid"] {
             metadata.remove(field);
@@ -68,7 +67,7 @@ impl Intent {
         Ok(Intent { kind, namespace, name, wanted: three_way::with_last_applied(&object) })
     }
 
-    /// Makes it so; answers with the object as it is then.
+    /// Creates or patches the object and returns the result.
     pub async fn apply(&self, registry: &Registry) -> Result<Object, Status> {
         let kind = match self.kind.custom {
             Some(_) => served(registry, &self.kind).await?,
@@ -80,7 +79,7 @@ impl Intent {
             Ok(live) => live,
             Err(status) if status.http_code() == 404 => {
                 match registry.create(kind, namespace, self.wanted.clone(), &options).await {
-                    // Somebody was faster, or it was this call, at a server that died: then it is there to be changed.
+                    // Created concurrently, or by an earlier attempt on a server that died. Patch it.
                     Err(status) if status.http_code() == 409 => registry.get(kind, namespace, &self.name).await?,
                     created => return created,
                 }
@@ -101,7 +100,7 @@ fn no_matches(kind: &str, api_version: &str) -> Status {
     Status::bad_request(format!("no matches for kind {kind:?} in version {api_version:?}"))
 }
 
-/// A custom kind as this server serves it now. One whose definition was applied just before is served in a moment.
+/// Returns a custom kind as this server serves it. Waits if its definition was applied only just before.
 async fn served(registry: &Registry, kind: &Kind) -> Result<Arc<Kind>, Status> {
     let found = async {
         let mut kinds = registry.served();
@@ -116,7 +115,7 @@ async fn served(registry: &Registry, kind: &Kind) -> Result<Arc<Kind>, Status> {
     found.map_err(|_| no_matches(&kind.kind, &kind.api_version()))
 }
 
-/// The kinds that an object adds if it is a definition, once its names are accepted.
+/// If `object` is a CustomResourceDefinition, returns the kinds that it will define once its names are accepted.
 fn defined(kinds: &Kinds, object: &Object) -> Vec<Arc<Kind>> {
     if meta::kind(object) != "CustomResourceDefinition" {
         return Vec::new();
@@ -126,15 +125,15 @@ fn defined(kinds: &Kinds, object: &Object) -> Vec<Arc<Kind>> {
     definition["status"] = json!({"acceptedNames": object["spec"]["names"], "conditions": established});
     let source: Source = Arc::new(definition.to_string().into_bytes());
     let mut defined = custom::kinds_of(&definition, &source);
-    // Nothing takes the place of what is compiled in.
+    // A definition cannot override a built-in kind.
     defined.retain(|kind| {
         kinds.by_kind(&kind.group, &kind.version, &kind.kind).is_none_or(|known| known.custom.is_some())
     });
     defined
 }
 
-/// The objects of a manifest, each with the number of its document and the line on which that begins. All are looked at
-/// before the first is applied. A definition may stand before the objects of its kind.
+/// Parses and validates all objects of a manifest, and returns each with its document number and first line. A
+/// CustomResourceDefinition may precede the objects of its kind.
 pub(super) fn manifest(kinds: &Kinds, text: &str) -> Result<Vec<(usize, usize, Intent)>, ClusterError> {
     let (mut kinds, mut intents) = (kinds.clone(), Vec::new());
     for (i, (object, line)) in yaml::documents(text)?.into_iter().enumerate() {
@@ -149,7 +148,7 @@ pub(super) fn manifest(kinds: &Kinds, text: &str) -> Result<Vec<(usize, usize, I
     Ok(intents)
 }
 
-/// The objects of a document: itself, or what a list holds.
+/// Returns the items of a list, or else the object itself.
 fn items(object: Object) -> Vec<Object> {
     match object.get("items").and_then(Value::as_array) {
         Some(items) if meta::kind(&object).ends_with("List") => items.clone(),

@@ -1,4 +1,4 @@
-//! What a cluster in this process shall be, checked before anything starts.
+//! The configuration of an embedded cluster, which is validated before anything starts.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -22,12 +22,12 @@ use phalanx_runtime::shim::has_missed_call;
 use phalanx_runtime::task::{TaskContext, TaskRegistry, TaskRuntime};
 use phalanx_runtime::{Runtime, Runtimes};
 
-/// From this size on a cluster gets three servers: fewer could not lose one.
+/// Clusters of at least this size default to three servers, the fewest that tolerate a failure.
 const NODES_FOR_THREE_SERVERS: u32 = 3;
-/// The runtime of pods that name none, unless the builder says otherwise.
+/// The default runtime for pods without a `runtimeClassName`.
 const DEFAULT_RUNTIME: &str = "task";
 
-/// Describes a cluster to be started in this process; see [`Cluster::builder`].
+/// Configures and starts an embedded cluster. Created by [`Cluster::builder`].
 #[must_use = "a builder starts nothing until `start` is awaited"]
 pub struct ClusterBuilder {
     name: String,
@@ -38,7 +38,7 @@ pub struct ClusterBuilder {
     settings: Settings,
 }
 
-/// What every node of the cluster runs pods with.
+/// The runtimes and schedulers of every node.
 #[derive(Clone)]
 pub(super) struct Settings {
     tasks: TaskRegistry,
@@ -48,14 +48,14 @@ pub(super) struct Settings {
     profiles: Vec<Profile>,
 }
 
-/// Where a cluster lives, for as long as it does.
+/// The directory of a running cluster.
 pub(super) struct Home {
     pub dir: ClusterDir,
     pub file: ClusterFile,
-    /// Nothing was there before.
+    /// Whether the directory held no cluster before.
     pub new: bool,
     pub temporary: Option<TempDir>,
-    /// Held while the cluster exists: its directory is nobody else's.
+    /// The exclusive lock on the directory, held while the cluster exists.
     pub lock: File,
 }
 
@@ -73,43 +73,45 @@ impl Default for ClusterBuilder {
 }
 
 impl ClusterBuilder {
-    /// How many nodes; 1 unless told otherwise. They are named `n1`, `n2`, and so on.
+    /// Sets the number of nodes, which are named `n1`, `n2`, and so on. Defaults to 1.
     pub fn nodes(mut self, nodes: u32) -> Self {
         self.nodes = Some(nodes);
         self
     }
 
-    /// How many of the nodes are servers, the first ones. Unless told otherwise three, or one where there are fewer
-    /// than three nodes.
+    /// Sets how many nodes, starting from `n1`, are servers. Defaults to 3, or to 1 in a cluster of fewer than three
+    /// nodes.
     pub fn servers(mut self, servers: u32) -> Self {
         self.servers = Some(servers);
         self
     }
 
-    /// The cluster's name, `phalanx` unless told otherwise. Clusters in one process may share it.
+    /// Sets the cluster's name. Defaults to `phalanx`. Clusters in one process may have the same name.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = name.into();
         self
     }
 
-    /// Where to keep the cluster. A directory that holds one is resumed with everything in it. Without this call the
-    /// cluster lives in a temporary directory that goes with it; but not when the process is killed, as by Ctrl-C.
+    /// Sets the directory for the cluster's state. If it already holds a cluster, that cluster is resumed.
+    ///
+    /// By default the cluster uses a temporary directory that is deleted with it. That directory is left behind if the
+    /// process is killed, for example by Ctrl-C.
     pub fn dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.dir = Some(dir.into());
         self
     }
 
-    /// The virtual addresses of a new cluster's services, such as `10.43.0.0/16`; 10.96.0.0/12 unless told otherwise. So manifests that name the
-    /// addresses of their services can be tried as they are.
+    /// Sets the Service IP range of a new cluster, such as `10.43.0.0/16`. Defaults to `10.96.0.0/12`. Useful for
+    /// manifests with fixed cluster IPs.
     pub fn service_cidr(mut self, range: impl Into<String>) -> Self {
         self.service_cidr = Some(range.into());
         self
     }
 
-    /// Registers a function that pods may run as a container: with `command: [NAME]` or `image: task/NAME`.
+    /// Registers an async function that pods can run as a container, with `command: [NAME]` or `image: task/NAME`.
     ///
-    /// It runs on threads of its node's own, and ends when that node is killed. Returning an error is exit code 1, a panic
-    /// is 101; the pod's `restartPolicy` says what happens then.
+    /// The function runs on its node's threads and is canceled when that node is killed. An `Err` becomes exit code 1
+    /// and a panic exit code 101; the pod's `restartPolicy` then applies.
     pub fn task<F, Fut, E>(self, name: impl Into<String>, task: F) -> Self
     where
         F: Fn(TaskContext) -> Fut + Send + Sync + 'static,
@@ -120,32 +122,37 @@ impl ClusterBuilder {
         self
     }
 
-    /// Lets pods with `runtimeClassName: process` run commands of this machine. `shim` is the program that holds them:
-    /// `phalanx`, or one whose `main` begins with [`run_shim_if_invoked`](phalanx_runtime::shim::run_shim_if_invoked). That may be
-    /// this program itself ([`current_exe`](std::env::current_exe)).
+    /// Allows pods with `runtimeClassName: process` to run commands on this machine.
+    ///
+    /// `shim` is the executable that supervises those commands: `phalanx`, or any program whose `main` starts with
+    /// [`run_shim_if_invoked`](phalanx_runtime::shim::run_shim_if_invoked), including the current one
+    /// ([`current_exe`](std::env::current_exe)).
     pub fn processes(mut self, shim: impl Into<PathBuf>) -> Self {
         self.settings.processes = Some(shim.into());
         self
     }
 
-    /// Adds a runtime, which all nodes share. Pods ask for it with `runtimeClassName`. Its containers do not die with a node that is killed, nor with a
-    /// cluster that is dropped: a node that starts again asks for them by [`Runtime::adopt`].
+    /// Adds a custom runtime that all nodes share. Pods select it with `runtimeClassName`.
+    ///
+    /// Its containers keep running when a node is killed or the cluster is dropped. A restarted node reclaims them
+    /// through [`Runtime::adopt`].
     pub fn runtime(mut self, runtime: Arc<dyn Runtime>) -> Self {
         self.settings.shared.push(runtime);
         self
     }
 
-    /// The runtime of pods that name none; `task` unless told otherwise.
+    /// Sets the runtime for pods without a `runtimeClassName`. Defaults to `task`.
     pub fn default_runtime(mut self, name: impl Into<String>) -> Self {
         self.settings.default_runtime = name.into();
         self
     }
 
-    /// Adds a scheduler. Pods with this `schedulerName` go where the function says: it is shown each node that will do for a pod by its requests,
-    /// affinity, taints and the rest, and answers how gladly the pod would go there, up to 100, or `None` if it may not. Nodes that it likes the same
-    /// are told apart as for any other pod.
+    /// Adds a scheduler for pods whose `schedulerName` is `name`.
     ///
-    /// It is asked often, and has to be quick and to answer the same of the same. A panic is a `None`.
+    /// `choice` is called for each node that passes the standard filters (requests, affinity, taints and so on). It
+    /// returns a score of up to 100, or `None` to exclude the node. The default scoring breaks ties.
+    ///
+    /// The function is called often, so it must be fast and deterministic. A panic counts as `None`.
     pub fn scheduler(
         mut self,
         name: impl AsRef<str>,
@@ -155,15 +162,16 @@ impl ClusterBuilder {
         self
     }
 
-    /// Starts the cluster. Returns when writes are accepted and every node is Ready for pods.
+    /// Starts the cluster, and returns once it accepts writes and every node is Ready.
     ///
     /// # Errors
-    /// When the numbers cannot be, the directory cannot be used, or a node does not start. Nothing is left running then.
+    /// Fails if the configuration is invalid, the directory is unusable, or a node does not start. Nothing is left
+    /// running in that case.
     pub async fn start(self) -> Result<Cluster, ClusterError> {
-        // It would run the same pods, for which it would be started again, and so on without end.
+        // This process was spawned as a shim. Starting a cluster would run the same pods and spawn it again, forever.
         if has_missed_call() {
             return Err(ClusterError::Invalid(
-                "this process was started to hold a container, not for another cluster: have `main` begin with phalanx::runtime::shim::run_shim_if_invoked()"
+                "this process was started as a container shim and cannot start another cluster: call phalanx::runtime::shim::run_shim_if_invoked() at the start of `main`"
                     .into(),
             ));
         }
@@ -172,7 +180,7 @@ impl ClusterBuilder {
         Cluster::start(home, self.settings).await
     }
 
-    /// Opens the directory, or makes it.
+    /// Opens or creates the cluster's directory.
     fn home(&self) -> Result<Home, ClusterError> {
         let planned = self.plan()?;
         let failed = |path: &Path, e: std::io::Error| {
@@ -221,7 +229,7 @@ impl ClusterBuilder {
         })?;
         check_name(&self.name).map_err(|_| {
             ClusterError::Invalid(format!(
-                "{:?} cannot be the name of a cluster: use 1 to 63 of a-z, 0-9 and -, not - at either end",
+                "{:?} is not a valid cluster name: use 1 to 63 characters of a-z, 0-9 and -, with no - at either end",
                 self.name
             ))
         })?;
@@ -240,7 +248,7 @@ impl ClusterBuilder {
         })
     }
 
-    /// A cluster that is there already is resumed as it is; whoever asked for another one is told.
+    /// Checks that the existing cluster matches the requested size and Service range.
     fn agrees(
         &self,
         dir: &ClusterDir,
@@ -251,7 +259,7 @@ impl ClusterBuilder {
         let differs = |asked: Option<u32>, there: usize| asked.is_some_and(|asked| asked as usize != there);
         if differs(self.nodes, found.nodes.len()) || differs(self.servers, servers) {
             return Err(ClusterError::Directory(format!(
-                "{} holds a cluster of {} nodes, {servers} of them servers: ask for these numbers or none, or choose another directory",
+                "{} holds a cluster of {} nodes, {servers} of them servers: specify these numbers or none, or choose another directory",
                 dir.0.display(),
                 found.nodes.len()
             )));
@@ -260,7 +268,7 @@ impl ClusterBuilder {
         if network.is_some_and(|asked| asked != there) {
             let [_, services] = there.texts();
             return Err(ClusterError::Directory(format!(
-                "{} holds a cluster whose services have their addresses in {services}: ask for this range or none, or choose another directory",
+                "{} holds a cluster with the service range {services}: specify this range or none, or choose another directory",
                 dir.0.display()
             )));
         }
@@ -269,7 +277,7 @@ impl ClusterBuilder {
 }
 
 impl Settings {
-    /// The runtimes of one node, whose tasks are `tasks`.
+    /// Returns the runtimes of one node, including its own task runtime `tasks`.
     pub fn runtimes(&self, tasks: Arc<dyn Runtime>) -> Option<Runtimes> {
         let mut all = vec![tasks];
         if let Some(shim) = &self.processes {
@@ -280,12 +288,12 @@ impl Settings {
         Some(all.into_iter().fold(Runtimes::new(default), Runtimes::with))
     }
 
-    /// A node's own runtime for the functions that were registered.
+    /// Creates a node's runtime for the registered tasks.
     pub fn tasks(&self, on: tokio::runtime::Handle) -> Arc<TaskRuntime> {
         Arc::new(TaskRuntime::new(self.tasks.clone(), on))
     }
 
-    /// The schedulers that the program adds.
+    /// Returns the custom schedulers.
     pub fn profiles(&self) -> Vec<Profile> {
         self.profiles.clone()
     }
@@ -295,7 +303,7 @@ impl Settings {
         self.processes.is_some()
     }
 
-    /// By which pods can ask for them.
+    /// Returns the names that pods can use as `runtimeClassName`.
     pub fn runtime_names(&self) -> Vec<&'static str> {
         let mut names = vec![DEFAULT_RUNTIME];
         names.extend(self.processes.as_ref().map(|_| "process"));
@@ -308,7 +316,7 @@ impl Settings {
         match names.contains(&self.default_runtime.as_str()) {
             true => Ok(()),
             false => Err(ClusterError::Invalid(format!(
-                "no runtime {:?} is registered to be the default; there is {}",
+                "the default runtime {:?} is not registered; available runtimes: {}",
                 self.default_runtime,
                 names.join(", ")
             ))),
@@ -332,8 +340,8 @@ mod tests {
         assert_eq!(refused(builder().nodes(2).servers(3)), "servers must be 1 to 2 in a cluster of 2, not 3");
         assert_eq!(refused(builder().nodes(9).servers(8)), "servers must be 1 to 7 in a cluster of 9, not 8");
         assert_eq!(refused(builder().servers(0)), "servers must be 1 to 1 in a cluster of 1, not 0");
-        assert!(refused(builder().name("No Name")).starts_with("\"No Name\" cannot be the name of a cluster"));
-        let says = "no runtime \"process\" is registered to be the default; there is task";
+        assert!(refused(builder().name("No Name")).starts_with("\"No Name\" is not a valid cluster name"));
+        let says = "the default runtime \"process\" is not registered; available runtimes: task";
         assert_eq!(refused(builder().default_runtime("process")), says);
         assert!(builder().processes("/bin/true").default_runtime("process").settings.check().is_ok());
     }
@@ -373,7 +381,7 @@ mod tests {
         first.dir.save(&first.file).expect("saved");
         drop(first);
         let says = refused(builder("10.96.0.0/12"));
-        assert!(says.contains("whose services have their addresses in 10.43.0.0/16"), "{says}");
+        assert!(says.contains("with the service range 10.43.0.0/16"), "{says}");
         let again = ClusterBuilder::default().dir(dir.path()).home().expect("resumed");
         assert!(again.file.network.is_some());
     }

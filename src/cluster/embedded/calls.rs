@@ -1,6 +1,6 @@
-//! Requests of the embedding program: to any server that runs, and to another one when that is gone or cut off.
+//! Sends the embedding program's requests to a running server, and fails over if that server stops or is partitioned.
 //!
-//! Must never be used for what may not be done twice.
+//! Requests may run more than once, so they must be idempotent.
 
 use std::future::Future;
 use std::time::Duration;
@@ -12,13 +12,13 @@ use super::{ClusterError, Inner};
 use phalanx_api::Status;
 use phalanx_objects::Registry;
 
-/// A request is tried this long, at one server after the other, before it is given up.
+/// The total timeout of a request, across all servers.
 pub(super) const CALL_DEADLINE: Duration = Duration::from_secs(10);
-/// Between two tries.
+/// The delay between attempts.
 pub(super) const CALL_RETRY: Duration = Duration::from_millis(20);
 
 impl Inner {
-    /// A server that runs: the preferred one or the next; rather one that is not cut off.
+    /// Returns a running server, starting from the preferred one. Fenced servers are the last resort.
     pub(super) fn server(&self) -> Option<Access> {
         let preferred = *self.preferred.lock();
         let (before, after) = self.nodes.split_at(preferred.min(self.nodes.len()));
@@ -27,21 +27,21 @@ impl Inner {
         servers.iter().find(|server| !server.fenced()).or(servers.first()).cloned()
     }
 
-    /// The next request goes to another server.
+    /// Directs the next request to another server.
     pub(super) fn avoid(&self, name: &str) {
         if let Some(at) = self.nodes.iter().position(|node| node.name == name) {
             *self.preferred.lock() = (at + 1) % self.nodes.len();
         }
     }
 
-    /// Who leads. One that is cut off may still believe it, so the newest term counts.
+    /// Returns the leader. A partitioned server may still claim leadership, so the highest term wins.
     pub(super) fn leader(&self) -> Option<String> {
         let servers = self.nodes.iter().filter_map(Node::access);
         let leading = servers.filter_map(|server| Some((server.leads()?, server.name)));
         leading.max().map(|(_, name)| name)
     }
 
-    /// Does something at one server, and at another one when that fails; so it must not matter if it is done twice.
+    /// Runs idempotent `work` on a server, and retries on another server after a transient failure.
     pub(super) async fn call<T, F, Fut>(&self, work: F) -> Result<T, ClusterError>
     where
         F: Fn(Registry) -> Fut,
@@ -51,7 +51,7 @@ impl Inner {
         self.attempt(work).await.1
     }
 
-    /// As [`Inner::call`]; also tells whether an earlier try may have succeeded without its answer being heard.
+    /// Like [`Inner::call`], but also returns whether an earlier attempt may have succeeded without a response.
     pub(super) async fn attempt<T, F, Fut>(&self, work: F) -> (bool, Result<T, ClusterError>)
     where
         F: Fn(Registry) -> Fut,
@@ -99,7 +99,7 @@ impl Inner {
                 Some(Err(status)) => return (unsure, Err(status.into())),
                 None => {
                     unsure = true;
-                    format!("{} was stopped, or is cut off", server.name)
+                    format!("{} is stopped or partitioned", server.name)
                 }
             };
             if begun.elapsed() >= CALL_DEADLINE {
@@ -110,12 +110,12 @@ impl Inner {
         }
     }
 
-    /// Resolves when the server knows that it is cut off, and another one is not.
+    /// Resolves when `server` is fenced and another server is not.
     async fn better_than(&self, server: &Access) {
         let mut lease = server.shared.leases.status();
         loop {
             if lease.wait_for(|lease| lease.fenced).await.is_err() {
-                // It ends, and so does what it does.
+                // The server is stopping, which also cancels the request.
                 std::future::pending::<()>().await;
             }
             if self.server().is_some_and(|other| !other.fenced()) {
@@ -126,7 +126,7 @@ impl Inner {
     }
 }
 
-/// Whether another try, maybe at another server, may do better.
+/// Returns whether the error is transient, so that a retry may succeed.
 pub(super) fn is_passing(status: &Status) -> bool {
     matches!(status.http_code(), 503 | 504)
 }

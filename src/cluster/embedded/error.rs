@@ -1,14 +1,14 @@
-//! What can go wrong with a cluster inside a program.
+//! The error type of embedded clusters.
 
 use std::time::Duration;
 
 use phalanx_api::Status;
 use phalanx_api::yaml::YamlError;
 
-/// Why a cluster in this process did not do what it was asked: one line for people.
+/// An error from an embedded cluster. It displays as a single line.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ClusterError {
-    /// What the builder was told cannot be.
+    /// The builder's configuration is invalid.
     #[error("{0}")]
     Invalid(String),
     /// The cluster's directory cannot be used.
@@ -17,60 +17,60 @@ pub enum ClusterError {
     /// A node did not start.
     #[error("node {node} did not start: {why}")]
     Start {
-        /// Which node.
+        /// The node's name.
         node: String,
-        /// What stood in the way.
+        /// The cause.
         why: String,
     },
     /// The cluster has no node of this name.
     #[error("there is no node {name} in this cluster; its nodes are {nodes}")]
     NoNode {
-        /// The name.
+        /// The requested name.
         name: String,
-        /// The names that there are.
+        /// The names of the cluster's nodes.
         nodes: String,
     },
-    /// A node that runs already was to be started.
+    /// The node cannot be started because it is already running.
     #[error("node {0} is running already")]
     Running(String),
-    /// A node that does not run was to be killed, stopped or cut off.
+    /// The node cannot be killed, stopped or partitioned because it is not running.
     #[error("node {0} is not running; start it with start_node")]
     NotRunning(String),
-    /// What Kubernetes answers to a bad request, in its words.
+    /// The API rejected the request, with a Kubernetes `Status`.
     #[error(transparent)]
     Api(#[from] Status),
-    /// A manifest that cannot be applied. Documents before it have been.
+    /// A document of a manifest cannot be applied. Earlier documents may have been applied.
     #[error("document {document} (line {line}): {why}")]
     Manifest {
-        /// From 1.
+        /// The document's number, starting at 1.
         document: usize,
-        /// The line on which it begins, from 1.
+        /// The document's first line, starting at 1.
         line: usize,
-        /// What is wrong.
+        /// The cause.
         why: String,
     },
-    /// A text that is no YAML. Nothing of it was applied.
+    /// The manifest is not valid YAML. Nothing was applied.
     #[error(transparent)]
     Yaml(#[from] YamlError),
     /// Every server is stopped.
-    #[error("no server of the cluster runs; start one with start_node")]
+    #[error("no server of the cluster is running; start one with start_node")]
     NoServer,
-    /// The servers did not do it, whichever was asked: most likely there is no majority of them.
-    #[error("the cluster did not do it within {} s: {why}", .after.as_secs())]
+    /// No server completed the request in time, most likely because there is no quorum.
+    #[error("the cluster did not complete the request within {} s: {why}", .after.as_secs())]
     Unavailable {
-        /// How long it was tried.
+        /// How long the request was retried.
         after: Duration,
-        /// What the server asked last said.
+        /// The error of the last attempt.
         why: String,
     },
-    /// An object did not become what was waited for.
-    #[error("{what} is not as awaited after {} ms: {last}", .after.as_millis())]
+    /// An object did not reach the expected state in time.
+    #[error("{what} did not reach the expected state within {} ms: {last}", .after.as_millis())]
     TimedOut {
         /// `Kind namespace/name`.
         what: String,
-        /// How long was waited.
+        /// The timeout.
         after: Duration,
-        /// How it stood at the end.
+        /// The object's last observed state.
         last: String,
     },
     /// The cluster has been shut down.
@@ -79,7 +79,7 @@ pub enum ClusterError {
 }
 
 impl ClusterError {
-    /// Whether another try may do better.
+    /// Returns whether the error is transient.
     pub(super) fn may_pass(&self) -> bool {
         matches!(self, Self::Unavailable { .. })
     }

@@ -1,4 +1,4 @@
-//! What a program does with the objects of its cluster, as types of `k8s_openapi`: applies, reads, follows and deletes them, and waits for them.
+//! Typed access to an embedded cluster's objects: apply, get, list, watch, delete and wait, with `k8s_openapi` types.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,26 +10,26 @@ use super::{Cluster, ClusterError, Watch, watch};
 use phalanx_api::{FieldSelector, Kind, LabelSelector, Object, Status};
 use phalanx_objects::{ApiObject, DeleteOptions, ListOptions, WatchOptions, from_object, to_object};
 
-/// Most characters of an object's state in an error.
+/// The maximum length of an object's state in an error message.
 const STATE_CHARS_MAX: usize = 400;
 
 impl Cluster {
-    /// Makes an object, or changes it to what is declared; fields that are not mentioned, and were not mentioned the last
-    /// time, are left to others. Answers with the object as it is then.
+    /// Creates or updates an object, like `kubectl apply`, and returns the result. Fields that are in neither this nor
+    /// the previously applied version are left unchanged.
     ///
     /// # Errors
-    /// [`ClusterError::Api`] in Kubernetes' words for an object that breaks a rule.
+    /// Returns [`ClusterError::Api`] if the API rejects the object.
     pub async fn apply<K: ApiObject>(&self, object: &K) -> Result<K, ClusterError> {
         let intent = Intent::of(&self.inner.kinds(), to_object(object)?)?;
         Ok(from_object(&self.inner.apply(intent).await?)?)
     }
 
-    /// Applies a manifest of any number of documents, in order. Answers with the objects. A CustomResourceDefinition may stand
-    /// before the objects of its kind.
+    /// Applies the documents of a YAML manifest in order, and returns the resulting objects. A CustomResourceDefinition
+    /// may precede the objects of its kind.
     ///
     /// # Errors
-    /// A document that cannot be read, has an unknown kind or an unknown field is told before anything is applied; one that
-    /// breaks another rule when its turn comes, with its number and line, and those behind it are not applied.
+    /// Syntax errors, unknown kinds and unknown fields are reported before anything is applied. Any other rejection
+    /// stops at the offending document and returns [`ClusterError::Manifest`] with its number and line.
     pub async fn apply_yaml(&self, text: &str) -> Result<Vec<Object>, ClusterError> {
         let mut applied = Vec::new();
         for (document, line, intent) in apply::manifest(&self.inner.kinds(), text)? {
@@ -41,7 +41,7 @@ impl Cluster {
         Ok(applied)
     }
 
-    /// One object; sees every write that was acknowledged before.
+    /// Returns one object. The read reflects every write acknowledged before the call.
     pub async fn get<'a, K: ApiObject>(
         &self,
         namespace: impl Into<Option<&'a str>>,
@@ -56,12 +56,12 @@ impl Cluster {
         got.await
     }
 
-    /// All objects of a type, in one namespace or in all.
+    /// Lists the objects of a kind in one namespace, or in all namespaces if `namespace` is `None`.
     pub async fn list<'a, K: ApiObject>(&self, namespace: impl Into<Option<&'a str>>) -> Result<Vec<K>, ClusterError> {
         self.select(namespace, "").await
     }
 
-    /// The objects of a type whose labels match a selector such as `app=web,tier!=test`.
+    /// Lists the objects of a kind that match a label selector such as `app=web,tier!=test`.
     pub async fn select<'a, K: ApiObject>(
         &self,
         namespace: impl Into<Option<&'a str>>,
@@ -76,8 +76,7 @@ impl Cluster {
         listed.await
     }
 
-    /// Deletes an object, with everything that it owns. A pod gets its grace period to end in; see
-    /// [`Cluster::wait_gone`].
+    /// Deletes an object and its dependents. Pods terminate gracefully; use [`Cluster::wait_gone`] to wait for that.
     pub async fn delete<'a, K: ApiObject>(
         &self,
         namespace: impl Into<Option<&'a str>>,
@@ -93,15 +92,17 @@ impl Cluster {
             })
             .await;
         match deleted {
-            // By this very call, at a server that died before it could say so.
+            // An earlier attempt probably deleted it, on a server that died before responding.
             Err(ClusterError::Api(status)) if unsure && status.http_code() == 404 => Ok(()),
             Err(error) => Err(error),
             Ok(_) => Ok(()),
         }
     }
 
-    /// Follows the objects of a type, in one namespace or in all: first those that are there, then every change. The stream
-    /// goes on when the server that it came from is killed, and ends when the cluster is shut down.
+    /// Watches the objects of a kind in one namespace, or in all namespaces if `namespace` is `None`.
+    ///
+    /// The stream yields the existing objects first, then every change. It survives the loss of a server, and ends when
+    /// the cluster is shut down.
     pub async fn watch<'a, K: ApiObject>(
         &self,
         namespace: impl Into<Option<&'a str>>,
@@ -109,7 +110,7 @@ impl Cluster {
         self.watch_with(namespace.into(), WatchOptions::default()).await
     }
 
-    /// As [`Cluster::watch`], for the objects whose labels match a selector.
+    /// Like [`Cluster::watch`], but only for objects that match a label selector.
     pub async fn watch_selected<'a, K: ApiObject>(
         &self,
         namespace: impl Into<Option<&'a str>>,
@@ -139,10 +140,10 @@ impl Cluster {
         Ok(kind.cloned().ok_or_else(Status::unknown_resource)?)
     }
 
-    /// Waits until an object exists and is as `wanted` says; answers with it.
+    /// Waits until the object exists and `wanted` returns true for it, and returns the object.
     ///
     /// # Errors
-    /// [`ClusterError::TimedOut`], which says how the object stood at the end.
+    /// Returns [`ClusterError::TimedOut`], with the object's last state, after `timeout`.
     pub async fn wait_for<'a, K: ApiObject>(
         &self,
         namespace: impl Into<Option<&'a str>>,
@@ -168,10 +169,10 @@ impl Cluster {
         }
     }
 
-    /// Waits until an object does not exist.
+    /// Waits until the object no longer exists.
     ///
     /// # Errors
-    /// [`ClusterError::TimedOut`].
+    /// Returns [`ClusterError::TimedOut`] after `timeout`.
     pub async fn wait_gone<'a, K: ApiObject>(
         &self,
         namespace: impl Into<Option<&'a str>>,
@@ -182,7 +183,7 @@ impl Cluster {
         let mut last = None;
         let waiting = async {
             let mut events = self.watch_one::<K>(namespace, name).await?;
-            // The watch begins before this question, so that it hears of an end that comes after the answer.
+            // The watch starts before this read, so it cannot miss a deletion that follows the read.
             match self.get::<K>(namespace, name).await {
                 Err(ClusterError::Api(status)) if status.http_code() == 404 => return Ok(()),
                 other => last = Some(other?),

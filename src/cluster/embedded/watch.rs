@@ -1,11 +1,12 @@
-//! A typed watch that outlives the server it began at.
+//! A typed watch that fails over between servers.
 //!
 //! ```text
 //!   a server's watch ──▶ follow ──▶ Watch (bounded queue)
-//!        │ server killed, cut off, or too far behind
-//!        └─▶ another server, from the last version told; by a list and its difference where history is too short
+//!        │ server killed, partitioned, or too far behind
+//!        └─▶ resume on another server from the last version; relist and diff if that version was compacted
 //! ```
-//! Every object's final state is told; of states in between some may be skipped after such a change, as Kubernetes has it.
+//! The final state of every object is always delivered. As in Kubernetes, intermediate states may be skipped after a
+//! failover.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -23,31 +24,31 @@ use super::{ClusterError, Inner};
 use phalanx_api::{Kind, Object, meta};
 use phalanx_objects::{ApiObject, ListOptions, ObjectEvent, ObjectWatch, WatchOptions, from_object};
 
-/// Events that wait for a slow reader. When there are more the watch is read no further: history in the store is the buffer.
+/// The queue capacity. A full queue pauses the watch, and the store's history acts as the buffer.
 const EVENTS_MAX: usize = 256;
-/// Between two looks for a server to go on with.
+/// The delay between attempts to find a server.
 const SERVER_RETRY: Duration = Duration::from_millis(20);
 
-/// What happened to an object. `Added` and `Deleted` are also told when one begins or ceases to match the selector.
+/// A change to an object. An object that starts or stops matching the selector also yields `Added` or `Deleted`.
 #[derive(Clone, Debug, PartialEq)]
 pub enum WatchEvent<K> {
-    /// It is there: from before the watch, or new.
+    /// The object was created, or existed before the watch started.
     Added(K),
-    /// It is not what it was.
+    /// The object was updated.
     Modified(K),
-    /// It is gone; its last state.
+    /// The object was deleted. Holds its last state.
     Deleted(K),
 }
 
 impl<K> WatchEvent<K> {
-    /// The object, whatever happened to it.
+    /// Returns the object of the event.
     pub fn object(&self) -> &K {
         match self {
             Self::Added(object) | Self::Modified(object) | Self::Deleted(object) => object,
         }
     }
 
-    /// The object, if it exists.
+    /// Returns the object, or `None` if it was deleted.
     pub fn into_existing(self) -> Option<K> {
         match self {
             Self::Added(object) | Self::Modified(object) => Some(object),
@@ -56,15 +57,15 @@ impl<K> WatchEvent<K> {
     }
 }
 
-/// A stream of events; see [`Cluster::watch`](super::Cluster::watch). It ends when the cluster is shut down, or with an
-/// error. Dropping it ends it.
+/// A stream of [`WatchEvent`]s, created by [`Cluster::watch`](super::Cluster::watch). It ends after an error or when
+/// the cluster is shut down. Dropping it cancels the watch.
 pub struct Watch<K> {
     events: mpsc::Receiver<Result<WatchEvent<K>, ClusterError>>,
     _follow: AbortOnDropHandle<()>,
 }
 
 impl<K> Watch<K> {
-    /// The next event. Cancel safe.
+    /// Returns the next event, or `None` once the watch has ended. This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<WatchEvent<K>, ClusterError>> {
         self.events.recv().await
     }
@@ -78,30 +79,30 @@ impl<K> Stream for Watch<K> {
     }
 }
 
-/// What is followed, and how far it was told.
+/// The state of the task that feeds a [`Watch`].
 struct Follow<K> {
     inner: Arc<Inner>,
     kind: Arc<Kind>,
     namespace: Option<String>,
     options: WatchOptions,
-    /// By namespace and name, with its version: to tell what changed where history is too short.
+    /// The delivered objects with their versions, by namespace and name. Used to compute the diff after a relist.
     known: HashMap<String, (String, K)>,
-    /// The version up to which everything was told.
+    /// The version up to which all events were delivered.
     version: u64,
     events: mpsc::Sender<Result<WatchEvent<K>, ClusterError>>,
 }
 
-/// Why one server's watch is at its end.
-enum Turn {
-    /// Go on elsewhere, from the last version.
+/// The next step after one server's watch has ended.
+enum Next {
+    /// Resume on another server from the last version.
     Elsewhere,
-    /// History does not go back that far: list.
+    /// Relist, because the last version was compacted.
     List,
-    /// Nobody listens any more, or the reader was told an error.
+    /// Stop, because the receiver was dropped or has been sent an error.
     Over,
 }
 
-/// Begins to watch; the present objects come first.
+/// Starts a watch that yields the existing objects first.
 pub(super) async fn watch<K: ApiObject>(
     inner: Arc<Inner>,
     kind: Arc<Kind>,
@@ -110,7 +111,7 @@ pub(super) async fn watch<K: ApiObject>(
 ) -> Result<Watch<K>, ClusterError> {
     let (events, receiver) = mpsc::channel(EVENTS_MAX);
     let follow = Follow { inner, kind, namespace, options, known: HashMap::new(), version: 0, events };
-    // Here, so that a request that no server accepts fails at once.
+    // List before spawning, so that an invalid request fails at once.
     let (items, version) = follow.list().await?;
     let task = tokio::spawn(async move {
         let (ended, mut follow) = (follow.inner.ended.clone(), follow);
@@ -135,20 +136,20 @@ impl<K: ApiObject> Follow<K> {
                 continue;
             };
             match self.follow(&server).await {
-                Turn::Over => return,
-                Turn::Elsewhere => {
+                Next::Over => return,
+                Next::Elsewhere => {
                     self.inner.avoid(&server.name);
                     tokio::time::sleep(SERVER_RETRY).await;
                 }
-                Turn::List => match self.list().await {
+                Next::List => match self.list().await {
                     Ok((items, version)) => {
                         if !self.resync(items, version).await {
                             return;
                         }
                     }
-                    // No majority for a while: it may come back.
+                    // The quorum may return.
                     Err(error @ (ClusterError::Unavailable { .. } | ClusterError::NoServer)) => {
-                        tracing::debug!(%error, "a watch cannot go on yet");
+                        tracing::debug!(%error, "cannot resume a watch yet");
                         tokio::time::sleep(SERVER_RETRY).await;
                     }
                     Err(error) => {
@@ -160,8 +161,8 @@ impl<K: ApiObject> Follow<K> {
         }
     }
 
-    /// Reads one server's watch for as long as it can be believed.
-    async fn follow(&mut self, server: &Access) -> Turn {
+    /// Forwards one server's events until its watch fails or the server is fenced.
+    async fn follow(&mut self, server: &Access) -> Next {
         let mut watch = match self.open(server).await {
             Ok(watch) => watch,
             Err(turn) => return turn,
@@ -170,37 +171,37 @@ impl<K: ApiObject> Follow<K> {
         loop {
             let event = tokio::select! {
                 event = watch.next() => event,
-                // A server that is cut off hears nothing, and says nothing.
-                _ = lease.wait_for(|lease| lease.fenced) => return Turn::Elsewhere,
+                // A partitioned server's watch would stay silent instead of failing.
+                _ = lease.wait_for(|lease| lease.fenced) => return Next::Elsewhere,
             };
-            let told = match event {
+            let delivered = match event {
                 Some(ObjectEvent::Added(object) | ObjectEvent::Modified(object)) => self.present(object).await,
                 Some(ObjectEvent::Deleted(object)) => self.deleted(&object).await,
                 Some(ObjectEvent::Bookmark(_)) => true,
-                Some(ObjectEvent::Error(status)) if status.http_code() == 410 => return Turn::List,
-                Some(ObjectEvent::Error(_)) | None => return Turn::Elsewhere,
+                Some(ObjectEvent::Error(status)) if status.http_code() == 410 => return Next::List,
+                Some(ObjectEvent::Error(_)) | None => return Next::Elsewhere,
             };
-            if !told {
-                return Turn::Over;
+            if !delivered {
+                return Next::Over;
             }
         }
     }
 
-    async fn open(&mut self, server: &Access) -> Result<ObjectWatch, Turn> {
-        let registry = server.shared.registry().ok_or(Turn::Elsewhere)?;
+    async fn open(&mut self, server: &Access) -> Result<ObjectWatch, Next> {
+        let registry = server.shared.registry().ok_or(Next::Elsewhere)?;
         let (kind, namespace) = (self.kind.clone(), self.namespace.clone());
-        // The last revision may have been told in part, if it changed several objects; `known` knows what is a repeat.
+        // Replay the last revision, which may have been delivered in part. `known` filters out duplicates.
         let after = self.version.saturating_sub(1);
         let options = WatchOptions { resource_version: after.to_string(), ..self.options.clone() };
         let opened = server.run(async move { registry.watch(&kind, namespace.as_deref(), &options).await }).await;
         match opened {
             Some(Ok(watch)) => Ok(watch),
-            Some(Err(status)) if status.http_code() == 410 => Err(Turn::List),
+            Some(Err(status)) if status.http_code() == 410 => Err(Next::List),
             Some(Err(status)) if !is_passing(&status) => {
                 let _ = self.events.send(Err(status.into())).await;
-                Err(Turn::Over)
+                Err(Next::Over)
             }
-            _ => Err(Turn::Elsewhere),
+            _ => Err(Next::Elsewhere),
         }
     }
 
@@ -214,13 +215,13 @@ impl<K: ApiObject> Follow<K> {
         listed.await.map(|list| (list.items, list.resource_version))
     }
 
-    /// Tells the difference between what was told and what is there.
+    /// Sends the difference between the delivered objects and `items`.
     async fn resync(&mut self, items: Vec<Object>, version: u64) -> bool {
         let there: std::collections::HashSet<String> = items.iter().map(key).collect();
         let gone: Vec<String> = self.known.keys().filter(|key| !there.contains(*key)).cloned().collect();
         for key in gone {
             if let Some((_, last)) = self.known.remove(&key)
-                && !self.tell(Ok(WatchEvent::Deleted(last))).await
+                && !self.deliver(Ok(WatchEvent::Deleted(last))).await
             {
                 return false;
             }
@@ -243,20 +244,20 @@ impl<K: ApiObject> Follow<K> {
         }
         let typed = match from_object::<K>(&object) {
             Ok(typed) => typed,
-            Err(status) => return self.tell(Err(status.into())).await,
+            Err(status) => return self.deliver(Err(status.into())).await,
         };
         let event = match self.known.insert(key, (version, typed.clone())) {
             None => WatchEvent::Added(typed),
             Some(_) => WatchEvent::Modified(typed),
         };
-        self.tell(Ok(event)).await
+        self.deliver(Ok(event)).await
     }
 
     async fn deleted(&mut self, object: &Object) -> bool {
         self.advance(object);
         match self.known.remove(&key(object)) {
-            Some((_, last)) => self.tell(Ok(WatchEvent::Deleted(last))).await,
-            // Told already.
+            Some((_, last)) => self.deliver(Ok(WatchEvent::Deleted(last))).await,
+            // Already delivered.
             None => true,
         }
     }
@@ -267,8 +268,8 @@ impl<K: ApiObject> Follow<K> {
         }
     }
 
-    /// False when nobody wants to hear more.
-    async fn tell(&mut self, event: Result<WatchEvent<K>, ClusterError>) -> bool {
+    /// Sends an event. Returns false if the watch should stop.
+    async fn deliver(&mut self, event: Result<WatchEvent<K>, ClusterError>) -> bool {
         let last = event.is_err();
         self.events.send(event).await.is_ok() && !last
     }

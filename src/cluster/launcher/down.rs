@@ -1,7 +1,7 @@
-//! The end of a cluster of processes, or of one of its nodes, in order: first its pods, side by side and each within its own grace, then agents, then
-//! servers.
+//! Graceful shutdown of a local cluster or one of its nodes. Pods stop first, in parallel and each within its grace
+//! period, then agents, then servers.
 //!
-//! Must never begin with what it may not finish: whoever has no power over a node's process is told so before anything ends.
+//! Permissions are checked up front: if the user may not signal one of the nodes, nothing is stopped.
 use std::collections::BTreeMap;
 use std::future::{Future, pending};
 use std::time::Duration;
@@ -20,17 +20,18 @@ use super::{LocalCluster, LocalError, running};
 use crate::member::identity;
 use phalanx_node::Ending;
 
-/// A node that was asked to stop must be gone within this time, or is killed. Its pods have ended by then.
-const STOP_DEADLINE: Duration = Duration::from_secs(45);
-/// How often is asked whose pods have not ended yet.
-const LOOK: Duration = Duration::from_millis(50);
-/// What a pod may take beyond its grace: it is told to end when nobody sends to it any more, and killed a moment after its time.
+/// A node that has not exited this long after a stop request is killed. Its pods have already stopped.
+const STOP_TIMEOUT: Duration = Duration::from_secs(45);
+/// How often a node is polled for pods that are still terminating.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The time allowed beyond a pod's grace period. SIGTERM waits until traffic has drained, and SIGKILL comes shortly
+/// after the period.
 const BEYOND_GRACE: Duration = Duration::from_secs(10);
-/// A member that says nothing so often, a second each time, hangs: it ends with its pods as it can.
-const SILENCES_MAX: u32 = 5;
+/// After this many consecutive one-second timeouts, a node counts as hung and its pods are no longer waited for.
+const TIMEOUTS_MAX: u32 = 5;
 
 impl LocalCluster {
-    /// Stops a node in order, with what it runs.
+    /// Stops a node and its pods gracefully.
     pub async fn stop(&self, name: &str) -> Result<(), LocalError> {
         self.node(name)?;
         self.check_power(name)?;
@@ -38,13 +39,13 @@ impl LocalCluster {
         self.stop_node(name, false).await.inspect(|()| self.dir.node(name).mark_killed())
     }
 
-    /// Stops everything, agents first. The directory stays, and a later `up` resumes from it.
+    /// Stops all nodes, agents first. The directory is kept, and a later `up` resumes from it.
     pub async fn down(&self) -> Result<(), LocalError> {
         self.down_with(pending(), |_| ()).await
     }
 
-    /// The same, for somebody who waits: `tell` hears again and again which pods have not ended yet, and once `hurry` resolves, they end at
-    /// once.
+    /// Like [`down`](Self::down), with progress reporting. `tell` is called repeatedly with the pods that are still
+    /// terminating. Once `hurry` resolves, they are killed at once.
     pub async fn down_with(&self, hurry: impl Future<Output = ()>, tell: impl Fn(&[Ending])) -> Result<(), LocalError> {
         self.may_stop()?;
         let nodes = self.nodes();
@@ -54,30 +55,30 @@ impl LocalCluster {
         let mut outcome = Ok(());
         for group in stops(nodes, |node| node.server) {
             let stops = group.iter().map(|node| self.stop_node(&node.name, true));
-            // What is wrong with one of them keeps no other running.
+            // A failure to stop one node must not leave the others running.
             outcome = futures::future::join_all(stops).await.into_iter().fold(outcome, Result::and);
         }
         outcome
     }
 
-    /// Whether this user may end the nodes that run. Asked before anything is tried.
+    /// Checks that the current user may signal every running node.
     pub fn may_stop(&self) -> Result<(), LocalError> {
         self.file.nodes.iter().try_for_each(|node| self.check_power(&node.name))
     }
 
-    /// The same for one node.
+    /// Checks that the current user may signal one node.
     pub(super) fn check_power(&self, name: &str) -> Result<(), LocalError> {
         let Some((pid, _)) = identity::running(&self.dir.node(name))? else { return Ok(()) };
         match kill(Pid::from_raw(pid), None) {
             Err(Errno::EPERM) => Err(LocalError::Other(format!(
-                "{name} runs as another user (process {pid}), whom you may not stop; {AS_ITS_USER}"
+                "{name} runs as another user (process {pid}), so you cannot stop it; {AS_ITS_USER}"
             ))),
-            // One that has just ended needs nobody's power.
+            // The process may have just exited.
             _ => Ok(()),
         }
     }
 
-    /// Has the pods of these nodes end.
+    /// Terminates the pods of these nodes.
     async fn end_pods(&self, nodes: &[String], hurry: impl Future<Output = ()>, tell: impl Fn(&[Ending])) {
         let (at_once, hurried) = watch::channel(false);
         let left: Mutex<BTreeMap<&str, Vec<Ending>>> = Mutex::default();
@@ -108,21 +109,21 @@ impl LocalCluster {
         tell: &impl Fn(&'a str, Vec<Ending>),
     ) {
         let dir = self.dir.node(node);
-        let (mut give_up, mut silences) = (None, 0);
+        let (mut give_up, mut timeouts) = (None, 0);
         loop {
             let at_once = *hurried.borrow_and_update();
             let ending: Vec<Ending> = match admin::call(&dir, &AdminRequest::Halt { at_once }).await {
                 Ok(answer) => serde_json::from_value(answer).unwrap_or_default(),
-                // Busy, most likely, and its pods go on ending; or frozen, and then it hears nothing until it goes on.
-                Err(AdminError::NoAnswer { .. }) if silences < SILENCES_MAX => {
-                    silences += 1;
+                // The node is probably busy, and its pods keep terminating. If it is frozen, resume it.
+                Err(AdminError::NoAnswer { .. }) if timeouts < TIMEOUTS_MAX => {
+                    timeouts += 1;
                     self.wake(node);
                     continue;
                 }
-                // It has ended, or is of a version that knows no such question.
+                // The node has exited, or runs an older version without this request.
                 Err(_) => Vec::new(),
             };
-            silences = 0;
+            timeouts = 0;
             let longest = ending.iter().map(|pod| pod.grace_seconds).max();
             tell(node, ending);
             let Some(longest) = longest else { return };
@@ -130,22 +131,22 @@ impl LocalCluster {
             if now >= *give_up.get_or_insert(now + seconds(longest) + BEYOND_GRACE) {
                 return;
             }
-            let _ = timeout(LOOK, hurried.changed()).await;
+            let _ = timeout(POLL_INTERVAL, hurried.changed()).await;
         }
     }
 
-    /// Has a node's process go on that somebody has frozen. Others do not notice.
+    /// Resumes a frozen node with SIGCONT, which has no effect on a running one.
     fn wake(&self, name: &str) {
         if let Some((pid, _)) = running(&self.dir.node(name)) {
             let _ = kill(Pid::from_raw(pid), Signal::SIGCONT);
         }
     }
 
-    /// `returns`: with all others, by the next `up`.
+    /// `returns` is true if the whole cluster is stopping, so that the node returns with the next `up`.
     async fn stop_node(&self, name: &str, returns: bool) -> Result<(), LocalError> {
         let node = self.node(name)?;
         let Some(pid) = node.pid else {
-            // Its containers outlive it, and nobody is left to ask them to end.
+            // The node is dead, so its containers can only be killed.
             self.kill_processes(name);
             return self.forget(name).await;
         };
@@ -162,8 +163,8 @@ impl LocalCluster {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        // It had its time; what is left of it must not stay.
-        let _ = timeout(STOP_DEADLINE, gone).await;
+        // Kill whatever remains after the timeout.
+        let _ = timeout(STOP_TIMEOUT, gone).await;
         self.kill_processes(name);
         self.forget(name).await
     }
@@ -195,7 +196,7 @@ mod tests {
             std::fs::create_dir_all(&node.0).expect("made");
         }
         std::fs::write(agent.node_file(), "{").expect("written");
-        // It has no socket, so it is told by a signal.
+        // The node has no admin socket, so it is stopped by a signal.
         let mut process = Command::new("sleep").arg("600").spawn().expect("it runs");
         let pid = process.id().cast_signed();
         let start_ticks = processes::process(pid).expect("alive").start_ticks;
@@ -218,7 +219,7 @@ mod tests {
         let run_file = node.run_file();
         let served = admin::serve(admin::listen(&node).expect("listens"), move |request| {
             if let AdminRequest::Stop { returns, .. } = request {
-                // It has ended.
+                // Simulates the node's exit.
                 std::fs::remove_file(&run_file).expect("removed");
                 tell.send(returns).expect("somebody listens");
             }

@@ -1,6 +1,7 @@
-//! What a node that runs no more has left on its machine: one of `up`, or a single `server` or `agent`.
+//! Cleans up the containers, mounts and network state that a stopped node left on its machine.
 //!
-//! Whoever stops it, or finds it killed, is told in one line what cannot be taken back. Must never touch anything of a node that runs.
+//! Handles nodes of `up` and standalone servers and agents, and reports whatever it cannot remove. Never touches a
+//! running node.
 use std::io::ErrorKind;
 use std::path::Path;
 
@@ -13,7 +14,7 @@ use super::{LocalCluster, LocalError};
 use crate::member::{containers, identity};
 use phalanx_node::has_isolated;
 
-/// A member that `phalanx server` or `phalanx agent` ran in a directory of its own. Its containers may run on.
+/// A stopped standalone member (`phalanx server` or `phalanx agent`), whose containers may still be running.
 #[derive(Debug)]
 pub struct Ended {
     dir: NodeDir,
@@ -21,7 +22,7 @@ pub struct Ended {
 }
 
 impl Ended {
-    /// Finds it by its directory. `None`: it runs, or `up` has made it, or nobody was ever there.
+    /// Finds the member in `dir`. Returns `None` if there is none, if it is running, or if `up` created it.
     pub fn find(dir: &Path) -> Option<Self> {
         let dir = NodeDir(dir.into());
         let node = dir.known().ok()??;
@@ -30,12 +31,12 @@ impl Ended {
         (is_single && has_ended).then_some(Self { dir, node })
     }
 
-    /// Its name.
+    /// Returns the member's name.
     pub fn name(&self) -> &str {
         &self.node.member.name
     }
 
-    /// Kills what it has left running, as a power cut would, and takes back what it had of the machine. Its next start begins its pods anew.
+    /// Kills the member's containers, and removes its mounts and network state. Its next start recreates its pods.
     pub async fn clear(&self) -> Result<(), LocalError> {
         let agent = self.dir.agent();
         if let Err(source) = std::fs::read_dir(&agent)
@@ -52,8 +53,8 @@ impl Ended {
 }
 
 impl LocalCluster {
-    /// Forgets a node that is no member any more and has `ended`, also where something of it stays: with a node that nobody lets in, the cluster would
-    /// not start again.
+    /// Removes a former member from `cluster.json`, even if its cleanup (`ended`) was incomplete. Otherwise the next
+    /// `up` would fail on a node that the cluster rejects.
     pub(super) fn strike_out(&mut self, name: &str, ended: Result<(), LocalError>) -> Result<(), LocalError> {
         let stays = match ended {
             Err(LocalError::Left { why, .. }) => Some(why),
@@ -66,15 +67,16 @@ impl LocalCluster {
         self.dir.save(&self.file)?;
         let Some(why) = stays else { return Ok(()) };
         Err(LocalError::Other(format!(
-            "{name} has left the cluster, but something of it stays on this machine: {why}; a restart of the machine removes it"
+            "{name} has left the cluster, but its cleanup on this machine is incomplete: {why}; a reboot removes the rest"
         )))
     }
 
-    /// Forgets nodes that run no more and are given up. What they have left running ends first: nobody would find it later, and others are to run it.
+    /// Removes stopped nodes from `cluster.json` after a recovery. Kills their containers first, because their pods
+    /// will be replaced and nothing would find them later.
     pub(crate) async fn give_up(&mut self, names: &[String]) -> Result<(), LayoutError> {
         for name in names.iter().filter(|name| self.node(name).is_ok()) {
             self.kill_processes(name);
-            // What cannot be taken back now, the next agent collects.
+            // The next agent cleans up whatever fails here.
             let _ = self.forget(name).await;
         }
         self.file.nodes.retain(|node| !names.contains(&node.name));
@@ -82,18 +84,19 @@ impl LocalCluster {
     }
 }
 
-/// Takes back what it has of the machine's network, and what is mounted for its pods. `place`: the directory that `phalanx down` takes.
+/// Removes a node's network state and pod mounts. `place` is the directory to pass to `phalanx down`, for the error
+/// message.
 pub(super) async fn take_back(dir: &NodeDir, node: &NodeFile, place: &Path) -> Result<(), LocalError> {
     let mut taken = containers::forget(&dir.0, node).await;
     if taken.is_err() {
-        // Others that end at the same moment take back what they all have.
+        // Retry once: nodes that stop concurrently race to remove shared state.
         taken = containers::forget(&dir.0, node).await;
     }
     let Err(why) = taken else { return Ok(()) };
     let (name, why) = (node.member.name.clone(), in_one_line(&*why));
     if !has_isolated(&dir.agent()) {
-        // Where nobody may change the network, it had nothing there.
-        tracing::info!(node = name, why, "nothing can be taken back of a node that has isolated no pods");
+        // Without privileges, the node cannot have changed the network either.
+        tracing::info!(node = name, why, "skipping the cleanup of a node that never isolated a pod");
         return Ok(());
     }
     Err(LocalError::Left { node: name, why, dir: place.to_owned() })
@@ -140,7 +143,7 @@ mod tests {
         assert!(Ended::find(&dir.0).is_none(), "it runs");
         std::fs::remove_file(dir.run_file()).expect("removed");
 
-        // Called as a shim is, which names what it holds.
+        // The command line imitates a shim, whose arguments include its container's directory.
         let (name, held) = (place.path().join("shim"), dir.agent().join("held"));
         [&name, &held].into_iter().for_each(|file| std::fs::write(file, "").expect("written"));
         let mut shim = Command::new("tail");

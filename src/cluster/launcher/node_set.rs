@@ -1,27 +1,27 @@
-//! What the nodes of one directory have in common, whether each is a process (`local`) or all live in this one (`embedded`): how many
-//! there may be, who starts and stops before whom, and what becomes of a first start that fails.
+//! Rules shared by process-based (`launcher`) and in-process (`embedded`) clusters: size limits, start and stop order,
+//! and cleanup after a failed first start.
 //!
-//! Must never know how a node is started. Called by both.
+//! This module does not know how a node is started.
 
 use std::fs::File;
 
 use crate::layout::{ClusterDir, ClusterFile, ClusterNode, LayoutError, NodeDir};
 
-/// Most nodes: each has several threads.
+/// The maximum number of nodes. Each has several threads.
 pub const NODES_MAX: u32 = 64;
-/// Most servers: Raft gains nothing from more.
+/// The maximum number of servers. Raft gains nothing from more.
 pub const SERVERS_MAX: u32 = 7;
 
-/// A cluster that cannot be.
+/// An invalid cluster size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Impossible {
-    /// So many nodes.
+    /// The number of nodes is out of range.
     Nodes,
-    /// So many servers; at most this many.
+    /// The number of servers is not between 1 and `most`.
     Servers { most: u32 },
 }
 
-/// The nodes of a new cluster, the servers first.
+/// Returns the nodes of a new cluster, servers first.
 pub fn plan(nodes: u32, servers: u32) -> Result<Vec<ClusterNode>, Impossible> {
     let most = nodes.min(SERVERS_MAX);
     match (nodes, servers) {
@@ -32,19 +32,21 @@ pub fn plan(nodes: u32, servers: u32) -> Result<Vec<ClusterNode>, Impossible> {
     }
 }
 
-/// A directory whose cluster is being started by this process.
+/// The lock on a cluster directory whose cluster this process is starting.
 pub struct Turn {
     dir: ClusterDir,
-    /// The cluster that was there.
+    /// The existing cluster, if any.
     pub resumed: Option<ClusterFile>,
-    /// What the first start of a cluster has left that was broken off.
+    /// The remains of an interrupted first start, if any.
     pub left: Option<ClusterFile>,
     lock: File,
 }
 
 impl Turn {
-    /// Takes a directory that exists; `None` while another process has it. That of a restored server is refused before its first start: people would
-    /// take the empty cluster that begins there for theirs, and their data for lost.
+    /// Locks an existing directory. Returns `None` if another process holds the lock.
+    ///
+    /// Rejects the directory of a restored server that has never started. `up` would create an empty cluster there, and
+    /// the user would think that the data is lost.
     pub fn take(dir: &ClusterDir) -> Result<Option<Self>, LayoutError> {
         if dir.load()?.is_none() && !NodeDir(dir.0.clone()).agent().exists() {
             dir.refuse_member()?;
@@ -55,26 +57,26 @@ impl Turn {
         Ok(Some(Self { dir: dir.clone(), resumed, left, lock }))
     }
 
-    /// Makes room for a new cluster: what was left, and runs no more, has none to return to.
+    /// Deletes the stopped nodes of an interrupted first start, which have no cluster to return to.
     pub fn clear(&mut self) -> Result<(), LayoutError> {
         let mut left = self.left.take().into_iter().flat_map(|left| left.nodes);
         left.try_for_each(|node| self.dir.node(&node.name).forget_member())
     }
 
-    /// Its directory stays taken for as long as this is held.
+    /// Returns the lock file. The directory stays locked until it is dropped.
     pub fn into_lock(self) -> File {
         self.lock
     }
 }
 
-/// Who starts at once, one group after the other: the first node of a new cluster lets in the others, and the servers of one that
-/// is resumed need each other.
+/// Splits the nodes into groups that start one after the other. The first node of a new cluster starts alone, because
+/// it admits the others. A resumed cluster starts all at once, because its servers need a quorum.
 pub fn starts<N>(nodes: &[N], new: bool) -> [&[N]; 2] {
     let (first, rest) = nodes.split_at(nodes.len().min(usize::from(new)));
     [first, rest]
 }
 
-/// Who stops at once, one group after the other: agents tell a server how their pods end.
+/// Splits the nodes into groups that stop one after the other. Agents stop first, so they can still report pod status.
 pub fn stops<N>(nodes: impl IntoIterator<Item = N>, is_server: impl Fn(&N) -> bool) -> [Vec<N>; 2] {
     let (servers, agents) = nodes.into_iter().partition(is_server);
     [agents, servers]
@@ -138,7 +140,7 @@ mod tests {
         drop(turn);
         let turn = take().expect("free again");
         assert_eq!((turn.resumed, turn.left), (Some(file(1)), None));
-        // Without its file nobody can say whose the nodes are, so none is thrown away.
+        // Without the cluster file the nodes' origin is unknown, so none is deleted.
         std::fs::remove_file(dir.cluster_file()).expect("lost");
         dir.begin(&file(1)).expect("nothing is recorded");
         drop(turn.lock);

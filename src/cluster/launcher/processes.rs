@@ -1,7 +1,6 @@
-//! Processes on this machine, as `/proc` shows them: which are a node's, and how to end one the way a power cut would.
+//! Finds a node's processes in `/proc`, and kills them to simulate a power failure.
 //!
-//! Must never signal a process that it has not just found to be the one meant: process ids are recycled. Called by the
-//! commands that run a local cluster.
+//! Process IDs are reused, so a process is always identified right before it is signaled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -12,15 +11,15 @@ use nix::unistd::Pid;
 use crate::layout::NodeDir;
 use phalanx_runtime::proc::{self, Stat};
 
-/// Rounds of looking and killing before giving up on processes that keep forking.
+/// The number of scan-and-kill rounds before giving up on processes that keep forking.
 const KILL_ROUNDS_MAX: usize = 50;
 
-/// One line of the process table.
+/// An entry of the process table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Process {
     /// Process id.
     pub pid: i32,
-    /// Its parent's.
+    /// The parent's process ID.
     pub parent: i32,
     /// When it started, in clock ticks since boot.
     pub start_ticks: u64,
@@ -28,12 +27,12 @@ pub struct Process {
     pub args: Vec<String>,
 }
 
-/// The process table. Zombies are left out: they are dead.
+/// Returns the process table, without zombies.
 pub fn table() -> BTreeMap<i32, Process> {
     proc::processes().filter_map(living).map(|process| (process.pid, process)).collect()
 }
 
-/// One process, if it lives.
+/// Returns one process, if it is alive.
 pub fn process(pid: i32) -> Option<Process> {
     living(proc::stat(pid)?)
 }
@@ -43,18 +42,18 @@ fn living(stat: Stat) -> Option<Process> {
     stat.lives().then(|| Process { pid, parent, start_ticks, args: proc::arguments(pid) })
 }
 
-/// Everything that belongs to a node: its process, the shims that work in its directory, and all their descendants.
+/// Returns the processes of a node: its own, the shims that use its directory, and all their descendants.
 pub fn of_node(table: &BTreeMap<i32, Process>, node: Option<(i32, u64)>, dir: &Path) -> BTreeSet<i32> {
-    // Its processes name it so, wherever the caller is.
+    // Command lines have the absolute path.
     let whole = std::path::absolute(dir);
     let dir = whole.as_deref().unwrap_or(dir);
-    // Not all that is below: the directory of another node may lie there.
+    // Match only the agent's directory, because another node's directory may be inside `dir`.
     let agent = NodeDir(dir.to_owned()).agent();
     with_descendants(table, |p| {
         node == Some((p.pid, p.start_ticks))
             || match p.args.get(1).map(String::as_str) {
                 Some("shim" | "pod-shim") => p.args.iter().any(|a| Path::new(a).starts_with(&agent)),
-                // A member that has not got as far as recording itself.
+                // A member that has not written `run.json` yet.
                 Some("server" | "agent") => p.args.iter().any(|a| Path::new(a) == dir),
                 _ => false,
             }
@@ -74,7 +73,7 @@ pub(crate) fn with_descendants(table: &BTreeMap<i32, Process>, is_root: impl Fn(
     }
 }
 
-/// SIGKILL to everything of a node, until nothing of it is left: what a power cut does. Returns how many were killed.
+/// Sends SIGKILL to all processes of a node until none is left. Returns how many were killed.
 pub fn kill_node(node: Option<(i32, u64)>, dir: &Path) -> usize {
     let killed = kill_all(|table| of_node(table, node, dir));
     forget_pods(&NodeDir(dir.to_owned()).agent());
@@ -90,8 +89,8 @@ pub(crate) fn forget_pods(agent: &Path) {
 /// Sends SIGKILL to the processes that `select` finds, until none is left. Returns how many were killed.
 pub(crate) fn kill_all(select: impl Fn(&BTreeMap<i32, Process>) -> BTreeSet<i32>) -> usize {
     let mut killed = BTreeSet::new();
-    // The first rounds see descendants through their parents; a child whose parent died first would be found no more.
-    // So everything found once is remembered, with its start time, until it is gone.
+    // Descendants are found through their parents, so an orphan would be missed in later rounds. Remember every
+    // process, with its start time, until it is gone.
     let mut known: BTreeMap<i32, u64> = BTreeMap::new();
     for _ in 0..KILL_ROUNDS_MAX {
         let now = table();

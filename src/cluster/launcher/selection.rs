@@ -1,7 +1,7 @@
-//! Which cluster a command means that names a directory. Most directories have one, but whoever names none begins everything in the default one: there
-//! may be a cluster of `up` and a single server.
+//! Selects the cluster that a command addresses in a directory.
 //!
-//! Must never choose the single server while anything of `up` runs.
+//! The default directory may hold both an `up` cluster and a standalone server. The `up` cluster wins while any of its
+//! nodes is running.
 
 use std::path::Path;
 
@@ -9,8 +9,8 @@ use super::super::layout::{ClusterDir, NodeDir};
 use super::{LocalCluster, LocalError, running};
 
 impl LocalCluster {
-    /// The cluster that `up` made in a directory, if it is the one to ask. It is not where all of it is stopped, and a server of another cluster runs in
-    /// the same place.
+    /// Returns the `up` cluster in `dir`. Returns `None` if there is none, or if it is completely stopped and a
+    /// standalone server of another cluster is running in the same directory.
     pub fn asked(dir: &Path) -> Result<Option<Self>, LocalError> {
         if ClusterDir(dir.into()).load()?.is_none() {
             return Ok(None);

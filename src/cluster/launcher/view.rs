@@ -1,6 +1,6 @@
-//! The cluster as its nodes see it, and as its leader does, wherever that is.
+//! Collects the status of a local cluster from its nodes and from its leader, which may be on another machine.
 //!
-//! Must never take who is not asked for one that does not answer. Called by the CLI, and by `up`, which waits for its last node.
+//! A node that was not queried is never reported as unresponsive.
 
 use serde_json::{Value, json};
 
@@ -9,8 +9,10 @@ use super::{LocalCluster, LocalError, running};
 use crate::admin::status::{NodeAnswer, advice, led_from_elsewhere, merge};
 
 impl LocalCluster {
-    /// The cluster as its nodes see it, see [`merge`]: those of this directory, and members that have joined from elsewhere. Nodes that this user may
-    /// not ask are `hidden`. Where none of them runs, `start` is the command that starts them all.
+    /// Returns the status of the local nodes and of the members on other machines; see [`merge`].
+    ///
+    /// Nodes that the current user may not query are marked `hidden`. If no node is running, `start` holds the command
+    /// that starts them.
     pub async fn status(&self) -> Value {
         let asked = self.nodes().into_iter().map(|node| async move {
             let dir = self.dir.node(&node.name);
@@ -21,7 +23,7 @@ impl LocalCluster {
                 answer = asked.ok();
             }
             if answer.is_none() {
-                // It may have ended meanwhile.
+                // The node may have exited in the meantime.
                 pid = pid.filter(|pid| running(&dir).is_some_and(|(now, _)| now == *pid));
             }
             let node = NodeAnswer {
@@ -36,11 +38,11 @@ impl LocalCluster {
         let (mut nodes, hidden): (Vec<_>, Vec<_>) = futures::future::join_all(asked).await.into_iter().unzip();
         let leader = self.leader_from_elsewhere(&nodes).await;
         nodes.extend(leader);
-        // Whatever lies in the directory: that of a node that was removed stays, and another machine may have its name.
+        // Use `cluster.json`, not the directories: a removed node's directory remains, and its name may be reused.
         let is_elsewhere = |name: &str| self.file.nodes.iter().all(|node| node.name != name);
         let mut status = merge(&self.file.cluster, &nodes, is_elsewhere);
         for (row, _) in status["nodes"].as_array_mut().into_iter().flatten().zip(hidden).filter(|(_, hidden)| *hidden) {
-            // Nobody knows whether it would.
+            // It is unknown whether a hidden node would respond.
             (row["answers"], row["hidden"]) = (Value::Null, true.into());
         }
         if nodes.iter().all(|node| node.running == Some(false)) {
@@ -50,24 +52,25 @@ impl LocalCluster {
         status
     }
 
-    /// Why a node is not started whose process runs. One that is frozen or hangs has to go first.
+    /// Returns the error for starting a node whose process is already running. A frozen or hung one must be killed
+    /// first.
     pub(super) async fn in_the_way(&self, name: &str, pid: i32) -> LocalError {
         let asked = admin::call(&self.dir.node(name), &AdminRequest::Status).await;
         LocalError::Other(match asked {
             Err(AdminError::NoAnswer { .. }) => {
                 format!(
-                    "{name} does not answer: its process {pid} is frozen, or hangs; end it with `kill -9 {pid}` first"
+                    "{name} does not answer: its process {pid} is frozen or hung; kill it with `kill -9 {pid}` first"
                 )
             }
             _ => format!("{name} is running already"),
         })
     }
 
-    /// What the leader says that is none of these nodes, if there is one: it has no socket here, and a node asks it.
+    /// Queries a leader on another machine through a local node. Returns `None` if there is no such leader.
     async fn leader_from_elsewhere(&self, nodes: &[NodeAnswer]) -> Option<NodeAnswer> {
         let asks = self.dir.node(led_from_elsewhere(nodes)?);
         let answer = admin::call(&asks, &AdminRequest::Leader).await.ok()?;
-        // One of them may have taken over meanwhile.
+        // A local node may have become the leader in the meantime.
         let name = answer["name"].as_str().filter(|name| nodes.iter().all(|node| node.name != *name))?.to_owned();
         Some(NodeAnswer { name, server: true, running: None, pid: None, answer: Some(answer) })
     }
@@ -83,7 +86,7 @@ mod tests {
     use crate::layout::ClusterDir;
     use crate::member::identity::record_running;
 
-    /// A cluster whose directory has `n1`, and what is left of a removed `n3`.
+    /// Creates a cluster directory with `n1` and the remains of a removed `n3`.
     fn made(place: &Path) -> ClusterDir {
         let dir = ClusterDir(place.into());
         for node in ["n1", "n3"] {
@@ -93,7 +96,7 @@ mod tests {
         dir
     }
 
-    /// What is shown of it where `n1` answers so.
+    /// Returns the cluster status when `n1` responds with `answer`.
     async fn shown(answer: impl Fn(AdminRequest) -> Value + Send + Sync + 'static) -> Value {
         let place = tempfile::tempdir().expect("tempdir");
         let dir = made(place.path());
@@ -107,17 +110,17 @@ mod tests {
         }
     }
 
-    // In virtual time: a runtime that only waits is at its next deadline at once.
+    // Paused time makes the timeouts expire at once.
     #[tokio::test(start_paused = true)]
     async fn who_would_start_a_frozen_node_is_told_to_end_it_first() {
         let place = tempfile::tempdir().expect("tempdir");
         let node = made(place.path()).node("n1");
-        // It takes what it is asked, and says nothing.
+        // The socket accepts requests but never responds.
         let _frozen = admin::listen(&node).expect("listens");
         record_running(&node).expect("written");
         let cluster = LocalCluster::open(place.path()).expect("a cluster");
         let (why, pid) = (cluster.restart("n1").await.expect_err("it runs").to_string(), std::process::id());
-        assert!(why.ends_with(&format!("end it with `kill -9 {pid}` first")), "{why}");
+        assert!(why.ends_with(&format!("kill it with `kill -9 {pid}` first")), "{why}");
     }
 
     #[tokio::test]
@@ -125,8 +128,10 @@ mod tests {
         let place = tempfile::tempdir().expect("tempdir");
         made(place.path());
         let status = LocalCluster::open(place.path()).expect("a cluster").status().await;
-        let line =
-            format!("nothing of this cluster runs here: `phalanx up --dir {}` starts it again", place.path().display());
+        let line = format!(
+            "no node of this cluster is running here: `phalanx up --dir {}` starts it again",
+            place.path().display()
+        );
         assert_eq!((&status["nodes"][0]["state"], &status["advice"]), (&json!("Stopped"), &json!([line])));
         let status = shown(|_| json!({"name": "n1"})).await;
         assert_eq!((&status["start"], &status["advice"]), (&Value::Null, &json!([])), "it runs");

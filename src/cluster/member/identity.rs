@@ -1,6 +1,6 @@
-//! Who this member is, from its start to its end: its record, its directory, its boot, its credentials; and which process has its directory.
+//! A member's identity, and the record of the process that runs it.
 //!
-//! Must never change while the member runs, but for the credentials, which `renewal` keeps new. Made by `member`.
+//! The identity is fixed while the member runs, except for the credentials, which `pki::renewal` renews.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -15,44 +15,45 @@ use crate::pki::credentials::Credentials;
 use phalanx_security::join::MemberRecord;
 use phalanx_sys::boot_id;
 
-/// See the module.
+/// The identity of a running member.
 pub struct NodeIdentity {
-    /// What it is called in which cluster, and where it is.
+    /// The member's name, cluster and listen addresses.
     pub node: NodeFile,
-    /// Where it lives.
+    /// The member's directory.
     pub dir: NodeDir,
-    /// Its boot.
+    /// The number of this start.
     pub incarnation: u64,
-    /// A server that keeps it out, since that has seen a later boot, and what people should know of it.
+    /// Set if a server rejects this member because it has seen a later incarnation: that server, and a message for the
+    /// user.
     pub(crate) kept_out: Arc<Mutex<Option<(NodeName, String)>>>,
-    /// Who it is to others, and whom it trusts.
+    /// The member's certificate and trusted roots.
     pub credentials: Arc<Credentials>,
-    /// What it advertises, and where its address is.
+    /// The advertised addresses, and the interface of the bound address.
     pub(crate) addresses: AddressFile,
-    /// The addresses that its flags name.
+    /// The addresses that were set by flags.
     pub(crate) pinned: Vec<IpAddr>,
 }
 
 impl NodeIdentity {
-    /// Its name.
+    /// Returns the member's name.
     pub fn name(&self) -> &str {
         &self.node.member.name
     }
 
-    /// Its record as other members know it: with the address that it advertises, where `node` has the one that it listens on.
+    /// Returns the record that other members see. It has the advertised address, whereas `node` has the bound one.
     pub(crate) fn record(&self) -> MemberRecord {
         self.addresses.advertised.record(&self.node.member)
     }
 }
 
-/// The process that runs the member of a directory now, with when it started.
+/// Returns the pid and start time of the process that runs the member in `dir`, if any.
 pub(crate) fn running(dir: &NodeDir) -> Result<Option<(i32, u64)>, LayoutError> {
     let recorded = dir.running()?.map(|run| (run.pid, run.start_ticks));
     Ok(recorded
         .filter(|(pid, start_ticks)| processes::process(*pid).is_some_and(|now| now.start_ticks == *start_ticks)))
 }
 
-/// Records that it is this process.
+/// Records the current process in `run.json`.
 pub(crate) fn record_running(dir: &NodeDir) -> Result<(), LayoutError> {
     let pid = i32::try_from(std::process::id()).unwrap_or_default();
     let start_ticks = processes::process(pid).map_or(0, |process| process.start_ticks);

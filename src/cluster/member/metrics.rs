@@ -1,8 +1,8 @@
-//! What a member counts, put together when somebody reads it: `/metrics` of a server, and `nodes/NAME/proxy/metrics` of every member.
+//! A member's Prometheus metrics, served at `/metrics` on servers and at `nodes/NAME/proxy/metrics` for every member.
 //!
-//! Counters that belong to somebody's work are bound to [`Shared::figures`] where he begins. What others keep account of anyway (actors, leases, the
-//! store, the connections) is copied from there at each reading, under the names that dashboards of Kubernetes and etcd know where there are any.
-//! Only servers may ask: they know who may read it.
+//! Components record their own counters in the member's registry. State that is tracked anyway (actors, leases, the
+//! store, connections) is copied at each scrape, under the Kubernetes and etcd metric names where those exist. Members
+//! accept scrapes only from servers, which authorize the client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,11 +21,11 @@ use serde::{Deserialize, Serialize};
 use super::Shared;
 use crate::membership::roster::{MEMBERSHIP_PATH, for_servers};
 
-/// What the leader alone can tell.
+/// Metrics that only the leader exports.
 const LEASES: &str = "phalanx_leases";
 const LEASE_AGE: &str = "phalanx_lease_age_max_seconds";
 
-/// Asks a member for all that it counts.
+/// Requests all metrics of a member.
 #[derive(Serialize, Deserialize)]
 pub struct MetricsRequest;
 
@@ -44,7 +44,7 @@ pub(crate) fn serve(member: &Shared, system: &System, agent: &Arc<Agent>) {
         let (of, system, agent) = (of.clone(), system.clone(), agent.clone());
         async move {
             allowed?;
-            // Not on the thread that carries the leases.
+            // Keep the work off the thread that renews leases.
             let text = tokio::task::spawn_blocking(move || text(&of, &system, &agent)).await;
             text.map_err(|error| error.to_string())
         }
@@ -52,7 +52,7 @@ pub(crate) fn serve(member: &Shared, system: &System, agent: &Arc<Agent>) {
 }
 
 fn text(member: &Shared, system: &System, agent: &Agent) -> String {
-    // A copy: who holds on to it keeps the lease from changing.
+    // Clone it: holding the borrow would block lease updates.
     let own = member.leases.status().borrow().clone();
     member.figures.record(|| {
         system.record_metrics();
@@ -66,33 +66,35 @@ fn text(member: &Shared, system: &System, agent: &Agent) -> String {
     member.figures.text() + &process_metrics()
 }
 
-/// The leader notes that a node is lost, or is there.
+/// Counts a node that the leader has declared lost or back.
 pub(crate) fn note(figures: &Metrics, event: &NodeEvent) {
     figures.record(|| match event {
         NodeEvent::Lost { silent_ms, .. } => {
             counter!(description: "Nodes that this server declared lost", "phalanx_nodes_lost_total").increment(1);
-            histogram!(description: "How long they had been silent then", "phalanx_node_loss_silence_seconds")
+            histogram!(description: "Time since the last heartbeat when a node was declared lost", "phalanx_node_loss_silence_seconds")
                 .record(Duration::from_millis(*silent_ms));
         }
         NodeEvent::Back { .. } => {
-            counter!(description: "Nodes that came, or came back", "phalanx_nodes_back_total").increment(1);
+            counter!(description: "Nodes that joined or returned", "phalanx_nodes_back_total").increment(1);
         }
         NodeEvent::Leaving { .. } | NodeEvent::Away { .. } => {}
     });
 }
 
-/// This server hears of another leader than before.
+/// Counts a leader change.
 pub(crate) fn note_leader(figures: &Metrics) {
     figures.record(|| {
-        counter!(description: "Leaders that this server has seen come", "etcd_server_leader_changes_seen_total")
+        counter!(description: "Leader changes seen by this server", "etcd_server_leader_changes_seen_total")
             .increment(1);
     });
 }
 
-/// `all`: those of the leader's table. Elsewhere there are none, and to say so would look as if all nodes were gone.
+/// `all` is the leader's lease table. Other members export no lease counts, because zeros would suggest that all nodes
+/// are gone.
 fn leases(figures: &Metrics, own: &LeaseStatus, all: &[LeaseView]) {
     gauge!(description: "Whether this node holds its lease", "phalanx_lease_held").set(number(!own.fenced));
-    counter!(description: "How often it has lapsed", "phalanx_lease_lapses_total").absolute(own.lapses);
+    counter!(description: "Times that this node's lease has expired", "phalanx_lease_lapses_total")
+        .absolute(own.lapses);
     if all.is_empty() {
         figures.forget(LEASES);
         figures.forget(LEASE_AGE);
@@ -100,55 +102,55 @@ fn leases(figures: &Metrics, own: &LeaseStatus, all: &[LeaseView]) {
     }
     for (state, name) in [(LeaseState::Held, "held"), (LeaseState::Suspect, "suspect"), (LeaseState::Lost, "lost")] {
         let count = all.iter().filter(|lease| lease.state == state).count();
-        gauge!(description: "Leases of nodes, on the leader alone", LEASES, "state" => name).set(count as f64);
+        gauge!(description: "Node leases by state, exported by the leader", LEASES, "state" => name).set(count as f64);
     }
     let oldest_ms = all.iter().filter(|lease| lease.state != LeaseState::Lost).map(|lease| lease.age_ms).max();
-    gauge!(description: "Longest time since a node renewed that is not lost", LEASE_AGE)
+    gauge!(description: "Longest time since a lease renewal among nodes that are not lost", LEASE_AGE)
         .set(Duration::from_millis(oldest_ms.unwrap_or(0)));
 }
 
 fn links(peers: &[PeerInfo]) {
     let connected = peers.iter().filter(|peer| peer.state == PeerState::Connected);
-    gauge!(description: "Members that this one is connected with", "phalanx_transport_peers")
-        .set(connected.count() as f64);
+    gauge!(description: "Connected peers", "phalanx_transport_peers").set(connected.count() as f64);
     let slowest_ms = peers.iter().filter_map(|peer| peer.rtt_ms).fold(0.0, f64::max);
-    gauge!(description: "To the farthest of them and back", "phalanx_transport_round_trip_max_seconds")
+    gauge!(description: "Longest round-trip time to a peer", "phalanx_transport_round_trip_max_seconds")
         .set(slowest_ms / 1e3);
     let sum = |of: fn(&PeerInfo) -> u64| peers.iter().map(of).sum::<u64>();
     counter!("phalanx_transport_sent_bytes_total").absolute(sum(|peer| peer.sent_bytes));
     counter!("phalanx_transport_received_bytes_total").absolute(sum(|peer| peer.received_bytes));
     counter!("phalanx_transport_sent_messages_total").absolute(sum(|peer| peer.sent_messages));
     counter!("phalanx_transport_received_messages_total").absolute(sum(|peer| peer.received_messages));
-    counter!(description: "Messages that nobody took here", "phalanx_transport_dropped_messages_total")
+    counter!(description: "Received messages that were dropped", "phalanx_transport_dropped_messages_total")
         .absolute(sum(|peer| peer.dropped_messages));
 }
 
 fn store(status: &StoreStatus, is_fenced: bool) {
-    // Who led before the majority was lost is known for ever.
-    gauge!(description: "Whether this server hears from a leader that has a majority", "etcd_server_has_leader")
+    // The store keeps reporting the last leader after the quorum is lost.
+    gauge!(description: "Whether this server is in contact with a leader that has a quorum", "etcd_server_has_leader")
         .set(number(status.leader.is_some() && !is_fenced));
-    gauge!(description: "Whether it is that", "etcd_server_is_leader").set(number(status.role == Role::Leader));
-    gauge!(description: "Whether it follows without a vote", "etcd_server_is_learner")
+    gauge!(description: "Whether this server is the leader", "etcd_server_is_leader")
+        .set(number(status.role == Role::Leader));
+    gauge!(description: "Whether this server is a non-voting learner", "etcd_server_is_learner")
         .set(number(status.role == Role::Learner));
-    gauge!(description: "Entries of the log that are in the state", "etcd_server_proposals_applied_total")
+    gauge!(description: "Applied Raft log entries", "etcd_server_proposals_applied_total")
         .set(status.applied_index as f64);
     gauge!(description: "Bytes of all keys and values", "etcd_mvcc_db_total_size_in_use_in_bytes")
         .set(status.bytes as f64);
     gauge!(description: "Keys in the store", "etcd_debugging_mvcc_keys_total").set(status.keys as f64);
     gauge!("etcd_debugging_mvcc_current_revision").set(status.revision as f64);
     gauge!("etcd_debugging_mvcc_compact_revision").set(status.oldest_revision as f64);
-    gauge!(description: "Raft's term", "phalanx_raft_term").set(status.term as f64);
-    gauge!(description: "Entries that the log has, and the state not yet", "phalanx_raft_unapplied_entries")
+    gauge!(description: "Current Raft term", "phalanx_raft_term").set(status.term as f64);
+    gauge!(description: "Raft log entries that are not applied yet", "phalanx_raft_unapplied_entries")
         .set(status.last_log_index.saturating_sub(status.applied_index) as f64);
     let voters = status.members.iter().filter(|member| member.voter).count();
-    gauge!(description: "Servers that vote", "phalanx_raft_voters").set(voters as f64);
+    gauge!(description: "Raft voters", "phalanx_raft_voters").set(voters as f64);
     gauge!(
-        description: "Whether writes are refused here, or there is no room to catch up with them",
+        description: "Whether this server rejects writes, or lacks the disk space to replicate them",
         "phalanx_store_read_only"
     )
     .set(number(status.read_only.is_some()));
     if let Some(free) = status.free_bytes {
-        gauge!(description: "What is free on the store's disk", "phalanx_store_disk_free_bytes").set(free as f64);
+        gauge!(description: "Free bytes on the store's disk", "phalanx_store_disk_free_bytes").set(free as f64);
     }
 }
 

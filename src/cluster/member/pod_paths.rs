@@ -2,7 +2,7 @@
 //!
 //! Any member may send path messages, and they affect only the path between the sender and the receiver.
 //!
-//! Must never decide about a path. Called by `containers` and the CLI.
+//! All path decisions are made in `network::paths`, not here.
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -22,11 +22,11 @@ use crate::layout::{self, LayoutError, NodeDir};
 
 /// The transport path of the messages.
 const PATH: &str = "/pod-paths";
-/// Messages that wait to be handled; more are dropped, like any datagram.
+/// The inbox capacity. Further messages are dropped, like any datagram.
 const INBOX_MAX: usize = 1_024;
 /// Longer messages are dropped.
 const MESSAGE_BYTES_MAX: usize = 1_024;
-/// The nodes that get a line of their own in `status`.
+/// The maximum number of nodes listed individually in `status`.
 const ADVICE_LINES_MAX: usize = 5;
 /// What `--mtu` accepts: the tunnel's headers must leave room for the 576 bytes that IPv4 requires.
 const MTU_RANGE: RangeInclusive<u32> = 626..=65_535;
@@ -52,12 +52,13 @@ fn file(dir: &NodeDir) -> PathBuf {
 /// The flags of `server` and `agent` for pod traffic between machines.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub struct PodPathArgs {
-    /// How pod traffic reaches other machines: `routes`, `vxlan`, or `auto`, which routes within a subnet if that works, and tunnels otherwise. It is
-    /// kept [default: auto]
+    /// How pod traffic reaches other machines: `routes`, `vxlan`, or `auto`, which routes within a subnet if that
+    /// works, and tunnels otherwise. Remembered for later starts [default: auto]
     #[arg(long, value_name = "MODE", value_parser = parse_overlay)]
     overlay: Option<Overlay>,
 
-    /// Largest packet between machines, in bytes, including the 50 that VXLAN adds; `auto` starts from the interface's. It is kept [default: auto]
+    /// Largest packet between machines, in bytes, including the 50 that VXLAN adds; `auto` starts from the interface's
+    /// MTU. Remembered for later starts [default: auto]
     #[arg(long, value_name = "BYTES", value_parser = parse_mtu)]
     mtu: Option<Mtu>,
 }
@@ -99,7 +100,7 @@ fn parse_mtu(text: &str) -> Result<Mtu, String> {
     }
 }
 
-/// Keeps the paths to the pods of all members, and passes what it finds to the agent and to `status`.
+/// Maintains the paths to the pods of all members, and reports their state to the agent and to `status`.
 pub(crate) async fn maintain(member: &Shared, agent: &Agent, interfaces: &PodInterfaces) {
     let (sender, inbox) = mpsc::channel(INBOX_MAX);
     member.transport.serve_datagram(PATH, move |peer, message| {
@@ -112,7 +113,7 @@ pub(crate) async fn maintain(member: &Shared, agent: &Agent, interfaces: &PodInt
         let before = std::mem::replace(&mut *member.pod_network.lock(), problem.clone());
         match problem {
             Some(problem) if before.as_ref() != Some(&problem) => tracing::warn!("{problem}"),
-            None if before.is_some() => tracing::info!("pod traffic passes again"),
+            None if before.is_some() => tracing::info!("pod traffic is flowing again"),
             _ => {}
         }
         agent.set_pod_paths(report);

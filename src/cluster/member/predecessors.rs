@@ -3,7 +3,8 @@
 //! Containers outlive their agent, and an agent adopts only those of its own directory. Without this step each pod would run twice, and both copies
 //! would write to its volumes. They cannot be adopted instead: their shims, mounts and cgroups refer to the old path.
 //!
-//! Must never touch the containers of another cluster, or of a member that is running. Called by `member` before the node contacts anybody.
+//! Runs before the node contacts any other member. Never touches the containers of another cluster or of a running
+//! member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -26,15 +27,15 @@ use crate::layout::{NodeDir, NodeFile};
 const GRACE: Duration = Duration::from_secs(10);
 const EXIT_POLL: Duration = Duration::from_millis(20);
 
-/// How a node marks its shims.
+/// Returns the owner label that a node puts on its shims.
 pub(crate) fn owner(node: &NodeFile) -> String {
     format!("{}/{}", node.cluster_id, node.member.name)
 }
 
-/// See the module.
+/// Stops the containers that this node started from another directory.
 ///
 /// # Errors
-/// The same node is running from another directory, with containers.
+/// Fails if the same node is running from another directory and has containers.
 pub(crate) async fn stop(dir: &NodeDir, node: &NodeFile) -> Result<(), MemberError> {
     let (own, me, members) = (dir.clone(), node.clone(), dir.members()?);
     let stopped = tokio::task::spawn_blocking(move || {
@@ -90,7 +91,7 @@ fn find(
                 let (name, dir) = (node.member.name.clone(), place.0.display().to_string());
                 return Err(MemberError::Running { name, dir, pid });
             }
-            // It stops with its pods when it meets the restored cluster.
+            // That member stops, with its pods, when it contacts the restored cluster.
             Some(_) => {}
             None => found.entry(place.0).or_default().push(shim),
         }
@@ -98,7 +99,7 @@ fn find(
     Ok(found)
 }
 
-/// The node directory of a shim's directory, and the rest of the path.
+/// Splits a shim's directory into the node directory and the rest of the path.
 fn split(shim: &Path) -> Option<(&Path, &Path)> {
     // At least the pod's uid and one more name follow, and a container may have any name.
     let containers = shim.ancestors().skip(2).find(|above| above.ends_with("agent/containers"))?;
@@ -132,7 +133,7 @@ fn terminate(found: &BTreeMap<PathBuf, Vec<RunningShim>>) {
     let shims: BTreeSet<(i32, u64)> = found.values().flatten().map(|shim| (shim.pid, shim.start_ticks)).collect();
     let is_shim = |process: &processes::Process| shims.contains(&(process.pid, process.start_ticks));
     let table = processes::table();
-    // The runtime's own helpers stay: one of them may serve a volume that a container still writes to.
+    // Spare the runtime's helpers for now: one may serve a volume that a container still writes to.
     let is_helper = |process: &processes::Process| process.args.get(1).is_some_and(|role| role.starts_with("pod-"));
     let mains = table.values().filter(|process| table.get(&process.parent).is_some_and(is_shim) && !is_helper(process));
     let mains: Vec<(i32, u64)> = mains.map(|process| (process.pid, process.start_ticks)).collect();

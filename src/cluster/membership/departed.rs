@@ -1,12 +1,12 @@
-//! Machines that have left for good: who may be removed, and how long their certificates would have counted.
+//! Permanent removal of members: the safety checks, and the revocation of their certificates.
 //!
 //! ```text
-//!   may_go ──▶ cast_out: its certificate counts no more ──▶ strike: its name is free
-//!              /phalanx/removed/<name>                      /phalanx/members/<name>
+//!   may_go ──▶ cast_out: revokes its certificates ──▶ strike: frees its name
+//!              /phalanx/removed/<name>                /phalanx/members/<name>
 //! ```
-//! A name is known by its certificates, and two machines may have it one after the other. So of each name is written down the last second in which a
-//! certificate of a machine that is gone may begin; its next machine has one that begins later. That second only grows: whoever hears of it late, or
-//! twice, makes no mistake. Must never free a name whose certificates still count. Called by `removal`.
+//! Certificates identify a node by name, and a name can be reused. So each removed name has a cutoff time: certificates
+//! whose validity starts at or before it are revoked, and the next machine gets one that starts later. The cutoff only
+//! increases, so late or duplicate updates are harmless. A name is never freed before its certificates are revoked.
 
 use std::collections::BTreeMap;
 
@@ -18,38 +18,39 @@ use phalanx_security::last_beginning_s;
 use phalanx_store::{Compare, Consistency, Op, RangeRequest, Revision, Txn};
 
 pub const REMOVED_PREFIX: &str = "/phalanx/removed/";
-/// How often a write that met another is tried again.
+/// How often a write is retried after a conflict.
 const TRIES_MAX: usize = 32;
 
-/// By the name of a node: certificates that begin up to this second (since the epoch) are those of machines that are gone.
+/// The revocation cutoff for each node name, in seconds since the epoch. Certificates whose validity starts at or
+/// before it are revoked.
 pub type Outdated = BTreeMap<String, i64>;
 
-/// `/phalanx/removed/<name>`. Kept when the name has another machine.
+/// `/phalanx/removed/<name>`. The record is kept when the name is reused.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct RemovedRecord {
     pub(super) until_s: i64,
 }
 
-/// What is known of the machines that had a name before.
+/// The revocation state of a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Last {
     /// See [`Outdated`].
     pub until_s: i64,
-    /// When it was written; 0: never.
+    /// The revision of the record, or 0 if there is none.
     pub revision: Revision,
 }
 
 impl Last {
-    /// Refuses a name whose next certificate would not count yet: it has to begin after those of the machine that was removed, and that was done by a
-    /// clock that is ahead of this one.
+    /// Rejects a name whose cutoff is in the future, because its next certificate would not be valid yet. That happens
+    /// if the removal used a clock that was ahead.
     pub(super) fn check_free(self, name: &str, now_s: i64) -> Result<(), MembershipError> {
         if self.until_s < now_s {
             return Ok(());
         }
         let free = jiff::Timestamp::from_second(self.until_s.saturating_add(1)).unwrap_or_default();
         Err(MembershipError::Refused(format!(
-            "the last node named {name} was removed while a clock was ahead, so that nobody can have its name before {free}; choose another with --name"
+            "the last node named {name} was removed while a clock was ahead, so the name cannot be reused before {free}; choose another with --name"
         )))
     }
 }
@@ -58,11 +59,13 @@ pub(super) fn key(name: &str) -> String {
     format!("{REMOVED_PREFIX}{name}")
 }
 
-/// Whether a member may be removed, and which it is. `lost` are those that the leader has declared so; a member that has never said where it is
-/// has not come yet. `voteless` are those [without a vote](votes::without_vote): no majority needs them.
+/// Checks that the member `name` can be removed safely, and returns its record.
+///
+/// `lost` has the members that the leader has declared lost; a member that never reported an address also counts as
+/// down. `voteless` has the [non-voters](votes::without_vote), which no quorum needs.
 ///
 /// # Errors
-/// Why not, and what to do.
+/// Returns a message with the reason and the remedy.
 pub fn may_go<'a>(
     name: &str,
     members: &'a [MemberRecord],
@@ -80,15 +83,15 @@ pub fn may_go<'a>(
     if votes(&member) {
         let others: Vec<&MemberRecord> = members.iter().filter(|other| other.name != name).filter(votes).collect();
         let (living, dead): (Vec<&MemberRecord>, Vec<&MemberRecord>) = others.iter().partition(|other| lives(other));
-        // Witnesses know nothing of what is stored.
+        // Witnesses hold no data.
         if others.iter().all(|other| other.server_id.is_none()) {
             return Err(format!(
-                "{name} is the only server that votes, and nothing can be written without it. Add another one first, or give one its vote back with `phalanx server promote`"
+                "{name} is the only voting server, and nothing can be written without it. Add another server first, or promote one with `phalanx server promote`"
             ));
         }
         if living.len() * 2 <= others.len() {
             return Err(format!(
-                "without {name} too few servers live: {} of {}, and the cluster accepts writes while more than half do; start {} again first, or remove what is gone for good",
+                "without {name} too few servers are alive: {} of {}, and writes need more than half; start {} again first, or remove the servers that are permanently gone",
                 living.len(),
                 others.len(),
                 names(&dead)
@@ -97,7 +100,7 @@ pub fn may_go<'a>(
     }
     if lives(member) && !force {
         return Err(format!(
-            "{name} lives, or still has time to come back. Have its pods end in order, with `phalanx shutdown` on its machine, stop its process, and remove it once `phalanx status` calls it Lost; --force removes it at once, and its pods are replaced as if it had died"
+            "{name} is alive, or still has time to come back. Stop its pods gracefully with `phalanx shutdown` on its machine, stop its process, and remove it once `phalanx status` shows it as Lost; --force removes it at once, and its pods are replaced as if it had died"
         ));
     }
     Ok(member)
@@ -109,7 +112,7 @@ pub fn lives(member: &MemberRecord, lost: &[String]) -> bool {
 }
 
 impl Membership {
-    /// Whose certificates count no more.
+    /// Returns the revocation cutoffs of all removed names.
     pub async fn outdated(&self) -> Result<Outdated, MembershipError> {
         let range = self.store.range(RangeRequest::prefix(REMOVED_PREFIX), Consistency::Local).await?;
         let read = |kv: &phalanx_store::KeyValue| {
@@ -119,18 +122,18 @@ impl Membership {
         range.kvs.iter().map(read).collect()
     }
 
-    /// The members whose certificates count no more: servers of before the cluster was begun anew without them, and those whose removal was
-    /// interrupted.
+    /// Returns the members whose certificates are revoked: servers dropped by a restore or recovery, and members whose
+    /// removal was interrupted.
     pub async fn outcasts(&self) -> Result<Vec<String>, MembershipError> {
         let removed = self.store.range(RangeRequest::prefix(REMOVED_PREFIX), Consistency::Local).await?;
         let mut outcasts = Vec::new();
         for last in removed.kvs {
             let name = last.key.strip_prefix(REMOVED_PREFIX).unwrap_or_default();
             let key = member_key(name);
-            // Another machine that has the name by now has joined after that.
+            // A record created after the revocation belongs to a new machine with the same name.
             let (member, _) = self.store.get(&key, Consistency::Local).await?;
             let Some(member) = member.filter(|member| member.create_revision <= last.mod_revision) else { continue };
-            // Who began the cluster anew has a certificate that counts, and so may a server that is still being removed.
+            // The restored server has a valid certificate, and so may a server whose removal is in progress.
             if decoded::<MemberRecord>(&key, &member.value)?.raft_id().is_none() {
                 outcasts.push(name.to_owned());
             }
@@ -138,24 +141,24 @@ impl Membership {
         Ok(outcasts)
     }
 
-    /// Why a machine that joins does not get the name of a member.
+    /// Returns the error for a machine that joins with the name of an existing member.
     pub async fn why_taken(&self, name: String) -> MembershipError {
         match self.outcasts().await {
             Ok(outcasts) if outcasts.contains(&name) => MembershipError::Refused(format!(
-                "the last node named {name} can never come back, and still has its name; run `phalanx node remove {name}` on a server first, or choose another with --name"
+                "the last node named {name} can never come back, but still holds the name; run `phalanx node remove {name}` on a server first, or choose another with --name"
             )),
             _ => MembershipError::Taken(name),
         }
     }
 
-    /// What is known of the machines that had this name.
+    /// Returns the revocation state of a name.
     pub async fn last_of(&self, name: &str) -> Result<Last, MembershipError> {
         let found = self.read::<RemovedRecord>(&key(name)).await?;
         Ok(found
             .map_or(Last { until_s: 0, revision: 0 }, |(record, revision)| Last { until_s: record.until_s, revision }))
     }
 
-    /// Refuses who has a certificate of this name that begins at `begins_s`, if that is another machine's than the one which has the name now.
+    /// Fails if a certificate for `name` that is valid from `begins_s` has been revoked.
     pub async fn check_holder(&self, name: &str, begins_s: i64) -> Result<(), MembershipError> {
         match self.last_of(name).await?.until_s {
             until_s if begins_s > until_s => Ok(()),
@@ -165,12 +168,12 @@ impl Membership {
         }
     }
 
-    /// From now on the certificates of this member count no more. False: it has left already.
+    /// Revokes the member's certificates. Returns false if it has already been removed.
     pub async fn cast_out(&self, member: &MemberRecord, now_s: i64) -> Result<bool, MembershipError> {
         for _ in 0..TRIES_MAX {
             let Some(revision) = self.still(member).await? else { return Ok(false) };
             let last = self.last_of(&member.name).await?;
-            // Its own may begin right after those of the one before it.
+            // The member's certificate may start one second after the previous cutoff.
             let until_s = last_beginning_s(now_s).max(last.until_s.saturating_add(1));
             let txn = Txn {
                 compares: vec![
@@ -187,7 +190,7 @@ impl Membership {
         Err(changing(&member.name))
     }
 
-    /// Frees the name of a member that was cast out.
+    /// Frees the name of a member whose certificates have been revoked.
     pub async fn strike(&self, member: &MemberRecord) -> Result<(), MembershipError> {
         for _ in 0..TRIES_MAX {
             let Some(revision) = self.still(member).await? else { return Ok(()) };
@@ -207,7 +210,8 @@ impl Membership {
         Err(changing(&member.name))
     }
 
-    /// The revision of the member's record, if the name is still its own: another machine of the same name has another index or number.
+    /// Returns the revision of the member's record, unless the name was freed or reused. A new machine has another
+    /// index or Raft ID.
     async fn still(&self, member: &MemberRecord) -> Result<Option<Revision>, MembershipError> {
         let found = self.read::<MemberRecord>(&member_key(&member.name)).await?;
         let same = |now: &MemberRecord| (now.index, now.raft_id()) == (member.index, member.raft_id());
@@ -244,10 +248,10 @@ mod tests {
     fn who_lives_stays_and_no_majority_is_given_away() {
         for (servers, lost, name, force, says) in [
             (3, vec![], "n9", true, "there is no member n9; the cluster has n1, n2, n3, n4"),
-            (1, vec![], "n2", false, "n2 lives, or still has time to come back"),
+            (1, vec![], "n2", false, "n2 is alive, or still has time to come back"),
             (3, vec![], "n3", false, "n3 lives"),
-            (1, vec![], "n1", true, "n1 is the only server"),
-            (2, vec!["n2"], "n1", true, "without n1 too few servers live: 0 of 1"),
+            (1, vec![], "n1", true, "n1 is the only voting server"),
+            (2, vec!["n2"], "n1", true, "without n1 too few servers are alive: 0 of 1"),
             (3, vec!["n3"], "n2", true, "start n3 again first"),
             (5, vec!["n4", "n5"], "n1", true, "2 of 4"),
         ] {
@@ -292,7 +296,7 @@ mod tests {
         assert!(may("n3", &["n2"]).unwrap_err().contains("1 of 2"));
         assert!(may("n1", &["n2"]).unwrap_err().contains("1 of 2"));
         let few = [members[0].clone(), members[2].clone()];
-        assert!(may_go("n1", &few, &[], &[], true).unwrap_err().contains("is the only server"));
+        assert!(may_go("n1", &few, &[], &[], true).unwrap_err().contains("is the only voting server"));
     }
 
     #[test]

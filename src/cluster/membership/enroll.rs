@@ -1,6 +1,6 @@
-//! How a machine becomes a member: it founds a cluster, or joins one with a token, and keeps who it is in its directory.
+//! Enrolls a machine: creates a cluster or joins one with a token, and stores the member's identity in its directory.
 //!
-//! Must never overwrite an identity: a directory that has one is another start of the same member. Called by `member`.
+//! An existing identity is never overwritten. Starting from such a directory restarts the same member.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -24,18 +24,18 @@ use phalanx_security::{
 use phalanx_store::free_bytes;
 use phalanx_sys::errors::root_cause;
 
-/// How a member comes to its cluster with this start.
+/// How a member enters its cluster at this start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Entry {
-    /// It begins a new one.
+    /// The member creates a new cluster.
     Founds,
-    /// It joins one for the first time.
+    /// The member joins for the first time.
     Joins,
-    /// It is a member already.
+    /// An existing member restarts.
     Returns,
 }
 
-/// Finds out who this member is, or has it become one, with a certificate that counts.
+/// Loads or creates the member's identity, and ensures that its certificate is valid.
 pub(crate) async fn enter(
     config: &MemberConfig,
     advertised: Option<Advertised>,
@@ -49,7 +49,8 @@ pub(crate) async fn enter(
     }
     refuse_unreachable(config, known.as_ref(), &advertised)?;
     if known.is_none() && config.role == TokenRole::Server {
-        // Before there is a cluster, or one has let it in. A server that returns is needed, whatever its file says.
+        // Only new servers are checked, before they join. An existing server is needed for the quorum, even if its file
+        // is invalid.
         encryption::refuse_fault(&config.dir).await?;
     }
     let mut token = config.join.as_ref();
@@ -68,16 +69,18 @@ pub(crate) async fn enter(
         }
         (None, None) => return Err(MemberError::NoCluster { dir: config.dir.0.display().to_string() }),
     };
-    refuse_other_work(config, &node)?;
+    refuse_other_role(config, &node)?;
     refuse_other_ranges(config, &node)?;
-    revive(config, &node, token, clock).await?;
+    ensure_valid_certificate(config, &node, token, clock).await?;
     certify_names(config, &node, (&last.advertised, &advertised), clock)?;
     Ok((node, entry, advertised))
 }
 
-/// The token that a member was started with, unless it is of an earlier authority: the command stays the same for years, and has to start the member
-/// whatever its token names. A directory of one cluster and a token of another are refused, since one of them was not meant. But earlier versions have
-/// written down no roots of before, so another cluster has to answer for its token.
+/// Returns the join token of a restarting member, or `None` if it refers to a previous CA.
+///
+/// A start command stays unchanged for years, so an outdated token must not prevent the start. A token for another
+/// cluster is rejected as a mistake. Older versions did not record previous roots, so a token counts as foreign only if
+/// that cluster responds to it.
 async fn current_token<'a>(
     config: &MemberConfig,
     node: &NodeFile,
@@ -97,12 +100,12 @@ async fn current_token<'a>(
         return Err(MemberError::OtherCluster { name: node.member.name.clone(), dir, found });
     }
     tracing::warn!(
-        "the join token names an authority that {found} does not know, an earlier one or another cluster's: it starts without the token, which may be left out"
+        "the join token refers to a CA that {found} does not know, either a previous one or that of another cluster; starting without the token, which you can omit"
     );
     Ok(None)
 }
 
-/// The first server of a new cluster.
+/// Creates the CA and the identity of a new cluster's first server.
 fn found(config: &MemberConfig, network: ClusterNetwork, clock: &Clock) -> Result<NodeFile, MemberError> {
     let authority = Authority::create_by_clock(&config.cluster, clock.clone())?;
     let pki = config.dir.pki();
@@ -128,11 +131,11 @@ fn found(config: &MemberConfig, network: ClusterNetwork, clock: &Clock) -> Resul
     Ok(NodeFile { format: FORMAT, cluster_id, cluster: config.cluster.clone(), network, member })
 }
 
-/// A machine that joins.
+/// Joins an existing cluster and returns the new identity.
 async fn enlist(config: &MemberConfig, token: &JoinToken, clock: &Clock) -> Result<NodeFile, MemberError> {
-    // Before the cluster gives the name away: a directory that cannot be written must not cost one.
+    // Check that the directory is writable before the cluster reserves the name.
     config.dir.save_members(&[])?;
-    // Whoever is interrupted from here on asks again with the same key, and gets what it was given.
+    // The key is saved, so that an interrupted join can be repeated with the same result.
     let key = NodeRequest::kept(&config.dir.pki())?;
     let server = ports::resolve(&token.address).await;
     let places = ports::first_places(config, &server, &[]);
@@ -148,7 +151,7 @@ async fn enlist(config: &MemberConfig, token: &JoinToken, clock: &Clock) -> Resu
     Ok(NodeFile { format: FORMAT, cluster_id, cluster, network, member })
 }
 
-/// Joins with this key, as who listens at these places, and writes down what the cluster gives.
+/// Sends the join request, and saves the certificates and members from the response.
 async fn ask(
     config: &MemberConfig,
     (role, places): (TokenRole, [SocketAddr; 2]),
@@ -168,7 +171,7 @@ async fn ask(
     };
     let response = join_by(token, &request, &returning, clock).await?;
     let pki = config.dir.pki();
-    // First, so that whoever is found with the certificate trusts those who gave it.
+    // Save the roots first, so that a certificate on disk always has its issuer trusted.
     let trusted = if response.roots_pem.is_empty() { &response.ca_pem } else { &response.roots_pem };
     write_trusted(&pki, trusted, response.roots_as_of)?;
     key.accept(IssuedCertificate { chain_pem: response.chain_pem.clone() }).save(&pki).map_err(LayoutError::from)?;
@@ -179,10 +182,12 @@ async fn ask(
     Ok(response)
 }
 
-/// Sees that a member has a certificate that counts. One that ended while the member was off is renewed where the authority's key is at
-/// hand, or else with a join token, by which the member keeps its name. One that does not count yet is, too, where that key is at hand, and one whose
-/// own key is lost.
-async fn revive(
+/// Ensures that a member has a valid certificate.
+///
+/// A certificate that expired while the member was down is renewed with a local CA key, or else with the join token;
+/// the member keeps its name. A local CA key also replaces a certificate that is not valid yet or whose private key is
+/// lost.
+async fn ensure_valid_certificate(
     config: &MemberConfig,
     node: &NodeFile,
     token: Option<&JoinToken>,
@@ -190,11 +195,14 @@ async fn revive(
 ) -> Result<(), MemberError> {
     let identity = match read_identity(&config.dir) {
         Err(MemberError::Layout(lost @ LayoutError::Damaged { .. })) => {
-            let Ok(Some((authority, _))) = authority_at_hand(&config.dir, node, clock) else {
+            let Ok(Some((authority, _))) = local_authority(&config.dir, node, clock) else {
                 return Err(lost.into());
             };
             sign_again(config, node, &authority).map_err(|_| lost)?;
-            tracing::info!(name = node.member.name, "has another key and certificate, since its key was lost");
+            tracing::info!(
+                name = node.member.name,
+                "issued a new key and certificate, because the node's key was lost"
+            );
             return Ok(());
         }
         identity => identity?,
@@ -202,24 +210,27 @@ async fn revive(
     let (life, now_s) = (identity.life()?, now_s(clock));
     if !life.has_ended(now_s) {
         if now_s < life.begins_s
-            && let Some((authority, _)) = authority_at_hand(&config.dir, node, clock)?
+            && let Some((authority, _)) = local_authority(&config.dir, node, clock)?
             && life.is_ahead(authority.life(), now_s)
         {
             sign_again(config, node, &authority)?;
-            tracing::info!(name = node.member.name, "renewed its certificate, which a clock that was ahead had signed");
+            tracing::info!(
+                name = node.member.name,
+                "renewed the node's certificate, which was issued while a clock was ahead"
+            );
         }
         return Ok(());
     }
     let (name, pki) = (&node.member.name, config.dir.pki());
     let ended = jiff::Timestamp::from_second(life.ends_s).map(|at| at.strftime("%Y-%m-%d").to_string());
     let ended = ended.unwrap_or_default();
-    let mut at_hand = authority_at_hand(&config.dir, node, clock)?;
+    let mut at_hand = local_authority(&config.dir, node, clock)?;
     if let (Some((authority, trusted)), Some(token)) = (&at_hand, token) {
         let (signing, trusted) = (authority.certificate()?, certificates(trusted)?);
-        // Oldest first: a token that names only roots of before says nothing new.
+        // Roots are sorted oldest first. A token that pins only older roots is no sign of a rotation.
         let mut later = trusted.iter().skip_while(|root| **root != signing).skip(1);
         if !token.pins(&fingerprint(&signing)) && later.any(|root| token.pins(&fingerprint(root))) {
-            // The cluster has had another root since.
+            // The CA has been rotated since, so the local key is outdated.
             at_hand = None;
         }
     }
@@ -229,7 +240,7 @@ async fn revive(
             let known = (node.member.role(), ports::places(config, &node.member));
             let key = NodeRequest::with_key(&identity.key_pem)?;
             ask(config, known, token, key, Returning { previous_pem: Some(identity.chain_pem) }, clock).await?;
-            tracing::info!(name, ended, "joined again: its certificate had ended");
+            tracing::info!(name, ended, "joined again, because the node's certificate had expired");
             return Ok(());
         }
         (None, None) => {
@@ -243,11 +254,12 @@ async fn revive(
     };
     write_trusted(&pki, &trusted, 0)?;
     sign_again(config, node, &authority)?;
-    tracing::info!(name, ended, "renewed its certificate, which had ended");
+    tracing::info!(name, ended, "renewed the node's expired certificate");
     Ok(())
 }
 
-/// Gives a server a certificate for all that clients may call it now, without the names that it advertised `before` and no longer does.
+/// Reissues a server's certificate if its names have changed. Names that were advertised `before` and no longer are get
+/// dropped.
 fn certify_names(
     config: &MemberConfig,
     node: &NodeFile,
@@ -275,38 +287,38 @@ fn certify_names(
     sign_as(config, node, &authority(&config.dir.pki(), clock)?, &given)
 }
 
-/// An address that leads to this machine is of no use to a member that listens on loopback.
+/// Rejects `--advertise-address` for a member that listens on loopback.
 fn refuse_unreachable(
     config: &MemberConfig,
     known: Option<&NodeFile>,
     advertised: &Advertised,
 ) -> Result<(), MemberError> {
     let Some(address) = advertised.address.filter(|address| !address.is_loopback()) else { return Ok(()) };
-    // A machine that joins finds its address by itself.
+    // A joining machine detects its own address.
     let joins = known.is_none() && config.join.is_some() && config.transport.is_none();
     let [transport, _] = ports::places(config, &known.map(|node| node.member.clone()).unwrap_or_default());
     if joins || !transport.ip().is_loopback() {
         return Ok(());
     }
     Err(MemberError::Membership(MembershipError::Refused(format!(
-        "--advertise-address {address} cannot lead to a node that listens on {}; name this machine's own address, or 0.0.0.0, in --listen (and for a server in --api)",
+        "--advertise-address {address} cannot reach a node that listens on {}; specify this machine's own address, or 0.0.0.0, in --listen (and for a server in --api)",
         transport.ip()
     ))))
 }
 
-/// The certificate of this directory.
+/// Loads the member's certificate.
 fn own_certificate(config: &MemberConfig) -> Result<GivenCertificate, MemberError> {
     let chain_pem = own_chain(&config.dir)?;
-    // It is this machine's own: what signed it is not in question.
+    // The member's own certificate is trusted regardless of its issuer.
     Ok(GivenCertificate::read(&chain_pem, &trusted_by(&config.dir.pki(), &chain_pem)?)?)
 }
 
-/// Takes the next certificate from an authority that is at hand.
+/// Issues the member's next certificate with a local CA.
 fn sign_again(config: &MemberConfig, node: &NodeFile, authority: &Authority) -> Result<(), MemberError> {
     sign_as(config, node, authority, &own_certificate(config)?)
 }
 
-/// The same with the names of `given`.
+/// Like [`sign_again`], with the names of `given`.
 fn sign_as(
     config: &MemberConfig,
     node: &NodeFile,
@@ -318,12 +330,9 @@ fn sign_as(
     Ok(request.accept(issued).save(&config.dir.pki()).map_err(LayoutError::from)?)
 }
 
-/// The authority of a server, or of another server of the same cluster in the same directory, and whom its members trust.
-fn authority_at_hand(
-    dir: &NodeDir,
-    node: &NodeFile,
-    clock: &Clock,
-) -> Result<Option<(Authority, String)>, MemberError> {
+/// Returns a local CA with its trusted roots: the server's own, or that of another server in the same cluster
+/// directory.
+fn local_authority(dir: &NodeDir, node: &NodeFile, clock: &Clock) -> Result<Option<(Authority, String)>, MemberError> {
     let with_trusted = |pki: &Path, authority: Authority| {
         let trusted = trusted_by(pki, authority.cert_pem())?;
         Ok(Some((authority, trusted)))
@@ -355,13 +364,13 @@ pub(crate) fn read_identity(dir: &NodeDir) -> Result<ClientIdentity, MemberError
     Ok(identity)
 }
 
-/// Its certificate with the root, PEM, whether its key is there or not.
+/// Reads the member's PEM certificate chain, even if its key is missing.
 fn own_chain(dir: &NodeDir) -> Result<String, MemberError> {
     Ok(read_to_string(&dir.pki().join("node.crt")).map_err(LayoutError::of_needed)?)
 }
 
-/// A member keeps what it is, and a witness is started as one.
-fn refuse_other_work(config: &MemberConfig, node: &NodeFile) -> Result<(), MemberError> {
+/// Rejects starting a witness as a server or agent, and vice versa.
+fn refuse_other_role(config: &MemberConfig, node: &NodeFile) -> Result<(), MemberError> {
     let (name, is_witness) = (&node.member.name, node.member.witness_id.is_some());
     if is_witness == (config.role == TokenRole::Witness) {
         return Ok(());
@@ -373,7 +382,7 @@ fn refuse_other_work(config: &MemberConfig, node: &NodeFile) -> Result<(), Membe
     Err(MemberError::Layout(LayoutError::Other { path: config.dir.0.clone(), found, wanted: wanted.into() }))
 }
 
-/// Ranges cannot be changed: pods, services and certificates have their addresses.
+/// Rejects a change of the pod or Service range, on which existing pods, Services and certificates depend.
 fn refuse_other_ranges(config: &MemberConfig, node: &NodeFile) -> Result<(), MemberError> {
     let [pods, services] = node.network.texts();
     match config.network {

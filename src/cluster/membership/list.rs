@@ -1,8 +1,8 @@
-//! The list of members as a server tells it to all others, and its checksum, by which those say which list they have.
+//! The member list that servers distribute, and the checksum that avoids resending it.
 //!
-//! Every member asks every two seconds. So a server sends the list only to who has another one, and reads and sums it up once after each change.
-//! The checksum is that of what the list says, and not a revision of the store: one server may lag behind another, and a restored cluster has another
-//! history. Must never answer with a list that its store has changed since. Called by `roster`; who asks is in `roles`.
+//! Every member polls every two seconds. A server therefore caches the list until the store changes it, and sends it
+//! only to members whose checksum differs. The checksum covers the contents instead of using a store revision, because
+//! servers may lag and a restored cluster has a different history.
 
 use std::sync::Arc;
 
@@ -14,25 +14,26 @@ use tokio::sync::watch;
 
 use super::{MEMBERS_PREFIX, Membership, MembershipError, encoded};
 
-/// The same for the same list. A version that knows more of a member finds another one, and is sent the list.
+/// Returns the checksum of a list. Versions with different record fields compute different checksums, so the list is
+/// then always sent.
 pub fn checksum(members: &[MemberRecord]) -> String {
     fingerprint(&encoded(&members))
 }
 
-/// The list that a member has, summed up once after each change.
+/// The cached checksum of a member's own list.
 pub struct Known {
     members: watch::Receiver<Vec<MemberRecord>>,
     checksum: String,
 }
 
 impl Known {
-    /// What the sender has, also later.
+    /// Tracks the list in `members`.
     pub fn new(mut members: watch::Receiver<Vec<MemberRecord>>) -> Self {
         members.mark_changed();
         Self { members, checksum: String::new() }
     }
 
-    /// Of the list as it is now.
+    /// Returns the checksum of the current list.
     pub fn checksum(&mut self) -> String {
         if self.members.has_changed().unwrap_or_default() {
             self.checksum = checksum(&self.members.borrow_and_update());
@@ -41,10 +42,10 @@ impl Known {
     }
 }
 
-/// The list that a server has, as its store has it.
+/// A server's cached member list.
 pub struct MemberList {
     membership: Membership,
-    /// As it was read last, and what tells that it has changed since.
+    /// The cached list, and the watch that invalidates it.
     latest: Mutex<Option<(Watch, Arc<Summed>)>>,
 }
 
@@ -54,12 +55,12 @@ struct Summed {
 }
 
 impl MemberList {
-    /// Over a server's store.
+    /// Creates an empty cache.
     pub fn new(membership: Membership) -> Self {
         Self { membership, latest: Mutex::default() }
     }
 
-    /// The list as this server has it now, for who has the one with the checksum `known`; `None` if it is that one.
+    /// Returns the current list, or `None` if its checksum is `known`.
     pub async fn news(&self, known: Option<&str>) -> Result<Option<Vec<MemberRecord>>, MembershipError> {
         let list = match self.latest() {
             Some(list) => list,
@@ -71,14 +72,14 @@ impl MemberList {
     fn latest(&self) -> Option<Arc<Summed>> {
         let mut latest = self.latest.lock();
         if latest.as_mut().is_some_and(|(changes, _)| changes.try_next().is_some()) {
-            // Whoever asks next must not find the watch without news and the old list.
+            // The event is consumed, so drop the cache before releasing the lock.
             *latest = None;
         }
         latest.as_ref().map(|(_, list)| list.clone())
     }
 
     async fn read(&self) -> Result<Arc<Summed>, MembershipError> {
-        // Before the list: what changes while that is read must not be missed.
+        // Start the watch first, so that a change during the read is not missed.
         let changes = self.membership.store.watch(MEMBERS_PREFIX.into(), prefix_end(MEMBERS_PREFIX), 0)?;
         let members = self.membership.members(Consistency::Local).await?;
         let list = Arc::new(Summed { checksum: checksum(&members), members });

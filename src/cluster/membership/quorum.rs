@@ -1,33 +1,42 @@
-//! How the servers stand: who votes, who of them answers, how many more may be lost, and what to do about it. Pure, over what the nodes say of
-//! themselves (see `status`).
+//! Quorum health for `phalanx status`: which servers vote and respond, how many more failures the cluster tolerates,
+//! and what to do about problems.
 //!
-//! Must never call a cluster safe by the word of a server that is behind: who leads is asked.
+//! These are pure functions of the nodes' status reports (see `admin::status`). The leader's report takes precedence,
+//! because a lagging server could make the cluster look safer than it is.
 
 use phalanx_store::RESERVE_BYTES;
 use serde_json::{Value, json};
 
 use crate::admin::status::NodeAnswer;
 
-/// Entries of the log that a server may be behind the leader without a word: a moment of writes.
+/// The replication lag, in log entries, up to which no warning is shown.
 const BEHIND_MAX: u64 = 1_000;
-/// A server whose store has less room should get more before it is full.
-const ROOM_MIB_MIN: u64 = 256;
+/// A server with less free disk space than this gets a warning.
+const FREE_MIB_MIN: u64 = 256;
 
-/// The witnesses among the members that somebody knows: they vote and keep nothing.
+/// Returns the witnesses in a node's member list.
 pub fn witnesses(answer: Option<&Value>) -> Vec<&str> {
     let members = answer.and_then(|answer| answer["members"].as_array()).into_iter().flatten();
     members.filter(|member| !member["witnessId"].is_null()).filter_map(|member| member["name"].as_str()).collect()
 }
 
-/// `{"voters", "voteless", "witnesses", "silent", "startable", "frozen", "stuck", "full", "spare", "led", "outdated", "behind", "freeMiB"}`: the
-/// names of who votes, of servers that live and do not, of witnesses, and of voters that do not answer, or are kept out; whether `up` has started all
-/// of these here; the processes of those of them that hang; the names of voters that answer and whose logs take nothing; who leads, if there is no
-/// room for anything new there; how many more voters may be lost before nothing can be written (below 0: too many are); whether anybody leads, and
-/// where not, who may not, see `outdated`; by how many entries each server is behind the leader, and how much room those have whose disk is short of
-/// it. Null where no server has said who votes.
+/// Summarizes the quorum as a JSON object, or null if no server has reported the voters.
+///
+/// - `voters`, `witnesses`: their names.
+/// - `voteless`: live servers without a vote.
+/// - `silent`: voters that do not respond or are rejected by the cluster.
+/// - `startable`: whether all silent voters are local nodes of `up`.
+/// - `frozen`: the pids of silent voters whose process is still running.
+/// - `stuck`: voters that respond but cannot write their log.
+/// - `full`: the leader, if its disk is too full for new writes.
+/// - `spare`: how many more voters can fail before the quorum is lost; negative if it is lost.
+/// - `led`: whether there is a leader.
+/// - `outdated`: without a leader, the servers that cannot be elected; see [`outdated`].
+/// - `behind`: the lag, in log entries, of each lagging server.
+/// - `freeMiB`: the free space of each server that is low on it.
 pub fn stand(leading: Option<&Value>, nodes: &[NodeAnswer]) -> Value {
-    // Where nobody leads, the one that has seen the newest term knows best.
-    let answers = || nodes.iter().filter_map(word);
+    // Without a leader, use the report with the highest term.
+    let answers = || nodes.iter().filter_map(report_of);
     let knows = leading.or_else(|| answers().max_by_key(|answer| answer["store"]["term"].as_u64()));
     let Some(voters) = knows.and_then(|answer| answer["store"]["votes"].as_array()) else { return Value::Null };
     let voters: Vec<&str> = voters.iter().filter_map(Value::as_str).collect();
@@ -35,16 +44,16 @@ pub fn stand(leading: Option<&Value>, nodes: &[NodeAnswer]) -> Value {
         return Value::Null;
     }
     let witnesses: Vec<&str> = witnesses(knows).into_iter().filter(|name| voters.contains(name)).collect();
-    // Servers of other machines are not among the nodes of a directory, and nobody has asked them: who leads knows which are lost.
+    // Servers on other machines were not queried, so use the leader's lease table for them.
     let leases = leading.and_then(|answer| answer["leases"].as_array());
     let is_lost =
         |name: &str| leases.is_some_and(|all| all.iter().any(|one| one["node"] == name && one["state"] == "Lost"));
     let is_silent = |name: &str| match nodes.iter().find(|node| node.name == name) {
-        Some(node) if !node.is_hidden() => word(node).is_none(),
+        Some(node) if !node.is_hidden() => report_of(node).is_none(),
         _ => is_lost(name),
     };
     let silent: Vec<&str> = voters.iter().copied().filter(|name| is_silent(name)).collect();
-    // Only where `up` has started it is it known whether its process runs.
+    // The process state is known only for local nodes of `up`.
     let is_down = |node: &&NodeAnswer| node.running.is_some() && node.answer.is_none() && silent.contains(&&*node.name);
     let down: Vec<&NodeAnswer> = nodes.iter().filter(is_down).collect();
     let hanging = down.iter().filter(|node| node.running == Some(true));
@@ -53,7 +62,7 @@ pub fn stand(leading: Option<&Value>, nodes: &[NodeAnswer]) -> Value {
     let stuck: Vec<&str> =
         answers().filter(|answer| is_stuck(answer)).filter_map(|answer| answer["name"].as_str()).collect();
     let stuck: Vec<&str> = voters.iter().copied().filter(|name| stuck.contains(name)).collect();
-    // It gives the lead away, if it can, to one that may have more room.
+    // A leader that cannot write its log transfers leadership, so it is not reported as full.
     let full = leading.filter(|answer| answer["store"]["readOnly"].is_string() && !is_stuck(answer));
     let full = full.map(|answer| &answer["name"]);
     let members = knows.and_then(|answer| answer["members"].as_array()).into_iter().flatten();
@@ -64,8 +73,8 @@ pub fn stand(leading: Option<&Value>, nodes: &[NodeAnswer]) -> Value {
     let behind: serde_json::Map<String, Value> = nodes
         .iter()
         .filter_map(|node| {
-            // One that takes nothing does not catch up.
-            let answer = word(node).filter(|answer| !is_stuck(answer))?;
+            // A server that cannot write its log is not catching up.
+            let answer = report_of(node).filter(|answer| !is_stuck(answer))?;
             let behind = last?.saturating_sub(answer["store"]["applied"].as_u64()?);
             (behind > BEHIND_MAX).then(|| (node.name.clone(), behind.into()))
         })
@@ -74,11 +83,11 @@ pub fn stand(leading: Option<&Value>, nodes: &[NodeAnswer]) -> Value {
         .iter()
         .filter_map(|node| {
             let free = node.answer.as_ref()?["store"]["freeBytes"].as_u64()? >> 20;
-            (free < ROOM_MIB_MIN).then(|| (node.name.clone(), free.into()))
+            (free < FREE_MIB_MIN).then(|| (node.name.clone(), free.into()))
         })
         .collect();
     let spare = able - (all / 2 + 1);
-    // Whoever hears from a leader holds a lease. A voter that nobody has asked may hear from one that those here do not reach.
+    // A node with a lease has a leader. A voter that was not queried may have one that the local nodes cannot reach.
     let is_any = |fenced: bool| answers().any(|answer| answer["fenced"] == fenced);
     let is_asked = |name: &&str| nodes.iter().any(|node| node.name == **name);
     let is_led = is_any(false) || !is_any(true) || !voters.iter().all(is_asked);
@@ -100,13 +109,14 @@ pub fn stand(leading: Option<&Value>, nodes: &[NodeAnswer]) -> Value {
     })
 }
 
-/// What a node says, if it takes part: the others keep out an older copy of a member, and what that knows is of long ago.
-fn word(node: &NodeAnswer) -> Option<&Value> {
+/// Returns a node's report, unless the cluster rejects the node as an old copy of a member, whose view is stale.
+fn report_of(node: &NodeAnswer) -> Option<&Value> {
     node.answer.as_ref().filter(|answer| answer["keptOut"].is_null())
 }
 
-/// The servers that answer, if none of them may lead: they lack what a witness has acknowledged and no longer has. One that has all of it, or gets
-/// the rest from the witness, leads in a moment.
+/// Returns the responding servers if none of them can be elected, because each lacks entries that a witness has
+/// acknowledged and since discarded. A server that has those entries, or can get them from the witness, is elected
+/// shortly.
 fn outdated<'a>(voters: &[&'a str], witnesses: &[&str], silent: &[&str], nodes: &[NodeAnswer]) -> Vec<&'a str> {
     let end = |name: &str, of_log: &str| -> Option<Vec<u64>> {
         let answer = nodes.iter().find(|node| node.name == name)?.answer.as_ref()?;
@@ -119,27 +129,28 @@ fn outdated<'a>(voters: &[&'a str], witnesses: &[&str], silent: &[&str], nodes: 
     if servers.iter().all(lacks_some) { servers } else { Vec::new() }
 }
 
-/// Whether anything can be written, as far as is known.
+/// Returns false if the cluster is known to reject writes.
 pub fn can_write(stand: &Value) -> bool {
     stand["led"] != false && stand["spare"].as_i64().is_none_or(|spare| spare >= 0)
 }
 
-/// Whether [`advice`] says how to have this voter back, which does not answer.
+/// Returns whether [`advice`] already explains how to bring back this unresponsive voter.
 pub fn is_missed(stand: &Value, name: &str) -> bool {
     let each = |key: &str| stand[key].as_array().into_iter().flatten();
-    let is_told = match stand["spare"].as_i64() {
+    let is_reported = match stand["spare"].as_i64() {
         Some(spare) if spare < 0 => true,
         Some(_) if !can_write(stand) => each("outdated").next().is_some(),
         spare => spare == Some(0),
     };
-    is_told && each("silent").any(|one| one == name)
+    is_reported && each("silent").any(|one| one == name)
 }
 
 fn signed(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
-/// How to have servers back that do not answer. Those that are `frozen` have to go first. `is_startable`: `up` has started them all here.
+/// Explains how to restart unresponsive servers. The `frozen` processes must be killed first. `is_startable` means that
+/// all are local nodes of `up`.
 fn start(silent: &[&str], frozen: &[String], is_startable: bool) -> String {
     let with = match silent {
         _ if !is_startable => String::new(),
@@ -149,33 +160,33 @@ fn start(silent: &[&str], frozen: &[String], is_startable: bool) -> String {
     let start = format!("start {} again{with}", silent.join(", "));
     match frozen {
         [] => start,
-        frozen => format!("end what is frozen or hangs with `kill -9 {}`, and {start}", frozen.join(" ")),
+        frozen => format!("kill what is frozen or hung with `kill -9 {}`, and {start}", frozen.join(" ")),
     }
 }
 
-/// What is wrong with servers whose logs take nothing, and what would help.
+/// Returns the advice for servers that cannot write their log.
 fn unwritable(stuck: &[&str]) -> String {
     match stuck {
-        [one] => format!("the disk of {one} takes nothing: make room there, or repair it"),
-        several => format!("the disks of {} take nothing: make room there, or repair them", several.join(", ")),
+        [one] => format!("the disk of {one} rejects writes: free up space there, or repair it"),
+        several => format!("the disks of {} reject writes: free up space there, or repair them", several.join(", ")),
     }
 }
 
-/// What people should know of it, a line each; nothing where all is well.
+/// Returns one line of advice per quorum problem.
 pub fn advice(stand: &Value) -> Vec<String> {
     let names = |key: &str| stand[key].as_array().into_iter().flatten().filter_map(Value::as_str).collect::<Vec<_>>();
     let each = |key: &str| stand[key].as_object().into_iter().flatten();
     let (voters, witnesses, silent, stuck) = (names("voters"), names("witnesses"), names("silent"), names("stuck"));
     let voteless = names("voteless").join(" or ");
-    let behind = each("behind").map(|(name, entries)| format!("{name} is {entries} writes behind, and catches up"));
+    let behind = each("behind").map(|(name, entries)| format!("{name} is {entries} writes behind and is catching up"));
     let (can_write, outdated, spare) = (can_write(stand), names("outdated"), stand["spare"].as_i64());
-    // Below it is said of these what comes of that.
-    let tells_stuck = spare.is_some_and(|spare| spare < 0 || (spare == 0 && can_write && silent.is_empty()));
-    let is_told = |name: &str| (can_write && stand["full"] == name) || (tells_stuck && stuck.contains(&name));
+    // Servers that get a more specific line below get no low-space warning.
+    let reports_stuck = spare.is_some_and(|spare| spare < 0 || (spare == 0 && can_write && silent.is_empty()));
+    let is_reported = |name: &str| (can_write && stand["full"] == name) || (reports_stuck && stuck.contains(&name));
     let reserve = RESERVE_BYTES >> 20;
-    let short = each("freeMiB").filter(|(name, _)| !is_told(name)).map(|(name, free)| {
+    let short = each("freeMiB").filter(|(name, _)| !is_reported(name)).map(|(name, free)| {
         format!(
-            "the disk of {name}'s store has {free} MiB left, and should have {ROOM_MIB_MIN}: with less than {reserve} it can write nothing new; make room there"
+            "the disk of {name}'s store has {free} MiB left, and should have {FREE_MIB_MIN}: below {reserve} MiB it rejects new data; free up space there"
         )
     });
     let mut lines: Vec<String> = behind.chain(short).collect();
@@ -184,7 +195,7 @@ pub fn advice(stand: &Value) -> Vec<String> {
     let start = start(&silent, &frozen, is_startable);
     if let (Some(leader), true) = (stand["full"].as_str(), can_write) {
         lines.push(format!(
-            "nothing new can be written, and only deletions and small changes go on: {leader} leads, and its disk has no room; make some there"
+            "nothing new can be written, only deletions and small changes: the disk of the leader {leader} is full; free up space there"
         ));
     }
     match spare {
@@ -192,7 +203,7 @@ pub fn advice(stand: &Value) -> Vec<String> {
             let (able, all) = (voters.len() - silent.len() - stuck.len(), voters.len());
             let does = if stuck.is_empty() { "answer" } else { "can write" };
             let mut line =
-                format!("nothing can be written: {able} of {all} voting servers {does}, and more than half have to");
+                format!("nothing can be written: {able} of {all} voting servers {does}, and a quorum needs more than half");
             if !stuck.is_empty() {
                 line.push_str(&format!("; {}", unwritable(&stuck)));
             }
@@ -200,7 +211,7 @@ pub fn advice(stand: &Value) -> Vec<String> {
                 line.push_str(&match is_startable {
                     true => format!("; {start}"),
                     false => format!(
-                        ". Look at the network between the servers first, then {start}; only if they are lost for good, see `phalanx recover`"
+                        ". Check the network between the servers first, then {start}; only if they are permanently lost, see `phalanx recover`"
                     ),
                 });
             }
@@ -210,32 +221,32 @@ pub fn advice(stand: &Value) -> Vec<String> {
             let (own, witness) = (outdated.join(", "), witnesses.join(", "));
             let whole = silent.iter().copied().filter(|name| !witnesses.contains(name)).collect::<Vec<_>>().join(", ");
             lines.push(format!(
-                "nothing can be written: {own} lacks writes that only {whole} has; {start}. Only if {whole} is lost for good, stop {witness} and {own}, and run `phalanx recover` on {own}"
+                "nothing can be written: {own} lacks writes that only {whole} has; {start}. Only if {whole} is permanently lost, stop {witness} and {own}, and run `phalanx recover` on {own}"
             ));
         }
         Some(_) if !can_write => lines.push(
-            "nothing can be written while nobody leads: servers that reach each other elect a leader within seconds. If it stays so, look at the network between them".into(),
+            "nothing can be written without a leader: servers that can reach each other elect one within seconds. If this persists, check the network between them".into(),
         ),
         Some(0) if !silent.is_empty() => {
             let or = if is_startable { "" } else { ", or replace it, see `phalanx node remove`" };
-            lines.push(format!("one more lost server, and nothing can be written: {start}{or}"));
+            lines.push(format!("losing one more server would stop all writes: {start}{or}"));
         }
         Some(0) if !stuck.is_empty() => {
-            lines.push(format!("one more lost server, and nothing can be written: {}", unwritable(&stuck)));
+            lines.push(format!("losing one more server would stop all writes: {}", unwritable(&stuck)));
         }
         Some(0) if voters.len() == 1 && !voteless.is_empty() => lines.push(format!(
             "only {} votes, and without it nothing can be written: give {voteless} a vote with `phalanx server promote`",
             voters[0]
         )),
         Some(0) if voters.len() == 2 && !voteless.is_empty() => lines.push(format!(
-            "only {} vote, and both have to run for writes: give {voteless} a vote with `phalanx server promote`",
+            "only {} vote, and writes need both: give {voteless} a vote with `phalanx server promote`",
             voters.join(" and ")
         )),
         Some(0) if voters.len() == 2 && witnesses.is_empty() => lines.push(
-            "two servers vote, and both have to run for writes: add a third, or a witness on a small machine with `phalanx server --witness`".into(),
+            "two servers vote, and writes need both: add a third, or a witness on a small machine with `phalanx server --witness`".into(),
         ),
         _ if !witnesses.is_empty() && voters.len().is_multiple_of(2) => lines.push(format!(
-            "{} voters bear no more losses than {}: a witness ({}) is of use beside two servers; add a server, or remove the witness",
+            "{} voters tolerate no more failures than {}: a witness ({}) is meant for two servers; add a server, or remove the witness",
             voters.len(),
             voters.len() - 1,
             witnesses.join(", ")
@@ -246,7 +257,7 @@ pub fn advice(stand: &Value) -> Vec<String> {
     let able: Vec<&str> =
         whole.iter().copied().filter(|name| !silent.contains(name) && !stuck.contains(name)).collect();
     if let ([alone], true) = (&able[..], can_write && whole.len() > 1 && !witnesses.is_empty()) {
-        lines.push(format!("what is written now is on the disk of {alone} alone: a witness keeps none of it"));
+        lines.push(format!("new writes are stored only on the disk of {alone}: a witness keeps no data"));
     }
     lines
 }
@@ -255,7 +266,7 @@ pub fn advice(stand: &Value) -> Vec<String> {
 mod tests {
     use super::*;
 
-    /// `n2` is behind, and has as many MiB free as it is.
+    /// `behind` is both the lag of `n2` and its free space in MiB.
     fn standing(servers: u64, silent: &[&str], behind: u64) -> Value {
         let names: Vec<String> = (1..=servers).map(|n| format!("n{n}")).collect();
         let node = |name: &String| {
@@ -273,14 +284,14 @@ mod tests {
     fn people_are_told_when_the_next_loss_would_stop_writes_and_when_it_has() {
         for (servers, silent, behind, spare, says) in [
             (1, &[][..], 0, 0, None),
-            (2, &[], 0, 0, Some("two servers vote, and both have to run")),
+            (2, &[], 0, 0, Some("two servers vote, and writes need both")),
             (3, &[], 0, 1, None),
-            (3, &["n3"], 0, 0, Some("one more lost server, and nothing can be written: start n3 again")),
+            (3, &["n3"], 0, 0, Some("losing one more server would stop all writes: start n3 again")),
             (3, &["n2", "n3"], 0, -1, Some("nothing can be written: 1 of 3 voting servers answer")),
             (4, &[], 0, 1, None),
             (5, &["n4"], 0, 1, None),
             (3, &[], 1_500, 1, Some("n2 is 1500 writes behind")),
-            (3, &[], 100, 1, Some("the disk of n2's store has 100 MiB left, and should have 256: with less than 32")),
+            (3, &[], 100, 1, Some("the disk of n2's store has 100 MiB left, and should have 256: below 32 MiB")),
         ] {
             let stand = standing(servers, silent, behind);
             assert_eq!(stand["spare"], spare, "{servers} without {silent:?}");
@@ -305,10 +316,10 @@ mod tests {
             let stand = stand(nodes[0].answer.as_ref(), &nodes);
             (stand["spare"].as_i64(), advice(&stand).join("\n"))
         };
-        let too_few = "nothing can be written: 1 of 3 voting servers can write, and more than half have to";
-        let room = "the disks of n1, n2 take nothing: make room there, or repair them";
+        let too_few = "nothing can be written: 1 of 3 voting servers can write, and a quorum needs more than half";
+        let room = "the disks of n1, n2 reject writes: free up space there, or repair them";
         assert_eq!(standing(&["n1", "n2"], &[]), (Some(-1), format!("{too_few}; {room}")));
-        let next = "one more lost server, and nothing can be written: the disk of n2 takes nothing: make room there";
+        let next = "losing one more server would stop all writes: the disk of n2 rejects writes: free up space there";
         let (spare, says) = standing(&["n2"], &[]);
         assert!(spare == Some(0) && says.starts_with(next), "{says}");
         let (spare, says) = standing(&["n2"], &["n3"]);
@@ -327,7 +338,7 @@ mod tests {
         assert!(says(None).is_empty());
         let said = says(Some("no room"));
         assert!(said.len() == 1 && said[0].starts_with("nothing new can be written"), "{said:?}");
-        assert!(said[0].contains("n1 leads"), "{said:?}");
+        assert!(said[0].contains("the leader n1"), "{said:?}");
     }
 
     #[test]
@@ -341,7 +352,7 @@ mod tests {
         let copy = || node("n3", Some(5), Some("an older copy"));
         let nodes = [node("n1", Some(5_000), None), node("n2", Some(5_000), None), copy()];
         let says = advice(&stand(nodes[0].answer.as_ref(), &nodes));
-        let next = "one more lost server, and nothing can be written: start n3 again, or replace it";
+        let next = "losing one more server would stop all writes: start n3 again, or replace it";
         assert!(says.len() == 1 && says[0].starts_with(next), "{says:?}");
         assert!(stand(None, &[node("n1", None, None), node("n2", None, None), copy()]).is_null(), "they are well");
     }
@@ -360,7 +371,7 @@ mod tests {
     #[test]
     fn who_is_merely_cut_off_is_not_told_first_to_go_on_alone() {
         let says = advice(&standing(3, &["n2", "n3"], 0)).join("\n").to_lowercase();
-        let at = ["look at the network", "start n2, n3 again", "only if they are lost for good", "`phalanx recover`"];
+        let at = ["check the network", "start n2, n3 again", "only if they are permanently lost", "`phalanx recover`"];
         let at = at.map(|words| says.find(words));
         assert!(at.is_sorted() && at[0].is_some(), "{says}");
     }
@@ -379,12 +390,12 @@ mod tests {
             let nodes: Vec<NodeAnswer> = names.iter().map(node).collect();
             advice(&stand(None, &nodes)).join("\n")
         };
-        let next = "one more lost server, and nothing can be written";
+        let next = "losing one more server would stop all writes";
         assert_eq!(says(3, &[]), format!("{next}: start n3 again with `phalanx chaos start n3`"));
-        let too_few = "nothing can be written: 2 of 5 voting servers answer, and more than half have to";
+        let too_few = "nothing can be written: 2 of 5 voting servers answer, and a quorum needs more than half";
         let start = "start n3, n4, n5 again, each with `phalanx chaos start NODE`";
         assert_eq!(says(5, &[]), format!("{too_few}; {start}"));
-        let end = "end what is frozen or hangs with `kill -9 7 7`";
+        let end = "kill what is frozen or hung with `kill -9 7 7`";
         assert_eq!(says(5, &["n3", "n4"]), format!("{too_few}; {end}, and {start}"));
     }
 
@@ -411,12 +422,12 @@ mod tests {
         assert_eq!(standing(&["n1", "n2"], &[]), (Some(1), vec![]));
         let (spare, says) = standing(&["n1", "n2"], &["n1"]);
         assert_eq!((spare, says.len()), (Some(0), 2), "{says:?}");
-        assert!(says[0].contains("start n1 again") && says[1].contains("on the disk of n2 alone"), "{says:?}");
+        assert!(says[0].contains("start n1 again") && says[1].contains("only on the disk of n2"), "{says:?}");
         let (spare, says) = standing(&["n1", "n2"], &["w"]);
         assert_eq!((spare, says.len()), (Some(0), 1), "{says:?}");
         for servers in [&["n1"][..], &["n1", "n2", "n3"]] {
             let says = standing(servers, &[]).1;
-            assert!(says.len() == 1 && says[0].contains("beside two servers"), "{says:?}");
+            assert!(says.len() == 1 && says[0].contains("meant for two servers"), "{says:?}");
         }
     }
 
@@ -441,13 +452,13 @@ mod tests {
             let stand = stand(None, &answers.map(node));
             (can_write(&stand), advice(&stand))
         };
-        let lacking = "nothing can be written: n1 lacks writes that only n2 has; start n2 again. Only if n2 is lost for good, stop w and n1, and run `phalanx recover` on n1";
+        let lacking = "nothing can be written: n1 lacks writes that only n2 has; start n2 again. Only if n2 is permanently lost, stop w and n1, and run `phalanx recover` on n1";
         assert_eq!(says(true, 699), (false, vec![lacking.to_owned()]));
-        // What it lacks the witness still has.
+        // The witness still has the missing entries.
         let (writes, said) = says(true, 700);
-        assert!(!writes && said.len() == 1 && said[0].contains("while nobody leads"), "{said:?}");
+        assert!(!writes && said.len() == 1 && said[0].contains("without a leader"), "{said:?}");
         let (writes, said) = says(false, 699);
-        assert!(writes && said[0].starts_with("one more lost server"), "{said:?}");
+        assert!(writes && said[0].starts_with("losing one more server"), "{said:?}");
     }
 
     #[test]
@@ -461,7 +472,7 @@ mod tests {
             let says = advice(&stand);
             let voteless = if other == "n2" { "n3" } else { "n2 or n3" };
             let wanted = format!(
-                "only n1 and {other} vote, and both have to run for writes: give {voteless} a vote with `phalanx server promote`"
+                "only n1 and {other} vote, and writes need both: give {voteless} a vote with `phalanx server promote`"
             );
             assert_eq!(says, [wanted]);
         }
@@ -496,7 +507,7 @@ mod tests {
     fn nothing_is_said_of_a_cluster_whose_servers_say_nothing() {
         assert!(stand(None, &[]).is_null());
         assert!(advice(&Value::Null).is_empty());
-        // Of an earlier version.
+        // A report from an older version.
         let answer = Some(json!({"name": "n1", "store": {"term": 1, "voters": 1}}));
         let node = NodeAnswer { name: "n1".into(), server: true, running: None, pid: None, answer };
         assert!(stand(None, &[node]).is_null());

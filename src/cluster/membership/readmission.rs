@@ -1,7 +1,9 @@
-//! Workers that the store does not know, since it was begun from a backup older than they are. They are taken back as what they were.
+//! Readmits agents that joined after the backup from which the cluster was restored, with their previous name and
+//! index.
 //!
-//! In a cluster that was never restored there are none: who is let in is written down first, and who is removed has no certificate that counts.
-//! Must never take back a server, whose store has another history, nor who has a name that was ever freed. Called by `roster`.
+//! This happens only after a restore: otherwise a member is recorded before it gets a certificate, and a removed
+//! member's certificate is revoked. Servers are never readmitted, because their store has a different history. Neither
+//! are names that were ever removed.
 
 use phalanx_security::join::MemberRecord;
 use phalanx_store::{Compare, Consistency, Op, Txn};
@@ -9,7 +11,7 @@ use phalanx_store::{Compare, Consistency, Op, Txn};
 use super::{CLUSTER_KEY, Membership, MembershipError, departed, encoded, member_key};
 
 impl Membership {
-    /// A member says where it is, and by which index it knows itself.
+    /// Handles a member's hello: updates its addresses, or readmits it under `index` if it is an unknown agent.
     pub async fn greet(
         &self,
         name: &str,
@@ -17,18 +19,18 @@ impl Membership {
         api: Option<&str>,
         index: Option<u32>,
     ) -> Result<(), MembershipError> {
-        let told = self.update_addresses(name, transport, api).await.map(drop);
+        let updated = self.update_addresses(name, transport, api).await.map(drop);
         match index {
-            // Only servers have an HTTPS face.
-            Some(index) if api.is_none() && matches!(told, Err(MembershipError::Refused(_))) => {
-                if self.take_back(name, transport, index).await? { Ok(()) } else { told }
+            // Only servers have an API address.
+            Some(index) if api.is_none() && matches!(updated, Err(MembershipError::Refused(_))) => {
+                if self.readmit_agent(name, transport, index).await? { Ok(()) } else { updated }
             }
-            _ => told,
+            _ => updated,
         }
     }
 
-    /// False: it cannot be the member that it was, or somebody else wrote meanwhile; it says hello again.
-    async fn take_back(&self, name: &str, transport: &str, index: u32) -> Result<bool, MembershipError> {
+    /// Returns false if the name or index is unavailable, or on a write conflict. The agent then repeats its hello.
+    async fn readmit_agent(&self, name: &str, transport: &str, index: u32) -> Result<bool, MembershipError> {
         let (mut cluster, revision) = self.cluster().await?;
         let members = self.members(Consistency::Linearizable).await?;
         let is_taken = members.iter().any(|member| member.index == index || member.name == name);
@@ -60,7 +62,7 @@ impl Membership {
         };
         let is_back = self.store.txn(txn).await?.succeeded;
         if is_back {
-            tracing::info!(node = name, index, "joined after the backup that this cluster was begun from; taken back");
+            tracing::info!(node = name, index, "readmitted a node that joined after the restored backup was created");
         }
         Ok(is_back)
     }

@@ -1,6 +1,6 @@
-//! Who belongs to the cluster and who of them are servers, as this member last heard, and where the others are.
+//! A member's local view of the cluster: the last known members, their roles and their addresses.
 //!
-//! Must never decide who belongs to the cluster: `membership` does, over the store. Made by `member`; told by the actors in `roles`.
+//! The roster is only a cache of the records in `membership`. The actors in `member::roles` update it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use super::list::MemberList;
 use crate::layout::{LayoutError, NodeDir};
 use phalanx_security::join::MemberRecord;
 
-/// The transport's path of [`Hello`] and its kin.
+/// The transport path of [`Hello`] and the other membership messages.
 pub const MEMBERSHIP_PATH: &str = "membership";
 
-/// See the module.
+/// The last known members of the cluster.
 pub struct Roster {
     me: String,
-    /// Remembers the members for a start without the others.
+    /// Persists the members, so that the node can start while the others are down.
     dir: NodeDir,
     transport: Transport,
     members: watch::Sender<Vec<MemberRecord>>,
@@ -30,29 +30,30 @@ pub struct Roster {
     leaders: watch::Sender<Vec<String>>,
 }
 
-/// A member tells a server where it is, and hears of everybody.
+/// Reports a member's addresses to a server, and requests the member list.
 #[derive(Serialize, Deserialize)]
 pub struct Hello {
     /// `host:port` of its transport.
     pub transport: String,
-    /// `host:port` of its HTTPS face.
+    /// `host:port` of its API server.
     pub api: Option<String>,
-    /// By which it knows itself, see `membership`; earlier versions do not say it.
+    /// The member's index, see `membership::readmission`. Older versions omit it.
     #[serde(default)]
     pub index: Option<u32>,
-    /// The checksum of the list that it has, see `membership::list`; earlier versions do not say it.
+    /// The checksum of the member's list, see `membership::list`. Older versions omit it.
     #[serde(default)]
     pub knows: Option<String>,
 }
 
 impl Remote for Hello {
     const NAME: &'static str = "Hello";
-    /// `None`: the asker has the list. Else it is encoded as a list alone, which earlier versions always send and expect.
+    /// `None` if the sender's list is current. `Some` is encoded as a bare list, which older versions always send and
+    /// expect.
     type Reply = Option<Vec<MemberRecord>>;
 }
 
-/// An agent that reaches no server asks another one where they are: a restored one may have another address, and know nothing of who joined after its
-/// backup.
+/// Asks another agent for the servers' addresses. Sent by an agent that cannot reach any server: a restored server may
+/// have a new address, and does not know agents that joined after its backup.
 #[derive(Serialize, Deserialize)]
 pub struct Whereabouts;
 
@@ -63,7 +64,7 @@ impl Remote for Whereabouts {
 }
 
 impl Roster {
-    /// The members as last seen, with this one as it is now.
+    /// Loads the last known members, and updates this member's own record.
     pub(crate) fn open(dir: &NodeDir, me: &MemberRecord, transport: &Transport) -> Result<Self, LayoutError> {
         let mut members = dir.members()?;
         match members.iter_mut().find(|member| member.name == me.name) {
@@ -80,28 +81,29 @@ impl Roster {
         Ok(roster)
     }
 
-    /// Everybody, as last heard.
+    /// Subscribes to the member list.
     pub fn members(&self) -> watch::Receiver<Vec<MemberRecord>> {
         self.members.subscribe()
     }
 
-    /// The names of those that may lead.
+    /// Subscribes to the names of the servers.
     pub fn servers(&self) -> watch::Receiver<Vec<String>> {
         self.servers.subscribe()
     }
 
-    /// The names of those that know who leads: the servers, and the witnesses.
+    /// Subscribes to the names of the servers and witnesses, which know the current leader.
     pub fn voters(&self) -> watch::Receiver<Vec<String>> {
         self.voters.subscribe()
     }
 
-    /// Whom an agent believes about who leads: the voters, and who was a server until a restored cluster began without it. Another restore may begin
-    /// with that one, and nobody else would say so. Its certificate of before counts no more.
+    /// Subscribes to the names from which an agent accepts leader announcements: the voters, and former servers dropped
+    /// by a restore. A second restore may start from such a server, and no other member would announce it. Its old
+    /// certificate stays revoked.
     pub fn leaders(&self) -> watch::Receiver<Vec<String>> {
         self.leaders.subscribe()
     }
 
-    /// Takes a new list of members.
+    /// Replaces the member list.
     pub fn learn(&self, members: Vec<MemberRecord>) {
         if *self.members.borrow() == members {
             return;
@@ -118,7 +120,7 @@ impl Roster {
             });
         }
         if let Err(error) = self.dir.save_members(&members) {
-            tracing::warn!(error = in_one_line(&error), "the members cannot be remembered");
+            tracing::warn!(error = in_one_line(&error), "cannot save the member list");
         }
         self.members.send_replace(members);
     }
@@ -131,8 +133,8 @@ impl Roster {
         near.map(|one| one.name.clone()).collect()
     }
 
-    /// Has the transport look for the servers where another agent says that it reaches them. Nothing of it is remembered: whoever is there proves by
-    /// a certificate who it is, and tells itself where it is.
+    /// Dials disconnected voters at the addresses that another agent reported. The addresses are not saved: the peer
+    /// authenticates with its certificate and then reports its own address.
     pub fn look_at(&self, places: &[(String, String)]) {
         let voters = self.voters();
         for (name, place) in places {
@@ -145,10 +147,10 @@ impl Roster {
         }
     }
 
-    /// Tells the transport where the others are.
+    /// Passes the other members' addresses to the transport.
     fn set_peers(&self, members: &[MemberRecord]) {
         for member in members.iter().filter(|member| member.name != self.me) {
-            // Empty until it has said where it is.
+            // The address is empty until the member has reported it.
             if let Ok(addr) = member.transport.parse::<SocketAddr>() {
                 self.transport.set_peer(&member.name, addr);
             }
@@ -171,7 +173,7 @@ pub(crate) fn serve(transport: &Transport, membership: &Membership) {
     });
 }
 
-/// Answers [`Whereabouts`] with the servers that this member is connected to, and where that leads. Called on agents.
+/// Answers [`Whereabouts`] with the addresses of the connected servers. Called on agents.
 pub(crate) fn tell_where(transport: &Transport, voters: watch::Receiver<Vec<String>>) {
     let own = transport.clone();
     transport.serve(MEMBERSHIP_PATH, move |_, Whereabouts| {
@@ -181,16 +183,16 @@ pub(crate) fn tell_where(transport: &Transport, voters: watch::Receiver<Vec<Stri
     });
 }
 
-/// Whether a member is one of those whose names are known now.
+/// Returns whether `member` is currently in `names`.
 pub(crate) fn is_among(names: &watch::Receiver<Vec<String>>, member: &str) -> bool {
     names.borrow().iter().any(|name| name == member)
 }
 
-/// Says no to who is no server. Who may know what runs on a member, what it says and what it uses, only servers can tell.
+/// Rejects a peer that is not a server. Only servers can authorize access to a member's pods, logs and metrics.
 pub(crate) fn for_servers(servers: &watch::Receiver<Vec<String>>, peer: &str) -> Result<(), String> {
     match is_among(servers, peer) {
         true => Ok(()),
-        false => Err(format!("{peer} is no server, and only those may ask this")),
+        false => Err(format!("{peer} is not a server, and only servers may make this request")),
     }
 }
 
@@ -198,7 +200,8 @@ fn voter_names(members: &[MemberRecord]) -> Vec<String> {
     members.iter().filter(|member| member.raft_id().is_some()).map(|member| member.name.clone()).collect()
 }
 
-/// See [`Roster::leaders`]. Only a restore takes a server's number from a member that stays one; who was removed and joined anew has another index.
+/// See [`Roster::leaders`]. Only a restore turns a server into an agent with the same index; a removed server that
+/// rejoins gets a new one.
 fn leader_names(believed: &[String], before: &[MemberRecord], now: &[MemberRecord]) -> Vec<String> {
     let stayed = |member: &MemberRecord| {
         let is_same = |one: &MemberRecord| one.name == member.name && one.index == member.index;
@@ -223,7 +226,7 @@ mod tests {
 
     const DEADLINE: Duration = Duration::from_secs(10);
 
-    /// [`Hello`] as earlier versions know it.
+    /// [`Hello`] as older versions send it.
     #[derive(Serialize, Deserialize)]
     struct EarlierHello {
         transport: String,
@@ -275,7 +278,7 @@ mod tests {
         let told = worker.transport.ask("n1", MEMBERSHIP_PATH, &earlier, DEADLINE).await;
         assert_eq!(told.expect("an answer"), *members.borrow(), "one of an earlier version is sent all each time");
 
-        // From now on the server is of an earlier version, which sends all each time.
+        // From here on, the server acts like an older version, which always sends the full list.
         let removal = server.as_server().expect("a server").removal(server.name(), &server.me.credentials);
         let membership = removal.membership.clone();
         server.transport.serve(MEMBERSHIP_PATH, move |_, _: EarlierHello| {

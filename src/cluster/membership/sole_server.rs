@@ -1,7 +1,7 @@
-//! The members' records in a store that is begun anew with one server, since the others are gone for good.
+//! Rewrites the membership records in a store copy for a restore or recovery with a single server. Does no I/O.
 //!
-//! The others stay members without a vote, and are lost from the beginning, so that their pods are replaced at once. Their certificates count no more:
-//! a machine that comes back after all is told so, and ends. Agents are as they were. Pure. Called by `backup`.
+//! The other servers remain as non-voting members and are marked lost, so their pods are replaced at once. Their
+//! certificates are revoked: if one of them returns, it is rejected and exits. Agents are unchanged.
 
 use phalanx_security::join::MemberRecord;
 use phalanx_security::last_beginning_s;
@@ -12,27 +12,27 @@ use super::{
     CLUSTER_KEY, ClusterRecord, LOST_PREFIX, MEMBERS_PREFIX, MembershipError, decoded, encoded, member_key, votes,
 };
 
-/// More members than have joined since the copy was made, most likely: nobody else may have their numbers.
+/// How many indexes to skip, so that those of members that joined after the backup are very unlikely to be reused.
 const NUMBERS_AHEAD: u32 = 100;
 
-/// Everybody, after the change.
+/// The membership after the change.
 pub struct Alone {
     pub members: Vec<MemberRecord>,
     pub me: MemberRecord,
-    /// Who was a server or a witness beside it.
+    /// The other former servers and witnesses.
     pub gone: Vec<String>,
 }
 
-/// Leaves `name` the only server.
+/// Makes `name` the only server.
 ///
 /// # Errors
-/// It was none, or a record is damaged.
+/// Fails if `name` was not a server, or a record is damaged.
 pub fn leave_alone(copy: &mut StoreCopy, name: &str, now_s: i64) -> Result<Alone, MembershipError> {
     let mut members = members(copy)?;
     let servers: Vec<String> =
         members.iter().filter(|one| one.server_id.is_some()).map(|one| one.name.clone()).collect();
     let Some(me) = members.iter().find(|one| one.name == name && one.server_id.is_some()).cloned() else {
-        let why = format!("{name} was no server of this cluster; its servers were {}", servers.join(", "));
+        let why = format!("{name} was not a server of this cluster; its servers were {}", servers.join(", "));
         return Err(MembershipError::Refused(why));
     };
     let voted = members.iter().filter(|one| one.raft_id().is_some() && one.name != name);
@@ -40,7 +40,7 @@ pub fn leave_alone(copy: &mut StoreCopy, name: &str, now_s: i64) -> Result<Alone
     for member in members.iter_mut().filter(|one| gone.contains(&one.name)) {
         (member.server_id, member.witness_id, member.api) = (None, None, None);
         copy.put(&member_key(&member.name), encoded(member));
-        // Else the first leader would give them time to start. Nobody asks which boot that was.
+        // Otherwise the first leader would give them a startup grace period. The incarnation is unused.
         copy.put(&format!("{LOST_PREFIX}{}", member.name), encoded(&0_u64));
         cast_out(copy, &member.name, now_s)?;
     }
@@ -48,17 +48,17 @@ pub fn leave_alone(copy: &mut StoreCopy, name: &str, now_s: i64) -> Result<Alone
     let mut cluster: ClusterRecord = decoded(CLUSTER_KEY, &cluster)?;
     cluster.next_index = cluster.next_index.saturating_add(NUMBERS_AHEAD);
     copy.put(CLUSTER_KEY, encoded(&cluster));
-    // It votes alone now, also if somebody had taken its vote.
+    // The remaining server must vote, even if it was demoted.
     copy.delete(&votes::key(name));
     Ok(Alone { members, me, gone })
 }
 
-/// The members as a copy has them.
+/// Returns the members in a store copy.
 pub fn members(copy: &StoreCopy) -> Result<Vec<MemberRecord>, MembershipError> {
     copy.prefix(MEMBERS_PREFIX).map(|kv| decoded(&kv.key, &kv.value)).collect()
 }
 
-/// From now on certificates of this name count no more that begin up to the second which is returned.
+/// Revokes the certificates of `name`, and returns the cutoff time.
 pub fn cast_out(copy: &mut StoreCopy, name: &str, now_s: i64) -> Result<i64, MembershipError> {
     let key = departed::key(name);
     let last = copy.get(&key).map(|value| decoded::<RemovedRecord>(&key, &value)).transpose()?.unwrap_or_default();

@@ -1,6 +1,7 @@
-//! Which servers have a vote. All have one but those whose vote somebody took: they keep the whole state, answer clients, and count for no majority.
+//! Promotion and demotion of servers. A demoted server keeps the full state and serves clients, but does not count
+//! toward the quorum.
 //!
-//! Must never take a vote that the cluster needs to go on. Called by `administration`, by `removal`, and by who lets servers into Raft.
+//! A demotion that would lose the quorum is rejected.
 
 use phalanx_security::join::MemberRecord;
 use phalanx_store::{Consistency, Member, RangeRequest, Txn};
@@ -8,17 +9,17 @@ use phalanx_store::{Consistency, Member, RangeRequest, Txn};
 use super::departed::lives;
 use super::{Membership, MembershipError};
 
-/// `/phalanx/voteless/<name>`: there for each server whose vote somebody took.
+/// `/phalanx/voteless/<name>` exists for each demoted server.
 const VOTELESS_PREFIX: &str = "/phalanx/voteless/";
 
 impl Membership {
-    /// The servers whose vote somebody took.
+    /// Returns the demoted servers.
     pub async fn voteless(&self) -> Result<Vec<String>, MembershipError> {
         let range = self.store.range(RangeRequest::prefix(VOTELESS_PREFIX), Consistency::Linearizable).await?;
         Ok(range.kvs.iter().filter_map(|kv| kv.key.strip_prefix(VOTELESS_PREFIX).map(str::to_owned)).collect())
     }
 
-    /// Writes down whether a server is to vote, also after its next start.
+    /// Records whether a server should vote. The setting survives restarts.
     pub async fn set_vote(&self, name: &str, votes: bool) -> Result<(), MembershipError> {
         let key = key(name);
         self.store.txn(if votes { Txn::delete(key) } else { Txn::put(key, "{}") }).await?;
@@ -30,17 +31,19 @@ pub(super) fn key(name: &str) -> String {
     format!("{VOTELESS_PREFIX}{name}")
 }
 
-/// Who has no vote of those that may have one: somebody took it, or their machines were let in and never came so far. `known` is whom Raft knows.
+/// Returns the servers and witnesses that are not voters, because they were demoted or never finished joining. `known`
+/// is the Raft membership.
 pub fn without_vote(members: &[MemberRecord], known: &[Member]) -> Vec<String> {
     let votes = |id: u64| known.iter().any(|one| one.voter && one.id == id);
     let idle = members.iter().filter(|member| member.raft_id().is_some_and(|id| !votes(id)));
     idle.map(|member| member.name.clone()).collect()
 }
 
-/// Finds the server, and sees that the cluster can do without its vote unless it is to get one. `voteless` are those [`without_vote`].
+/// Checks that the server `name` can be promoted (`votes`) or demoted safely, and returns its record. `voteless` is the
+/// result of [`without_vote`].
 ///
 /// # Errors
-/// Why not, and what to do.
+/// Returns a message with the reason and the remedy.
 pub fn may_vote<'a>(
     name: &str,
     votes: bool,
@@ -50,29 +53,29 @@ pub fn may_vote<'a>(
 ) -> Result<&'a MemberRecord, String> {
     if members.iter().any(|member| member.name == name && member.witness_id.is_some()) {
         return Err(format!(
-            "{name} is a witness, which votes and keeps nothing else; to have a server there, take it out with `phalanx node remove {name} --force`, and start a new one in an empty directory"
+            "{name} is a witness, which only votes and stores no data; to run a server there, remove it with `phalanx node remove {name} --force`, and start a new one in an empty directory"
         ));
     }
     let servers: Vec<&MemberRecord> = members.iter().filter(|member| member.server_id.is_some()).collect();
     let names = |of: &[&MemberRecord]| of.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ");
     let Some(server) = servers.iter().find(|server| server.name == name).copied() else {
-        return Err(format!("{name} is no server of this cluster; its servers are {}", names(&servers)));
+        return Err(format!("{name} is not a server of this cluster; its servers are {}", names(&servers)));
     };
     if votes {
         return match lives(server, lost) {
             true => Ok(server),
-            false => Err(format!("{name} does not run; start it first: who votes has to know what is stored")),
+            false => Err(format!("{name} is not running; start it first, because a voter must have the current data")),
         };
     }
     let votes = |server: &&MemberRecord| server.name != name && !voteless.contains(&server.name);
     if !servers.iter().any(votes) {
-        return Err(format!("{name} is the only server that votes; give another one a vote first"));
+        return Err(format!("{name} is the only voting server; promote another one first"));
     }
     let others: Vec<&MemberRecord> = members.iter().filter(|member| member.raft_id().is_some()).filter(votes).collect();
     let (living, dead): (Vec<&MemberRecord>, Vec<&MemberRecord>) = others.iter().partition(|other| lives(other, lost));
     if living.len() * 2 <= others.len() {
         return Err(format!(
-            "without {name} too few voting servers live: {} of {}, and more than half have to; start {} again first",
+            "without {name} too few voting servers are alive: {} of {}, and a quorum needs more than half; start {} again first",
             living.len(),
             others.len(),
             names(&dead)
@@ -111,15 +114,15 @@ mod tests {
             assert_eq!(judge(name, votes, voteless, lost), Ok(()), "{name} {votes} {voteless:?} {lost:?}");
         }
         for (name, votes, voteless, lost, why) in [
-            ("n4", true, &[][..], &[][..], "n4 is no server of this cluster; its servers are n1, n2, n3"),
-            ("n3", true, &["n3"], &["n3"], "n3 does not run"),
-            ("n1", false, &["n2", "n3"], &[], "n1 is the only server that votes"),
+            ("n4", true, &[][..], &[][..], "n4 is not a server of this cluster; its servers are n1, n2, n3"),
+            ("n3", true, &["n3"], &["n3"], "n3 is not running"),
+            ("n1", false, &["n2", "n3"], &[], "n1 is the only voting server"),
             (
                 "n1",
                 false,
                 &[],
                 &["n2"],
-                "too few voting servers live: 1 of 2, and more than half have to; start n2 again first",
+                "too few voting servers are alive: 1 of 2, and a quorum needs more than half; start n2 again first",
             ),
         ] {
             let said = judge(name, votes, voteless, lost).expect_err("refused");
@@ -145,8 +148,8 @@ mod tests {
         };
         assert_eq!(judge("n1", &[], &[]), Ok("n1".into()));
         for (name, voteless, lost, why) in [
-            ("n1", &["n2"][..], &[][..], "n1 is the only server that votes"),
-            ("n1", &[], &["w"], "1 of 2, and more than half have to; start w again first"),
+            ("n1", &["n2"][..], &[][..], "n1 is the only voting server"),
+            ("n1", &[], &["w"], "1 of 2, and a quorum needs more than half; start w again first"),
             ("w", &[], &[], "w is a witness"),
         ] {
             let said = judge(name, voteless, lost).expect_err("refused");

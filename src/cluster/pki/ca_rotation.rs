@@ -1,24 +1,25 @@
-//! Another authority for the cluster at once, since somebody may have the key of the one that it has: a server was stolen.
+//! Immediate replacement of the cluster's CA after its key may have leaked, for example from a stolen server.
 //!
 //! ```text
 //!   roots in the store   old ─▶ old, new ─────────▶ old, new ──────────────▶ new ───────────────▶ done
-//!   that signs           old    old                 new                      new
-//!   goes on when         asked  all trust the new   all show certificates    all trust it alone
-//!                                                   of the new
+//!   signing root         old    old                 new                      new
+//!   advances when        asked  all trust the new   all use certificates     all trust only
+//!                               root                from the new root        the new root
 //! ```
-//! The steps are those of years (see `security::renewal`), but that each member is asked whether it is ready. Each call takes one step at most, and
-//! goes on from what the store has; meanwhile all roots are trusted. Whoever was interrupted begins again, with yet another root: a server may have
-//! been stolen since, with the key of the one before. A member of an earlier version cannot be asked. Then the new root takes over in its own time.
+//! The steps are those of the routine rotation (`security::renewal`), but each waits for every member's confirmation
+//! instead of a timer. Each call takes at most one step, based on the state in the store. Repeating an interrupted
+//! command starts over with yet another root, because a server with the previous key may have been stolen since.
+//! Members of older versions cannot confirm; the new root then takes over on the routine schedule.
 //!
-//! Whoever is killed in the middle goes on from what it had said, and no step is taken without its answer: a certificate is on disk before that, and
-//! a root before anybody shows a certificate of it. What was known is never exchanged for what was known before (`credentials`). Who lets a machine
-//! in looks at the roots before and after (`front`), and who may have missed something asks (`roots`).
+//! The procedure is crash safe. A member saves its certificate before it confirms, and trusts a root before any peer
+//! uses it. It never reverts to older roots (`credentials`). A server that admits a machine reads the roots before and
+//! after (`api_server`), and members that may have missed a change poll for it (`roots`).
 //!
-//! Before the last step tokens of service accounts get another key (`token_key`). Whoever keeps that from being done holds up the end, be it slow or
-//! of an earlier version: so the status says that it is not done, also when the command was interrupted.
+//! The service account token key is replaced before the last step (`token_key`). A slow or outdated member delays that,
+//! and the status reports the replacement as unfinished until then, even if the command was interrupted.
 //!
-//! Must never end the trust in a root by whose certificate a member that lives is connected. Asked for through the control socket of a server alone
-//! (`administration`): no certificate and no token opens it.
+//! A root stays trusted while a live member is connected with one of its certificates. The replacement can be requested
+//! only through a server's admin socket, not with a certificate or token.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,38 +43,38 @@ use phalanx_gateway::FRONT_PROXY_KEY;
 use phalanx_security::{AuthorityError, Haste, certificates};
 use phalanx_store::{Consistency, Revision, Store, Txn};
 
-/// How long a member may take: it may ask several servers for its certificate.
-const FOLLOW_DEADLINE: Duration = Duration::from_secs(20);
-/// What is waited for, beside members, as people are told.
-const TOKENS: &str = "tokens of service accounts";
+/// The timeout for a member's confirmation. It may have to try several servers for its certificate.
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(20);
+/// The name under which a pending token key change is listed among the awaited members.
+const TOKENS: &str = "service account tokens";
 
-/// A server asks a member to trust these roots, and to have a certificate of the one that signs.
+/// Asks a member to trust these roots, and to get a certificate from the signing root.
 #[derive(Serialize, Deserialize)]
 struct Follow {
-    /// All of them, PEM.
+    /// All roots, as PEM.
     roots_pem: String,
-    /// The one that signs, PEM.
+    /// The signing root, as PEM.
     signing_pem: String,
-    /// As of which revision of the store; 0 from earlier versions.
+    /// The store revision of the roots. Older versions send 0.
     #[serde(default)]
     as_of: Revision,
 }
 
 impl Remote for Follow {
     const NAME: &'static str = "FollowRoots";
-    /// Done, but for these nodes: the member is connected to them by certificates of other roots.
+    /// The peers that are still connected to the member with certificates from other roots.
     type Reply = Vec<String>;
 }
 
 impl Follow {
-    /// Whether a server has heard of it; it learns its roots from the store.
+    /// Returns whether a server already has these roots. Servers learn them from the store.
     fn is_known_to(&self, credentials: &Credentials) -> Result<bool, AuthorityError> {
         let trusts = **credentials.trusted().borrow() == *self.roots_pem;
         Ok(trusts && credentials.authority()?.cert_pem() == self.signing_pem)
     }
 }
 
-/// Answers [`Follow`], to one after the other: what was asked last is to count. Called on every member.
+/// Handles [`Follow`] requests one at a time, so that the last one wins. Called on every member.
 pub(crate) fn serve(member: &Arc<Renewing>) {
     let (of, turns) = (member.clone(), Arc::new(Mutex::new(())));
     member.transport.serve(MEMBERSHIP_PATH, move |peer, asked: Follow| {
@@ -90,7 +91,7 @@ async fn follow(member: &Renewing, asked: &Follow) -> Result<Vec<String>, Member
     let (credentials, transport) = (&member.me.credentials, &member.transport);
     let not_yet = |why: &str| Err(MemberError::NotSigned(why.into()));
     if member.server.is_some() && !asked.is_known_to(credentials)? {
-        return not_yet("it has not heard of the new authority yet");
+        return not_yet("it has not received the new CA yet");
     }
     let is_signed = || credentials.identity().chain_pem.ends_with(&asked.signing_pem);
     if !is_signed() {
@@ -98,13 +99,13 @@ async fn follow(member: &Renewing, asked: &Follow) -> Result<Vec<String>, Member
         credentials.keep(transport)?;
     }
     if !is_signed() {
-        return not_yet("the server that it asked for a certificate has not heard of the new authority yet");
+        return not_yet("the server that signed its certificate has not received the new CA yet");
     }
     match &member.server {
         Some(_) => credentials.replace_kubeconfigs(member.me.dir.kubeconfigs())?,
         None => {
             if !credentials.trust(&asked.roots_pem, asked.as_of, transport)? {
-                return not_yet("the cluster has other roots since it was asked for these");
+                return not_yet("the cluster's roots have changed since this request");
             }
         }
     }
@@ -112,21 +113,22 @@ async fn follow(member: &Renewing, asked: &Follow) -> Result<Vec<String>, Member
     Ok(others.iter().map(ToString::to_string).collect())
 }
 
-/// What became of the question to one member.
+/// A member's response to [`Follow`].
 #[derive(Debug)]
 enum Answer {
-    /// It follows, and is connected to these by certificates of other roots.
+    /// The member confirmed. These peers are still connected to it with certificates from other roots.
     Follows(Vec<String>),
-    /// Not yet, or it cannot.
+    /// The member is not ready, for this reason.
     Behind(String),
-    /// It is of an earlier version.
-    Unknowing,
-    /// It was not asked: the leader says that it is gone, or it was let in and has not come yet.
+    /// The member runs an older version.
+    Unsupported,
+    /// The member was not asked, because it is lost or has not connected since it was admitted.
     Lost,
 }
 
-/// Who keeps the next step from being taken, each with the reason. Those that are lost do so unless they are to be left out.
-fn in_the_way(answers: &BTreeMap<String, Answer>, without_lost: bool) -> BTreeMap<&str, String> {
+/// Returns the members that block the next step, each with the reason. Lost members block it unless `without_lost` is
+/// set.
+fn blockers(answers: &BTreeMap<String, Answer>, without_lost: bool) -> BTreeMap<&str, String> {
     let is_there = |name: &String| answers.get(name).is_some_and(|answer| !matches!(answer, Answer::Lost));
     let why = |answer: &Answer| match answer {
         Answer::Follows(others) => {
@@ -134,25 +136,27 @@ fn in_the_way(answers: &BTreeMap<String, Answer>, without_lost: bool) -> BTreeMa
             (!others.is_empty()).then(|| format!("it has not seen the new certificate of {}", others.join(", ")))
         }
         Answer::Behind(why) => Some(why.clone()),
-        Answer::Unknowing => Some("it runs an earlier version".to_owned()),
+        Answer::Unsupported => Some("it runs an earlier version".to_owned()),
         Answer::Lost => (!without_lost).then(|| "it is lost".to_owned()),
     };
     answers.iter().filter_map(|(name, answer)| Some((name.as_str(), why(answer)?))).collect()
 }
 
-/// Goes one step further, if all members are ready, and says how far it is; with `anew` it makes another root first, whatever is under way. With
-/// `without_lost` nobody waits for members that are lost: they stay out when the old root goes.
+/// Takes the next step if all members are ready, and returns the progress.
+///
+/// With `restart`, starts over with a new root, even if a replacement is in progress. With `without_lost`, lost members
+/// are not waited for, and are locked out once the old root is removed.
 ///
 /// # Errors
-/// Why it was not begun, in words for people, or what failed.
-pub(crate) async fn step(member: &Shared, anew: bool, without_lost: bool) -> Result<Value, String> {
+/// Returns a message for the user if the replacement cannot start or a step fails.
+pub(crate) async fn step(member: &Shared, restart: bool, without_lost: bool) -> Result<Value, String> {
     let (server, credentials) = (member.as_server()?, &member.me.credentials);
     let (membership, clock) = (server.membership(), &credentials.clock);
     let unread = |error: MembershipError| in_one_line(&error);
     let damaged = |error: AuthorityError| in_one_line(&error);
     let (roots, revision) = match membership.roots(Consistency::Linearizable).await.map_err(unread)? {
         Some((roots, revision)) => (roots, Some(revision)),
-        None => (credentials.roots().ok_or("this server has no authority")?, None),
+        None => (credentials.roots().ok_or("this server has no CA")?, None),
     };
     let members = membership.members(Consistency::Linearizable).await.map_err(unread)?;
     let lost = membership.lost().await.map_err(unread)?;
@@ -164,14 +168,14 @@ pub(crate) async fn step(member: &Shared, anew: bool, without_lost: bool) -> Res
 
     let haste = roots.haste(clock).map_err(damaged)?;
     let mut tokens = Value::Null;
-    let next = if anew {
+    let next = if restart {
         if !gone.is_empty() && !without_lost {
             return Err(refusal(&gone));
         }
         roots.with_hurried(&member.me.node.cluster, clock).map_err(damaged)?
     } else {
         if haste.is_none() {
-            // Who asks has not heard it, or somebody else was faster.
+            // Already done: the caller missed the response, or a concurrent call finished it.
             return Ok(told(Some(stage(haste)), true));
         }
         let signing_pem = roots.signing(clock).map_err(damaged)?.cert_pem().to_owned();
@@ -179,19 +183,20 @@ pub(crate) async fn step(member: &Shared, anew: bool, without_lost: bool) -> Res
         let mut answers =
             ask(member, living.clone(), &Follow { roots_pem: roots.bundle_pem(), signing_pem, as_of }).await;
         answers.extend(gone.iter().map(|name| (name.clone(), Answer::Lost)));
-        let waits = in_the_way(&answers, without_lost);
+        let waits = blockers(&answers, without_lost);
         if !waits.is_empty() {
             let is_earlier =
-                |(name, answer): (&String, &Answer)| matches!(answer, Answer::Unknowing).then(|| name.clone());
+                |(name, answer): (&String, &Answer)| matches!(answer, Answer::Unsupported).then(|| name.clone());
             let earlier: Vec<String> = answers.iter().filter_map(is_earlier).collect();
             return Ok(json!({"stage": stage(haste), "waits": waits, "earlier": earlier, "lost": gone, "done": false}));
         }
         if haste == Some(Haste::Known) {
-            // Servers show certificates of the new one next, and a pod that reads its files for each request is not to miss one.
+            // Servers switch certificates next. Update the pods' CA files first, so that their requests keep working.
             token_key::freshen_pods(member, living).await;
         }
         if haste == Some(Haste::Alone) {
-            // Not before: whoever has the old authority could read it. Nor later: nobody would say that the old key still counts.
+            // Any earlier, a holder of the old CA key could read the new token key. Any later, the status would not
+            // show that the old token key is still valid.
             tokens = match token_key::replace(member, 0, without_lost).await {
                 Ok(replaced) => replaced,
                 Err(why) => {
@@ -200,30 +205,30 @@ pub(crate) async fn step(member: &Shared, anew: bool, without_lost: bool) -> Res
                     return Ok(told);
                 }
             };
-            // Whoever has this one can be anybody to the API servers of others. The next who needs it makes another.
+            // The front proxy key can impersonate any user to aggregated API servers. It is recreated on demand.
             server.store.txn(Txn::delete(FRONT_PROXY_KEY)).await.map_err(|error| in_one_line(&error))?;
         }
         roots.hurried(clock).map_err(damaged)?
     };
     if membership.write_roots(&next, revision).await.map_err(unread)?.is_none() {
-        // Somebody else was faster: the next call sees what there is. Who was to begin has not.
-        return Ok(told((!anew).then(|| stage(haste)), false));
+        // A concurrent write won, and the next call sees its result. With `restart`, nothing has started.
+        return Ok(told((!restart).then(|| stage(haste)), false));
     }
     let haste = next.haste(clock).map_err(damaged)?;
-    tracing::info!(step = stage(haste), "the cluster gets another authority at once");
+    tracing::info!(step = stage(haste), "replacing the cluster's CA");
     let mut told = told(Some(stage(haste)), haste.is_none());
     told["tokenKey"] = tokens;
     Ok(told)
 }
 
-/// Asks all of them at once.
+/// Sends the request to all live members concurrently.
 async fn ask(member: &Shared, living: Vec<String>, asked: &Follow) -> BTreeMap<String, Answer> {
     let all = living.into_iter().map(|name| {
-        let answer = member.transport.ask(&name, MEMBERSHIP_PATH, asked, FOLLOW_DEADLINE);
+        let answer = member.transport.ask(&name, MEMBERSHIP_PATH, asked, FOLLOW_TIMEOUT);
         async move {
             let answer = match answer.await {
                 Ok(others) => Answer::Follows(others),
-                Err(AskError::UnknownMessage { .. }) => Answer::Unknowing,
+                Err(AskError::UnknownMessage { .. }) => Answer::Unsupported,
                 Err(error) => Answer::Behind(in_one_line(&error)),
             };
             (name, answer)
@@ -232,20 +237,20 @@ async fn ask(member: &Shared, living: Vec<String>, asked: &Follow) -> BTreeMap<S
     join_all(all).await.into_iter().collect()
 }
 
-/// What is being done, for people.
+/// Describes the current step for the user.
 fn stage(haste: Option<Haste>) -> &'static str {
     match haste {
-        None => "The new authority is the only one",
-        Some(Haste::Known) => "All members learn of the new authority",
-        Some(Haste::Signs) => "All members get new certificates",
-        Some(Haste::Alone) => "All members forget the old authority",
+        None => "The new CA is the only one",
+        Some(Haste::Known) => "Distributing the new CA to all members",
+        Some(Haste::Signs) => "Issuing new certificates to all members",
+        Some(Haste::Alone) => "Removing the old CA from all members",
     }
 }
 
 fn refusal(lost: &[String]) -> String {
     let names = lost.join(", ");
     format!(
-        "{names}: lost. A server that was stolen has to be removed first, with `phalanx node remove {}`, or it would be given the new authority, too. Start others again, or remove them. --force goes on without them, and they stay out until they join anew",
+        "{names}: lost. Remove a stolen server first, with `phalanx node remove {}`, or it would receive the new CA too. Restart or remove other lost nodes. --force continues without them, and they are locked out until they join again",
         lost.first().map_or("NODE", String::as_str)
     )
 }

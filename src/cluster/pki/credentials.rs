@@ -1,17 +1,16 @@
-//! Who this member is and whom it trusts, as long as it runs: its certificate, the cluster's roots, and on servers what signs.
+//! A running member's certificate, its trusted roots and, on servers, the CA.
 //!
 //! ```text
-//!   pki/node.crt, node.key    what the transport and, on servers, the HTTPS face show
-//!      /roots.crt             whom this member trusts, and as of when; missing in directories of versions that knew one root
-//!      /roots.sha256          whom it has ever trusted, for `enrol` alone; earlier versions did not write that down
-//!      /ca.crt, ca.key        servers: the root that signs now
+//!   pki/node.crt, node.key    presented by the transport and the API server
+//!      /roots.crt             the trusted roots and their revision; absent in versions without CA rotation
+//!      /roots.sha256          every root ever trusted, used only by `enroll`; absent in older versions
+//!      /ca.crt, ca.key        servers: the current signing root
 //! ```
-//! Whoever is told of the roots may be told late, and after a start a server's store may know less than it did: it is as far as its log only when
-//! others have said so. So what is known is as of a revision of the store, and nothing of before is believed. A member that forgot a new root would
-//! refuse all who show certificates of it, and hear nothing any more.
+//! Updates of the roots can arrive late, and a restarted server's store lags until its log is confirmed as committed.
+//! So the roots carry a store revision, and older updates are ignored. A member that forgot a new root would reject all
+//! its peers, and could never learn that root again.
 //!
-//! Must never write down a certificate that the transport has not taken, nor give the authority's key to anybody but a server. Made by
-//! `member`, kept new by `renewal`.
+//! A certificate is saved only after the transport has accepted it. Only servers ever get the CA key.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -37,39 +36,39 @@ use phalanx_security::{
 use phalanx_store::{Revision, SecretKey};
 
 const ROOTS_FILE: &str = "roots.crt";
-/// The SHA-256 of each root that was ever in that file, one a line.
+/// The SHA-256 of every root that was ever trusted, one per line.
 const EVER_FILE: &str = "roots.sha256";
-/// Begins the first line of [`ROOTS_FILE`]; the revision follows. What is not between the lines of a certificate means nothing to others who read it.
+/// Precedes the revision in the first line of [`ROOTS_FILE`]. PEM parsers ignore text outside certificates.
 const AS_OF: &str = "# as of revision ";
-/// Of the roots' secrets that close a witness's log.
+/// The derivation label of the keys that encrypt a witness's log.
 const LOG_PURPOSE: &str = "phalanx log of witnesses";
 
-/// See the module.
+/// A member's certificate and trusted roots, and a server's CA.
 pub struct Credentials {
-    /// By which certificates are held against the time.
+    /// The clock for checking certificate validity.
     pub clock: Clock,
     pki: PathBuf,
-    /// In use.
+    /// The certificate in use.
     identity: Mutex<ClientIdentity>,
-    /// Signed, and not yet seen to be in use.
+    /// A newly signed certificate that the transport is not known to use yet.
     fresh: Mutex<Option<ClientIdentity>>,
-    /// Whom this member trusts, PEM.
+    /// The trusted roots, as PEM.
     trusted: watch::Sender<Arc<str>>,
-    /// With their keys; on servers.
+    /// The roots with their private keys. Servers only.
     roots: Option<Mutex<Roots>>,
-    /// The HTTPS face, once it serves.
+    /// The API server's TLS configuration, once it is serving.
     https: OnceLock<Certificates>,
-    /// Whose certificates count no more.
+    /// The revocation cutoffs.
     outdated: Mutex<Outdated>,
-    /// As of which revision of the store the roots are; 0: nobody has said that. Held by whoever changes certificate or roots: what is in use,
-    /// lies on the disk and is shown by the HTTPS face has to be the same.
+    /// The store revision of the roots, or 0 if unknown. This lock is held during every change of the certificate or
+    /// roots, to keep the transport, the disk and the API server consistent.
     as_of: Mutex<Revision>,
-    /// Held by whoever changes a kubeconfig.
+    /// Serializes kubeconfig updates.
     rewriting: Mutex<()>,
 }
 
 impl Credentials {
-    /// From a member's directory.
+    /// Loads the credentials from a member's directory.
     pub(crate) fn open(dir: &NodeDir, node: &NodeFile, clock: Clock) -> Result<Self, MemberError> {
         let (pki, identity) = (dir.pki(), read_identity(dir)?);
         let roots = match node.member.server_id {
@@ -77,7 +76,7 @@ impl Credentials {
             None => None,
         };
         let trusted = watch::Sender::new(trusted_by(&pki, &identity.chain_pem)?.into());
-        let as_of = Mutex::new(told(&pki)?.0);
+        let as_of = Mutex::new(saved(&pki)?.0);
         let (identity, fresh, rewriting) = (Mutex::new(identity), Mutex::default(), Mutex::default());
         let (https, outdated) = (OnceLock::new(), Mutex::default());
         Ok(Self { clock, pki, identity, fresh, trusted, roots, https, outdated, as_of, rewriting })
@@ -93,20 +92,20 @@ impl Credentials {
         self.identity.lock().clone()
     }
 
-    /// Whom this member trusts, PEM, as it changes.
+    /// Subscribes to the trusted roots, as PEM.
     pub fn trusted(&self) -> watch::Receiver<Arc<str>> {
         self.trusted.subscribe()
     }
 
-    /// The root that signs now; servers only.
+    /// Returns the current signing CA. Servers only.
     pub fn authority(&self) -> Result<Authority, AuthorityError> {
         match &self.roots {
             Some(roots) => roots.lock().signing(&self.clock),
-            None => Err(AuthorityError::Sign("an agent has no authority; ask a server".into())),
+            None => Err(AuthorityError::Sign("an agent has no CA; ask a server".into())),
         }
     }
 
-    /// Those that this server has last heard of; servers only.
+    /// Returns the roots as last seen by this server. Servers only.
     pub(crate) fn roots_known(&self) -> Result<RootsNow, AuthorityError> {
         let (as_of, roots_pem) = (*self.as_of.lock(), self.trusted.borrow().to_string());
         Ok(RootsNow { authority: self.authority()?, roots_pem, as_of })
@@ -117,28 +116,28 @@ impl Credentials {
         self.roots.as_ref().map(|roots| roots.lock().clone())
     }
 
-    /// What servers have and witnesses have not. None on a member that is no server.
+    /// Returns the keys that encrypt a witness's log. Empty unless this member is a server.
     pub(crate) fn log_keys(&self) -> Vec<SecretKey> {
         self.roots().map(|roots| self.log_keys_of(&roots)).unwrap_or_default()
     }
 
-    /// The same by these roots.
+    /// Like [`Self::log_keys`], for the given roots.
     pub(crate) fn log_keys_of(&self, roots: &Roots) -> Vec<SecretKey> {
-        // Roots that are damaged are told of by whoever signs with them.
+        // Damaged roots are reported when they are used for signing.
         roots.secrets(LOG_PURPOSE, &self.clock).unwrap_or_default().into_iter().map(SecretKey::new).collect()
     }
 
-    /// From now on the HTTPS face shows what the transport shows.
+    /// Keeps the API server's certificate in sync with the transport's from now on.
     pub(crate) fn serve_https(&self, https: Certificates) -> Result<(), MemberError> {
-        let (_alone, known) = (self.as_of.lock(), self.outdated.lock());
+        let (_guard, known) = (self.as_of.lock(), self.outdated.lock());
         https.count_after(by_user(&known));
-        // A member has one.
+        // A member has only one API server.
         let _ = self.https.set(https);
-        // Both may have changed since it was started with them.
+        // The certificate and the roots may have changed since the API server started.
         self.show_https()
     }
 
-    /// Takes the roots that the store holds, as of this revision; 0 for those of a cluster that has had one alone.
+    /// Adopts the roots that the store holds at revision `as_of`, which is 0 before the first rotation.
     pub(crate) fn learn_roots(&self, roots: Roots, as_of: Revision, transport: &Transport) -> Result<(), MemberError> {
         let Some(known) = &self.roots else { return Ok(()) };
         let mut known_as_of = self.as_of.lock();
@@ -146,18 +145,18 @@ impl Credentials {
             return Ok(());
         }
         let signing = roots.signing(&self.clock)?;
-        // For a start without the others. First: who has said that it knows the root which signs must not come back with the one before it.
+        // Save the CA first: a server that has confirmed the new signing root must not restart with the old one.
         if read_to_string(&self.pki.join("ca.crt")).map_err(LayoutError::from)? != signing.cert_pem() {
             signing.save(&self.pki)?;
-            tracing::info!("the cluster's certificates come from another root from now on");
+            tracing::info!("the cluster's certificates are now signed by a new root");
         }
         self.change_trust(&mut known_as_of, &roots.bundle_pem(), as_of, transport)?;
         *known.lock() = roots;
         Ok(())
     }
 
-    /// Trusts these roots and no others from now on, unless it knows newer ones; false then. `as_of` is 0 where an earlier version says it, which is
-    /// believed. Whoever has a certificate of theirs stays connected.
+    /// Replaces the trusted roots. Returns false, and changes nothing, if newer roots are known. Older versions send
+    /// `as_of` 0, which is always accepted. Peers with a certificate from these roots stay connected.
     pub(crate) fn trust(&self, roots_pem: &str, as_of: Revision, transport: &Transport) -> Result<bool, MemberError> {
         let mut known_as_of = self.as_of.lock();
         if is_late(as_of, *known_as_of) {
@@ -189,12 +188,12 @@ impl Credentials {
         self.show_https()
     }
 
-    /// Lets nobody in whose certificate belongs to a machine that was removed. Who tells it may be behind: what is known stays.
+    /// Revokes the certificates of removed machines. The sender may lag, so known cutoffs never decrease.
     pub(crate) fn outdate(&self, mut outdated: Outdated, transport: &Transport) {
         let mut known = self.outdated.lock();
         for (name, until_s) in &*known {
-            let told = outdated.entry(name.clone()).or_default();
-            *told = (*told).max(*until_s);
+            let cutoff = outdated.entry(name.clone()).or_default();
+            *cutoff = (*cutoff).max(*until_s);
         }
         if *known == outdated {
             return;
@@ -208,21 +207,21 @@ impl Credentials {
         *known = outdated;
     }
 
-    /// Whose certificates count no more, as this member last heard.
+    /// Returns the known revocation cutoffs.
     pub(crate) fn outdated(&self) -> Outdated {
         self.outdated.lock().clone()
     }
 
-    /// A certificate that was signed for this member. It counts once the transport has taken it.
+    /// Stages a newly signed certificate. It takes effect once the transport has accepted it.
     pub(crate) fn offer(&self, identity: ClientIdentity) -> Result<Identity, AuthorityError> {
         let quic = quic(&identity)?;
         *self.fresh.lock() = Some(identity);
         Ok(quic)
     }
 
-    /// Writes down the certificate that the transport has taken, and shows it to clients of the HTTPS face.
+    /// Saves the staged certificate if the transport has accepted it, and installs it in the API server.
     pub(crate) fn keep(&self, transport: &Transport) -> Result<(), MemberError> {
-        let _alone = self.as_of.lock();
+        let _guard = self.as_of.lock();
         let Some(fresh) = self.fresh.lock().clone() else { return Ok(()) };
         if i64::try_from(transport.identity_expires_secs()) != Ok(fresh.life()?.ends_s) {
             return Ok(());
@@ -230,7 +229,7 @@ impl Credentials {
         fresh.save(&self.pki).map_err(LayoutError::from)?;
         *self.identity.lock() = fresh.clone();
         self.show_https()?;
-        // Another may have been signed meanwhile, and is not written down yet.
+        // Keep a newer certificate that was staged in the meantime.
         self.fresh.lock().take_if(|now| now.chain_pem == fresh.chain_pem);
         Ok(())
     }
@@ -241,7 +240,7 @@ impl Credentials {
         Ok(https.set(identity.chain()?, identity.key()?, &trusted)?)
     }
 
-    /// Of the root that signs now, and of the others that this member trusts; servers only.
+    /// Returns the fingerprints of the signing root and of the other trusted roots. Servers only.
     pub(crate) fn fingerprints(&self) -> Result<(String, Vec<String>), AuthorityError> {
         let signing = fingerprint(&self.authority()?.certificate()?);
         let trusted = certificates(&self.trusted.borrow())?;
@@ -255,10 +254,10 @@ impl Credentials {
         Ok(render_kubeconfig(&Kubeconfig { cluster, server, ca_pem: &ca_pem, identity: &identity }))
     }
 
-    /// The same where it belongs, with what people have written there; servers only.
+    /// Writes an administrator's kubeconfig to `path`, preserving the user's edits. Servers only.
     pub(crate) fn write_kubeconfig(&self, path: &Path, cluster: &str, server: &str) -> Result<(), MemberError> {
         let new = self.kubeconfig(cluster, server)?;
-        let _alone = self.rewriting.lock();
+        let _guard = self.rewriting.lock();
         Ok(write_kubeconfig(path, &new).map_err(LayoutError::from)?)
     }
 
@@ -266,13 +265,13 @@ impl Credentials {
         self.authority()?.issue_client(ADMIN_USER, &[ADMIN_GROUP.into()])
     }
 
-    /// Renews the administrators' kubeconfigs that lie at these paths. `dice` is from 0 to 1.
-    pub(crate) fn renew_kubeconfigs(&self, paths: Vec<PathBuf>, dice: f64) -> Result<(), MemberError> {
+    /// Renews the administrator kubeconfigs at `paths` if they are due. `jitter` is between 0 and 1.
+    pub(crate) fn renew_kubeconfigs(&self, paths: Vec<PathBuf>, jitter: f64) -> Result<(), MemberError> {
         let (now_s, root) = (now_s(&self.clock), self.authority()?.life());
-        self.renew_where(paths, |given| given.life.is_due(now_s, dice) || given.life.is_ahead(root, now_s))
+        self.renew_where(paths, |given| given.life.is_due(now_s, jitter) || given.life.is_ahead(root, now_s))
     }
 
-    /// The same for those that another root has signed than the one that signs now, which is to go soon; servers only.
+    /// Renews the kubeconfigs at `paths` that were not signed by the current root. Servers only.
     pub(crate) fn replace_kubeconfigs(&self, paths: Vec<PathBuf>) -> Result<(), MemberError> {
         let (signing, _) = self.fingerprints()?;
         self.renew_where(paths, |given| given.root_sha256 != signing)
@@ -288,7 +287,7 @@ impl Credentials {
         Ok(())
     }
 
-    /// Has the cluster's kubeconfig that lies there name these servers, too, by their names and URLs, and no others.
+    /// Sets the additional server contexts in the kubeconfig at `path` to `others`, a map of names to URLs.
     pub(crate) fn name_servers(
         &self,
         path: &Path,
@@ -298,13 +297,13 @@ impl Credentials {
         self.rewrite(path, |text| Ok(kubeconfig_with(text, cluster, others))).map(drop)
     }
 
-    /// Whether there was a file, and another text for it.
+    /// Applies `change` to the file, if it exists. Returns whether the file was rewritten.
     fn rewrite(
         &self,
         path: &Path,
         change: impl FnOnce(&str) -> Result<Option<String>, AuthorityError>,
     ) -> Result<bool, MemberError> {
-        let _alone = self.rewriting.lock();
+        let _guard = self.rewriting.lock();
         if !path.exists() {
             return Ok(false);
         }
@@ -316,34 +315,35 @@ impl Credentials {
     }
 }
 
-/// Writes the kubeconfig that a cluster has made for its administrator where it belongs. What people have written there stays; what cannot be read
-/// is set aside.
+/// Writes the administrator's kubeconfig to `path`, preserving the user's edits. An unreadable file is renamed to
+/// `*.damaged`.
 pub(crate) fn write_kubeconfig(path: &Path, new: &str) -> Result<(), FileError> {
     let known = phalanx_yaml::file(path).map_err(|error| error.to_string());
     let beside = path.parent().map(clusters_of).unwrap_or_default();
     match known.and_then(|text| kubeconfig_renewed_by(&text, new, &beside)) {
         Ok(text) => replace_text(path, &text),
         Err(why) => {
-            // There may be none.
+            // The file may not exist.
             let aside = path.with_extension("damaged");
             if std::fs::rename(path, &aside).is_ok() {
-                tracing::warn!(aside = %aside.display(), why, "the kubeconfig cannot be read and was set aside");
+                tracing::warn!(aside = %aside.display(), why, "the kubeconfig cannot be read and was moved aside");
             }
             write_secret(path, new.as_bytes())
         }
     }
 }
 
-/// The clusters that were begun in a directory: there may be one of `up` and that of a single server. Who starts one means that one from now on.
+/// Returns the clusters in a directory, which may hold both an `up` cluster and a standalone server. The one started
+/// last becomes the current context.
 fn clusters_of(dir: &Path) -> Vec<String> {
     let up = ClusterDir(dir.into()).load().ok().flatten().map(|file| file.cluster);
     let alone = NodeDir(dir.into()).known().ok().flatten().map(|node| node.cluster);
     up.into_iter().chain(alone).collect()
 }
 
-/// Replaces the text of a file that is somebody's own.
+/// Replaces the contents of a user's file, preserving its owner and any symlink to it.
 fn replace_text(path: &Path, text: &str) -> Result<(), FileError> {
-    // Where it really lies: a link stays one.
+    // Write to the target, so that a symlink is not replaced.
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let owner = std::fs::metadata(&path).map(|of| {
         use std::os::unix::fs::MetadataExt;
@@ -351,7 +351,7 @@ fn replace_text(path: &Path, text: &str) -> Result<(), FileError> {
     });
     write_secret(&path, text.as_bytes())?;
     if let Ok((user, group)) = owner {
-        // It stays its reader's. Who may not give it away had it before.
+        // Without the privilege to chown, the current user already was the owner.
         let _ = std::os::unix::fs::chown(&path, Some(user), Some(group));
     }
     Ok(())
@@ -365,8 +365,8 @@ fn quic(identity: &ClientIdentity) -> Result<Identity, AuthorityError> {
     Ok(Identity { cert_chain: identity.chain()?, key: identity.key()? })
 }
 
-/// The authority of a directory. A root that ended while the whole cluster was off goes on under its name and key, so that those who trust
-/// it do not notice.
+/// Loads the CA from a directory. A root that expired while the whole cluster was down is reissued with the same name
+/// and key, so existing trust keeps working.
 pub(crate) fn authority(pki: &Path, clock: &Clock) -> Result<Authority, MemberError> {
     let authority = Authority::load(pki).map_err(|error| match error {
         AuthorityError::File(error) => LayoutError::of_needed(error),
@@ -381,42 +381,42 @@ pub(crate) fn authority(pki: &Path, clock: &Clock) -> Result<Authority, MemberEr
     Ok(authority)
 }
 
-/// Whether roots as of a revision are of before those that are known.
+/// Returns whether roots at revision `as_of` are older than the known ones.
 fn is_late(as_of: Revision, known_as_of: Revision) -> bool {
     as_of != 0 && as_of < known_as_of
 }
 
-/// Whom a member trusts, PEM: always the root at the end of its own chain, and those that it was told of.
+/// Returns a member's trusted roots as PEM: the saved ones, plus the root of its own chain.
 pub(crate) fn trusted_by(pki: &Path, chain_pem: &str) -> Result<String, MemberError> {
-    let (_, mut told) = told(pki)?;
+    let (_, mut saved) = saved(pki)?;
     if let Some(own) = certificates(chain_pem)?.last()
-        && !certificates(&told)?.contains(own)
+        && !certificates(&saved)?.contains(own)
     {
-        // The last of the chain's texts.
-        told.push_str(&chain_pem[chain_pem.rfind("-----BEGIN").unwrap_or_default()..]);
+        // The last PEM block of the chain.
+        saved.push_str(&chain_pem[chain_pem.rfind("-----BEGIN").unwrap_or_default()..]);
     }
-    Ok(told)
+    Ok(saved)
 }
 
-/// Of which roots a member was told, PEM, and as of which revision of the store.
-fn told(pki: &Path) -> Result<(Revision, String), MemberError> {
+/// Reads the saved roots, as PEM, and their store revision.
+fn saved(pki: &Path) -> Result<(Revision, String), MemberError> {
     let text = match read_to_string(&pki.join(ROOTS_FILE)) {
         Ok(text) => text,
         Err(error) if error.source.kind() == std::io::ErrorKind::NotFound => String::new(),
         Err(error) => return Err(LayoutError::from(error).into()),
     };
     let parts = text.strip_prefix(AS_OF).and_then(|rest| rest.split_once('\n'));
-    let told = parts.map(|(as_of, roots_pem)| (as_of.parse().unwrap_or_default(), roots_pem.to_owned()));
-    Ok(told.unwrap_or((0, text)))
+    let saved = parts.map(|(as_of, roots_pem)| (as_of.parse().unwrap_or_default(), roots_pem.to_owned()));
+    Ok(saved.unwrap_or((0, text)))
 }
 
-/// For a store that begins anew and may lack what this member was told: whatever it says of the roots is believed again.
+/// Resets the revision of the saved roots after a recovery, because the recovered store may be at an older revision.
 pub(crate) fn believe_anew(pki: &Path) -> Result<(), MemberError> {
-    let (_, roots_pem) = told(pki)?;
+    let (_, roots_pem) = saved(pki)?;
     if roots_pem.is_empty() { Ok(()) } else { write_trusted(pki, &roots_pem, 0) }
 }
 
-/// Records whom a member trusts, and as of which revision of the store; 0 where nobody has said that.
+/// Saves the trusted roots with their store revision, which is 0 if unknown.
 pub(crate) fn write_trusted(pki: &Path, roots_pem: &str, as_of: Revision) -> Result<(), MemberError> {
     remember(pki, roots_pem)?;
     let first = if as_of == 0 { String::new() } else { format!("{AS_OF}{as_of}\n") };
@@ -434,11 +434,11 @@ fn remember(pki: &Path, roots_pem: &str) -> Result<(), MemberError> {
 }
 
 fn ever_trusted(pki: &Path) -> String {
-    // Who has lost it takes longer to recognise an old token, and lacks nothing else.
+    // Losing this file only makes it slower to recognize an old token.
     read_to_string(&pki.join(EVER_FILE)).unwrap_or_default()
 }
 
-/// Whether a join token names a root that this member trusts or has trusted. No certificate counts for that.
+/// Returns whether a join token pins a root that this member has ever trusted. Not used for verifying certificates.
 pub(crate) fn has_trusted(pki: &Path, token: &JoinToken) -> bool {
     ever_trusted(pki).lines().any(|root| token.pins(root))
 }
@@ -456,18 +456,18 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let root = Authority::create("t").expect("a root");
         let chain_pem = root.issue_client("eve", &[]).expect("a client").chain_pem;
-        assert_eq!(told(dir.path()).expect("nothing yet"), (0, String::new()));
+        assert_eq!(saved(dir.path()).expect("nothing yet"), (0, String::new()));
         for as_of in [7, 0] {
             write_trusted(dir.path(), root.cert_pem(), as_of).expect("written");
-            assert_eq!(told(dir.path()).expect("read"), (as_of, root.cert_pem().to_owned()));
+            assert_eq!(saved(dir.path()).expect("read"), (as_of, root.cert_pem().to_owned()));
             assert_eq!(trusted_by(dir.path(), &chain_pem).expect("read"), root.cert_pem());
-            // As earlier versions read it, and other programs.
+            // Older versions and other programs read the file as plain PEM.
             let text = std::fs::read_to_string(dir.path().join(ROOTS_FILE)).expect("a file");
             assert_eq!(certificates(&text).expect("PEM"), [root.certificate().expect("a root")]);
         }
         write_trusted(dir.path(), root.cert_pem(), 7).expect("written");
         believe_anew(dir.path()).expect("written");
-        assert_eq!(told(dir.path()).expect("read").0, 0);
+        assert_eq!(saved(dir.path()).expect("read").0, 0);
     }
 
     #[test]

@@ -1,10 +1,10 @@
-//! Gives clients the certificates that they have asked for (CertificateSigningRequest) and that somebody has approved.
+//! Signs approved CertificateSigningRequests.
 //!
 //! ```text
-//! kubectl certificate approve ──▶ condition Approved ──▶ the leader signs ──▶ status.certificate, or condition Failed with the reason
+//! kubectl certificate approve ──▶ condition Approved ──▶ the leader signs ──▶ status.certificate, or condition Failed
 //! ```
-//! Signs for `kubernetes.io/kube-apiserver-client` alone: nodes get theirs when they join. Must never sign what is not approved. An actor of each
-//! server, which begins from the store.
+//! Only the signer `kubernetes.io/kube-apiserver-client` is supported; nodes get their certificates when they join. The
+//! actor runs on every server, and rebuilds its state from the store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,10 +23,10 @@ use tokio::runtime::Handle;
 use super::credentials::Credentials;
 
 const SIGNER: &str = "kubernetes.io/kube-apiserver-client";
-/// After a write that failed.
+/// The delay after a failed write.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The actor that signs approved requests while this server is the leader.
 pub struct Signing {
     registry: Registry,
     credentials: Arc<Credentials>,
@@ -34,7 +34,7 @@ pub struct Signing {
 }
 
 impl Signing {
-    /// For one server.
+    /// Creates the signer of one server.
     pub fn new(registry: Registry, credentials: Arc<Credentials>, runtime: Handle) -> Self {
         Self { registry, credentials, runtime }
     }
@@ -65,7 +65,7 @@ impl Actor for Signing {
                 failed = false;
                 for request in informer.objects().iter().filter(|request| is_due(request)) {
                     if let Err(error) = answer(&registry, &credentials, request).await {
-                        tracing::warn!(%error, "a certificate cannot be handed out; trying again");
+                        tracing::warn!(%error, "cannot issue a certificate; retrying");
                         failed = true;
                     }
                 }
@@ -75,7 +75,7 @@ impl Actor for Signing {
     }
 }
 
-/// Approved, and neither answered nor refused.
+/// Returns whether the request is approved, and not yet signed, denied or failed.
 fn is_due(request: &CertificateSigningRequest) -> bool {
     let Some(status) = request.status.as_ref().filter(|_| request.spec.signer_name == SIGNER) else { return false };
     let has = |kind: &str| status.conditions.iter().flatten().any(|condition| condition.type_ == kind);
@@ -91,13 +91,13 @@ async fn answer(
     let authority = credentials.authority().map_err(|error| Status::internal(in_one_line(&error)))?;
     let answered = answered(&authority, request, Timestamp::now());
     match registry.api::<CertificateSigningRequest>().update_status(&answered, &WriteOptions::default()).await {
-        // It is gone, or somebody wrote first: the informer shows it.
+        // Deleted or changed concurrently; the informer will deliver the new state.
         Err(status) if matches!(status.http_code(), 404 | 409) => Ok(()),
         result => result.map(drop),
     }
 }
 
-/// The request with its certificate, or with why there is none.
+/// Returns the request with its certificate, or with a `Failed` condition.
 fn answered(authority: &Authority, request: &CertificateSigningRequest, now: Timestamp) -> CertificateSigningRequest {
     let signed = || -> Result<Vec<u8>, AuthorityError> {
         let pem = String::from_utf8_lossy(&request.spec.request.0);

@@ -1,12 +1,13 @@
-//! Keeps this member's credentials new while it runs: its certificate, the cluster's roots, and the kubeconfigs in its directory.
+//! Renews a running member's certificate, the cluster's roots, and the kubeconfigs in its directory.
 //!
 //! ```text
-//!   transport: due ──▶ server: signs itself │ agent: asks a server ──▶ transport takes it ──▶ disk, HTTPS face
-//!   leader: the store's roots ──▶ one is added, signs, goes (`security::renewal`) ──▶ every server's trust, kubeconfigs, ConfigMaps
-//!                                                                                 └─▶ everybody else's, see `roots`
+//!   certificate   due ──▶ a server signs its own, an agent asks a server ──▶ transport ──▶ disk, API server
+//!   roots         the leader adds, activates and retires roots in the store (`security::renewal`)
+//!                   ├─▶ servers: trust, kubeconfigs, ConfigMaps
+//!                   └─▶ other members: see `roots`
 //! ```
-//! Must never give a node another name than the one that it has proven on its connection. Begins from the disk and the store, so a restart
-//! misses nothing. Started by `member`.
+//! A node gets a certificate only for the name that it authenticated with. All state comes from the disk and the store,
+//! so a restart loses nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,40 +32,40 @@ use phalanx_security::{
 };
 use phalanx_store::{Consistency, Revision, Store, prefix_end};
 
-/// How often roots and kubeconfigs are looked at. They change over months, but the clock may be set at any time.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
-/// The pause after a watch that ended, and the first after a look that failed.
+/// How often roots and kubeconfigs are checked. They change over months, but the clock may jump at any time.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The delay before a watch is reopened, and the initial backoff.
 const RETRY: Duration = Duration::from_secs(1);
-/// After looks that failed.
-const RETRIES: Backoff = Backoff::doubling(RETRY, LOOK_EVERY);
-/// How long a server may take to sign; the transport gives all of them a minute together.
+/// The backoff after failed checks.
+const RETRIES: Backoff = Backoff::doubling(RETRY, CHECK_INTERVAL);
+/// The timeout for one server to sign. The transport allows a minute for the whole renewal.
 const SIGN_DEADLINE: Duration = Duration::from_secs(10);
 
 /// A node asks a server for its next certificate.
 #[derive(Serialize, Deserialize)]
 struct NextCertificate {
-    /// Signing request for its new key, PEM.
+    /// The signing request for the node's new key, as PEM.
     csr_pem: String,
-    /// The certificate that it has, with its chain: the next one has the same names.
+    /// The current certificate chain. The new certificate gets the same names.
     present_pem: String,
 }
 
 impl NextCertificate {
-    /// When the certificate that it has begins; whether that is one is seen when the next is signed.
+    /// Returns the start of the current certificate's validity. The certificate is verified later, during signing.
     fn begins_s(&self) -> Result<i64, AuthorityError> {
         let chain = certificates(&self.present_pem)?;
         chain.first().map_or(Ok(0), |leaf| certificate_life(leaf).map(|life| life.begins_s))
     }
 }
 
-/// What it is given.
+/// The response to [`NextCertificate`].
 #[derive(Serialize, Deserialize)]
 struct Signed {
     /// Its certificate and the root, PEM.
     chain_pem: String,
     /// All roots that the cluster trusts, PEM.
     roots_pem: String,
-    /// As of which revision of the store; 0 from earlier versions.
+    /// The store revision of the roots. Older versions send 0.
     #[serde(default)]
     roots_as_of: Revision,
 }
@@ -85,10 +86,10 @@ pub(crate) fn serve(transport: &Transport, credentials: &Arc<Credentials>, membe
                 if membership.member(node).await.map_err(|error| in_one_line(&error))?.is_none() {
                     return Err(format!("{node} is not a member of this cluster"));
                 }
-                // This server may not have heard yet that the name has another machine.
+                // Read from the store: this server may not know yet that the name was reused...
                 let begins_s = request.begins_s().map_err(|error| in_one_line(&error))?;
                 membership.check_holder(node, begins_s).await.map_err(|error| in_one_line(&error))?;
-                // Nor that another root signs.
+                // ...or that the signing root has changed.
                 let roots = RootsNow::read(&membership, &credentials).await.map_err(|error| in_one_line(&error))?;
                 sign(&roots, node, &request).map_err(|error| in_one_line(&error))
             };
@@ -108,31 +109,31 @@ fn sign(roots: &RootsNow, node: &str, request: &NextCertificate) -> Result<Signe
     Ok(Signed { chain_pem: issued.chain_pem, roots_pem: roots.roots_pem.clone(), roots_as_of: roots.as_of })
 }
 
-/// What a member needs to keep its credentials new.
+/// The dependencies of credential renewal.
 pub(crate) struct Renewing {
     pub me: Arc<NodeIdentity>,
-    /// Whom an agent asks.
+    /// The servers that an agent can ask.
     pub servers: watch::Receiver<Vec<String>>,
-    /// Signs for itself, and has the cluster's roots.
+    /// Set on servers, which sign their own certificates.
     pub server: Option<Arc<Server>>,
     pub transport: Transport,
 }
 
 impl Renewing {
-    /// The next certificate of this member: a server signs it itself, an agent asks one server after the other.
+    /// Obtains this member's next certificate. A server signs its own; an agent tries each server in turn.
     pub(crate) async fn next_identity(&self) -> Result<Identity, MemberError> {
         let credentials = &self.me.credentials;
         let key = NodeRequest::generate()?;
         let request = NextCertificate { csr_pem: key.csr_pem()?, present_pem: credentials.identity().chain_pem };
         let trusted = credentials.trusted();
         let signed = match &self.server {
-            // Also without the others.
+            // Works without a quorum.
             Some(_) => sign(&credentials.roots_known()?, self.me.name(), &request)?,
             None => self.ask_servers(&request).await?,
         };
-        // An answer may be late: who has other roots or another certificate since must not go back to those of before.
+        // A late response must not revert roots or a certificate that have changed since the request.
         if trusted.has_changed().unwrap_or_default() || credentials.identity().chain_pem != request.present_pem {
-            return Err(MemberError::NotSigned("its certificate or its roots have changed meanwhile".to_owned()));
+            return Err(MemberError::NotSigned("its certificate or its roots changed during the request".to_owned()));
         }
         if self.server.is_none() {
             credentials.trust(&signed.roots_pem, signed.roots_as_of, &self.transport)?;
@@ -143,7 +144,7 @@ impl Renewing {
     /// Asks one server after the other until one answers.
     pub(crate) async fn ask_servers<M: Remote + Sync>(&self, request: &M) -> Result<M::Reply, MemberError> {
         let all = self.servers.borrow().clone();
-        // Each that is away costs its whole time.
+        // Try connected servers first, because each unreachable one costs a full timeout.
         let (near, away): (Vec<_>, Vec<_>) = all.into_iter().partition(|server| self.transport.is_connected(server));
         let mut last = "no server is known".to_owned();
         for server in near.into_iter().chain(away) {
@@ -156,14 +157,14 @@ impl Renewing {
     }
 
     /// Brings roots and kubeconfigs up to date.
-    async fn look(&self) -> Result<(), MemberError> {
+    async fn check(&self) -> Result<(), MemberError> {
         let credentials = &self.me.credentials;
         credentials.keep(&self.transport)?;
         let (Some(server), Some(own)) = (&self.server, credentials.roots()) else { return Ok(()) };
         let membership = server.membership();
         let stored = membership.roots(Consistency::Local).await.map_err(MemberError::Roots)?;
         let (roots, as_of) = stored.unwrap_or_else(|| (own.clone(), 0));
-        // What the store lacks after a start may be closed with a key of before.
+        // After a start, entries that the store has not applied yet may be encrypted with a previous key.
         let before = credentials.log_keys_of(&roots);
         credentials.learn_roots(roots, as_of, &self.transport)?;
         server.store.hold_log_keys([credentials.log_keys(), before].concat());
@@ -171,10 +172,10 @@ impl Renewing {
         if leads && let Some((next, as_of)) = self.next_roots(&membership, own).await? {
             credentials.learn_roots(next, as_of, &self.transport)?;
         }
-        credentials.renew_kubeconfigs(self.me.dir.kubeconfigs(), dice(self.me.name()))
+        credentials.renew_kubeconfigs(self.me.dir.kubeconfigs(), jitter(self.me.name()))
     }
 
-    /// Changes the roots in the store if it is time.
+    /// Advances the root rotation in the store if a step is due.
     async fn next_roots(&self, membership: &Membership, own: Roots) -> Result<Option<(Roots, Revision)>, MemberError> {
         let stored = membership.roots(Consistency::Linearizable).await.map_err(MemberError::Roots)?;
         let (roots, revision) = match stored {
@@ -183,58 +184,58 @@ impl Renewing {
         };
         let Some(next) = roots.next(&self.me.node.cluster, &self.me.credentials.clock)? else { return Ok(None) };
         let written = membership.write_roots(&next, revision).await.map_err(MemberError::Roots)?;
-        tracing::info!(written = written.is_some(), "the roots of the cluster's certificates change");
+        tracing::info!(written = written.is_some(), "rotating the cluster's root certificates");
         Ok(written.map(|as_of| (next, as_of)))
     }
 }
 
-/// From 0 to 1, always the same for one node: not all do it at the same moment.
-fn dice(node: &str) -> f64 {
+/// Returns a stable per-node jitter between 0 and 1, so that nodes do not all renew at once.
+fn jitter(node: &str) -> f64 {
     let hash = node.bytes().fold(5_381_u32, |hash, byte| hash.wrapping_mul(33) ^ u32::from(byte));
     f64::from(hash) / f64::from(u32::MAX)
 }
 
-/// See the module.
+/// The actor that renews a member's credentials.
 pub struct Renewal {
     renewing: Arc<Renewing>,
-    /// Tells people; a witness has none.
+    /// Records warning events. A witness has no agent.
     agent: Option<Arc<Agent>>,
-    /// Looks that failed one after the other.
+    /// The number of consecutive failed checks.
     failures: u32,
-    looking: bool,
-    /// Something happened meanwhile.
+    checking: bool,
+    /// Whether another check was requested during the current one.
     again: bool,
 }
 
 impl Renewal {
-    /// For one member.
+    /// Creates the actor for one member.
     pub(crate) fn new(renewing: Arc<Renewing>, agent: Option<Arc<Agent>>) -> Self {
-        Self { renewing, agent, failures: 0, looking: false, again: false }
+        Self { renewing, agent, failures: 0, checking: false, again: false }
     }
 
-    fn look(&mut self, ctx: &mut Ctx<Self>) {
-        self.again = self.looking;
-        if std::mem::replace(&mut self.looking, true) {
+    fn check(&mut self, ctx: &mut Ctx<Self>) {
+        self.again = self.checking;
+        if std::mem::replace(&mut self.checking, true) {
             return;
         }
         let renewing = self.renewing.clone();
-        ctx.pipe(async move { renewing.look().await }, |this, done, ctx| {
-            this.looking = false;
+        ctx.pipe(async move { renewing.check().await }, |this, done, ctx| {
+            this.checking = false;
             if let Err(error) = &done {
-                tracing::warn!(error = in_one_line(error), "cannot look after certificates; trying again");
-                ctx.send_after(RETRIES.delay(this.failures, 0.0), Look);
+                tracing::warn!(error = in_one_line(error), "cannot update certificates; retrying");
+                ctx.send_after(RETRIES.delay(this.failures, 0.0), Check);
                 this.failures = this.failures.saturating_add(1);
             } else {
                 this.failures = 0;
             }
             if this.again {
-                this.look(ctx);
+                this.check(ctx);
             }
         });
     }
 
-    /// Tells people while there is time.
-    fn heard(&self, event: &IdentityEvent) {
+    /// Warns the user when renewal keeps failing close to expiry, and when the certificate has expired.
+    fn on_event(&self, event: &IdentityEvent) {
         let me = &self.renewing.me;
         match event {
             IdentityEvent::RenewalFailed { reason, expires_secs, .. } => {
@@ -242,7 +243,7 @@ impl Renewal {
                 if life.is_ok_and(|life: Life| life.runs_short(now_s)) {
                     let end = i64::try_from(*expires_secs).ok().and_then(|end| jiff::Timestamp::from_second(end).ok());
                     let message = format!(
-                        "The certificate of this node ends at {} and cannot be renewed: {reason}. The node is lost then",
+                        "The certificate of this node expires at {} and cannot be renewed: {reason}. The node will then be lost",
                         end.unwrap_or_default()
                     );
                     tracing::error!(message);
@@ -252,7 +253,7 @@ impl Renewal {
                 }
             }
             IdentityEvent::Expired => tracing::error!(
-                "the certificate of {} has ended and the cluster refuses this node; end it, and start it once with --join TOKEN, from `phalanx token create` on a server: it keeps its name",
+                "the certificate of {} has expired and the cluster rejects this node; stop it, and start it once with --join TOKEN, from `phalanx token create` on a server; it keeps its name",
                 me.name()
             ),
             IdentityEvent::Changed { .. } | IdentityEvent::Due { .. } => {}
@@ -273,12 +274,12 @@ impl Actor for Renewal {
         ctx.spawn(async move {
             use tokio::sync::broadcast::error::RecvError;
             loop {
-                let heard = match events.recv().await {
-                    Ok(event) => me.send(Heard(event)).await,
-                    Err(RecvError::Lagged(_)) => me.send(Look).await,
+                let sent = match events.recv().await {
+                    Ok(event) => me.send(IdentityUpdate(event)).await,
+                    Err(RecvError::Lagged(_)) => me.send(Check).await,
                     Err(RecvError::Closed) => return,
                 };
-                if heard.is_err() {
+                if sent.is_err() {
                     return;
                 }
             }
@@ -288,8 +289,8 @@ impl Actor for Renewal {
             ctx.spawn(async move {
                 while let Ok(mut watch) = store.watch(ROOTS_KEY.into(), prefix_end(ROOTS_KEY), 0) {
                     loop {
-                        // The first time for what has changed before it began.
-                        if me.send(Look).await.is_err() {
+                        // The first check covers changes from before the watch started.
+                        if me.send(Check).await.is_err() {
                             return;
                         }
                         let Some(Ok(_)) = watch.next().await else { break };
@@ -304,38 +305,38 @@ impl Actor for Renewal {
         }
         let me = ctx.self_ref();
         ctx.spawn(async move {
-            while me.send(Look).await.is_ok() {
-                tokio::time::sleep(LOOK_EVERY).await;
+            while me.send(Check).await.is_ok() {
+                tokio::time::sleep(CHECK_INTERVAL).await;
             }
         });
         Ok(())
     }
 }
 
-/// It may be time for something.
-pub struct Look;
+/// Triggers a check for due renewals.
+pub struct Check;
 
-impl Message for Look {
+impl Message for Check {
     type Reply = ();
 }
 
-impl Handler<Look> for Renewal {
-    fn handle(&mut self, _: Look, ctx: &mut Ctx<Self>) -> Reply<()> {
-        self.look(ctx);
+impl Handler<Check> for Renewal {
+    fn handle(&mut self, _: Check, ctx: &mut Ctx<Self>) -> Reply<()> {
+        self.check(ctx);
         ().into()
     }
 }
 
-struct Heard(IdentityEvent);
+struct IdentityUpdate(IdentityEvent);
 
-impl Message for Heard {
+impl Message for IdentityUpdate {
     type Reply = ();
 }
 
-impl Handler<Heard> for Renewal {
-    fn handle(&mut self, Heard(event): Heard, ctx: &mut Ctx<Self>) -> Reply<()> {
-        self.heard(&event);
-        self.look(ctx);
+impl Handler<IdentityUpdate> for Renewal {
+    fn handle(&mut self, IdentityUpdate(event): IdentityUpdate, ctx: &mut Ctx<Self>) -> Reply<()> {
+        self.on_event(&event);
+        self.check(ctx);
         ().into()
     }
 }

@@ -1,12 +1,12 @@
-//! Whom the cluster trusts, at one moment: by the word of its store, and not by what one server has heard last.
+//! Reads the cluster's current roots from the store, and distributes them to members that are not servers.
 //!
 //! ```text
-//!   the store's roots, as of a revision ──▶ certificates of others, joining     read when they are signed
-//!                                       └─▶ agents and witnesses                at each start, and every hour
+//!   the store's roots, at a revision ──▶ signing and joining       read for each certificate
+//!                                    └─▶ agents and witnesses      polled at each start and every hour
 //! ```
-//! What a member is told may have been on its way for long. So it comes with the revision of the store as of which it is true, and nobody goes back
-//! to an earlier one (`credentials`): a root that is gone never returns, whoever has its key. Certificates are no secret, and any member may ask.
-//! Must never be answered from the memory of a server.
+//! Responses can be delayed, so each carries its store revision, and members ignore older ones (`credentials`). A
+//! removed root therefore never becomes trusted again. Servers answer with a linearizable read, not from memory. Root
+//! certificates are public, so any member may ask.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,40 +24,40 @@ use crate::membership::{Membership, MembershipError};
 use phalanx_security::Authority;
 use phalanx_store::{Consistency, Revision};
 
-/// How often a member that is no server asks. What changes while it is there it is told (`replacement`), or does not need for years.
-const ASK_EVERY: Duration = Duration::from_secs(3_600);
-/// After questions that nobody has answered.
-const RETRIES: Backoff = Backoff::doubling(Duration::from_secs(1), ASK_EVERY);
+/// How often agents and witnesses poll. Urgent changes are pushed (`ca_rotation`), and routine ones take years.
+const POLL_INTERVAL: Duration = Duration::from_secs(3_600);
+/// The backoff after failed polls.
+const RETRIES: Backoff = Backoff::doubling(Duration::from_secs(1), POLL_INTERVAL);
 
-/// The cluster's roots at one moment, for who signs.
+/// A snapshot of the cluster's roots, for signing.
 pub(crate) struct RootsNow {
-    /// The one that signs.
+    /// The signing root.
     pub authority: Authority,
-    /// All that are trusted, PEM.
+    /// All trusted roots, as PEM.
     pub roots_pem: String,
-    /// As of which revision of the store; 0 while the cluster has had one alone.
+    /// The store revision of the roots, or 0 before the first rotation.
     pub as_of: Revision,
 }
 
 impl RootsNow {
-    /// As a majority of the servers has them.
+    /// Reads the roots with a linearizable read.
     pub async fn read(membership: &Membership, credentials: &Credentials) -> Result<Self, MembershipError> {
         if let Some((roots, as_of)) = membership.roots(Consistency::Linearizable).await? {
             return Ok(Self { authority: roots.signing(&credentials.clock)?, roots_pem: roots.bundle_pem(), as_of });
         }
-        // Its servers have that one on disk.
+        // Before the first rotation, the only root is on the servers' disks.
         Ok(credentials.roots_known()?)
     }
 }
 
-/// A member asks a server whom the cluster trusts.
+/// Requests the trusted roots from a server.
 #[derive(Serialize, Deserialize)]
 struct RootsRequest;
 
-/// What it is told.
+/// The response to [`RootsRequest`].
 #[derive(Serialize, Deserialize)]
-struct RootsTold {
-    /// All of them, PEM.
+struct RootsResponse {
+    /// All roots, as PEM.
     roots_pem: String,
     /// See [`RootsNow::as_of`].
     as_of: Revision,
@@ -65,7 +65,7 @@ struct RootsTold {
 
 impl Remote for RootsRequest {
     const NAME: &'static str = "Roots";
-    type Reply = RootsTold;
+    type Reply = RootsResponse;
 }
 
 /// Answers [`RootsRequest`]. Called on servers.
@@ -75,22 +75,22 @@ pub(crate) fn serve(transport: &Transport, credentials: &Arc<Credentials>, membe
         let (credentials, membership) = (credentials.clone(), membership.clone());
         async move {
             let now = RootsNow::read(&membership, &credentials).await.map_err(|error| in_one_line(&error))?;
-            Ok(RootsTold { roots_pem: now.roots_pem, as_of: now.as_of })
+            Ok(RootsResponse { roots_pem: now.roots_pem, as_of: now.as_of })
         }
     });
 }
 
-/// Has a member that is no server hear of the roots, also of what has changed while it was away.
+/// Polls the roots on an agent or witness, which catches changes made while it was down.
 pub(crate) async fn follow(member: &Renewing) {
     let mut failures: u32 = 0;
     loop {
-        let pause = match hear(member).await {
+        let pause = match fetch(member).await {
             Ok(()) => {
                 failures = 0;
-                ASK_EVERY
+                POLL_INTERVAL
             }
             Err(error) => {
-                tracing::debug!(error = in_one_line(&error), "it is not known whom the cluster trusts; asking again");
+                tracing::debug!(error = in_one_line(&error), "cannot fetch the cluster's trusted roots; retrying");
                 let pause = RETRIES.delay(failures, 0.0);
                 failures = failures.saturating_add(1);
                 pause
@@ -100,10 +100,10 @@ pub(crate) async fn follow(member: &Renewing) {
     }
 }
 
-async fn hear(member: &Renewing) -> Result<(), MemberError> {
-    let told = member.ask_servers(&RootsRequest).await?;
-    if told.as_of > 0 {
-        member.me.credentials.trust(&told.roots_pem, told.as_of, &member.transport)?;
+async fn fetch(member: &Renewing) -> Result<(), MemberError> {
+    let response = member.ask_servers(&RootsRequest).await?;
+    if response.as_of > 0 {
+        member.me.credentials.trust(&response.roots_pem, response.as_of, &member.transport)?;
     }
     Ok(())
 }

@@ -1,14 +1,14 @@
-//! Another key for the tokens of service accounts, on all servers at once.
+//! Replaces the signing key of service account tokens on all servers at once.
 //!
 //! ```text
-//!   all members know of such a change ──▶ the store has another key ──▶ with nothing kept of the old one: all servers have heard of it,
-//!                                                                       and all nodes fetch new tokens for their pods
+//!   check that all members support it ──▶ write the new key ──▶ if old tokens are revoked at once: all servers
+//!                                                               confirm, and all nodes refresh their pods' tokens
 //! ```
-//! Servers go by what the store holds, and nodes ask it every few seconds, so nobody misses it who is away. A member of an earlier version would go on
-//! with the key that it has once read, or have its pods show tokens that nobody believes: while there is one, nothing is changed.
+//! Servers read the key from the store, and nodes poll every few seconds, so an offline member catches up. Nothing is
+//! changed while a member runs an older version, which would keep its cached key or leave invalid tokens in its pods.
 //!
-//! Must never go on while a machine is lost that may have been stolen: as a member it would be given the new key. Asked for through the control socket
-//! of a server alone (`administration`): no certificate and no token opens it.
+//! A lost machine blocks the change, because it may have been stolen and would receive the new key. The change can be
+//! requested only through a server's admin socket, not with a certificate or token.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,13 +29,13 @@ use phalanx_node::Agent;
 use phalanx_objects::ACCOUNT_KEY;
 use phalanx_store::{Consistency, Store};
 
-/// How long a member may take: a server may have to hear of the change from another one.
-const HEAR_DEADLINE: Duration = Duration::from_secs(10);
+/// The timeout for a member's response. A server may first have to replicate the change.
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A server tells a member that tokens have another key, or asks before whether it knows what to do then.
+/// Notifies a member of a new token key, or checks beforehand that it supports the change.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct TokenKeyNews {
-    /// There is another key, and the earlier ones count no more: what pods have in their files is to be looked at now.
+    /// Whether the previous keys have been revoked, so that the pods' token files must be refreshed now.
     is_replaced: bool,
 }
 
@@ -44,7 +44,7 @@ impl Remote for TokenKeyNews {
     type Reply = ();
 }
 
-/// Answers [`TokenKeyNews`]. Called on every member that has an agent, before that one begins: who takes pods has an answer.
+/// Answers [`TokenKeyNews`]. Called on every member with an agent, before that agent accepts pods.
 pub(crate) fn serve(member: &Shared, agent: &Arc<Agent>) {
     let (servers, of, agent) = (member.roster.servers(), member.server.clone(), agent.clone());
     member.transport.serve(MEMBERSHIP_PATH, move |peer, news: TokenKeyNews| {
@@ -53,7 +53,7 @@ pub(crate) fn serve(member: &Shared, agent: &Arc<Agent>) {
         async move {
             allowed?;
             if let Some(server) = server {
-                // Whatever it goes by from now on is no older than this.
+                // A linearizable read makes this server catch up with the key change.
                 let heard = server.store.get(ACCOUNT_KEY, Consistency::Linearizable).await;
                 heard.map_err(|error| in_one_line(&error))?;
             }
@@ -65,11 +65,11 @@ pub(crate) fn serve(member: &Shared, agent: &Arc<Agent>) {
     });
 }
 
-/// Has another key sign the tokens of service accounts. Those of the key before are believed for `keep_s` more seconds; with 0 no earlier token is.
-/// With `without_lost` nobody waits for members that are lost.
+/// Replaces the signing key of service account tokens. Tokens of the previous key stay valid for `keep_s` seconds; 0
+/// revokes all earlier tokens. With `without_lost`, lost members do not block the change.
 ///
 /// # Errors
-/// Why nothing was changed, in words for people.
+/// Returns a message that explains why nothing was changed.
 pub(crate) async fn replace(member: &Shared, keep_s: u32, without_lost: bool) -> Result<Value, String> {
     let server = member.as_server()?;
     let membership = server.membership();
@@ -83,33 +83,34 @@ pub(crate) async fn replace(member: &Shared, keep_s: u32, without_lost: bool) ->
     if !gone.is_empty() && !without_lost {
         return Err(refusal(&gone));
     }
-    let unready = tell(member, living.clone(), false).await;
+    let unready = notify(member, living.clone(), false).await;
     if !unready.is_empty() {
-        return Err(format!("nothing was changed: {}", in_words(&unready)));
+        return Err(format!("nothing was changed: {}", join_reasons(&unready)));
     }
     server.registry().replace_token_key(keep_s).await.map_err(|status| status.message)?;
-    tracing::info!(keep_s, "tokens of service accounts have another key");
+    tracing::info!(keep_s, "replaced the signing key of service account tokens");
     let until = Timestamp::now().as_second().saturating_add(keep_s.into());
     let until = Timestamp::from_second(until).ok().filter(|_| keep_s > 0);
-    let behind = if keep_s == 0 { tell(member, living, true).await } else { BTreeMap::new() };
+    let behind = if keep_s == 0 { notify(member, living, true).await } else { BTreeMap::new() };
     Ok(json!({"until": until.map(|until| until.to_string()), "behind": behind, "lost": gone}))
 }
 
-/// Has these nodes look at the files of their pods now, since the cluster gets another authority. Whoever does not hear it looks within seconds.
+/// Makes these nodes refresh their pods' credential files during a CA replacement. A node that misses the message does
+/// so within seconds anyway.
 pub(crate) async fn freshen_pods(member: &Shared, nodes: Vec<String>) {
-    let behind = tell(member, nodes, true).await;
-    tracing::debug!(?behind, "pods are to know whom to trust");
+    let behind = notify(member, nodes, true).await;
+    tracing::debug!(?behind, "asked nodes to refresh the CA files of their pods");
 }
 
-/// Tells all of them at once. Answers with those that have not taken it up, each with the reason.
-async fn tell(member: &Shared, members: Vec<String>, is_replaced: bool) -> BTreeMap<String, String> {
+/// Notifies all `members` concurrently. Returns those that did not confirm, each with the reason.
+async fn notify(member: &Shared, members: Vec<String>, is_replaced: bool) -> BTreeMap<String, String> {
     let all = members.into_iter().map(|name| {
-        let answer = member.transport.ask(&name, MEMBERSHIP_PATH, &TokenKeyNews { is_replaced }, HEAR_DEADLINE);
+        let answer = member.transport.ask(&name, MEMBERSHIP_PATH, &TokenKeyNews { is_replaced }, NOTIFY_TIMEOUT);
         async move {
             let why = match answer.await {
                 Ok(()) => return None,
                 Err(AskError::UnknownMessage { .. }) => {
-                    "it runs an earlier version, or has just begun; upgrade it, or try again".to_owned()
+                    "it runs an earlier version, or has only just started; upgrade it, or try again".to_owned()
                 }
                 Err(error) => in_one_line(&error),
             };
@@ -119,13 +120,13 @@ async fn tell(member: &Shared, members: Vec<String>, is_replaced: bool) -> BTree
     join_all(all).await.into_iter().flatten().collect()
 }
 
-fn in_words(reasons: &BTreeMap<String, String>) -> String {
+fn join_reasons(reasons: &BTreeMap<String, String>) -> String {
     reasons.iter().map(|(name, why)| format!("{name}: {why}")).collect::<Vec<_>>().join("; ")
 }
 
 fn refusal(lost: &[String]) -> String {
     format!(
-        "{}: lost. A machine that was stolen has to be removed first, with `phalanx node remove {}`, or it would be given the new key, too. Start others again, or remove them; --force goes on without them",
+        "{}: lost. Remove a stolen machine first, with `phalanx node remove {}`, or it would receive the new key too. Restart or remove other lost nodes; --force continues without them",
         lost.join(", "),
         lost.first().map_or("NODE", String::as_str)
     )

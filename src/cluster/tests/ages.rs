@@ -1,5 +1,5 @@
-//! A cluster of whole members that lives for eleven years. Apart from the others of `renewal`, since it takes longest: tests begin in the order
-//! of their names, and one that begins last is waited for alone.
+//! Runs a cluster for eleven simulated years. This is the slowest renewal test, so its module name makes it start
+//! early: tests start in alphabetical order.
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::json;
@@ -40,7 +40,7 @@ async fn a_cluster_outlives_its_certificates_and_its_authority_and_loses_no_conn
         }
         most = most.max(roots);
         if step == 12 || step == 30 {
-            // Also by a token that was made before another root signed.
+            // A token from before the signing root changed must work too.
             let token = match token_of_two.clone().filter(|_| step == 30) {
                 Some(token) => token,
                 None => token(&members[0], TokenRole::Agent, 1).await,

@@ -29,33 +29,42 @@ fn a_schedule_says_when_the_next_is_due() {
         (last(now_s - HOUR_S, now_s - HOUR_S, ""), true),
         (last(now_s - HOUR_S + 1, now_s - HOUR_S, ""), false),
         (last(0, now_s - 10, "full"), false),
-        (last(0, now_s - AGAIN_S, "full"), true),
+        (last(0, now_s - RETRY_S, "full"), true),
         (last(now_s - 10, now_s - 10, "an old one stays"), false),
         (last(now_s + 9 * HOUR_S, now_s, ""), true),
         (Last { followed: json!(daily), ..last(now_s - 10, now_s - 10, "") }, true),
-        (last(now_s - AGAIN_S - 10, now_s - AGAIN_S, "not there, but another place has one"), true),
+        (last(now_s - RETRY_S - 10, now_s - RETRY_S, "not there, but another place has one"), true),
     ] {
         assert_eq!(hourly.is_due(&last, now_s), Ok(is_due), "{last:?}");
     }
     assert_eq!(hourly.trouble(&last(now_s - HOUR_S, 0, ""), now_s), None);
     let told = |last| hourly.trouble(&last, now_s).expect("told");
-    assert_eq!(told(last(0, now_s, "full")), "none could be made yet: full");
-    assert!(told(last(now_s - HOUR_S, now_s, "full")).starts_with("the last one failed: full; the newest is of 1970-"));
-    assert!(told(last(now_s - 3 * HOUR_S, 0, "")).contains("the newest is of 1970-01-12T"));
-    assert!(told(last(now_s + 9 * HOUR_S, 0, "")).starts_with("no backup is made: "), "the clock was wrong once");
+    assert_eq!(told(last(0, now_s, "full")), "none has succeeded yet: full");
+    assert!(
+        told(last(now_s - HOUR_S, now_s, "full"))
+            .starts_with("the last one failed: full; the latest backup is from 1970-")
+    );
+    assert!(told(last(now_s - 3 * HOUR_S, 0, "")).contains("the latest backup is from 1970-01-12T"));
+    assert!(
+        told(last(now_s + 9 * HOUR_S, 0, "")).starts_with("no backups are being created: "),
+        "the clock was wrong once"
+    );
     let begun = |tried_s| Last { maker: "n1".to_owned(), ..last(0, tried_s, "") };
     assert_eq!(hourly.trouble(&begun(now_s - 60), now_s), None, "it is under way");
-    assert!(told(begun(now_s - 3 * HOUR_S)).starts_with("no backup is made: "), "its server has ended over it");
+    assert!(
+        told(begun(now_s - 3 * HOUR_S)).starts_with("no backups are being created: "),
+        "its server has ended over it"
+    );
     for (text, why) in [
-        ("every: 7 moons\n", "is no time such as"),
-        ("every: 1s\n", "of a minute at least"),
+        ("every: 7 moons\n", "is not a duration"),
+        ("every: 1s\n", "of at least a minute"),
         ("keep: 0\n", "at least 1"),
         ("evry: 1h\n", "evry"),
     ] {
         let said = schedule(text).expect_err("refused");
         assert!(said.contains(why), "{said}");
     }
-    assert!(Schedule::parse("to: backups\n").expect_err("where?").contains("neither a path from the root"));
+    assert!(Schedule::parse("to: backups\n").expect_err("where?").contains("neither an absolute path"));
 }
 
 #[test]
@@ -94,18 +103,18 @@ async fn a_server_makes_backups_as_its_file_says_and_tells_why_not() {
     let n1 = world.found("n1").await;
     let (member, dir) = (n1.shared(), world.config("n1", TokenRole::Server, None).dir);
     let (recorder, mut last) = (Recorder::start(member.registry().expect("a server").unasked()), Last::default());
-    assert_eq!(look(member, &recorder, &mut last).await, Ok(None), "nobody wants any");
+    assert_eq!(poll(member, &recorder, &mut last).await, Ok(None), "nobody wants any");
     fs::write(dir.backup(), "to: /mnt/backups\nby: n7\n").expect("written");
-    let said = look(member, &recorder, &mut last).await.expect_err("nobody would ever make one");
+    let said = poll(member, &recorder, &mut last).await.expect_err("nobody would ever make one");
     assert!(said.ends_with("backup.yaml: by: there is no server \"n7\""), "{said}");
     let to = dir.0.join("backups");
     let text = format!("to: {}\n", to.display());
     fs::write(dir.backup(), &text).expect("written");
-    let told = look(member, &recorder, &mut last).await.expect("looked").expect("told");
-    let why = format!("none could be made yet: backup.yaml names the directory {}, which is not there; ", to.display());
+    let told = poll(member, &recorder, &mut last).await.expect("looked").expect("told");
+    let why = format!("none has succeeded yet: the directory {} in backup.yaml does not exist; ", to.display());
     assert!(told.starts_with(&why), "{told}");
 
-    // The server looks, too.
+    // Keep the server's own poll from interfering.
     fs::remove_file(dir.backup()).expect("removed");
     fs::create_dir(&to).expect("made");
     let schedule = Schedule::parse(&text).expect("a schedule");
@@ -134,17 +143,17 @@ async fn a_server_makes_backups_as_its_file_says_and_tells_why_not() {
     assert_eq!(mock.objects(), left);
 
     let elsewhere = Schedule::parse("to: /does/not/exist\n").expect("a schedule");
-    let told = attend(member, &recorder, &elsewhere, &mut last, now_s + 60).await.expect("looked").expect("told");
-    assert!(told.starts_with("the last one failed: backup.yaml names the directory /does/not/exist, "), "{told}");
-    // Another server has another file: they do not take turns without end.
+    let told = poll_with(member, &recorder, &elsewhere, &mut last, now_s + 60).await.expect("looked").expect("told");
+    assert!(told.starts_with("the last one failed: the directory /does/not/exist in backup.yaml "), "{told}");
+    // Servers with different files must not keep triggering each other's backups.
     let theirs = Last { made_s: now_s + 70, tried_s: now_s + 70, schedule: json!(schedule), ..Last::default() };
     let text = serde_json::to_vec(&theirs).expect("JSON");
     member.as_server().expect("a server").store.txn(Txn::put(LAST_KEY, text)).await.expect("written");
-    assert_eq!(attend(member, &recorder, &elsewhere, &mut last, now_s + 80).await, Ok(None));
-    // As a server of an earlier version leaves it: the next one takes over, and makes none for that.
+    assert_eq!(poll_with(member, &recorder, &elsewhere, &mut last, now_s + 80).await, Ok(None));
+    // A record written by an older version does not trigger a backup.
     let text = json!({"madeS": now_s + 90, "triedS": now_s + 90, "failure": ""}).to_string();
     member.as_server().expect("a server").store.txn(Txn::put(LAST_KEY, text)).await.expect("written");
-    assert_eq!(attend(member, &recorder, &elsewhere, &mut Last::default(), now_s + 100).await, Ok(None));
+    assert_eq!(poll_with(member, &recorder, &elsewhere, &mut Last::default(), now_s + 100).await, Ok(None));
     n1.stop(true).await;
 }
 
@@ -177,8 +186,8 @@ async fn who_makes_none_tells_of_failures_also_after_a_clock_was_ahead() {
         let theirs = Last { made_s: tried_s, tried_s, failure: failure.to_owned(), ..Last::default() };
         let text = serde_json::to_vec(&theirs).expect("JSON");
         store.txn(Txn::put(LAST_KEY, text)).await.expect("written");
-        // The first time the clock of this server is ahead, too.
-        let said = attend(member, &recorder, &schedule, &mut last, tried_s).await.expect("looked");
+        // In the first round, this server's clock is ahead too.
+        let said = poll_with(member, &recorder, &schedule, &mut last, tried_s).await.expect("looked");
         assert_eq!(said.is_some_and(|why| why.starts_with("the last one failed: full")), told);
     }
     n1.stop(true).await;
@@ -190,7 +199,7 @@ async fn a_backup_that_lacked_something_is_made_as_soon_as_that_is_there() {
     let n1 = world.found("n1").await;
     let (store, key) = (n1.shared().as_server().expect("a server").store.clone(), SecretKey::random());
     eventually("Secrets are encrypted", || async {
-        // The server holds what its own file names, which is nothing.
+        // The server keeps only the keys in its own file, which lists none.
         store.hold_keys(vec![key.clone()]).await.expect("held");
         store.tell_keys().await.is_ok() && store.encrypt(vec!["/registry/secrets/".to_owned()]).await.is_ok()
     })
@@ -202,19 +211,19 @@ async fn a_backup_that_lacked_something_is_made_as_soon_as_that_is_there() {
     let (recorder, mut last) = (Recorder::start(member.registry().expect("a server").unasked()), Last::default());
     let (to, now_s) = (dir.0.join("backups"), now_s(&world.clock()));
     let schedule = Schedule::parse(&format!("to: {}\n", to.display())).expect("a schedule");
-    let told = attend(member, &recorder, &schedule, &mut last, now_s).await.expect("looked").expect("told");
+    let told = poll_with(member, &recorder, &schedule, &mut last, now_s).await.expect("looked").expect("told");
     assert!(told.contains(&format!("this server does not have the key {}", key.id())), "{told}");
     let store = &member.as_server().expect("a server").store;
     eventually("the key is back", || async {
         store.hold_keys(vec![key.clone()]).await.expect("held");
-        // What was opened once stays open.
+        // Values that were decrypted once stay readable.
         store.seal(ROOTS_KEY, Bytes::new()).is_ok()
     })
     .await;
-    let told = attend(member, &recorder, &schedule, &mut last, now_s + 10).await.expect("looked").expect("told");
-    assert!(told.contains("which is not there"), "{told}");
+    let told = poll_with(member, &recorder, &schedule, &mut last, now_s + 10).await.expect("looked").expect("told");
+    assert!(told.contains("in backup.yaml does not exist"), "{told}");
     fs::create_dir(&to).expect("made");
-    assert_eq!(attend(member, &recorder, &schedule, &mut last, now_s + 20).await, Ok(None));
+    assert_eq!(poll_with(member, &recorder, &schedule, &mut last, now_s + 20).await, Ok(None));
     assert!(to.join(name(&title(member), now_s + 20)).exists());
     n1.stop(true).await;
 }
@@ -230,16 +239,16 @@ async fn the_next_leader_begins_no_backup_beside_one_that_is_under_way() {
     let schedule = Schedule::parse(&format!("to: {}\n", to.display())).expect("a schedule");
     let store = &member.as_server().expect("a server").store;
     let mut words = store.watch(LAST_KEY.to_owned(), prefix_end(LAST_KEY), 0).expect("watched");
-    assert_eq!(attend(member, &recorder, &schedule, &mut Last::default(), now_s).await, Ok(None));
+    assert_eq!(poll_with(member, &recorder, &schedule, &mut Last::default(), now_s).await, Ok(None));
 
     let begun = words.next().await.expect("told").expect("told").events.swap_remove(0).kv.value;
     let begun: Last = serde_json::from_slice(&begun).expect("JSON");
     assert_eq!((begun.made_s, begun.tried_s, &*begun.maker), (0, now_s, "n1"));
-    // As if another server were at it, and then as if this one had been killed over it.
-    for (maker, later_s, backups) in [("n2", 60, 1), ("n2", BEGUN_S, 2), ("n1", 60, 3)] {
+    // First another server has a backup in progress, then this server was killed during one.
+    for (maker, later_s, backups) in [("n2", 60, 1), ("n2", IN_PROGRESS_S, 2), ("n1", 60, 3)] {
         let begun = Last { maker: maker.to_owned(), ..begun.clone() };
         write(store, &begun).await.expect("written");
-        let told = attend(member, &recorder, &schedule, &mut Last::default(), now_s + later_s).await;
+        let told = poll_with(member, &recorder, &schedule, &mut Last::default(), now_s + later_s).await;
         assert_eq!((told, fs::read_dir(&to).expect("read").count()), (Ok(None), backups), "{maker} after {later_s} s");
     }
     n1.stop(true).await;

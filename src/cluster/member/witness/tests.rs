@@ -1,4 +1,4 @@
-//! Servers and a witness, each a whole member: one is lost, and the others go on.
+//! Tests failover with complete in-process servers and a witness.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ async fn who_joins_on_a_full_disk_is_told_so_at_once() {
     let full = std::future::ready(StoreError::DiskFull { server: 1, reason: "no space".to_owned() });
     let joins = server::unless_full(&NodeDir("/c".into()), full, std::future::pending()).await;
     let why = joins.expect_err("full").to_string();
-    assert_eq!(why, "the disk of /c is full: a server needs 32 MiB there; make room, and start it again");
+    assert_eq!(why, "the disk of /c is full: a server needs 32 MiB there; free up space and start it again");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -32,7 +32,7 @@ async fn a_server_goes_on_with_a_witness_when_the_other_one_is_lost() {
     let why = world.start("w", TokenRole::Agent, None).await.err().expect("refused").to_string();
     assert!(why.contains("belongs to the witness w"), "{why}");
     let witness = start(None).await.expect("comes back");
-    // What an agent would ask. As one it would be given pods, and their Secrets.
+    // A witness must not open an agent session, which would give it pods and their Secrets.
     let call: SessionCall = serde_json::from_value(json!({"body": b"\"nodeLabels\""})).expect("a call");
     eventually("it is refused as a witness", || async {
         let leader = witness.shared.leases.status().borrow().leader.clone();
@@ -45,7 +45,7 @@ async fn a_server_goes_on_with_a_witness_when_the_other_one_is_lost() {
     let store = n2.shared().as_server().expect("a server").store.clone();
     n1.abort().await;
     eventually("n2 writes", || async { store.txn(Txn::put("/phalanx/test", "v")).await.is_ok() }).await;
-    // A new leader declares nobody lost before a majority has said that it follows.
+    // A new leader declares no node lost until a quorum has acknowledged it.
     let is_lost = || n2.shared().leases.leases().iter().any(|of| of.node == "n1" && of.state == LeaseState::Lost);
     eventually("the other one is lost", || async { is_lost() }).await;
     assert_eq!(witness.shared.status()["store"]["role"], "witness");

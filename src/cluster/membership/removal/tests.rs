@@ -1,4 +1,4 @@
-//! Whole members in this process that are removed, come back, or are interrupted while they join.
+//! Tests removal, rejoining and interrupted joins with complete in-process members.
 
 use std::task::Poll;
 
@@ -46,7 +46,7 @@ async fn a_machine_that_is_gone_leaves_its_name_to_the_next_and_cannot_come_back
     eventually("it is registered", || async { registered(&removal, "w1").await.is_some() }).await;
     assert!(refused(&removal, "w1").await.starts_with("w1 lives"));
     assert!(refused(&removal, "w9").await.contains("there is no member w9"));
-    assert!(refused(&removal, "n1").await.starts_with("n1 is the only server"));
+    assert!(refused(&removal, "n1").await.starts_with("n1 is the only voting server"));
 
     first.stop(true).await;
     lost(&removal, "w1").await;
@@ -75,7 +75,7 @@ async fn a_name_that_was_freed_by_a_clock_that_was_ahead_is_not_given_away_befor
     let first = world.start("w1", TokenRole::Agent, Some(&join)).await.expect("joins");
     let member = first.record().clone();
     first.stop(true).await;
-    // By a time zone.
+    // As with a wrong time zone.
     let ahead_s = now_s(&world.clock()) + 14 * 3_600;
     assert!(removal.membership.cast_out(&member, ahead_s).await.expect("written"));
     removal.membership.strike(&member).await.expect("written");
@@ -145,7 +145,8 @@ async fn a_server_that_is_gone_votes_no_more_and_another_takes_its_place() {
     eventually("three vote", || async { voters().len() == 3 }).await;
     assert!(!voters().contains(&gone), "its number is never given again");
 
-    // Who began the cluster may go as well. Others that come back read in their logs how everything began, and must not believe that it is so.
+    // The first server can be removed too. Restarting servers replay the initial membership from their logs, and must
+    // not take it as current.
     n1.stop(true).await;
     lost(&by_n2, "n1").await;
     by_n2.remove("n1", false).await.expect("removed");
@@ -162,7 +163,7 @@ async fn a_server_that_is_gone_votes_no_more_and_another_takes_its_place() {
     n2.stop(true).await;
 }
 
-/// Goes on with something for so many steps, and drops it then: what the end of the process leaves of it.
+/// Polls `work` for `steps` steps and then drops it, which simulates a crash at that point.
 pub async fn for_steps<T>(steps: usize, work: impl Future<Output = T>) -> Option<T> {
     let mut work = std::pin::pin!(work);
     let mut done = 0;
@@ -200,9 +201,9 @@ async fn a_server_that_is_interrupted_while_it_joins_goes_on_when_it_is_started_
     let n1 = world.found("n1").await;
     let join = token(&n1, TokenRole::Server, 1).await;
     let config = world.config("n2", TokenRole::Server, Some(&join));
-    // Let in, and ended before it had written down who it is.
+    // The server is admitted, and crashes before it saves its identity.
     let (node, _, _) = enroll::enter(&config, None, &world.clock()).await.expect("let in");
-    // The same with a store that nobody has heard of.
+    // The same, with a store that the cluster does not know about.
     config.dir.enter().expect("written");
     std::fs::create_dir_all(config.dir.store()).expect("made");
     std::fs::write(config.dir.store().join("identity.json"), "{").expect("torn");
@@ -230,7 +231,7 @@ async fn servers_that_were_let_in_and_never_came_can_be_removed_one_after_the_ot
     for name in ["n2", "n3"] {
         removal.remove(name, false).await.expect("removed");
     }
-    assert!(refused(&removal, "n1").await.starts_with("n1 is the only server"));
+    assert!(refused(&removal, "n1").await.starts_with("n1 is the only voting server"));
     n1.stop(true).await;
 }
 
@@ -280,7 +281,7 @@ async fn who_has_lost_the_number_of_its_boots_comes_back_and_an_older_copy_says_
     eventually("it says why", || async { kept_out().is_some() }).await;
     let why = kept_out().unwrap_or_default();
     assert!(why.ends_with(", see `phalanx node remove`") && why.contains("this is boot 3: "), "{why}");
-    // One that is started anew has seen no later boot.
+    // A restarted server has forgotten the later incarnation.
     server.stop(true).await;
     let server = world.start("n1", TokenRole::Server, None).await.expect("comes back");
     eventually("who is let in is not called kept out", || async { kept_out().is_none() }).await;

@@ -1,4 +1,4 @@
-//! Whole members in this process that get another authority at once, and who may hold that up.
+//! Tests CA replacement with complete in-process members.
 
 use super::*;
 use crate::member::Member;
@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 fn nobody_who_lives_is_left_behind_and_who_is_lost_only_if_somebody_says_so() {
     let judged = |answers: Vec<(&str, Answer)>, without_lost: bool| {
         let answers = answers.into_iter().map(|(name, answer)| (name.to_owned(), answer)).collect();
-        let waits = in_the_way(&answers, without_lost);
+        let waits = blockers(&answers, without_lost);
         waits.iter().map(|(name, why)| format!("{name}: {why}")).collect::<Vec<_>>().join("; ")
     };
     let follows = |others: &[&str]| Answer::Follows(others.iter().map(ToString::to_string).collect());
@@ -25,7 +25,7 @@ fn nobody_who_lives_is_left_behind_and_who_is_lost_only_if_somebody_says_so() {
         let unseen = "n1: it has not seen the new certificate of n2";
         assert_eq!(judged(with(follows(&[])), without_lost), unseen);
         assert_eq!(judged(with(Answer::Behind("why".into())), without_lost), format!("{unseen}; n2: why"));
-        let earlier = judged(with(Answer::Unknowing), without_lost);
+        let earlier = judged(with(Answer::Unsupported), without_lost);
         assert_eq!(earlier, format!("{unseen}; n2: it runs an earlier version"));
     }
 }
@@ -48,13 +48,13 @@ async fn another_authority_takes_over_at_once_and_no_connection_is_lost() {
 
     let refused = step(server, true, false).await.expect_err("one of them may have been stolen");
     assert!(refused.starts_with("gone: lost. ") && refused.contains("`phalanx node remove gone`"), "{refused}");
-    // No certificate of a node is enough for it.
+    // A node certificate does not authorize it.
     let refused = step(w1.shared(), true, true).await.expect_err("it has no authority");
     assert_eq!(refused, "w1 is an agent; ask a server");
     let order = Follow { roots_pem: String::new(), signing_pem: String::new(), as_of: 0 };
-    let asked = w1.shared().transport.ask("n1", MEMBERSHIP_PATH, &order, FOLLOW_DEADLINE).await;
+    let asked = w1.shared().transport.ask("n1", MEMBERSHIP_PATH, &order, FOLLOW_TIMEOUT).await;
     let refused = asked.expect_err("it is no server").to_string();
-    assert!(refused.starts_with("w1 is no server"), "{refused}");
+    assert!(refused.starts_with("w1 is not a server"), "{refused}");
 
     let trusted = |member: &Shared| member.me.credentials.trusted().borrow().to_string();
     let (old, dir) = (trusted(server), server.me.dir.0.clone());
@@ -87,17 +87,17 @@ async fn another_authority_takes_over_at_once_and_no_connection_is_lost() {
         }
     }
 
-    // An order that was on its way for long brings nothing back, and neither does a store that is not yet as far as it was.
+    // Neither a delayed request nor a lagging store brings the old root back.
     let late = Follow { roots_pem: format!("{old}{new}"), signing_pem: new.clone(), as_of: 1 };
-    let late = server.transport.ask("w1", MEMBERSHIP_PATH, &late, FOLLOW_DEADLINE).await;
+    let late = server.transport.ask("w1", MEMBERSHIP_PATH, &late, FOLLOW_TIMEOUT).await;
     let refused = late.expect_err("too late").to_string();
-    assert!(refused.contains("the cluster has other roots since it was asked for these"), "{refused}");
+    assert!(refused.contains("the cluster's roots have changed since this request"), "{refused}");
     server.me.credentials.learn_roots(roots_of_before, 1, &server.transport).expect("left alone");
     for member in [&n1, &w1] {
         assert_eq!(trusted(member.shared()), new);
     }
     assert_eq!(server.me.credentials.authority().expect("a server").cert_pem(), new);
-    // A server of an earlier version does not say as of when, and is believed. Whoever asks hears better.
+    // A request from an older version has no revision and is accepted. The next poll corrects the roots.
     let agent = w1.shared();
     let brought_back = agent.me.credentials.trust(&format!("{old}{new}"), 0, &agent.transport);
     assert!(brought_back.expect("taken"));
@@ -121,12 +121,12 @@ async fn another_authority_takes_over_at_once_and_no_connection_is_lost() {
     }
 }
 
-/// A busy machine may lose the agent for a moment.
+/// Starts the replacement. Retries, because the agent may be briefly lost under load.
 async fn begin(server: &Shared) {
     eventually("it begins", || async { step(server, true, false).await.is_ok() }).await;
 }
 
-/// Takes the next step, whatever it has to wait for.
+/// Waits until the next step has been taken.
 async fn go_on(server: &Shared) {
     eventually("it is one step further", || async {
         step(server, false, false).await.is_ok_and(|told| told["waits"].is_null())
@@ -139,7 +139,7 @@ async fn end(server: &Shared) {
         .await;
 }
 
-/// Of a server and an agent, which trust each other.
+/// Asserts that a server and an agent share a single root.
 async fn one_authority_is_left(server: &Member, agent: &Member) {
     end(server.shared()).await;
     let [own, others] = [server, agent].map(|member| member.shared().me.credentials.trusted().borrow().to_string());
@@ -198,7 +198,7 @@ async fn members_start_by_the_command_that_they_joined_by_also_after_another_aut
     assert_eq!(w1.record().index, index);
     w1.stop(true).await;
 
-    // Longer than its certificate.
+    // Outlasts the member's certificate.
     for _ in 0..4 {
         world.live(100, &[&n1]).await;
     }
@@ -222,7 +222,7 @@ async fn a_server_that_was_off_for_long_needs_nobody_although_its_token_is_of_an
     go_on(n1.shared()).await;
     eventually("the new one signs, and the old one is trusted", || async { signing() != old }).await;
     n1.stop(true).await;
-    // Longer than its certificate.
+    // Outlasts the server's certificate.
     world.live(400, &[]).await;
     world.start("n1", TokenRole::Server, Some(&before)).await.expect("comes back").stop(true).await;
 }

@@ -107,7 +107,7 @@ impl World {
     pub async fn live(&self, days: u64, members: &[&Member]) {
         self.pass(days);
         for member in members {
-            look(member);
+            check(member);
         }
         // Of a certificate that is renewed in time so much is left at least.
         let least = NODE_CERT_DAYS.unsigned_abs() * DAY / 2;
@@ -179,10 +179,10 @@ impl World {
 }
 
 /// Has a member look at the clock now.
-fn look(member: &Member) {
+fn check(member: &Member) {
     member.shared().transport.check_certificates();
     // One that is being restarted looks by itself.
-    let _ = member.system().named::<Renewal>("member/renewal").tell(Look);
+    let _ = member.system().named::<Renewal>("member/renewal").tell(Check);
 }
 
 pub async fn eventually<F: Future<Output = bool>>(what: &str, is: impl Fn() -> F) {
@@ -244,7 +244,7 @@ async fn a_worker_that_was_off_for_too_long_is_told_how_to_come_back_and_keeps_i
     let key = NodeRequest::generate().expect("key").accept(IssuedCertificate { chain_pem: String::new() });
     write_secret(&stolen.join("pki/node.key"), key.key_pem.as_bytes()).expect("written");
     let error = world.start("stolen/w1", TokenRole::Agent, Some(&join)).await.err().expect("refused").to_string();
-    assert!(error.contains("this machine does not show that it is the node w1"), "{error}");
+    assert!(error.contains("this machine cannot prove that it is the node w1"), "{error}");
 
     let worker = world.start("away/w1", TokenRole::Agent, Some(&join)).await.expect("comes back");
     assert_eq!(worker.record().index, index);
@@ -263,7 +263,7 @@ async fn who_has_lost_its_key_gets_another_where_the_authority_is_and_else_hears
     let pki = |node: &str| world.dir.path().join(node).join("pki");
     std::fs::remove_file(pki("w1").join("node.key")).expect("removed");
     let why = world.start("w1", TokenRole::Agent, Some(&join)).await.err().expect("refused").to_string();
-    assert!(why.contains("/node.key is damaged (it is missing); put back a copy of node.key and node.crt"), "{why}");
+    assert!(why.contains("/node.key is damaged (it is missing); restore a copy of node.key and node.crt"), "{why}");
 
     for damage in [None, Some("")] {
         let key = pki("n1").join("node.key");
@@ -273,7 +273,7 @@ async fn who_has_lost_its_key_gets_another_where_the_authority_is_and_else_hears
     }
     std::fs::remove_file(pki("n1").join("ca.key")).expect("removed");
     let why = world.start("n1", TokenRole::Server, None).await.err().expect("refused").to_string();
-    assert!(why.contains("/ca.key is damaged (it is missing); put back a copy of ca.key and ca.crt"), "{why}");
+    assert!(why.contains("/ca.key is damaged (it is missing); restore a copy of ca.key and ca.crt"), "{why}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -342,7 +342,7 @@ async fn a_clock_that_was_ahead_for_a_moment_locks_nobody_out() {
         eventually("clients take its certificate, and it takes theirs", || async {
             // Time goes on: what failed is tried again.
             world.clock.0.fetch_add(1, Ordering::SeqCst);
-            look(&server);
+            check(&server);
             let answer = world.ask(&dir, "GET", "/api/v1/namespaces", Value::Null).await;
             answer.is_ok_and(|(status, _)| status == 200)
         })
@@ -380,7 +380,7 @@ async fn a_node_gets_a_certificate_for_itself_alone_and_none_once_it_is_removed(
     let summary = transport.ask("n1", MEMBERSHIP_PATH, &SummaryRequest, SIGN_DEADLINE).await;
     for refused in [tree, summary] {
         let error = refused.expect_err("it names pods of another node").to_string();
-        assert!(error.contains("w1 is no server"), "{error}");
+        assert!(error.contains("w1 is not a server"), "{error}");
     }
     let raft = AddServer { transport: "127.0.0.1:1".into() };
     let error = transport.ask("n1", MEMBERSHIP_PATH, &raft, SIGN_DEADLINE).await.expect_err("no vote").to_string();
@@ -398,7 +398,7 @@ async fn a_node_gets_a_certificate_for_itself_alone_and_none_once_it_is_removed(
     assert!(error.contains("w1 is not a member of this cluster"), "{error}");
     // When time runs short, people hear of it.
     world.pass(280);
-    look(&worker);
+    check(&worker);
     world.live(0, &[&server]).await;
     let dir = server.shared().me.dir.0.clone();
     eventually("an event says that the certificate ends", || async {

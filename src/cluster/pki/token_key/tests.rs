@@ -1,4 +1,4 @@
-//! Whole members in this process whose tokens get another key, and who may ask for that.
+//! Tests token key replacement and its authorization with complete in-process members.
 
 use super::*;
 use crate::membership::roster::tell_where;
@@ -6,7 +6,7 @@ use crate::pki::renewal::tests::{World, eventually, token};
 use phalanx_objects::{Registry, TokenOrder};
 use phalanx_security::TokenRole;
 
-/// A token of the account that each namespace has. The controller that makes it may be late.
+/// Returns a token of the default service account, once its controller has created it.
 async fn given(registry: &Registry) -> String {
     let order = TokenOrder::default();
     eventually("the account is there", || async { registry.issue_token("default", "default", &order).await.is_ok() })
@@ -14,12 +14,12 @@ async fn given(registry: &Registry) -> String {
     registry.issue_token("default", "default", &order).await.expect("given").token
 }
 
-/// On a machine under load a member may be lost for a moment, and then nothing is changed.
+/// Under load a member may be briefly lost, which blocks the change.
 fn is_lost(why: &str) -> bool {
     why.contains(": lost. ")
 }
 
-/// What [`replace`] says that it has done, when all members live.
+/// Returns the result of [`replace`] once all members are alive.
 async fn replaced(server: &Shared, keep_s: u32) -> Value {
     let membership = server.as_server().expect("a server").membership();
     loop {
@@ -47,19 +47,19 @@ async fn another_key_signs_tokens_and_only_who_runs_a_server_may_ask_for_it() {
     let first = given(&registry).await;
     let published = || async { registry.token_keys().await.expect("told")["keys"].as_array().map(Vec::len) };
 
-    // No certificate of a node is enough for it, nor has a node the key.
+    // A node certificate does not authorize it, and an agent has no key.
     let refused = replace(w1.shared(), 0, true).await.expect_err("it has no keys");
     assert_eq!(refused, "w1 is an agent; ask a server");
     let news = TokenKeyNews { is_replaced: true };
-    let asked = w1.shared().transport.ask("n1", MEMBERSHIP_PATH, &news, HEAR_DEADLINE).await;
+    let asked = w1.shared().transport.ask("n1", MEMBERSHIP_PATH, &news, NOTIFY_TIMEOUT).await;
     let refused = asked.expect_err("it is no server").to_string();
-    assert!(refused.starts_with("w1 is no server"), "{refused}");
+    assert!(refused.starts_with("w1 is not a server"), "{refused}");
     assert!(registry.authenticate(&first).await.is_ok(), "nothing has changed");
 
     let done = replaced(server, 3_600).await;
     assert!(done["until"].is_string() && done["behind"] == json!({}), "{done}");
     let second = given(&registry).await;
-    // A registry of its own, as another server has.
+    // A separate registry stands in for another server.
     for knows in [&registry, &server.registry().expect("a server")] {
         for token in [&first, &second] {
             assert!(knows.authenticate(token).await.is_ok(), "copies count for an hour more");
@@ -77,7 +77,7 @@ async fn another_key_signs_tokens_and_only_who_runs_a_server_may_ask_for_it() {
     assert!(registry.authenticate(&third).await.is_ok());
     assert_eq!(published().await, Some(1));
 
-    // As one of an earlier version, which knows other messages alone.
+    // Simulates an older version, which does not know the message.
     w1.shared().transport.unserve(MEMBERSHIP_PATH);
     tell_where(&w1.shared().transport, w1.shared().roster.voters());
     eventually("it is found to be of an earlier version", || async {
@@ -89,7 +89,7 @@ async fn another_key_signs_tokens_and_only_who_runs_a_server_may_ask_for_it() {
     .await;
     assert!(registry.authenticate(&third).await.is_ok());
 
-    // It may have been stolen, and would be given the next key.
+    // A lost node may have been stolen, and would receive the new key.
     w1.stop(true).await;
     let membership = server.as_server().expect("a server").membership();
     eventually("it is lost", || async { membership.lost().await.expect("read") == ["w1"] }).await;
