@@ -1,8 +1,9 @@
-//! What supervision costs: tell, ask, start and restart of a supervised actor beside bare actix and a bare tokio task with a channel, all in
-//! one run. Each sample does [`OPERATIONS`] operations and waits until the last one has taken effect, so a time in us reads as ns each.
+//! Measures the cost of supervision: tell, ask, start and restart for a supervised actor, a bare actix actor, and a
+//! bare tokio task with a channel. Each sample performs [`OPERATIONS`] operations and waits for the last to take
+//! effect, so microseconds per sample equal nanoseconds per operation.
 //!
-//! Must never compare unlike things: all have a mailbox of the same bound where they have one, the same handler, and the same waiting.
-//! Run with `cargo bench -p phalanx-actors --bench actors`; what came out is in `benches/README.md`.
+//! All variants use the same mailbox bound (where they have one), the same handler and the same way of waiting. Run
+//! with `cargo bench -p phalanx-actors --bench actors`. Results are in `benches/README.md`.
 
 use divan::counter::ItemsCount;
 use divan::{Bencher, black_box};
@@ -12,13 +13,13 @@ use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::LocalSet;
 
-/// Operations of one sample. Fewer than a mailbox holds, so that no tell is refused.
+/// Operations per sample. Below the mailbox capacity, so that no tell is rejected.
 const OPERATIONS: u64 = 1_000;
-/// Messages that fit into a mailbox, in all that have a bound.
+/// The capacity of every bounded mailbox.
 const MAILBOX: usize = ours::MAILBOX_MESSAGES;
 
 fn main() {
-    // Panics are what is measured; printing them is not. Set before the actors' own hook, which hands on to this one.
+    // Measure panics, but not printing them. Must be set before the actors' hook, which chains to this one.
     std::panic::set_hook(Box::new(|_| {}));
     divan::main();
 }
@@ -29,7 +30,7 @@ fn items() -> ItemsCount {
 
 // ---- where it runs -----------------------------------------------------------------------------------------------------------
 
-/// One thread's runtime: who sends and who receives take turns on it, so wall time is processor time.
+/// A single-threaded runtime. Sender and receiver alternate on it, so wall time equals CPU time.
 struct Here {
     local: LocalSet,
     runtime: Runtime,
@@ -40,7 +41,7 @@ impl Here {
         Here { local: LocalSet::new(), runtime: runtime() }
     }
 
-    /// As a task among the actors, as an actor would run: `block_on` itself may look for I/O between two of its turns.
+    /// Runs the future as a task, like an actor. A future passed to `block_on` may cause extra I/O polls.
     fn run<T: 'static>(&self, future: impl Future<Output = T> + 'static) -> T {
         self.local
             .block_on(&self.runtime, self.local.spawn_local(future))
@@ -86,7 +87,7 @@ impl Drop for There {
 
 struct Counter(u64);
 struct Add(u64);
-/// Answers how much was added.
+/// Returns the sum.
 struct Sum;
 struct Panic;
 
@@ -132,7 +133,7 @@ async fn supervised(builder: ours::SystemBuilder) -> (ours::System, ours::Superv
 }
 
 mod bare {
-    //! An actix actor as its documentation writes it.
+    //! An actix actor, written as in the actix documentation.
 
     use super::{Add, Panic, Sum, black_box};
 
@@ -174,14 +175,14 @@ mod bare {
     }
 }
 
-/// What a bare task understands.
+/// The messages of a bare task.
 enum Letter {
     Add(u64),
     Sum(oneshot::Sender<u64>),
     Panic,
 }
 
-/// A bare task with a channel: the limit that any actor library stays above.
+/// A bare task with a channel: the lower bound for any actor library.
 fn task() -> (mpsc::Sender<Letter>, tokio::task::JoinHandle<()>) {
     let (sender, mut inbox) = mpsc::channel(MAILBOX);
     let task = tokio::task::spawn_local(async move {
@@ -207,7 +208,7 @@ async fn sum(task: &mpsc::Sender<Letter>) -> u64 {
 
 // ---- tell --------------------------------------------------------------------------------------------------------------------
 
-/// Messages without an answer, then one question whose answer proves that all were handled.
+/// Sends tells, then one ask whose reply proves that all were handled.
 #[divan::bench_group(sample_count = 2000)]
 mod tell {
     use super::*;
@@ -265,7 +266,7 @@ mod tell {
             told(bencher, &here, counter, supervised_round);
         }
 
-        /// While someone looks: each message is timed.
+        /// With an observer attached, which times every message.
         #[divan::bench]
         fn supervised_observed(bencher: Bencher) {
             let here = Here::new();
@@ -275,7 +276,7 @@ mod tell {
             told(bencher, &here, counter, supervised_round);
         }
 
-        /// Someone has looked, and does not any more.
+        /// After an observer has detached.
         #[divan::bench]
         fn supervised_no_longer_observed(bencher: Bencher) {
             let here = Here::new();
@@ -287,7 +288,7 @@ mod tell {
             told(bencher, &here, counter, supervised_round);
         }
 
-        /// As most of Phalanx does it: the path is looked up for each message.
+        /// With a path lookup for each message, as in most of Phalanx.
         #[divan::bench]
         fn supervised_by_path(bencher: Bencher) {
             let here = Here::new();
@@ -340,15 +341,14 @@ mod tell {
 
 // ---- look up -----------------------------------------------------------------------------------------------------------------
 
-/// Who runs at a path, asked by one thread and by two at once, each going through all actors of a large system. What each message to a
-/// [`ours::Named`] begins with.
+/// Path lookups in a large system, from one thread and from two. Every message to a [`ours::Named`] starts with one.
 #[divan::bench_group(sample_count = 2000, sample_size = 1)]
 mod lookup {
     use super::*;
     use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
     const ACTORS: usize = 10_000;
-    /// No divisor of the number of actors, so that neighbours in memory are not asked for one after the other.
+    /// Coprime to the number of actors, so that consecutive lookups are not adjacent in memory.
     const STEP: usize = 7_919;
 
     #[divan::bench(threads = [1, 2])]
@@ -374,7 +374,7 @@ mod lookup {
 
 // ---- ask ---------------------------------------------------------------------------------------------------------------------
 
-/// Questions one after another, each waiting for its answer.
+/// Sequential asks, each waiting for its reply.
 #[divan::bench_group(sample_count = 500)]
 mod ask {
     use super::*;
@@ -432,7 +432,7 @@ mod ask {
         }
     }
 
-    /// Two wake-ups of a sleeping thread each: what the kernel takes for them is most of it.
+    /// Each ask wakes a sleeping thread twice, so kernel time dominates.
     #[divan::bench_group(sample_count = 100)]
     mod other_thread {
         use super::*;
@@ -463,7 +463,7 @@ mod ask {
 
 // ---- start -------------------------------------------------------------------------------------------------------------------
 
-/// Starts, one after another, each waiting until the new actor is known to run. All live on; what a sample started is dropped unmeasured.
+/// Sequential starts, each waiting until the actor runs. Dropping the actors is not measured.
 #[divan::bench_group(sample_count = 200, sample_size = 1)]
 mod start {
     use super::*;
@@ -523,13 +523,13 @@ mod start {
 
 // ---- restart -----------------------------------------------------------------------------------------------------------------
 
-/// From the message that makes an actor panic to the first answer of its next incarnation. actix and tokio restart nothing: there the
-/// one who asked notices, and starts another by hand; the reference that others hold stays dead.
+/// The time from the message that causes a panic to the first reply of the restarted actor. With actix and tokio, the
+/// caller detects the panic and starts a replacement; other references stay dead.
 #[divan::bench_group(sample_count = 100)]
 mod restart {
     use super::*;
 
-    /// Says when it has started: whoever waits need not look again and again.
+    /// Signals each start, so that the benchmark need not poll.
     struct Announced(mpsc::UnboundedSender<()>);
 
     impl ours::Actor for Announced {
@@ -610,7 +610,7 @@ mod restart {
         });
     }
 
-    /// What Rust itself takes for a panic that is caught; a part of each of the others.
+    /// The cost of a caught panic alone, which all the other variants include.
     #[divan::bench]
     fn caught_panic_alone(bencher: Bencher) {
         bencher.counter(items()).bench_local(|| {

@@ -1,8 +1,8 @@
-//! What a supervised actor takes in memory, beside a bare actix actor and a bare tokio task with a channel.
+//! Measures the memory of a supervised actor, a bare actix actor, and a bare tokio task with a channel.
 //!
-//! Apart from `actors.rs`, because counting allocations costs time. Each sample starts [`ACTORS`] actors and keeps them; the table's
-//! `max alloc` counts what was asked for and lived at once, so a figure in kB reads as bytes each. Counted without what the
-//! allocator adds. Run with `cargo bench -p phalanx-actors --bench actors_memory`.
+//! This is separate from `actors.rs`, because counting allocations costs time. Each sample starts and keeps [`ACTORS`]
+//! actors. The `max alloc` column is the peak of requested bytes, without allocator overhead, so kB per sample equal
+//! bytes per actor. Run with `cargo bench -p phalanx-actors --bench actors_memory`.
 
 use divan::{AllocProfiler, Bencher};
 use phalanx_actors as ours;
@@ -12,7 +12,7 @@ use tokio::task::LocalSet;
 #[global_allocator]
 static ALLOCATOR: AllocProfiler = AllocProfiler::system();
 
-/// Actors of one sample.
+/// Actors per sample.
 const ACTORS: u64 = 1_000;
 
 fn main() {
@@ -55,7 +55,7 @@ fn here() -> Here {
     (LocalSet::new(), runtime)
 }
 
-/// With its place in the tree, its spec in the supervisor, its mailbox, and one message handled.
+/// Includes the tree entry, the child spec, the mailbox and one handled message.
 #[divan::bench(sample_count = 20, sample_size = 1)]
 fn supervised(bencher: Bencher) {
     bencher

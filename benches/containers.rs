@@ -1,9 +1,10 @@
-//! What a container costs from nothing to gone, beside runc and crun, from the same files in the same run: without a filter for system
-//! calls, and with one, as pods have. They take turns, with a pause: the kernel makes who comes right after another wait less.
+//! Measures the time to create, run and remove a container, compared with runc and crun on the same root file system,
+//! with and without a seccomp filter. The runtimes alternate with a pause in between, because the kernel is faster for
+//! a container that directly follows another.
 //!
-//! Needs root and Debian's `busybox-static`; `runc` and `crun` where they are to be compared. Run with
-//! `cargo bench -p phalanx --bench containers` on a machine that does nothing else; a number is how often each is run, and `PHALANX` another
-//! build of the program that holds the containers.
+//! Requires root and Debian's `busybox-static`; `runc` and `crun` are optional. Run with `cargo bench -p phalanx
+//! --bench containers` on an idle machine. A numeric argument sets the number of runs, and `PHALANX` selects another
+//! build as the shim.
 #[cfg(not(target_os = "linux"))]
 fn main() {
     println!("containers are Linux's");
@@ -27,7 +28,7 @@ mod linux {
     const BUSYBOX: &str = "/bin/busybox";
     const RUNS: usize = 50;
     const PAUSE: Duration = Duration::from_millis(30);
-    /// Where the C compiler's kernel headers have the names of all calls.
+    /// The kernel header that lists all system calls.
     const CALLS: &str = "/usr/include/x86_64-linux-gnu/asm/unistd_64.h";
 
     pub fn run() {
@@ -69,7 +70,7 @@ mod linux {
         }
     }
 
-    /// Lets pass what is not for administrators, as the usual profiles do.
+    /// A profile that allows all but administrative system calls, like the common defaults.
     fn filter() -> Value {
         const REFUSED: [&str; 8] =
             ["mount", "umount2", "reboot", "swapon", "swapoff", "kexec_load", "init_module", "bpf"];
@@ -124,7 +125,7 @@ mod linux {
             Self { runtime, pod, container }
         }
 
-        /// How long a container takes in a pod that is there, and with its pod.
+        /// Returns the time for a container in an existing pod, and the time including the pod.
         async fn run(&self) -> (Duration, Duration) {
             let whole = Instant::now();
             self.runtime.create_sandbox(self.pod.clone()).await.expect("a sandbox");
@@ -184,7 +185,7 @@ mod linux {
             std::fs::write(&file, config.to_string()).expect("written");
         }
 
-        /// `None`: it is not there, or refuses this machine.
+        /// Returns `None` if the runtime is not installed or fails on this machine.
         fn run(&self) -> Option<Duration> {
             let id = format!("phalanx-bench-{}", std::process::id());
             let began = Instant::now();

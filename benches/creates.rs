@@ -1,7 +1,9 @@
-//! What it costs to make an object: to read and check its body, and all the way through the registry into the store of one server.
+//! Measures the cost of creating an object: decoding and validation alone, and the full path through the registry into
+//! a single server's store.
 //!
-//! The server's log lies in memory where the system keeps files there, so that no disk is measured. Must never measure HTTP, other servers or
-//! controllers: that does `phalanx bench api`.
+//! The Raft log is on tmpfs if available, so that the disk is not measured. For HTTP, replication and controllers, use
+//! `phalanx bench api`. Run with `cargo bench -p phalanx-objects --bench creates` on an idle machine, or under `perf
+//! record -g`.
 //! Run with `cargo bench -p phalanx-objects --bench creates` on a machine that does nothing else, or under `perf record -g`.
 
 use std::path::Path;
@@ -15,12 +17,12 @@ use phalanx_store::store_of_one;
 use serde_json::{Value, json};
 
 const OBJECTS: usize = 20_000;
-/// How many are made at a time.
+/// The number of concurrent clients.
 const CLIENTS: usize = 64;
-/// Where files lie in memory.
+/// A tmpfs directory.
 const MEMORY: &str = "/dev/shm";
 
-/// Makes the object of this number.
+/// Builds the object with the given number.
 type Make = fn(usize) -> Value;
 
 fn main() {
@@ -77,7 +79,7 @@ async fn create(registry: &Registry, kind: &Arc<Kind>, bodies: &Arc<[Vec<u8>]>) 
     }
 }
 
-/// As `phalanx bench api` makes them.
+/// The same ConfigMap as in `phalanx bench api`.
 fn config_map(n: usize) -> Value {
     json!({"metadata": {"name": format!("object-{n:07}")}, "data": {"value": "x".repeat(256)}})
 }
@@ -89,7 +91,7 @@ fn pod(n: usize) -> Value {
     json!({"metadata": {"name": format!("pod-{n:07}"), "labels": {"app": "web"}}, "spec": {"containers": [container]}})
 }
 
-/// What time something takes, by the clock and of the processors.
+/// Measures wall time and CPU time.
 struct Meter {
     began: Instant,
     used: Option<Duration>,
@@ -104,14 +106,14 @@ impl Meter {
         let rate = OBJECTS as f64 / self.began.elapsed().as_secs_f64();
         let each = self.used.zip(used()).map(|(before, now)| (now - before).as_secs_f64() * 1e6 / OBJECTS as f64);
         let each = each.map_or_else(|| "?".to_owned(), |each| format!("{each:.1}"));
-        println!("{name:<10} {what:<17} {rate:>9.0} a second, {each:>6} us of processor each");
+        println!("{name:<10} {what:<17} {rate:>9.0} a second, {each:>6} us of CPU each");
     }
 }
 
-/// Processor time of this process, in hundredths of a second; none where the system does not say.
+/// Returns this process's CPU time, with a resolution of 10 ms, if the system reports it.
 fn used() -> Option<Duration> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // The name of the program may hold anything.
+    // The program name may contain spaces and parentheses.
     let fields = stat.rsplit_once(')')?.1.split_whitespace();
     let ticks: u64 = fields.skip(11).take(2).filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
     Some(Duration::from_millis(10 * ticks))

@@ -1,7 +1,6 @@
-//! What it costs to find a node for a pod, in the scheduler's core alone: without store, watches and bindings.
+//! Measures the time to place a pod in the scheduler's single-threaded core, without the store, watches or bindings.
 //!
-//! Must never start anything: it calls a pure function in one thread.
-//! Run with `cargo bench -p phalanx-scheduler --bench scheduler` on a machine that does nothing else.
+//! Run with `cargo bench -p phalanx-scheduler --bench scheduler` on an idle machine.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +10,7 @@ use serde_json::{Value, json};
 
 const NODES: usize = 5_000;
 const PODS: usize = 10_000;
-/// Pods of one owner come one after another.
+/// Pods of one owner are scheduled consecutively.
 const PODS_OF_AN_OWNER: usize = 200;
 const ROUNDS: usize = 5;
 
@@ -59,7 +58,7 @@ fn main() {
     measure("that fit nowhere", &nodes, |_| asking("100"));
 }
 
-/// In three zones; some with taints, some with faster disks.
+/// Nodes are spread over three zones. Some have taints, and some have SSDs.
 fn node(n: usize) -> Node {
     let name = format!("node-{n:04}");
     let zone = format!("zone-{}", n % 3);

@@ -1,7 +1,7 @@
-//! What services cost in the kernel's packet filter: to load all of them, to change one, and to connect to the last of them.
+//! Measures the cost of Services in nftables: loading all of them, changing one, and connecting to the last.
 //!
-//! Must never touch the machine's own network: it runs in a namespace of its own, which needs root, and the program `ip`.
-//! Run with `cargo bench -p phalanx-network --bench services` on a machine that does nothing else.
+//! Runs in its own network namespace, which requires root and `ip`. Run with `cargo bench -p phalanx-network --bench
+//! services` on an idle machine.
 #[cfg(not(target_os = "linux"))]
 fn main() {
     println!("nftables is Linux's");
@@ -22,17 +22,17 @@ mod linux {
     use phalanx_network::services::{ServiceFilter, ServiceFilterConfig};
     use phalanx_network::{ClusterNetwork, Protocol, ServicePort, ServiceTable};
 
-    /// How many services are there at once.
+    /// The numbers of Services to measure.
     const SERVICES: [u32; 3] = [10, 1_000, 10_000];
     const ENDPOINTS: u32 = 3;
-    /// How often one service changes, and how often a client connects.
+    /// The numbers of changes and of connections to measure.
     const CHANGES: usize = 50;
     const CONNECTS: usize = 2_000;
     /// The only endpoint that exists: this machine.
     const ENDPOINT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(10, 244, 1, 2)), 8080);
 
     pub fn run() {
-        // The namespace of this thread only; what it starts inherits it.
+        // Applies to this thread, and to the threads and processes that it starts.
         unshare(CloneFlags::CLONE_NEWNET).expect("root, for a network namespace");
         for args in ["link set lo up", "address add 10.244.1.2/32 dev lo", "route add default dev lo"] {
             assert!(Command::new("ip").args(args.split(' ')).status().expect("ip").success(), "ip {args}");

@@ -1,9 +1,9 @@
-//! What a bulk stream costs its neighbours on the same connection: how long control tells, small asks and datagrams take while a
-//! stream of gigabytes runs at full speed, beside the same with nothing else under way, all in one run and over loopback.
+//! Measures how a bulk stream affects other traffic on the same connection: the latency of control tells, small asks
+//! and datagrams over loopback, with and without streams at full speed.
 //!
-//! Must never measure with the bulk standing still: how fast it was is in the table. Both nodes, and who writes and reads the
-//! bulk, share the machine's processors, so ratios say more than times.
-//! Run with `cargo bench -p phalanx-transport --bench transport_backpressure`; what came out is in `benches/README.md`.
+//! The table includes the bulk throughput, to show that the streams did not stall. Both nodes share the machine's CPUs,
+//! so ratios are more meaningful than absolute times. Run with `cargo bench -p phalanx-transport --bench
+//! transport_backpressure`. Results are in `benches/README.md`.
 
 use std::{
     net::SocketAddr,
@@ -27,13 +27,13 @@ use tokio::{
 
 /// How long each load is measured.
 const MEASURED: Duration = Duration::from_secs(4);
-/// After it has begun, a load runs so long before it is measured: QUIC's window opens first.
+/// The time for QUIC's congestion window to open before the measurement.
 const WARM_UP: Duration = Duration::from_secs(1);
 /// A probe of each kind is sent this often.
 const PROBE_EVERY: Duration = Duration::from_millis(2);
-/// What the bulk is written in.
+/// The size of each bulk write.
 const PIECE_BYTES: usize = 64 << 10;
-/// An ask that takes longer is lost.
+/// The timeout of an ask.
 const DEADLINE: Duration = Duration::from_secs(10);
 
 /// When it was sent, in nanoseconds since the run began.
@@ -59,7 +59,7 @@ async fn run() {
     let (datagram, mut datagrams) = mpsc::unbounded_channel();
     let nanos = move || u64::try_from(clock.elapsed().as_nanos()).unwrap_or(u64::MAX);
     b.serve::<Sent, _, _>("probe", move |_, Sent(at)| {
-        // Nobody is listening between two loads.
+        // Between two loads, the samples are discarded.
         let _ = control.send(nanos() - at);
         async move { Ok(at) }
     });
@@ -73,7 +73,7 @@ async fn run() {
         node.serve_stream("bulk", move |_, _, send, mut recv| {
             let read = read.clone();
             async move {
-                // Dropped, it would break the stream off.
+                // Dropping it would reset the stream.
                 let _send = send;
                 let mut buffer = vec![0; PIECE_BYTES];
                 while let Ok(n @ 1..) = recv.read(&mut buffer).await {
@@ -108,7 +108,7 @@ async fn run() {
         for writer in writers {
             writer.await.expect("no panic");
         }
-        // What is still on its way is soon there.
+        // Wait for the probes in flight.
         sleep(Duration::from_millis(200)).await;
         let drain = |from: &mut mpsc::UnboundedReceiver<u64>| {
             let mut all = vec![];
@@ -120,23 +120,23 @@ async fn run() {
         let (mut tells, mut grams) = (drain(&mut controls), drain(&mut datagrams));
         let lost = sent - grams.len();
         assert_eq!((tells.len(), asks.len()), (sent, sent), "no control tell and no ask is lost");
-        let figures = [&mut tells, &mut asks, &mut grams].map(|nanos| Metrics::of(nanos));
+        let results = [&mut tells, &mut asks, &mut grams].map(|nanos| Metrics::of(nanos));
         println!(
             "{name:<26}{:>9.0}  {:>26}  {:>26}  {:>26}  {lost:>4}/{sent}",
             per_second / 1e6,
-            figures[0].show(),
-            figures[1].show(),
-            figures[2].show()
+            results[0].show(),
+            results[1].show(),
+            results[2].show()
         );
         match &idle {
-            None => idle = Some(figures),
+            None => idle = Some(results),
             Some(idle) => {
                 let times = |i: usize| {
                     format!(
                         "{:.1} / {:.1} / {:.1}",
-                        figures[i].0 / idle[i].0,
-                        figures[i].1 / idle[i].1,
-                        figures[i].2 / idle[i].2
+                        results[i].0 / idle[i].0,
+                        results[i].1 / idle[i].1,
+                        results[i].2 / idle[i].2
                     )
                 };
                 println!(
@@ -169,7 +169,7 @@ impl Metrics {
     }
 }
 
-/// Writes until it is told to stop.
+/// Writes until `stop` is set.
 async fn bulk(from: Transport, to: &'static str, stop: Arc<AtomicBool>) {
     let (mut send, _recv) = from.open_stream(to, "bulk", Bytes::new()).await.expect("served");
     let piece = vec![7; PIECE_BYTES];
@@ -179,10 +179,10 @@ async fn bulk(from: Transport, to: &'static str, stop: Arc<AtomicBool>) {
     send.finish().await.expect("read to the end");
 }
 
-/// Sends probes for a while; gives the asks' times and how many of each kind were sent.
+/// Sends probes for [`MEASURED`]. Returns the ask latencies and the number of probes of each kind.
 async fn probe(from: &Transport, nanos: impl Fn() -> u64 + Copy + Send + 'static) -> (Vec<u64>, usize) {
     let mut ticks = interval(PROBE_EVERY);
-    // On time again at once when a tick was late: what is late is what is measured.
+    // Do not send a burst of probes after a late tick.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let end = Instant::now() + MEASURED;
     let mut asks = tokio::task::JoinSet::new();

@@ -1,9 +1,8 @@
-//! How long a node takes to find who serves a path, asked by one thread and by two at once among many paths. Each sample asks
-//! [`OPERATIONS`] times, so a time in us reads as ns each.
+//! Measures the lookup of a path's handler among many paths, from one thread and from two. Each sample performs
+//! [`OPERATIONS`] lookups, so microseconds per sample equal nanoseconds per lookup.
 //!
-//! Must never deliver anything: the messages are of a type that nobody takes there, so that they end where they were looked up. What else a
-//! tell begins with, its encoding, is a part of each figure.
-//! Run with `cargo bench -p phalanx-transport --bench transport_lookup`; what came out is in `benches/README.md`.
+//! No handler accepts the message type, so nothing is delivered. The times include encoding the message. Run with
+//! `cargo bench -p phalanx-transport --bench transport_lookup`. Results are in `benches/README.md`.
 
 use std::{
     net::SocketAddr,
@@ -16,10 +15,10 @@ use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, 
 use rustls::pki_types::PrivateKeyDer;
 use serde::{Deserialize, Serialize};
 
-/// Look-ups of one sample.
+/// Lookups per sample.
 const OPERATIONS: usize = 1_000;
 const PATHS: usize = 10_000;
-/// No divisor of the number of paths, so that neighbours in memory are not asked for one after the other.
+/// Coprime to the number of paths, so that consecutive lookups are not adjacent in memory.
 const STEP: usize = 7_919;
 
 #[derive(Serialize, Deserialize)]
@@ -30,7 +29,7 @@ impl Remote for Served {
     type Reply = ();
 }
 
-/// What no path takes.
+/// A message that no path accepts.
 #[derive(Serialize, Deserialize)]
 struct Unserved;
 
@@ -59,7 +58,7 @@ fn among_10_000(bencher: Bencher) {
     });
 }
 
-/// A node of its own cluster, with certificates made for the run.
+/// Starts a single node with generated certificates.
 fn node(name: &str) -> Transport {
     let mut params = CertificateParams::new(vec![]).expect("no names");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

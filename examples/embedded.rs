@@ -1,4 +1,4 @@
-//! A three-node cluster inside this program: apply, watch, wait, lose a node, look again.
+//! Runs a three-node cluster in this process, and shows that writes and watches continue after the leader is killed.
 //!
 //!     cargo run --example embedded
 
@@ -21,7 +21,7 @@ fn colour(map: &ConfigMap) -> Option<&str> {
     map.data.as_ref()?.get("colour").map(String::as_str)
 }
 
-/// The next colour that the watch shows: the namespace has other ConfigMaps, too.
+/// Returns the next color from the watch, skipping the namespace's other ConfigMaps.
 async fn seen(changes: &mut Watch<ConfigMap>) -> Result<String, Box<dyn std::error::Error>> {
     while let Some(event) = changes.next().await.transpose()? {
         if let WatchEvent::Added(map) | WatchEvent::Modified(map) = event
@@ -46,7 +46,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     cluster.kill_node(&leader).await?;
     println!("{leader} was killed");
 
-    // The other two elect a leader meanwhile; watch and calls go on there.
+    // The other two nodes elect a new leader. The watch and the requests fail over automatically.
     cluster.apply(&settings("green")).await?;
     println!("{} leads now", cluster.leader().await?);
     println!("seen: {}", seen(&mut changes).await?);

@@ -1,11 +1,12 @@
-//! An operator on kube-rs' own `Controller`: each `Page` becomes a ConfigMap that a web server can mount, and a file outside of the cluster.
-//! `operator.yaml` has the kind, and the operator's account with its role.
+//! An operator built on the `Controller` of kube-rs. It publishes each `Page` as a ConfigMap that a web server can
+//! mount, and as a file outside the cluster. `operator.yaml` defines the CRD, and the operator's service account and
+//! role.
 //!
-//!     cargo run --example operator           # shows it: a cluster within this program runs it in a pod, with that account's rights
-//!     cargo run --example operator -- run    # works for the cluster of your kubeconfig; in a pod, for that pod's cluster
+//!     cargo run --example operator           # demo: runs the operator in a pod of an embedded cluster
+//!     cargo run --example operator -- run    # runs against your kubeconfig's cluster, or in-cluster in a pod
 //!
-//! A page owns its ConfigMap, which goes with it. Files have no owner in the cluster: those a finalizer takes away. `kube_runtime` is what the
-//! crate `kube` has as `kube::runtime`, with its feature `runtime`.
+//! A page owns its ConfigMap, so the garbage collector deletes that. A finalizer deletes the file. `kube_runtime` is
+//! the crate that `kube` re-exports as `kube::runtime` with its `runtime` feature.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -32,12 +33,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 const MANIFEST: &str = include_str!("operator.yaml");
-/// Its account, its pod, and the owner of the fields that it writes.
+/// The name of the operator's service account, pod and field manager.
 const NAME: &str = "page-operator";
 const MANAGED: &str = "app.kubernetes.io/managed-by";
-/// No page goes before the operator has taken this off.
+/// Keeps a page from being deleted until its file has been removed.
 const FINALIZER: &str = "example.phalanx.dev/published";
-/// After something has failed.
+/// The delay before a failed reconciliation is retried.
 const AGAIN: Duration = Duration::from_secs(1);
 const WITHIN: Duration = Duration::from_secs(30);
 
@@ -67,13 +68,13 @@ fn pages() -> ApiResource {
     ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk("example.phalanx.dev", "v1", "Page"), "pages")
 }
 
-/// Where a page is published: in the folder that `SITE` names.
+/// Returns the path of a page's file, in the directory `$SITE`.
 fn file(page: &Page) -> PathBuf {
     let site = std::env::var_os("SITE").map_or_else(|| std::env::temp_dir().join("pages"), PathBuf::from);
     site.join(format!("{}.{}.html", page.namespace().unwrap_or_default(), page.name_any()))
 }
 
-/// Makes the ConfigMap and the file of a page be what the page says. Doing it twice does no more than once.
+/// Updates a page's ConfigMap and file to match its spec. Idempotent.
 async fn publish(client: &Client, page: &Page) -> Result<Action, Failure> {
     let (resource, namespace, name) = (pages(), page.namespace().unwrap_or_default(), page.name_any());
     let text = page.spec.text.replace('&', "&amp;").replace('<', "&lt;");
@@ -104,7 +105,7 @@ async fn publish(client: &Client, page: &Page) -> Result<Action, Failure> {
     Ok(Action::await_change())
 }
 
-/// What the garbage collector cannot do when a page goes.
+/// Removes the file of a deleted page, which the garbage collector cannot do.
 async fn withdraw(page: &Page) -> Result<Action, Failure> {
     match tokio::fs::remove_file(file(page)).await {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
@@ -129,7 +130,7 @@ fn again(_page: Arc<Page>, _error: &FinalizerError<Failure>, _client: Arc<Client
     Action::requeue(AGAIN)
 }
 
-/// Works until it is asked to end.
+/// Runs the controller until the process receives a signal.
 async fn run() -> Result<(), Box<dyn Error>> {
     let client = Client::try_default().await?;
     let all: Api<Page> = Api::all_with(client.clone(), &pages());
@@ -142,7 +143,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
         .for_each(|done| async move {
             match done {
                 Ok((page, _)) => println!("looked after {page}"),
-                // It has gone meanwhile.
+                // The page has been deleted in the meantime.
                 Err(controller::Error::ObjectNotFound(_)) => {}
                 Err(error) => eprintln!("{error}"),
             }
@@ -151,7 +152,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// A kubeconfig with the rights of the operator's account and no others.
+/// Returns a kubeconfig with only the permissions of the operator's service account.
 async fn of_account(cluster: &Cluster) -> Result<Kubeconfig, Box<dyn Error>> {
     let accounts: Api<ServiceAccount> = Api::namespaced(cluster.client().await?, "default");
     let wanted = TokenRequest { spec: Some(TokenRequestSpec::default()), ..TokenRequest::default() };
@@ -164,8 +165,8 @@ async fn of_account(cluster: &Cluster) -> Result<Kubeconfig, Box<dyn Error>> {
     Ok(kubeconfig)
 }
 
-/// The operator's pod. Its container is a plain process of this program, which is told where the cluster is. One that has an image and files of its
-/// own needs no `KUBECONFIG`: its account's token lies where every client looks for it.
+/// Returns the operator's pod, which runs this program as a plain process. A pod with a real image needs no
+/// `KUBECONFIG`, because its service account token is mounted at the standard path.
 fn pod(program: &Path, kubeconfig: &Path, site: &Path) -> Value {
     let env = json!([{"name": "KUBECONFIG", "value": kubeconfig}, {"name": "SITE", "value": site}]);
     let container = json!({"name": "operator", "image": "none", "command": [program, "run"], "env": env});
@@ -217,7 +218,7 @@ async fn show() -> Result<(), Box<dyn Error>> {
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
-    // This program also holds the pod's process.
+    // This program is also the shim of the operator's pod.
     run_shim_if_invoked();
     let runtime = tokio::runtime::Runtime::new()?;
     match std::env::args().nth(1).as_deref() {

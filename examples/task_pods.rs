@@ -1,4 +1,4 @@
-//! Pods whose containers are functions of this program. One of them panics; its supervisor starts it anew.
+//! Runs async functions as containers. One of them panics and is restarted by its supervisor.
 //!
 //!     cargo run --example task_pods
 

@@ -1,4 +1,5 @@
-//! Phalanx's whole Kubernetes API, for a column beside the two stores: a cluster of three servers by `phalanx up`, measured by `phalanx bench api`.
+//! Measures Phalanx's full Kubernetes API for an extra column: runs `phalanx bench api` against three servers of
+//! `phalanx up`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,12 +11,12 @@ use tokio::process::Command;
 use crate::cluster::SERVERS;
 use crate::table::Column;
 
-/// Watchers begin so many at a time.
+/// The number of watchers that start concurrently.
 const BEGINNERS: usize = 64;
 /// As many objects as a single client makes in a few seconds.
 const OBJECTS_OF_ONE: usize = 1_000;
 
-/// A cluster that ends with this.
+/// A cluster that is stopped on drop.
 struct Up<'a> {
     program: &'a Path,
     dir: PathBuf,
@@ -40,7 +41,7 @@ impl Up<'_> {
         let servers = SERVERS.to_string();
         command.args(["up", "--detach", "--runtime", "process", "--nodes", servers.as_str()]);
         command.args(["--servers", servers.as_str(), "--dir"]);
-        // What it says is for people: the table alone goes to the standard output.
+        // Discard its output, so that stdout has only the table.
         let status = command.arg(&self.dir).stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true).status();
         match status.await {
             Ok(status) if status.success() => Ok(()),
@@ -49,7 +50,7 @@ impl Up<'_> {
         }
     }
 
-    /// What `phalanx bench api` says.
+    /// Runs `phalanx bench api` and returns its results.
     async fn bench(&self, objects: usize, clients: usize, watchers: u32) -> Result<Value, String> {
         let numbers = [
             ("--objects", objects.to_string()),
@@ -70,7 +71,7 @@ impl Up<'_> {
     }
 }
 
-/// Starts a cluster below `folder`, measures it and ends it.
+/// Starts a cluster in `folder`, measures it and stops it.
 pub async fn column(
     program: &Path,
     folder: &Path,
@@ -80,10 +81,10 @@ pub async fn column(
 ) -> Result<Column, String> {
     let up = Up { program, dir: folder.join("api") };
     up.start().await?;
-    let mut figures = BTreeMap::new();
+    let mut results = BTreeMap::new();
     let mut note = |name: String, rows: &Value, place: &str| match rows.pointer(place).and_then(Value::as_f64) {
         Some(figure) => {
-            figures.insert(name, figure);
+            results.insert(name, figure);
             Ok(())
         }
         None => Err(format!("`phalanx bench api` does not say {place}")),
@@ -97,5 +98,5 @@ pub async fn column(
     let rows = up.bench(BEGINNERS, BEGINNERS, watchers).await?;
     note("event-p50".to_owned(), &rows, "/event/p50_ms")?;
     note("event-p99".to_owned(), &rows, "/event/p99_ms")?;
-    Ok(Column { title: "Phalanx's whole Kubernetes API, HTTPS".to_owned(), figures })
+    Ok(Column { title: "Phalanx's whole Kubernetes API, HTTPS".to_owned(), results })
 }

@@ -1,4 +1,4 @@
-//! What is asked of either store: the same questions, each over the store's own protocol and one connection to each server.
+//! The operations that both stores perform, each over its own protocol with one connection per server.
 
 use std::time::Instant;
 
@@ -7,16 +7,16 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-/// Events that may wait to be counted; further ones wait on their way.
+/// The capacity of the event queue. A full queue applies backpressure.
 pub const EVENTS_MAX: usize = 4_096;
 
-/// What a server says of itself.
+/// A server's Raft status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
-    /// Its number in Raft.
+    /// The server's Raft ID.
     pub id: u64,
     pub leader: Option<u64>,
-    /// How far in the log it is.
+    /// The last applied log index.
     pub applied: u64,
 }
 
@@ -28,9 +28,9 @@ pub trait Client: Send + Sync + 'static {
 
     async fn state(&self, server: usize) -> Result<State, String>;
 
-    /// Has the leader give its office to the server of this number in Raft.
+    /// Transfers leadership to the server with the Raft ID `to`.
     async fn hand_over(&self, leader: usize, to: u64) -> Result<(), String>;
 
-    /// Begins so many watches of one key. Each tells when it has heard of a change, for as long as somebody listens.
+    /// Starts `watchers` watches of one key. The receiver yields the arrival time of each event.
     async fn watch(&self, server: usize, key: String, watchers: u32) -> Result<mpsc::Receiver<Instant>, String>;
 }

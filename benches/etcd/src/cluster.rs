@@ -1,6 +1,6 @@
-//! Three servers of one store, as processes of this machine.
+//! Runs three servers of one store as local processes.
 //!
-//! Must never leave one behind: they are killed when this is dropped, and by the kernel when this program's main thread is gone (`setpriv`).
+//! The servers are killed on drop, or by the kernel when this program's main thread exits (`setpriv`).
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -15,17 +15,17 @@ use std::time::{Duration, Instant};
 use crate::client::{Client, State};
 use crate::table::Column;
 
-/// Of each store.
+/// The number of servers per store.
 pub const SERVERS: usize = 3;
-/// Where free ports are looked for: below those that the system gives to connections, one of which could else have a server's port by the time
-/// that the server comes back.
+/// The range to search for free ports. It is below the ephemeral range, so that no connection takes a server's port
+/// during a restart.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
-/// Longest wait for servers that are to agree.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout for the servers to agree on a leader.
+const AGREE_TIMEOUT: Duration = Duration::from_secs(60);
 const ANSWER_MAX: Duration = Duration::from_secs(1);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The command line of a server (counted from 0), and of which start (counted from 1, and never the same).
+/// Builds a server's command line from its index (from 0) and a unique start number (from 1).
 pub type Launch = Box<dyn Fn(usize, u64) -> Vec<OsString>>;
 
 pub struct Cluster {
@@ -33,34 +33,34 @@ pub struct Cluster {
     pub client: Arc<dyn Client>,
     /// Writes so far.
     pub written: Arc<AtomicU64>,
-    pub figures: BTreeMap<String, f64>,
+    pub results: BTreeMap<String, f64>,
     launch: Launch,
-    /// What the servers say.
+    /// The directory of the servers' logs.
     logs: PathBuf,
     starts: u64,
     servers: [Option<Running>; SERVERS],
 }
 
-/// A process that ends with this.
+/// A process that is killed on drop.
 struct Running(Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // Either fails only when it has ended before.
+        // Both fail only if the process has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// What a server has in memory.
+/// A server's memory usage.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Memory {
-    /// Its own, without what the kernel has of files anyway.
+    /// Anonymous memory, without mapped files.
     pub own_mib: f64,
     pub resident_mib: f64,
 }
 
-/// So many ports that nobody has.
+/// Returns `count` free ports.
 pub fn ports(count: usize) -> Result<Vec<u16>, String> {
     let is_free = |port: &u16| {
         let at = (Ipv4Addr::LOCALHOST, *port);
@@ -70,19 +70,19 @@ pub fn ports(count: usize) -> Result<Vec<u16>, String> {
     if free.len() < count { Err("this machine has no free ports".to_owned()) } else { Ok(free) }
 }
 
-/// How a server is called.
+/// Returns a server's name.
 pub fn name(server: usize) -> String {
     format!("s{}", server + 1)
 }
 
 impl Cluster {
-    /// Of servers that are started by [`Cluster::start_all`]. What they say is kept in `folder`.
+    /// Creates a cluster that logs to `folder`. [`Cluster::start_all`] starts its servers.
     pub fn new(title: String, folder: &Path, client: Arc<dyn Client>, launch: Launch) -> Cluster {
         Cluster {
             title,
             client,
             written: Arc::default(),
-            figures: BTreeMap::new(),
+            results: BTreeMap::new(),
             launch,
             logs: folder.to_owned(),
             starts: 0,
@@ -94,9 +94,9 @@ impl Cluster {
         (0..SERVERS).try_for_each(|server| self.start(server))
     }
 
-    /// Starts a server, again if need be. Only to be called on the main thread, with which it ends.
+    /// Starts or restarts a server. Call only on the main thread, because the server dies with the calling thread.
     pub fn start(&mut self, server: usize) -> Result<(), String> {
-        // The last one has let go of its files and its port before the next begins.
+        // Wait until the previous process has released its files and port.
         self.servers[server] = None;
         self.starts += 1;
         let log = File::options().create(true).append(true).open(self.log(server));
@@ -110,7 +110,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// SIGKILL. Returns before it is dead.
+    /// Sends SIGKILL, without waiting for the exit.
     pub fn kill(&mut self, server: usize) -> Result<(), String> {
         let running = self.servers[server].as_mut().ok_or("it does not run")?;
         running.0.kill().map_err(|error| format!("cannot kill {}: {error}", name(server)))
@@ -120,7 +120,7 @@ impl Cluster {
         self.logs.join(format!("{}.log", name(server)))
     }
 
-    /// Waits until all servers follow one leader and have applied the same; gives the leader.
+    /// Waits until all servers follow one leader and have applied the same entries. Returns the leader.
     pub async fn whole(&mut self) -> Result<usize, String> {
         let begun = Instant::now();
         loop {
@@ -133,11 +133,11 @@ impl Cluster {
                     return Err(format!("{}: {} ended: {status}{}", self.title, name(server), self.last_words(server)));
                 }
             }
-            if begun.elapsed() > PATIENCE {
-                let (title, waited, said) = (&self.title, PATIENCE.as_secs(), self.last_words(0));
+            if begun.elapsed() > AGREE_TIMEOUT {
+                let (title, waited, said) = (&self.title, AGREE_TIMEOUT.as_secs(), self.last_words(0));
                 return Err(format!("{title}: the servers do not agree on a leader for {waited} s{said}"));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -150,14 +150,14 @@ impl Cluster {
         leader(&states)
     }
 
-    /// The last line that a server has said, for an error.
+    /// Returns a server's last log line, for an error message.
     fn last_words(&self, server: usize) -> String {
         let said = std::fs::read(self.log(server)).unwrap_or_default();
         let said = String::from_utf8_lossy(&said);
         said.lines().last().map(|line| format!("; it said: {line}")).unwrap_or_default()
     }
 
-    /// The mean of the servers.
+    /// Returns the mean memory usage of the servers.
     pub fn memory(&self) -> Result<Memory, String> {
         let mut sum = Memory { own_mib: 0.0, resident_mib: 0.0 };
         for running in self.servers.iter().flatten() {
@@ -170,13 +170,13 @@ impl Cluster {
         Ok(sum)
     }
 
-    /// Ends the servers; gives what was measured.
+    /// Stops the servers and returns the results.
     pub fn end(self) -> Column {
-        Column { title: self.title, figures: self.figures }
+        Column { title: self.title, results: self.results }
     }
 }
 
-/// Who leads, if all say the same and none is behind.
+/// Returns the leader, if all servers agree on it and none lags.
 fn leader(states: &[State]) -> Option<usize> {
     let first = states.first()?;
     let is_one = states.iter().all(|state| (state.leader, state.applied) == (first.leader, first.applied));

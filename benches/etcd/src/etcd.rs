@@ -1,6 +1,6 @@
-//! etcd: its program with its defaults, and as much of its protocol as is needed here (`rpc.proto`, gRPC without encryption).
+//! Runs etcd with its defaults, and implements the needed subset of its protocol (`rpc.proto`, plaintext gRPC).
 //!
-//! Messages name only the fields that are used; what else comes is skipped, as Protocol Buffers promise.
+//! The messages declare only the fields in use; Protocol Buffers skips the others.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -22,7 +22,7 @@ use tonic_prost::ProstCodec;
 use crate::client::{Client, EVENTS_MAX, State};
 use crate::cluster::{Cluster, SERVERS, name};
 
-/// What etcd may send before this side has said that it was read: more than a change before all watchers, so that nobody waits for that.
+/// The HTTP/2 flow control window. It exceeds the size of one event for all watchers, so it never delays them.
 const WINDOW_BYTES: u32 = 8 << 20;
 
 #[derive(Clone, PartialEq, Message)]
@@ -59,11 +59,11 @@ struct MoveLeaderRequest {
     target_id: u64,
 }
 
-/// An answer of which nothing but its coming counts.
+/// A response whose contents are ignored.
 #[derive(Clone, PartialEq, Message)]
 struct Done {}
 
-/// In etcd's own words one of several; this is the one.
+/// In etcd's protocol this is a `oneof`, of which only this variant is used.
 #[derive(Clone, PartialEq, Message)]
 struct WatchRequest {
     #[prost(message, optional, tag = "1")]
@@ -102,7 +102,7 @@ struct KeyValue {
     value: Bytes,
 }
 
-/// Three servers of `program`, on two ports each. To be called within a runtime.
+/// Creates three servers of `program`, with two ports each. Must be called within a tokio runtime.
 pub fn cluster(program: &Path, folder: &Path, ports: &[u16]) -> Result<Cluster, String> {
     let title = format!("etcd {}, gRPC without encryption", version(program)?);
     let (clients, peers) = ports.split_at(SERVERS);
@@ -137,7 +137,7 @@ pub fn cluster(program: &Path, folder: &Path, ports: &[u16]) -> Result<Cluster, 
     Ok(Cluster::new(title, &folder, Arc::new(Etcd { channels }), Box::new(launch)))
 }
 
-/// Of the program, which is so found to be there before anything is measured.
+/// Returns the program's version, which also checks that it exists before anything is measured.
 fn version(program: &Path) -> Result<String, String> {
     let said = Command::new(program).arg("--version").output().map_err(|error| {
         format!("cannot run {}: {error}; give --etcd, the program of Debian's package etcd-server", program.display())
@@ -185,10 +185,10 @@ impl Client for Etcd {
         self.ask::<_, Done>(leader, "/etcdserverpb.Maintenance/MoveLeader", request).await.map(drop)
     }
 
-    /// All on one stream, as etcd's own client has them.
+    /// Uses one stream for all watches, like etcd's own client.
     async fn watch(&self, server: usize, key: String, watchers: u32) -> Result<mpsc::Receiver<Instant>, String> {
         let create = WatchRequest { create_request: Some(WatchCreateRequest { key: key.into() }) };
-        // It must not end, or the watches would.
+        // Closing the request stream would cancel the watches.
         let requests = stream::iter(vec![create; watchers as usize]).chain(stream::pending());
         let mut grpc = Grpc::new(self.channels[server].clone());
         grpc.ready().await.map_err(|error| error.to_string())?;
@@ -213,7 +213,7 @@ impl Client for Etcd {
                 let Ok(Some(answer)) = answer else { return };
                 let at = Instant::now();
                 for _ in answer.events {
-                    // Nobody listens when the events were measured.
+                    // The receiver is dropped after the measurement.
                     let _ = says.send(at).await;
                 }
             }
@@ -232,7 +232,7 @@ mod tests {
         assert_eq!(put.encode_to_vec(), b"\x0a\x01k\x12\x01v");
         let watch = WatchRequest { create_request: Some(WatchCreateRequest { key: "k".into() }) };
         assert_eq!(watch.encode_to_vec(), b"\x0a\x03\x0a\x01k");
-        // With a cluster's id, a version and a size, which nobody reads here.
+        // Includes a cluster ID, a version and a size, which are skipped.
         let status = StatusResponse::decode(&b"\x0a\x04\x08\x01\x10\x07\x12\x013\x18\x09\x20\x08\x28\x05\x38\x04"[..]);
         let header = Some(Header { member_id: 7 });
         assert_eq!(status, Ok(StatusResponse { header, leader: 8, raft_applied_index: 4 }));

@@ -1,4 +1,4 @@
-//! Certificates for one run, in its folder: Phalanx's transport talks to nobody without.
+//! Generates the certificates that Phalanx's transport requires, in the run's directory.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -7,12 +7,12 @@ use phalanx_transport::{Identity, Transport, TransportConfig, server_name};
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-/// The cluster of all of them.
+/// The cluster name of all nodes.
 pub const CLUSTER: &str = "bench";
 
 type Failure = Box<dyn std::error::Error>;
 
-/// Writes the authority's certificate, and certificate and key of each node.
+/// Writes the CA certificate, and each node's certificate and key.
 pub fn write(folder: &Path, nodes: &[String]) -> Result<(), String> {
     let made = || -> Result<(), Failure> {
         std::fs::create_dir_all(folder)?;
@@ -34,12 +34,12 @@ pub fn write(folder: &Path, nodes: &[String]) -> Result<(), String> {
     made().map_err(|error| format!("cannot make certificates: {error}"))
 }
 
-/// Where a node listens. With port 0 the system chooses.
+/// Returns a node's listen address. Port 0 is an ephemeral port.
 pub fn at(port: u16) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port))
 }
 
-/// The node's transport. `start` grows with each of its starts. To be called within a runtime.
+/// Starts a node's transport. `start` must increase with each start. Must be called within a tokio runtime.
 pub fn transport(folder: &Path, node: &str, start: u64, port: u16) -> Result<Transport, String> {
     let started = || -> Result<Transport, Failure> {
         let key = std::fs::read(folder.join(format!("{node}.key")))?;

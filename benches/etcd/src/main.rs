@@ -1,14 +1,14 @@
-//! Phalanx's store beside etcd: the same work for three servers of each, in turns, on one disk, in one table.
+//! Compares Phalanx's store with etcd. Three servers of each run the same workload in turns, on one disk.
 //!
 //! ```text
-//!   main ─┬─ work ──── what is measured: writes, events, pauses
-//!         ├─ cluster ─ three processes of either, killed and started again
-//!         ├─ client ── what is asked of either ─┬─ phalanx ── over the transport ─▶ server (this program again)
-//!         │                                     └─ etcd ───── over gRPC ──────────▶ etcd
-//!         ├─ api ───── Phalanx's whole Kubernetes API, measured by its own program
-//!         └─ table ─── the figures in Markdown
+//!   main ─┬─ work ──── the workloads: writes, events, leader changes
+//!         ├─ cluster ─ starts, kills and restarts the server processes
+//!         ├─ client ── the common interface ─┬─ phalanx ── transport ─▶ server (this program again)
+//!         │                                  └─ etcd ───── gRPC ──────▶ etcd
+//!         ├─ api ───── Phalanx's full Kubernetes API, measured by `phalanx bench api`
+//!         └─ table ─── the results in Markdown
 //! ```
-//! Must never compare unlike things silently: what differs stands beneath the table. Nothing here is a test: no figure fails.
+//! Differences between the setups are listed below the table. This is not a test, so no result causes a failure.
 #![forbid(unsafe_code)]
 
 mod api;
@@ -16,9 +16,9 @@ mod client;
 mod cluster;
 mod etcd;
 mod identity;
-// Shared with the other figures beside peers, which use all of it.
+// Shared with `benches/peers`, which uses all of it.
 #[allow(dead_code)]
-#[path = "../../peers/src/sys.rs"]
+#[path = "../../peers/src/machine.rs"]
 mod machine;
 mod phalanx;
 mod server;
@@ -37,7 +37,7 @@ use self::cluster::{Cluster, SERVERS};
 use self::table::Column;
 use self::work::{Strike, Until, WATCHED, Writes};
 
-/// Measures Phalanx's store beside etcd, three servers each, and prints one table.
+/// Compares Phalanx's store with etcd, with three servers each, and prints a table.
 #[derive(Parser, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
 struct Cli {
@@ -47,7 +47,7 @@ struct Cli {
     compare: Compare,
 }
 
-/// What this program is when it has started itself.
+/// The role of a child process of this program.
 #[derive(Subcommand, Debug)]
 enum Role {
     #[command(hide = true)]
@@ -56,40 +56,40 @@ enum Role {
 
 #[derive(Args, Debug)]
 struct Compare {
-    /// etcd's program
+    /// Path of the etcd binary
     #[arg(long, value_name = "PROGRAM", default_value = "etcd")]
     etcd: PathBuf,
 
-    /// A folder on the disk that both write to; nothing of it stays
+    /// A directory on the disk to measure; it is cleaned up afterwards
     #[arg(long, value_name = "DIR", default_value = ".")]
     dir: PathBuf,
 
-    /// Phalanx's program, for one more column: the whole Kubernetes API
+    /// Path of the phalanx binary, which adds a column for the full Kubernetes API
     #[arg(long, value_name = "PROGRAM")]
     api: Option<PathBuf>,
 
-    /// How long both rest before their memory is looked at: Phalanx forgets old history after 300 s, and Go gives memory back after minutes
-    /// [default: 330]
+    /// Idle time before memory is measured: Phalanx compacts its history after 300 s, and Go returns memory after
+    /// minutes [default: 330]
     #[arg(long, value_name = "SECONDS")]
     rest: Option<u64>,
 
-    /// Do everything a few times only, to see that it works
+    /// Run only a few iterations, to check that the benchmark works
     #[arg(long)]
     smoke: bool,
 }
 
-/// How much is done.
+/// The size of the workloads.
 struct Amounts {
     keys: u64,
     rest: Duration,
-    /// How long both write, in turns, for each number of clients.
+    /// The number and length of the write rounds for each number of clients.
     rounds: u32,
     round: Duration,
     watchers: u32,
     changes: u32,
-    /// How often a leader is killed, and how often one hands over.
+    /// The number of leader kills, and of leadership transfers.
     strikes: u32,
-    /// Objects made through the API for each number of clients.
+    /// Objects created through the API for each number of clients.
     objects: u32,
 }
 
@@ -115,9 +115,9 @@ const SMOKE: Amounts = Amounts {
     objects: 100,
 };
 
-/// Who write at a time. `table::LINES` has a line for each.
+/// The numbers of concurrent clients. `table::LINES` has a line for each.
 const CLIENTS: [usize; 3] = [1, 16, 256];
-/// Who write the first keys.
+/// The number of clients that write the initial keys.
 const FILLERS: usize = 256;
 
 fn main() -> ExitCode {
@@ -144,7 +144,7 @@ fn compare(args: &Compare) -> Result<(), String> {
     let folder = folder.map_err(|error| format!("cannot write to {}: {error}", disk.display()))?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("the system gives no threads: {error}"))?;
-    // On this thread, with which all servers end, whatever ends it.
+    // Stay on the main thread, because the servers die with the thread that spawned them.
     runtime.block_on(async {
         let mut terminated = signal(SignalKind::terminate()).map_err(|error| error.to_string())?;
         tokio::select! {
@@ -178,7 +178,7 @@ async fn measure(args: &Compare, folder: &Path) -> Result<(), String> {
     for strike in [Strike::Kill, Strike::HandOver] {
         pauses(&mut both, strike, amounts.strikes).await?;
     }
-    // Their servers end here.
+    // This stops the servers.
     let mut columns: Vec<Column> = both.into_iter().map(Cluster::end).collect();
     if let Some(program) = &args.api {
         eprintln!("Measuring the whole Kubernetes API");
@@ -197,7 +197,7 @@ fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-/// What the first keys cost, when both have come to rest.
+/// Measures the memory of the initial keys after an idle period.
 async fn memory(both: &mut [Cluster], keys: u64, rest: Duration) -> Result<(), String> {
     let mut before = Vec::new();
     for cluster in &mut *both {
@@ -210,8 +210,8 @@ async fn memory(both: &mut [Cluster], keys: u64, rest: Duration) -> Result<(), S
     tokio::time::sleep(rest).await;
     for (cluster, before) in both.iter_mut().zip(before) {
         let after = cluster.memory()?;
-        cluster.figures.insert("memory".to_owned(), after.own_mib - before.own_mib);
-        cluster.figures.insert("resident".to_owned(), after.resident_mib - before.resident_mib);
+        cluster.results.insert("memory".to_owned(), after.own_mib - before.own_mib);
+        cluster.results.insert("resident".to_owned(), after.resident_mib - before.resident_mib);
     }
     Ok(())
 }
@@ -225,13 +225,13 @@ async fn writes(both: &mut [Cluster; 2], clients: usize, amounts: &Amounts) -> R
             let until = Until::Time(Instant::now() + amounts.round);
             let done = work::write(&cluster.client, leader, clients, amounts.keys, &cluster.written, until).await?;
             writes.add(done);
-            // None of its servers has to catch up while the other cluster writes.
+            // Let all servers catch up before the other cluster is measured.
             cluster.whole().await?;
         }
     }
     for (cluster, mut writes) in both.iter_mut().zip(all) {
-        cluster.figures.insert(format!("writes-{clients}"), writes.per_second());
-        cluster.figures.insert(format!("p99-{clients}"), ms(work::percentile(&mut writes.each, 99)));
+        cluster.results.insert(format!("writes-{clients}"), writes.per_second());
+        cluster.results.insert(format!("p99-{clients}"), ms(work::percentile(&mut writes.each, 99)));
     }
     Ok(())
 }
@@ -250,8 +250,8 @@ async fn events(both: &mut [Cluster; 2], amounts: &Amounts) -> Result<(), String
         }
     }
     for (cluster, (_, _, mut taken)) in both.iter_mut().zip(audiences) {
-        cluster.figures.insert("event-p50".to_owned(), ms(work::percentile(&mut taken, 50)));
-        cluster.figures.insert("event-p99".to_owned(), ms(work::percentile(&mut taken, 99)));
+        cluster.results.insert("event-p50".to_owned(), ms(work::percentile(&mut taken, 50)));
+        cluster.results.insert("event-p99".to_owned(), ms(work::percentile(&mut taken, 99)));
     }
     Ok(())
 }
@@ -269,8 +269,8 @@ async fn pauses(both: &mut [Cluster; 2], strike: Strike, strikes: u32) -> Result
         }
     }
     for (cluster, mut pauses) in both.iter_mut().zip(all) {
-        cluster.figures.insert(name.to_owned(), ms(work::percentile(&mut pauses, 50)));
-        cluster.figures.insert(format!("{name}-max"), ms(work::percentile(&mut pauses, 100)));
+        cluster.results.insert(name.to_owned(), ms(work::percentile(&mut pauses, 50)));
+        cluster.results.insert(format!("{name}-max"), ms(work::percentile(&mut pauses, 100)));
     }
     Ok(())
 }

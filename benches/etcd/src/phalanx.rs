@@ -1,4 +1,4 @@
-//! Phalanx's store: three servers with what a member of a cluster has for it, asked over the transport by which members talk.
+//! Runs three servers of Phalanx's store, and a client that uses the cluster transport.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -15,14 +15,14 @@ use crate::client::{Client, EVENTS_MAX, State};
 use crate::cluster::{Cluster, SERVERS, name};
 use crate::identity;
 
-/// Where servers answer.
+/// The transport path for requests.
 pub const ASKED: &str = "bench/store";
-/// Where the client hears of changes.
+/// The transport path for watch events.
 pub const TOLD: &str = "bench/events";
 /// The client's node.
 pub const CLIENT: &str = "client";
-/// Longest wait for an answer. As long as etcd takes to give a write up, and more.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// The request timeout, which is longer than etcd's write timeout.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Answered with the revision, once a majority has it on disk.
 #[derive(Serialize, Deserialize)]
@@ -44,7 +44,7 @@ impl Remote for AskState {
     type Reply = State;
 }
 
-/// Told to the leader: another server is to lead.
+/// Asks the leader to transfer leadership.
 #[derive(Serialize, Deserialize)]
 pub struct HandOver {
     pub to: u64,
@@ -55,7 +55,7 @@ impl Remote for HandOver {
     type Reply = ();
 }
 
-/// From now on so many watches of a key, instead of those before.
+/// Replaces the current watches with `watchers` watches of a key.
 #[derive(Serialize, Deserialize)]
 pub struct Watch {
     pub key: String,
@@ -67,7 +67,7 @@ impl Remote for Watch {
     type Reply = ();
 }
 
-/// What one of them has seen.
+/// An event for one watcher.
 #[derive(Serialize, Deserialize)]
 pub struct Event {
     pub watcher: u32,
@@ -81,7 +81,7 @@ impl Remote for Event {
     type Reply = ();
 }
 
-/// Three servers, on a port each. To be called within a runtime.
+/// Creates three servers, with one port each. Must be called within a tokio runtime.
 pub fn cluster(folder: &Path, ports: &[u16]) -> Result<Cluster, String> {
     let folder = folder.join("phalanx");
     let nodes: Vec<String> = (0..SERVERS).map(name).chain([CLIENT.to_owned()]).collect();
@@ -108,7 +108,7 @@ struct Phalanx {
 
 impl Phalanx {
     async fn ask<M: Remote>(&self, server: usize, message: M) -> Result<M::Reply, String> {
-        let asking = self.transport.ask(&name(server), ASKED, &message, PATIENCE);
+        let asking = self.transport.ask(&name(server), ASKED, &message, REQUEST_TIMEOUT);
         asking.await.map_err(|error| error.to_string())
     }
 }
@@ -133,7 +133,7 @@ impl Client for Phalanx {
         self.transport.serve::<Event, _, _>(TOLD, move |_, _| {
             let (says, at) = (hears.clone(), Instant::now());
             async move {
-                // Nobody listens when the events were measured.
+                // The receiver is dropped after the measurement.
                 let _ = says.send(at).await;
                 Ok(())
             }
@@ -143,8 +143,8 @@ impl Client for Phalanx {
         tokio::spawn(async move {
             says.closed().await;
             let end = Watch { key: String::new(), watchers: 0 };
-            // Watches that stay cost a write little.
-            let _ = transport.ask(&name(server), ASKED, &end, PATIENCE).await;
+            // Errors are ignored, because leftover watches barely slow down writes.
+            let _ = transport.ask(&name(server), ASKED, &end, REQUEST_TIMEOUT).await;
         });
         Ok(events)
     }

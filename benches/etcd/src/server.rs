@@ -1,6 +1,6 @@
-//! A server of Phalanx's store as a process: what a member of a cluster has for it, with its settings (`cluster::server`), and nothing else.
+//! A server process with only Phalanx's store, configured as in a real member (`cluster::member::server`).
 //!
-//! Must never measure anything. Started by this program (`phalanx::cluster`), and killed by it.
+//! `phalanx::cluster` starts and kills it. It measures nothing itself.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,12 +18,12 @@ use crate::cluster::name;
 use crate::identity;
 use crate::phalanx::{ASKED, AskState, CLIENT, Event, HandOver, Put, TOLD, Watch};
 
-/// Longest wait for the first leader.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Whoever has to tell more than the transport takes at a time tries again after this.
+/// The timeout for the first election.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The retry delay when the transport's outbox is full.
 const FULL_PAUSE: Duration = Duration::from_millis(1);
 
-/// Which server it is.
+/// The arguments of one server.
 #[derive(Args, Debug)]
 pub struct ServerArgs {
     folder: PathBuf,
@@ -31,12 +31,12 @@ pub struct ServerArgs {
     server: usize,
     /// Grows with each start.
     start: u64,
-    /// Of all servers.
+    /// The ports of all servers.
     #[arg(required = true)]
     ports: Vec<u16>,
 }
 
-/// The number of a server in Raft.
+/// Returns a server's Raft ID.
 fn id(server: usize) -> u64 {
     server as u64 + 1
 }
@@ -78,10 +78,10 @@ async fn serve(args: &ServerArgs, sync: Duration) -> Result<(), String> {
     std::future::pending().await
 }
 
-/// Makes a cluster of this server, and lets the others in.
+/// Bootstraps a cluster on this server, and adds the others.
 async fn found(store: &ReplicatedStore, others: &[(usize, u16)]) -> Result<(), phalanx_store::StoreError> {
     store.bootstrap().await?;
-    store.wait_for_leader(PATIENCE).await?;
+    store.wait_for_leader(ELECTION_TIMEOUT).await?;
     for (server, port) in others {
         let addr = identity::at(*port).to_string();
         store.add_server(id(*server), &name(*server), &addr).await?;
@@ -120,14 +120,14 @@ fn answer(store: &ReplicatedStore, transport: &Transport) {
                 let watch = store.watch(key.clone(), format!("{key}\0"), 0).map_err(|error| error.to_string())?;
                 begun.spawn(tell(watch, watcher, transport.clone(), peer.node.clone()));
             }
-            // Those before end.
+            // Dropping the previous set cancels its watches.
             *watching.lock() = begun;
             Ok(())
         }
     });
 }
 
-/// Tells the client of each change that a watch brings, until it is gone.
+/// Forwards a watch's events to the client until it disconnects.
 async fn tell(mut watch: phalanx_store::Watch, watcher: u32, transport: Transport, to: NodeName) {
     while let Some(Ok(batch)) = watch.next().await {
         for kv in batch.events.into_iter().map(|event| event.kv) {

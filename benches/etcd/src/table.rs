@@ -1,18 +1,18 @@
-//! Figures in, one table in Markdown out. Pure.
+//! Formats the results as a Markdown table.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-/// What was measured of one contestant.
+/// The results of one system.
 pub struct Column {
     pub title: String,
-    /// By the names of [`LINES`].
-    pub figures: BTreeMap<String, f64>,
+    /// Keyed by the names in [`LINES`].
+    pub results: BTreeMap<String, f64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Unit {
-    /// More is better; less is, of all others.
+    /// Higher is better. For the other units, lower is better.
     PerSecond,
     Ms,
     Mib,
@@ -28,7 +28,7 @@ const fn line(name: &'static str, title: &'static str, unit: Unit) -> Line {
     Line { name, title, unit }
 }
 
-/// From top to bottom.
+/// The rows of the table, in order.
 const LINES: [Line; 14] = [
     line("writes-1", "writes a second, 1 client", Unit::PerSecond),
     line("p99-1", "p99 of them", Unit::Ms),
@@ -46,7 +46,7 @@ const LINES: [Line; 14] = [
     line("handover-max", "longest of them", Unit::Ms),
 ];
 
-/// What is to be known of the comparison.
+/// The notes below the table.
 pub const LEGEND: &str = "\
 *Ahead*: how many times as good as etcd; below 1 it is behind. Three servers each, processes of this machine with their own defaults, on loopback and
 one disk, in turns. A write counts when a majority has it on disk.
@@ -57,7 +57,7 @@ one disk, in turns. A write counts when a majority has it on disk.
 - *Kubernetes API*, if it was asked for: ConfigMaps with such values, with all that belongs to them, by `phalanx bench api`.";
 
 fn cell(column: &Column, line: &Line) -> String {
-    match (column.figures.get(line.name), line.unit) {
+    match (column.results.get(line.name), line.unit) {
         (None, _) => String::new(),
         (Some(figure), Unit::PerSecond) => format!("{figure:.0}"),
         (Some(figure), Unit::Ms) if *figure < 10.0 => format!("{figure:.2} ms"),
@@ -66,13 +66,13 @@ fn cell(column: &Column, line: &Line) -> String {
     }
 }
 
-/// How many times as good as the other.
+/// Returns the factor by which `ours` is better than `theirs`.
 fn ahead(ours: &Column, theirs: &Column, line: &Line) -> Option<f64> {
-    let (ours, theirs) = (ours.figures.get(line.name)?, theirs.figures.get(line.name)?);
+    let (ours, theirs) = (ours.results.get(line.name)?, theirs.results.get(line.name)?);
     Some(if line.unit == Unit::PerSecond { ours / theirs } else { theirs / ours })
 }
 
-/// The first column beside the second, with how far it is ahead, then all others.
+/// Renders the first two columns and their ratio, followed by any others.
 pub fn markdown(columns: &[Column]) -> String {
     let [ours, theirs, others @ ..] = columns else { return String::new() };
     let more = |cells: Vec<String>| cells.iter().map(|cell| format!(" {cell} |")).collect::<String>();
@@ -107,9 +107,9 @@ mod tests {
 
     #[test]
     fn the_table_says_how_far_ahead_each_line_is_and_where_it_is_not() {
-        let column = |title: &str, figures: &[(&str, f64)]| Column {
+        let column = |title: &str, results: &[(&str, f64)]| Column {
             title: title.to_owned(),
-            figures: figures.iter().map(|(name, figure)| ((*name).to_owned(), *figure)).collect(),
+            results: results.iter().map(|(name, figure)| ((*name).to_owned(), *figure)).collect(),
         };
         let ours = column("ours", &[("writes-1", 300.0), ("p99-1", 4.0), ("kill", 300.0)]);
         let theirs = column("theirs", &[("writes-1", 200.0), ("p99-1", 2.0), ("kill", 1_200.0)]);

@@ -1,4 +1,4 @@
-//! What is measured: writes, an event's way to many watchers, and how long nothing can be written when a leader goes.
+//! The workloads: write throughput, event latency for many watchers, and the write pause after a leader change.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,19 +14,19 @@ use crate::cluster::{Cluster, SERVERS};
 
 /// The key that is watched.
 pub const WATCHED: &str = "/registry/watched";
-/// What each key holds: as much as a small configuration.
+/// The value of each key, about the size of a small configuration.
 const VALUE: [u8; 256] = [b'x'; 256];
-/// Longest wait for what must come.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout for results that must arrive.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Pauses are found by writes that begin so often, whether those before are done or not.
+/// The interval of the probe writes that detect pauses. They start regardless of earlier ones.
 const PROBE_EVERY: Duration = Duration::from_millis(2);
 const PROBED: &str = "/registry/probed";
-/// A write that takes longer is lost: it was on its way to a leader that is dead.
+/// A probe that takes longer counts as lost to a dead leader.
 const PROBE_MAX: Duration = Duration::from_secs(2);
-/// Acknowledged writes that may wait to be counted; further ones wait.
+/// The capacity of the queue of acknowledged probes.
 const PROBES_MAX: usize = 16_384;
-/// How long writes are watched before a leader goes, and after they flow again.
+/// How long probes run before a leader change, and after writes resume.
 const AROUND: Duration = Duration::from_millis(500);
 
 fn value() -> Bytes {
@@ -41,7 +41,7 @@ fn key(number: u64) -> String {
 #[derive(Clone, Copy, Debug)]
 pub enum Until {
     Time(Instant),
-    /// When so many were written since the cluster began.
+    /// After this many writes since the cluster started.
     Written(u64),
 }
 
@@ -63,14 +63,14 @@ impl Writes {
     }
 }
 
-/// The time that so many of a hundred did not exceed; sorts them.
+/// Sorts `times` and returns the given percentile.
 pub fn percentile(times: &mut [Duration], percent: usize) -> Duration {
     times.sort_unstable();
     let place = (times.len() * percent).div_ceil(100).saturating_sub(1);
     times.get(place).copied().unwrap_or_default()
 }
 
-/// So many clients write, each one key after the other, all of them `keys` different ones in turn.
+/// Runs `clients` concurrent writers that cycle through `keys` keys.
 pub async fn write(
     client: &Arc<dyn Client>,
     server: usize,
@@ -107,7 +107,7 @@ pub async fn write(
     Ok(Writes { took: begun.elapsed(), each })
 }
 
-/// Changes the watched key; gives how long each watcher had to wait for that, from when the change was asked for.
+/// Changes the watched key, and returns each watcher's latency from the start of the write.
 pub async fn event(
     client: &Arc<dyn Client>,
     server: usize,
@@ -118,20 +118,20 @@ pub async fn event(
     client.put(server, WATCHED.to_owned(), value()).await?;
     let mut taken = Vec::new();
     for _ in 0..watchers {
-        let at = timeout(PATIENCE, events.recv()).await.ok().flatten().ok_or("a watcher has not heard of a change")?;
+        let at = timeout(TIMEOUT, events.recv()).await.ok().flatten().ok_or("a watcher has not heard of a change")?;
         taken.push(at.saturating_duration_since(begun));
     }
     Ok(taken)
 }
 
-/// What befalls a leader.
+/// The cause of a leader change.
 #[derive(Clone, Copy, Debug)]
 pub enum Strike {
     Kill,
     HandOver,
 }
 
-/// For how long nothing is acknowledged when the leader goes.
+/// Forces a leader change and returns the resulting write pause.
 pub async fn strike(cluster: &mut Cluster, strike: Strike) -> Result<Duration, String> {
     let leader = cluster.whole().await?;
     let client = cluster.client.clone();
@@ -162,7 +162,7 @@ async fn pause(
     strike: impl Future<Output = Result<(), String>>,
 ) -> Result<Duration, String> {
     let (says, mut writes) = mpsc::channel(PROBES_MAX);
-    // Ends all that it has begun when this returns.
+    // Dropping the set cancels all probes.
     let mut probing = JoinSet::new();
     probing.spawn(probe(client.clone(), servers, says));
     let mut done = Vec::new();
@@ -183,28 +183,28 @@ async fn probe(client: Arc<dyn Client>, servers: Vec<usize>, says: mpsc::Sender<
     let mut writes = JoinSet::new();
     for server in servers.into_iter().cycle() {
         ticks.tick().await;
-        // Forgets those that are done.
+        // Reap finished probes.
         while writes.try_join_next().is_some() {}
         let (client, says) = (client.clone(), says.clone());
         writes.spawn(async move {
             let begun = Instant::now();
             if let Ok(Ok(())) = timeout(PROBE_MAX, client.put(server, PROBED.to_owned(), value())).await {
-                // Nobody listens when the pause was measured.
+                // The receiver is dropped after the measurement.
                 let _ = says.send(Acknowledged { begun, done: Instant::now() }).await;
             }
         });
     }
 }
 
-/// Notes when writes were acknowledged, up to the first that is `last`.
+/// Records acknowledgment times until a write satisfies `last`.
 async fn follow(
     writes: &mut mpsc::Receiver<Acknowledged>,
     done: &mut Vec<Instant>,
     last: impl Fn(&Acknowledged) -> bool,
 ) -> Result<(), String> {
     loop {
-        let write = timeout(PATIENCE, writes.recv()).await.ok().flatten();
-        let write = write.ok_or_else(|| format!("no write was acknowledged for {} s", PATIENCE.as_secs()))?;
+        let write = timeout(TIMEOUT, writes.recv()).await.ok().flatten();
+        let write = write.ok_or_else(|| format!("no write was acknowledged for {} s", TIMEOUT.as_secs()))?;
         done.push(write.done);
         if last(&write) {
             return Ok(());
@@ -227,7 +227,7 @@ mod tests {
     fn a_pause_is_the_longest_time_without_an_acknowledged_write_since_the_leader_went() {
         let begun = Instant::now();
         let at = |ms: u64| begun + Duration::from_millis(ms);
-        // What came before does not count, nor in which order the answers were heard.
+        // Earlier pauses and the order of the acknowledgments do not matter.
         let done = vec![at(0), at(900), at(905), at(1_205), at(1_200), at(1_210)];
         assert_eq!(longest_pause(done, at(902)), Duration::from_millis(295));
         assert_eq!(longest_pause(vec![at(0)], at(1)), Duration::ZERO);

@@ -1,4 +1,5 @@
-//! `cargo bench --manifest-path benches/peers/Cargo.toml --bench local`, with `-- --smoke` to try it out; words choose operations by name.
+//! Run with `cargo bench --manifest-path benches/peers/Cargo.toml --bench local`. Add `-- --smoke` for a quick check.
+//! Other arguments filter operations by name.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! `cargo bench --manifest-path benches/peers/Cargo.toml --bench remote`, with `-- --smoke` to try it out; words choose operations by name.
+//! Run with `cargo bench --manifest-path benches/peers/Cargo.toml --bench remote`. Add `-- --smoke` for a quick check.
+//! Other arguments filter operations by name.
 
 fn main() {
     phalanx_benches::main(phalanx_benches::remote::run);

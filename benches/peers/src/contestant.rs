@@ -1,4 +1,4 @@
-//! A contestant's side: obeys the benchmark's lines on standard input, answers on standard output. `erlang/*.erl` obey the same ones.
+//! The contestant's side of the line protocol on stdin and stdout. `erlang/*.erl` implement the same protocol.
 //!
 //! ```text
 //!   prepare <operation> <size>  ──▶ ready │ unsupported
@@ -6,33 +6,33 @@
 //!   clean                       ──▶ cleaned
 //!   end of input                ──▶ the process ends
 //! ```
-//! Must never time what comes before or after the work itself.
+//! Setup and cleanup are not timed.
 
 use std::any::Any;
 use std::io::{BufRead, Write};
 use std::time::Instant;
 
-/// Work that is prepared and not yet done.
+/// Prepared work that has not run yet.
 pub type Round = Box<dyn FnOnce() -> Outcome>;
 
-/// What came of a round.
+/// The result of a round.
 pub struct Outcome {
-    /// How often it was done.
+    /// The number of operations performed.
     pub operations: u64,
-    /// What else was measured, as the operation defines it.
+    /// Additional measurements, specific to the operation.
     pub further: Vec<u64>,
-    /// What is dropped only when the round has been measured.
+    /// State that is dropped only after the measurement.
     pub kept: Box<dyn Any>,
 }
 
 impl Outcome {
-    /// So many operations, and nothing else to say.
+    /// Creates an outcome without additional measurements.
     pub fn new(operations: u64, kept: impl Any) -> Self {
         Outcome { operations, further: Vec::new(), kept: Box::new(kept) }
     }
 }
 
-/// Serves until the input ends. `prepare` gives nothing for an operation that the contestant does not have.
+/// Serves until stdin closes. `prepare` returns `None` for an unsupported operation.
 pub fn serve(prepare: impl Fn(&str, u64) -> Option<Round>) {
     let mut prepared: Option<Round> = None;
     let mut kept: Option<Box<dyn Any>> = None;
@@ -67,20 +67,20 @@ pub fn serve(prepare: impl Fn(&str, u64) -> Option<Round>) {
         };
         say(&answer);
     }
-    // Nothing is given back in order: it may be a million actors.
+    // Skip destructors, because there may be a million actors.
     std::process::exit(0);
 }
 
-/// One line to the benchmark, at once.
+/// Writes and flushes one line to the benchmark.
 pub fn say(line: &str) {
     let mut out = std::io::stdout().lock();
-    // A benchmark that is gone ends this process at the next line.
+    // If the benchmark has exited, the next read ends this process.
     let _ = writeln!(out, "{line}").and_then(|()| out.flush());
 }
 
-/// Is a contestant: `local <contestant>`, or `remote <contestant> ..`.
+/// Runs a contestant: `local <contestant>` or `remote <contestant> ..`.
 pub fn main(words: Vec<String>) {
-    // Panics are part of what is measured; printing them is not. Set before the actors' own hook, which hands on to this one.
+    // Measure panics, but not printing them. Must be set before the actors' hook, which chains to this one.
     std::panic::set_hook(Box::new(|info| {
         if std::env::var_os("PHALANX_BENCH_PANICS").is_some() {
             eprintln!("{info}");

@@ -1,11 +1,11 @@
-//! Erlang's side: compiles the benchmark's own module into a folder and starts nodes with it.
+//! Compiles the Erlang contestants into a temporary directory and starts their nodes.
 //!
-//! Must never touch the user's Erlang: no cookie file, no `.erlang`, no epmd that stays.
+//! The user's cookie file and `.erlang` are not used, and no epmd is left running.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// The release of OTP on the path, and of its emulator with its flavour (jit or emu); nothing when there is none.
+/// Returns the OTP release on the path, with its emulator version and flavor (jit or emu), if there is one.
 pub fn release() -> Option<String> {
     let code = "io:format(\"Erlang/OTP ~s (erts ~s, ~s)\", [erlang:system_info(otp_release), erlang:system_info(version), \
                 try erlang:system_info(emu_flavor) catch _:_ -> emu end]), halt().";
@@ -25,14 +25,14 @@ pub fn compile(folder: &Path, module: &str, source: &str) -> Result<(), String> 
     Err(format!("erlc: {}", String::from_utf8_lossy(&output.stdout)))
 }
 
-/// An emulator that runs `module:main/0`, with so many schedulers; more arguments may follow.
+/// Returns the command for an emulator that runs `module:main/0`. The caller may add arguments.
 pub fn node(folder: &Path, module: &str, schedulers: usize) -> Command {
     let mut command = Command::new("erl");
     command
         .args(["+S", &format!("{schedulers}:{schedulers}"), "+P", "4000000", "-noshell", "-pa"])
         .arg(folder)
         .args(["-s", module, "main"])
-        // The home holds the cookie and a profile.
+        // The cookie and the profile are read from the home directory.
         .env("HOME", folder)
         .env_remove("ERL_FLAGS")
         .env_remove("ERL_AFLAGS")

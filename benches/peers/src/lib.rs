@@ -1,12 +1,12 @@
-//! Phalanx's actors and transport beside their peers: the same work by each, in turns, in one table.
+//! Compares Phalanx's actors and transport with other libraries on the same workloads.
 //!
-//! Each contestant is a process of its own (this program again, or Erlang's `erl`), so that none has another's heap, threads or panic hook. It obeys
-//! lines on its standard input ([`contestant::serve`]): prepare an operation, do it, clean up. The benchmark goes round all contestants for
-//! each sample, so that what else the machine does hits all alike, and reads the processor time of their processes from outside, the same
-//! way for all.
+//! Each contestant is a separate process (this program again, or `erl`), so they share no heap, threads or panic hook.
+//! It follows commands on stdin ([`contestant::serve`]) to prepare, run and clean up an operation. Contestants
+//! alternate for every sample, so background load affects all equally, and their CPU time is read from outside in the
+//! same way.
 //!
-//! Must never compare unlike things silently: where semantics differ the legend beneath the table says so. Nothing here is a test: no
-//! figure fails. `--smoke` does everything a few times, to see that it works.
+//! The legend below the table lists semantic differences. This is not a test, so no result causes a failure. `--smoke`
+//! runs only a few iterations.
 
 #![forbid(unsafe_code)]
 
@@ -20,21 +20,21 @@ pub mod table;
 
 use std::path::Path;
 
-/// First argument of a benchmark that is to be a contestant.
+/// The first argument that makes this program a contestant.
 pub const CONTESTANT: &str = "--contestant";
 
-/// Whether everything is only to be tried out: `--smoke`, or the environment variable `PHALANX_BENCH_SMOKE`.
+/// Returns whether `--smoke` or `PHALANX_BENCH_SMOKE` requests only a quick check.
 pub fn smoke() -> bool {
     std::env::args().any(|argument| argument == "--smoke") || std::env::var_os("PHALANX_BENCH_SMOKE").is_some()
 }
 
-/// The operations that the command line asks for: all, or those whose names contain one of its words.
+/// Returns whether the command line selects `operation`: it has no filter, or one that is part of the name.
 pub fn wanted(operation: &str) -> bool {
     let words: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
     words.is_empty() || words.iter().any(|word| operation.contains(word.as_str()))
 }
 
-/// A benchmark's `main`: does what `run` says, or is a contestant, when started as one.
+/// A benchmark's `main`. Calls `run`, or acts as a contestant if it was started as one.
 pub fn main(run: impl FnOnce(&Path) -> Result<(), String>) {
     let mut arguments = std::env::args().skip(1).peekable();
     if arguments.next_if(|first| first == CONTESTANT).is_some() {

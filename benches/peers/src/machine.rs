@@ -1,8 +1,8 @@
-//! Where and with what it was measured: the head of each table.
+//! Describes the machine and crate versions for the table's header.
 
 use std::fs::read_to_string;
 
-/// Date, processor, memory, kernel and load, in one line.
+/// Returns the date, CPU, memory, kernel and load in one line.
 pub fn line() -> String {
     let cpuinfo = read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model =
@@ -21,7 +21,7 @@ pub fn line() -> String {
     )
 }
 
-/// Memory that can still be had, in bytes; `None` where that is not known.
+/// Returns the available memory in bytes, if known.
 pub fn available_bytes() -> Option<u64> {
     Some(meminfo_bytes("MemAvailable:")).filter(|bytes| *bytes > 0)
 }

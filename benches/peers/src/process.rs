@@ -1,6 +1,6 @@
-//! The benchmark's side of a contestant: starts its process, talks to it, reads its processor time and memory from outside.
+//! Starts a contestant's process, sends it commands, and reads its CPU time and memory from outside.
 //!
-//! Must never leave a process behind: it is killed when this is dropped, and ends by itself when its input does.
+//! The process is killed on drop, and also exits when its stdin closes.
 
 use crate::table::Row;
 use std::io::{BufRead, BufReader, Write};
@@ -8,40 +8,40 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-/// Longest wait for an answer. Only a contestant that hangs takes so long.
+/// The response timeout, which only a hung contestant reaches.
 const ANSWER_MAX: Duration = Duration::from_secs(600);
-/// How long a process may take to end when its input has ended; then it is killed.
+/// How long a process may take to exit after its stdin closes, before it is killed.
 const END_MAX: Duration = Duration::from_secs(5);
-/// How often is looked whether it has.
+/// The poll interval while waiting for the exit.
 const END_LOOK: Duration = Duration::from_millis(5);
-/// A page of memory, on the machines that this is for.
+/// The page size of the supported machines.
 const PAGE_BYTES: u64 = 4_096;
 
 /// One process of a contestant.
 pub struct Process {
     child: Child,
-    /// `None` once it is to end.
+    /// `None` once stdin has been closed.
     input: Option<ChildStdin>,
     lines: Receiver<String>,
 }
 
-/// What one `go` took.
+/// The measurements of one `go` command.
 #[derive(Clone, Debug)]
 pub struct Sample {
-    /// How often it was done.
+    /// The number of operations performed.
     pub operations: f64,
     /// Wall time by the contestant's own clock, in nanoseconds.
     pub wall_ns: f64,
-    /// Processor time of all of its processes, in nanoseconds.
+    /// The CPU time of all its processes, in nanoseconds.
     pub cpu_ns: f64,
     /// Growth of the resident set of all of its processes, in bytes.
     pub resident_bytes: f64,
-    /// What else it measured.
+    /// Additional measurements.
     pub further: Vec<f64>,
 }
 
 impl Process {
-    /// Starts it; it is spoken to through its standard input and output.
+    /// Spawns the process with piped stdin and stdout.
     pub fn start(mut command: Command) -> Result<Self, String> {
         let mut child = command
             .stdin(Stdio::piped())
@@ -51,7 +51,7 @@ impl Process {
         let input = child.stdin.take();
         let output = child.stdout.take().ok_or("no standard output")?;
         let (sender, lines) = channel();
-        // Of its own, so that a contestant that hangs is noticed. Ends with the contestant's output.
+        // A reader thread allows a timeout on hung contestants. It exits when stdout closes.
         std::thread::spawn(move || {
             for line in BufReader::new(output).lines().map_while(Result::ok) {
                 if sender.send(line).is_err() {
@@ -62,7 +62,7 @@ impl Process {
         Ok(Process { child, input, lines })
     }
 
-    /// The next line that it says.
+    /// Reads the next line of output.
     pub fn line(&mut self) -> Result<String, String> {
         match self.lines.recv_timeout(ANSWER_MAX) {
             Ok(line) => Ok(line),
@@ -74,14 +74,14 @@ impl Process {
         }
     }
 
-    /// Says a line and gives the answer.
+    /// Sends a line and returns the response.
     pub fn ask(&mut self, line: &str) -> Result<String, String> {
         let input = self.input.as_mut().ok_or("its input is closed")?;
         writeln!(input, "{line}").and_then(|()| input.flush()).map_err(|e| format!("cannot be spoken to: {e}"))?;
         self.line()
     }
 
-    /// Processor time of all its threads so far, in nanoseconds. Linux only; 0 elsewhere.
+    /// Returns the CPU time of all its threads so far, in nanoseconds. Linux only; 0 elsewhere.
     pub fn cpu_ns(&self) -> f64 {
         #[cfg(target_os = "linux")]
         {
@@ -104,7 +104,7 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         drop(self.input.take());
-        // That ends it, and what it started itself.
+        // Closing stdin makes the process and its children exit.
         for _ in 0..END_MAX.as_millis() / END_LOOK.as_millis() {
             if !matches!(self.child.try_wait(), Ok(None)) {
                 return;
@@ -116,8 +116,8 @@ impl Drop for Process {
     }
 }
 
-/// Has the first process do an operation once. All `processes` are the contestant's, and their time and memory count; the first is the one
-/// spoken to. Gives nothing for an operation that it does not have.
+/// Runs an operation once on the first of a contestant's `processes`. The CPU time and memory of all of them count.
+/// Returns `None` if the operation is unsupported.
 pub fn sample(processes: &mut [Process], operation: &str, size: u64) -> Result<Option<Sample>, String> {
     let (first, _) = processes.split_first_mut().ok_or("no process")?;
     match first.ask(&format!("prepare {operation} {size}"))?.as_str() {
@@ -145,17 +145,17 @@ pub fn sample(processes: &mut [Process], operation: &str, size: u64) -> Result<O
     Ok(Some(Sample { operations: *operations, wall_ns: *wall_ns, cpu_ns, resident_bytes, further }))
 }
 
-/// How a contestant is started: all of its processes, the one to be spoken to first.
+/// Starts all processes of a contestant. The first one receives the commands.
 pub type Start = dyn Fn() -> Result<Vec<Process>, String>;
 
-/// So many samples of each contestant, taken in turns, into the row.
+/// Adds `rounds` samples of each contestant to the row, alternating between contestants.
 pub fn in_turns(starts: &[&Start], operation: &str, size: u64, rounds: usize, row: &mut Row) {
-    // Started anew for each operation: none inherits another's heap.
+    // Fresh processes for each operation, so that none inherits a used heap.
     let mut running: Vec<Option<Vec<Process>>> = Vec::new();
     for (column, start) in starts.iter().enumerate() {
         running.push(start().map_err(|error| row.failures.insert(column, error)).ok());
     }
-    // One round more than counts: the first warms up. Each round begins with another, so that none always follows the same.
+    // Round 0 is a warm-up. The order rotates with each round.
     for round in 0..=rounds {
         for step in 0..starts.len() {
             let column = (round + step) % starts.len();

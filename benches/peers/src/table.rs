@@ -1,36 +1,36 @@
-//! Samples in, one table in Markdown out. Pure: no I/O, no clock.
+//! Formats the samples as a Markdown table.
 
 use crate::process::Sample;
 use std::collections::BTreeMap;
 
-/// What a figure of a row is made from.
+/// The kind of measurement in a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Figure {
-    /// Wall and processor time of one operation; less is better.
+    /// Wall time and CPU time per operation; lower is better.
     Time,
-    /// Operations a second, and processor time of one; more is better.
+    /// Operations per second, and CPU time per operation; a higher rate is better.
     Rate,
-    /// Bytes of memory of one operation's result: the resident set, and in brackets what was asked of the allocator.
+    /// Bytes per operation: the resident set, and in parentheses the allocated bytes.
     Bytes,
     /// The latencies that the contestant measured itself: p50 and p99.
     Latency,
-    /// MiB a second, and processor time of a MiB; an operation is a MiB.
+    /// MiB per second, and CPU time per MiB. One operation is one MiB.
     Throughput,
 }
 
 /// One row of the table.
 pub struct Row {
-    /// The operation's.
+    /// The operation's name.
     pub name: &'static str,
     pub title: String,
     pub figure: Figure,
-    /// By contestant, in the order of the columns. Without samples: it has no such operation.
+    /// The samples of each column. Empty if the contestant does not support the operation.
     pub samples: Vec<Vec<Sample>>,
-    /// Those that failed, and why.
+    /// The errors of failed contestants, by column.
     pub failures: BTreeMap<usize, String>,
 }
 
-/// The middle one; the lower of two.
+/// Returns the median, or the lower of the two middle values.
 pub fn median(mut values: Vec<f64>) -> Option<f64> {
     values.sort_unstable_by(f64::total_cmp);
     values.get(values.len().checked_sub(1)? / 2).copied()
@@ -53,13 +53,13 @@ fn cpu(sample: &Sample) -> f64 {
 }
 
 impl Row {
-    /// Without samples yet.
+    /// Creates an empty row.
     pub fn new(name: &'static str, title: &str, figure: Figure, columns: usize) -> Self {
         Row { name, title: title.into(), figure, samples: vec![Vec::new(); columns], failures: BTreeMap::new() }
     }
 
-    /// Says which of the peers take at least `factor` times as much as phalanx, and which do not. Peers are columns by the beginnings of
-    /// their titles.
+    /// Prints which peers cost at least `factor` times as much as phalanx, and which do not. `peers` are prefixes of
+    /// column titles.
     pub fn goal(&self, columns: &[String], peers: &[&str], factor: f64) {
         let measured = |peer: &&str| {
             let column = columns.iter().position(|title| title.starts_with(*peer))?;
@@ -77,7 +77,7 @@ impl Row {
         }
     }
 
-    /// What is compared: less is better, whatever the figure.
+    /// Returns the value to compare, for which lower is always better.
     pub fn cost(&self, column: usize) -> Option<f64> {
         let samples = self.samples.get(column)?;
         match self.figure {
@@ -87,12 +87,12 @@ impl Row {
         }
     }
 
-    /// How many times as much another takes as the first column.
+    /// Returns a column's cost relative to the first column.
     pub fn ratio(&self, column: usize) -> Option<f64> {
         Some(self.cost(column)? / self.cost(0)?)
     }
 
-    /// The same, by processor time: less troubled by what else the machine does.
+    /// Like [`Row::ratio`], but by CPU time, which is less sensitive to background load.
     pub fn cpu_ratio(&self, column: usize) -> Option<f64> {
         let of = |column: usize| median(each(self.samples.get(column)?, cpu)).filter(|ns| *ns > 0.0);
         Some(of(column)? / of(0)?)

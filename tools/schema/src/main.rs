@@ -1,7 +1,7 @@
 //! Generates `src/api/schema/table.txt`: every type of Kubernetes' stable API groups, with its fields.
 //!
-//! Run in this folder: `cargo run > ../../src/api/schema/table.txt`. It reads the sources of two crates of the registry
-//! (found through `cargo metadata`), and `overlay.txt`, which holds what neither of them says.
+//! Run `cargo run > ../../src/api/schema/table.txt` in this directory. The inputs are the sources of k8s-openapi and
+//! k8s-pb (found through `cargo metadata`), and `overlay.txt` for information that neither has.
 #![forbid(unsafe_code)]
 
 mod openapi;

@@ -10,7 +10,7 @@ use serde_json::Value;
 pub struct Type {
     /// Such as `io.k8s.api.core.v1.Pod`.
     pub name: String,
-    /// Where both crates keep it, such as `api/core/v1`, and under which name, such as `Pod`.
+    /// The module path in both crates, such as `api/core/v1`, and the type's name, such as `Pod`.
     pub module: String,
     pub ident: String,
     /// JSON schema; `$ref` holds a Rust path.
@@ -79,7 +79,7 @@ fn between<'a>(text: &'a str, open: &str, close: &str) -> Option<&'a str> {
     Some(&rest[..rest.find(close)?])
 }
 
-/// Turns the literal into JSON: references become `{"$ref": "path"}`, Rust escapes and trailing commas go.
+/// Converts the literal to JSON. References become `{"$ref": "path"}`; Rust escapes and trailing commas are removed.
 fn as_json(literal: &str) -> String {
     let mut lines: Vec<String> = Vec::new();
     let mut reference = String::new();

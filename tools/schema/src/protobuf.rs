@@ -6,7 +6,7 @@ use std::path::Path;
 
 #[derive(Clone, Debug, Default)]
 pub struct Field {
-    /// Lower case without underscores: what is left of the JSON name.
+    /// The name in lower case without underscores, for matching against the JSON name.
     pub name: String,
     pub tag: u32,
     /// The message's module and name, where the field is a single message.

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::openapi::Type;
 use crate::protobuf::{Field, Messages};
 
-/// Longest documentation of a field, in characters: the first sentence, cut there.
+/// The length in characters at which a field's first sentence is truncated.
 const DOC_LEN_MAX: usize = 240;
 
 pub fn write(types: &BTreeMap<String, Type>, messages: &Messages, overlay: &str) -> Result<String, String> {
@@ -90,7 +90,7 @@ fn write_type(
         ty.schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
     for (name, schema) in ty.schema["properties"].as_object().into_iter().flatten() {
         let mut notes = Vec::new();
-        // k8s-openapi has it in each object, and so calls it required. Kubernetes requires it of none.
+        // k8s-openapi marks `metadata` as required, but Kubernetes never requires it.
         if required.contains(&name.as_str()) && name != "metadata" {
             notes.push("required".to_owned());
         }

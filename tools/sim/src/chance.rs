@@ -1,4 +1,4 @@
-//! Randomness that follows from a seed and is the same on every machine, in every version: SplitMix64.
+//! A seeded random number generator (SplitMix64) that gives the same sequence on every machine and in every version.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 pub struct Chance(u64);
 
 impl Chance {
-    /// What one part of a simulation draws from, so that its fate does not depend on who else draws.
+    /// Returns an independent generator for one part of a simulation, so that other parts do not affect its sequence.
     pub fn of(seed: u64, part: u64) -> Chance {
         let mut mixed = Chance(seed);
         mixed.0 = mixed.draw() ^ part.wrapping_mul(0xd134_2543_de82_ef95);
@@ -22,7 +22,7 @@ impl Chance {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number from 0 to `end`, which is not among them and not 0.
+    /// Returns a number in `0..end`. `end` must not be 0.
     pub fn below(&mut self, end: u64) -> u64 {
         self.draw() % end
     }
@@ -31,12 +31,12 @@ impl Chance {
         range.start() + self.below(range.end() - range.start() + 1)
     }
 
-    /// So many milliseconds.
+    /// Returns a duration from a range of milliseconds.
     pub fn ms(&mut self, range: RangeInclusive<u64>) -> Duration {
         Duration::from_millis(self.within(range))
     }
 
-    /// One of them, if there are any.
+    /// Returns a random element, or `None` if the slice is empty.
     pub fn pick<T: Clone>(&mut self, among: &[T]) -> Option<T> {
         if among.is_empty() {
             return None;

@@ -1,5 +1,5 @@
-//! Who uses a simulated control plane, each now at this server, now at that one: clients that share a few keys, clients that fill a ledger, watchers,
-//! and an observer of who leads. They tell the invariants what they see.
+//! The clients of a simulated control plane: writers of a few shared keys, ledger writers, watchers, and a leadership
+//! observer. They pick a random server for each request, and report what they see to the invariants.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,33 +15,33 @@ use crate::linear::{Action, Call, Value};
 use crate::pods::objects;
 use crate::world::World;
 
-/// Watchers end when they see it.
+/// The key that makes watchers exit.
 pub const END: &str = "the end";
 
-/// Few, so that clients meet.
+/// Few keys, so that clients contend.
 const KEYS: u64 = 4;
 /// Between two requests of a client.
 const PAUSE_MS: std::ops::RangeInclusive<u64> = 5..=120;
 /// How long a watcher stays with a server.
 const STAY_MS: std::ops::RangeInclusive<u64> = 50..=1_500;
 const LOOK: Duration = Duration::from_millis(3);
-/// The same while it is calm, on top of those: all clients together ask some dozen times a minute. The next storm ends each of them.
+/// The additional pause in a calm period, which gives about a dozen requests per minute in total. A storm ends it.
 const CALM_PAUSE_MS: std::ops::RangeInclusive<u64> = 5_000..=60_000;
 const CALM_STAY: Duration = Duration::from_secs(50);
-/// And then for so long, in which all has to come that was written until then.
+/// The time for a watcher to receive all earlier writes before it leaves a server in a calm period.
 const CALM_REST: Duration = Duration::from_secs(10);
 const CALM_LOOK: Duration = Duration::from_secs(1);
 
-/// A request that is under way.
+/// A request in flight.
 struct Request {
     key: u64,
     name: String,
     began: u64,
-    /// The newest revision that anybody had seen before.
+    /// The highest revision seen by any client before the request.
     before: Revision,
 }
 
-/// Between two requests. Gives the number of the calm that it is then: it has lasted for some seconds.
+/// Pauses between two requests. Returns the number of the current calm period, if any.
 async fn pause(world: &World, chance: &mut Chance) -> Option<u64> {
     sleep(chance.ms(PAUSE_MS)).await;
     if world.pace.is_calm() {
@@ -53,7 +53,7 @@ async fn pause(world: &World, chance: &mut Chance) -> Option<u64> {
     world.calm()
 }
 
-/// Tells if a request has failed that began in this calm.
+/// Reports a failed request to the invariant that calm periods have no failures.
 fn was_answered<T>(world: &World, calm: Option<u64>, request: &str, answer: &Result<T, StoreError>) {
     if let Err(error) = answer {
         let calms = [calm, world.calm()];
@@ -63,7 +63,7 @@ fn was_answered<T>(world: &World, calm: Option<u64>, request: &str, answer: &Res
 
 /// Writes, deletes, reads and swaps the keys that all share, until the end.
 pub async fn share(world: Arc<World>, mut chance: Chance) {
-    // What this client last saw of each key: what it swaps for something new.
+    // The last state that this client saw of each key, for compare-and-swap.
     let mut known: BTreeMap<u64, (Value, Revision)> = BTreeMap::new();
     while !world.is_over() {
         let calm = pause(&world, &mut chance).await;
@@ -72,7 +72,7 @@ pub async fn share(world: Arc<World>, mut chance: Chance) {
         let (from, revision) = known.get(&key).copied().unwrap_or_default();
         let before = world.invariants.lock().revisions.newest();
         let request = Request { key, name: format!("shared/{key}"), began: world.moment(), before };
-        // No two writes write the same, so that a value says which one it is of.
+        // Every write has a unique value, so a read identifies the write.
         let (name, to) = (request.name.as_str(), request.began);
         let (txn, action) = match chance.below(10) {
             0..=3 => {
@@ -95,7 +95,7 @@ pub async fn share(world: Arc<World>, mut chance: Chance) {
     }
 }
 
-/// Gives what is there, and since when.
+/// Records a read, and returns the key's value and revision.
 fn was_read(world: &World, request: &Request, found: Option<&KeyValue>, revision: Revision) -> (Value, Revision) {
     let (value, since) = state(found);
     let call = Call { began: request.began, ended: Some(world.moment()), action: Action::Read(value) };
@@ -106,7 +106,7 @@ fn was_read(world: &World, request: &Request, found: Option<&KeyValue>, revision
     (value, since)
 }
 
-/// Gives what is there, and since when, if that is known.
+/// Records a write, and returns the key's value and revision if they are known.
 fn was_written(
     world: &World,
     request: &Request,
@@ -136,7 +136,7 @@ fn was_written(
             world.count("writes without an answer");
             None
         }
-        // Nothing was written, says the store. If something was, somebody reads what nobody wrote.
+        // The store claims that nothing was written. If that is false, a later read fails the check.
         Err(_) => {
             world.count("refused writes");
             None
@@ -144,7 +144,7 @@ fn was_written(
     }
 }
 
-/// What a key has, and since when, as a swap wants it: 0 when it does not exist.
+/// Returns a key's value and modification revision, which is 0 if it does not exist.
 fn state(found: Option<&KeyValue>) -> (Value, Revision) {
     found.map_or((None, 0), |kv| (number(&kv.value), kv.mod_revision))
 }
@@ -184,7 +184,7 @@ pub async fn watch(world: Arc<World>, watcher: u64, mut chance: Chance) {
         let Some(store) = world.servers.any(&mut chance) else { continue };
         let mut changes = match store.watch(String::new(), String::new(), last + 1) {
             Ok(changes) => changes,
-            // As every client does then: it lists again, and goes on from there.
+            // Relist and resume, like a real client.
             Err(StoreError::Compacted { .. }) => {
                 let listed = store.range(RangeRequest::prefix(END), Consistency::Linearizable).await;
                 let Ok(listed) = listed else { continue };
@@ -212,7 +212,7 @@ pub async fn watch(world: Arc<World>, watcher: u64, mut chance: Chance) {
                 biased;
                 next = changes.next() => next,
                 due = &mut stay => {
-                    // Else there may have been faults.
+                    // Outside a calm period, faults may have delayed events.
                     if world.pace.is_calm() {
                         world.invariants.lock().watches.leave(watcher, due);
                     }
@@ -228,9 +228,9 @@ pub async fn watch(world: Arc<World>, watcher: u64, mut chance: Chance) {
     }
 }
 
-/// True when it was the last one.
+/// Records a batch. Returns true if it contains [`END`].
 fn was_delivered(world: &World, watcher: u64, batch: &WatchBatch) -> bool {
-    // Whoever gives pods to nodes changes several keys at one revision. No client does.
+    // Skip the pod controller's keys, because it changes several in one revision, unlike the clients.
     let events = batch.events.iter().filter(|event| !event.kv.key.starts_with(objects::KEYS)).map(|event| {
         world.count("events of watches");
         // A deletion has an empty value, which is no number.
@@ -240,7 +240,7 @@ fn was_delivered(world: &World, watcher: u64, batch: &WatchBatch) -> bool {
     batch.events.iter().any(|event| &*event.kv.key == END)
 }
 
-/// Looks who leads, until the end.
+/// Polls which servers claim leadership, until the run ends.
 pub async fn observe(world: Arc<World>) {
     while !world.is_over() {
         sleep(LOOK).await;

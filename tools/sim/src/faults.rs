@@ -1,8 +1,8 @@
-//! What goes wrong in a simulation, and when: all of it follows from the seed.
+//! Injects faults into a simulation. The seed determines which faults occur and when.
 //!
-//! Servers crash, one or all, and come back with their disks; the network is cut in any shape, slow, lossy, or stands still around a server; disks
-//! are slow, or change a bit of a log; the lead is handed on; and servers are replaced by new ones meanwhile. With nodes there is more:
-//! processes crash or restart in order while their containers run on, machines die with proof, and zones are cut off.
+//! One or all servers crash and restart from their disks. The network is partitioned, slow, lossy or stalled. Disks are
+//! slow or flip a bit in the log. Leadership is transferred, and servers are replaced. With nodes, processes also crash
+//! or restart gracefully while their containers keep running, machines are proven dead, and zones are partitioned.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,11 +21,11 @@ use crate::world::World;
 const PAUSE_MS: std::ops::RangeInclusive<u64> = 50..=800;
 /// Between two replacements of a server.
 const REPLACEMENT_MS: std::ops::RangeInclusive<u64> = 1_000..=8_000;
-/// How long a change of members may take from its beginning on, and one try of it.
+/// The timeouts of a whole membership change and of one attempt.
 const CHANGE_MAX: Duration = Duration::from_secs(60);
 const TRY_MAX: Duration = Duration::from_secs(2);
 
-/// One fault after the other until `end`, then none.
+/// Injects faults until `end`, then heals everything.
 pub async fn storm(world: &World, chance: &mut Chance, end: Duration) -> Result<(), String> {
     while world.elapsed() < end {
         for id in world.down() {
@@ -48,7 +48,7 @@ pub async fn storm(world: &World, chance: &mut Chance, end: Duration) -> Result<
     Ok(())
 }
 
-/// In words.
+/// Describes a machine for the log.
 fn called(id: ServerId) -> String {
     match is_node(id) {
         true => format!("node {}", id - NODE_IDS),
@@ -78,7 +78,7 @@ async fn strike(world: &World, chance: &mut Chance) -> Result<(), String> {
             }
         }
         4 | 5 => {
-            // Any shape: each direction of each link by itself, or two sides that do not hear each other.
+            // Either cut each direction of each link independently, or split the machines into two sides.
             let is_split = chance.below(2) == 0;
             let side: Vec<bool> = ids.iter().map(|_| chance.below(2) == 0).collect();
             let mut cuts = Vec::new();
@@ -113,7 +113,7 @@ async fn strike(world: &World, chance: &mut Chance) -> Result<(), String> {
         }
         11 => {
             let write = chance.ms(5..=150);
-            // What nodes write does not matter here.
+            // Only servers have simulated disks.
             let id = if is_node(one) { other } else { one };
             world.strike("slow disks", format_args!("the disk of server {id} takes {write:?}"));
             world.servers.slow_disk(id, write);
@@ -142,15 +142,15 @@ async fn strike(world: &World, chance: &mut Chance) -> Result<(), String> {
         _ => {
             let Some((heir, _)) = chance.pick(&running) else { return Ok(()) };
             world.strike("handovers", format_args!("server {other} asks for server {heir} to lead"));
-            // Refused where it cannot be. Nobody waits for it.
+            // The transfer may be rejected, and its result is ignored.
             tokio::spawn(async move { store.transfer_leadership(heir).await });
         }
     }
     Ok(())
 }
 
-/// Puts a new server in the place of the oldest, again and again until `end`. What was begun by then is done. `next` is the first new one, and so is
-/// the answer.
+/// Repeatedly replaces the oldest server until `end`, finishing any replacement in progress. `next` is the first unused
+/// server ID; the new first unused ID is returned.
 pub async fn replace(
     world: Arc<World>,
     mut chance: Chance,
@@ -168,7 +168,7 @@ pub async fn replace(
     }
 }
 
-/// Puts the server `next` in the place of one whose log is damaged, or else of the oldest.
+/// Replaces a server with a damaged log, or else the oldest one, by the server `next`.
 pub async fn replace_one(world: &World, chance: &mut Chance, next: ServerId) -> Result<(), String> {
     let Some(old) = world.servers.oldest() else { return Ok(()) };
     world.tell(format_args!("server {next} takes the place of server {old}"));
@@ -186,13 +186,13 @@ enum Change {
     Remove(ServerId),
 }
 
-/// Asks one server after the other until it is done.
+/// Retries a membership change on random servers until it succeeds.
 async fn change(world: &World, chance: &mut Chance, change: Change) -> Result<(), String> {
     let (Change::Add(id) | Change::Remove(id)) = change;
     let deadline = Instant::now() + CHANGE_MAX;
     let mut last = "there was no answer".to_owned();
     while Instant::now() < deadline {
-        // Who is not yet or no longer a member is not told what becomes of it.
+        // Do not ask the affected server: a non-member does not learn the result.
         let members: Vec<_> = world.servers.running().into_iter().filter(|(member, _)| *member != id).collect();
         if let Some((_, store)) = chance.pick(&members) {
             match timeout(TRY_MAX, ask(&store, change)).await {

@@ -1,47 +1,57 @@
-//! Control planes under faults, in virtual time, from a seed, and whole clusters.
+//! Seeded simulation of control planes and whole clusters under faults, in virtual time.
 //!
 //! ```text
-//!   faults ──► servers: the whole store (Raft, log, snapshots, watches) ◄── weather: the network between them
+//!   faults ──► servers: the whole store (Raft, log, snapshots, watches) ◄── weather: the simulated network
 //!                 ▲           ▲
 //!                 │        members: leases of servers and nodes ──► pods: leader, agents and containers
 //!                 │                                                      │
 //!              clients ──► invariants, one file each ◄───────────────────┘
-//!                             └── linear: is there an order in which all answers are right?
+//!                             └── linear: the linearizability checker
 //! ```
-//! One run has three to five servers, or two and a witness, of which some are replaced while it lasts. Clients write, read, swap and watch meanwhile.
-//! What goes wrong, and when, and what each client asks for follows from the run's seed, so what a seed shows can be looked at again. After the last
-//! fault all must come to rest within a bounded time, and then the invariants are judged. In the end the servers must go on without their leader.
+//! A run has three to five servers, or two and a witness, and replaces some of them along the way. Clients write, read,
+//! swap and watch. The seed determines the faults and the requests, so a failure can be reproduced. After the last
+//! fault the cluster must converge within a bounded time, and the invariants are checked. Finally, the servers must
+//! tolerate the loss of their leader.
 //!
-//! That is one storm, with several faults a second. Runs may also be like the life of real clusters: storms of a few seconds, after each of which all
-//! must come to rest, and long calm between them, in which servers hear of each other, all messages take the same time, and clients ask some dozen
-//! times a minute. Of such runs one in three has its servers far from each other, with the timings for that.
+//! By default a run is one *storm*, with several faults per second. With `--calm`, it resembles a real cluster: storms
+//! last a few seconds, the cluster must converge after each, and long calm periods separate them. In a calm period,
+//! latency is constant and clients send about a dozen requests per minute. One in three such runs has distant servers,
+//! with matching timeouts.
 //!
-//! The servers' requests travel in memory as they are, or, if a run's plan says so, over the real transport and a network of packets.
+//! Raft messages are passed in memory, or optionally over the real transport and a simulated packet network.
 //!
-//! Where the plan asks for nodes, they and the servers hold leases, with the real code of both sides over the real transport, and the store says who
-//! leads. Each machine has an agent that runs replicas, Jobs and StatefulSet pods, fenced and not. The product's own cores decide what happens to them,
-//! and a model carries that out: the header of `pods` says which is which. No container may be stopped that Kubernetes would have left running, unless
-//! it asked for fencing; a fenced or stateful pod must never run twice; and when all is well again, each workload must have exactly its pods. Such a
-//! cluster has storms, or with `--outages` one long outage after the other.
+//! With `--nodes`, nodes and servers hold leases, using the real lease code over the real transport. Each machine has
+//! an agent that runs replicas, Jobs and StatefulSet pods, fenced and unfenced. The product's own cores make the
+//! decisions, and a model carries them out (see `pods`). No unfenced container may be stopped that Kubernetes would
+//! leave running, no fenced or stateful pod may run twice, and each workload must end up with exactly its pods.
+//! `--outages` replaces the storms with long outages, one at a time.
 //!
-//! What is *not* simulated: the gateway, the registry and the actors above the store, real containers, threads, clocks that differ, and
-//! processes that stand still by themselves: to the others they do, and their own time goes on. Both are played with the cores of leases alone, in
-//! `phalanx_failover`. Snapshots are real files, written when virtual time says so. So is the log of one run in eight; the others have its rows in memory,
-//! where a crash leaves what was written. And what is not quite the same each time: who of several that wait for the same thing goes first, which tokio
-//! decides by chance.
-//! `RUSTFLAGS="--cfg tokio_unstable"` has that follow from the seed, too; the fingerprint of a report tells whether two runs were the same.
+//! # Limits
 //!
-//! Many hours are simulated on all processors, and by an optimised build, which needs no clients of real processes:
+//! Not simulated: the gateway, the registry, the actors above the store, real containers, threads, clock skew, and
+//! process pauses (a stalled server is silent, but its own clock keeps running). `phalanx_failover` tests the last two
+//! against the lease cores. Snapshots are real files, and so is the log in one run of eight; otherwise the log is in
+//! memory and survives crashes.
+//!
+//! Tokio picks among ready tasks at random, so runs with one seed can differ. `RUSTFLAGS="--cfg tokio_unstable"` seeds
+//! that choice too. A report's fingerprint shows whether two runs were identical.
+//!
+//! # Long runs
+//!
+//! This simulates many hours on all CPUs, with an optimized build that omits the clients for real processes:
 //!
 //! ```text
 //! cargo run --profile sim -p phalanx-sim --no-default-features -- --hours 100 --calm 300
 //! ```
-//! Virtual time skips what nobody does, so a run costs what its servers say to each other: their timings are those of real ones. Many runs may be
-//! broken off: each line says with which seed to go on. In the end they say what an hour had in it, and each that broke something how to have it again.
-//! With `--nodes 10` each run is a cluster with so many nodes, which costs many times as much: they speak of their leases all the time.
+//! Virtual time skips idle periods, so the cost of a run is that of the servers' messages, which use real timings. Each
+//! progress line has the seed from which to resume after an interruption. The summary describes an average hour, and
+//! each failed run prints the command that reproduces it. `--nodes 10` costs many times as much, because of the lease
+//! heartbeats.
 //!
-//! What is not simulated is tried for real: `cargo run -p phalanx-sim -- --processes target/debug/phalanx --minutes 1` has such clients use a cluster
-//! of processes, over HTTPS, and kills, freezes, cuts off and slows down its servers. See [`processes`].
+//! # Real processes
+//!
+//! `cargo run -p phalanx-sim -- --processes target/debug/phalanx --minutes 1` runs similar clients over HTTPS against
+//! real processes, and kills, freezes, partitions and slows down the servers. See [`processes`].
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
@@ -93,21 +103,21 @@ use world::World;
 const SHARING_CLIENTS: u64 = 5;
 const LEDGER_CLIENTS: u64 = 2;
 const WATCHERS: u64 = 2;
-/// With outages, one run in so many has a single server.
+/// With outages, one in this many runs has a single server.
 const ONE_SERVER_ONE_IN: u64 = 4;
-/// For so many machines there is one workload of each kind.
+/// There is one workload of each kind per this many machines.
 const MACHINES_PER_KIND: usize = 6;
-/// Clients go on for so long after all is well again.
+/// How long clients keep running after the cluster has converged.
 const CALM: Duration = Duration::from_millis(300);
-/// How long a storm takes, where there is calm between two.
+/// The length of a storm in runs with calm periods.
 const STORM_MS: RangeInclusive<u64> = 500..=5_000;
-/// How long whoever takes part may take to end, in virtual time: longer than any request waits.
+/// The timeout for a task to exit, in virtual time. Longer than any request timeout.
 const END_MAX: Duration = Duration::from_secs(70);
 
-/// Runs one control plane under faults, and judges what was seen.
+/// Runs one simulation and checks the invariants.
 ///
 /// # Errors
-/// The files of the servers cannot be written.
+/// Fails if the servers' files cannot be written.
 pub fn run(plan: Plan) -> io::Result<Report> {
     watched::run(plan, watched::LOOK, move |watched| run_here(plan, watched))
 }
@@ -133,12 +143,12 @@ async fn simulate(plan: Plan) -> io::Result<Report> {
     Ok(Report::of(&world, plan, failed))
 }
 
-/// A seed that nobody has chosen, short enough to be typed.
+/// Returns a random seed that is short enough to type.
 pub fn fresh_seed() -> u64 {
     RandomState::new().hash_one(0) % 1_000_000_000
 }
 
-/// All of a run. An error is what kept it from its end, which is as bad as a broken invariant.
+/// Performs a run. An error aborts it, and counts like a violated invariant.
 async fn play(world: &Arc<World>, plan: Plan) -> Result<(), String> {
     let part = |part: u64| Chance::of(plan.seed, part);
     if plan.outages && plan.nodes > 0 {
@@ -176,13 +186,13 @@ async fn play(world: &Arc<World>, plan: Plan) -> Result<(), String> {
     lose_leader(world).await
 }
 
-/// Storms until `end`, and the calm after each. `next` is the first new server.
+/// Alternates storms and calm periods until `end`. `next` is the first unused server ID.
 async fn live_through(world: &Arc<World>, plan: Plan, mut next: ServerId, end: Duration) -> Result<(), String> {
     let mut chance = Chance::of(plan.seed, 2);
     for storm in 0_u64.. {
         let begun = world.elapsed();
         let until = if plan.calm.is_zero() { end } else { end.min(begun + chance.ms(STORM_MS)) };
-        // Another part for each storm.
+        // Each storm has its own random sequence.
         let replacing = faults::replace(world.clone(), Chance::of(plan.seed, 1 + (storm << 32)), next, until);
         let replacing = tokio::spawn(replacing);
         faults::storm(world, &mut chance, until).await?;
@@ -207,7 +217,7 @@ async fn live_through(world: &Arc<World>, plan: Plan, mut next: ServerId, end: D
     Ok(())
 }
 
-/// A control plane of the servers 1 to `count`.
+/// Creates a control plane with the servers 1 to `count`.
 async fn found(world: &World, count: u64) -> Result<(), String> {
     let failed = |error: StoreError| format!("the control plane was not founded: {error}");
     world.servers.start(1).await?;
@@ -221,7 +231,7 @@ async fn found(world: &World, count: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// Adds nodes, and once all machines hold their leases workloads of all kinds.
+/// Adds nodes and, once all machines hold their leases, workloads of all kinds.
 async fn populate(world: &Arc<World>, count: u64) -> Result<(), String> {
     let Some(nodes) = &world.nodes else { return Ok(()) };
     for node in 1..=count {
@@ -233,7 +243,7 @@ async fn populate(world: &Arc<World>, count: u64) -> Result<(), String> {
     run_pods(world).await
 }
 
-/// Starts one more, and has the first server let it in.
+/// Starts a server and adds it through the first one.
 async fn join(world: &World, id: ServerId) -> Result<(), String> {
     world.servers.start(id).await?;
     let first = world.servers.running().into_iter().next();

@@ -1,26 +1,26 @@
-//! Whether a history of one key is linearizable: whether there is an order of its calls, each at one moment between its beginning and its end, in
-//! which every answer is right. Pure: it asks nobody and reads no clock.
+//! Checks whether the history of one key is linearizable: whether each call can be placed at an instant between its
+//! start and its end so that every result is correct.
 //!
-//! The search is Wing and Gong's with Lowe's memory: calls are put in order one by one, a call without a place makes the last choice be taken back,
-//! and what was tried before (the same calls done, the same value there) is not tried again. That takes time without a bound in the worst case, so it
-//! ends after a number of steps and says that it does not know.
+//! This is Wing and Gong's backtracking search with Lowe's memoization of visited states (the set of completed calls
+//! and the value). The worst case is exponential, so the search stops after a number of steps and reports the history
+//! as undecided.
 
 use std::collections::{HashMap, HashSet};
 
-/// What a key has; `None` when it does not exist.
+/// A key's value, or `None` if it does not exist.
 pub type Value = Option<u64>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
     Write(Value),
-    /// With what was found.
+    /// A read, with its result.
     Read(Value),
-    /// Wrote `to`, since `from` was there.
+    /// A successful compare-and-swap.
     Swap {
         from: Value,
         to: Value,
     },
-    /// Was to write if `from` was there, and found something else.
+    /// A failed compare-and-swap, which expected `from`.
     Missed {
         from: Value,
         found: Value,
@@ -29,9 +29,9 @@ pub enum Action {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Call {
-    /// Any clock will do that goes on with each beginning and end.
+    /// A logical time that increases with every start and end of a call.
     pub began: u64,
-    /// `None` when nobody heard of an end: it was done at any time after its beginning, or never.
+    /// `None` if there was no response. The call may then take effect at any later time, or never.
     pub ended: Option<u64>,
     pub action: Action,
 }
@@ -39,14 +39,14 @@ pub struct Call {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Holds,
-    /// No order has a place for this call, nor for all those before it.
+    /// No valid order includes this call and all those before it.
     Broken(Call),
-    /// The steps were not enough.
+    /// The step budget was exhausted.
     Undecided,
 }
 
 impl Call {
-    /// What is there after this call, if it may come next where `value` is.
+    /// Returns the value after this call, if the call is valid when the key has `value`.
     fn after(&self, value: Value) -> Option<Value> {
         let (fits, after) = match self.action {
             Action::Write(to) => (true, to),
@@ -57,7 +57,7 @@ impl Call {
         fits.then_some(after)
     }
 
-    /// What it says was there.
+    /// Returns the value that this call observed.
     fn saw(&self) -> Option<Value> {
         match self.action {
             Action::Write(_) => None,
@@ -74,10 +74,10 @@ impl Call {
     }
 }
 
-/// Looks for an order of all calls that have ended, beginning with a key that does not exist. `steps_max` bounds the work, and the memory with it.
+/// Searches for a valid order of all completed calls, starting from an absent key. `steps_max` bounds time and memory.
 pub fn check(calls: &[Call], steps_max: u64) -> Verdict {
     let seen: HashSet<Value> = calls.iter().filter_map(Call::saw).collect();
-    // What nobody saw of a call without an end makes no difference.
+    // An unfinished call whose write was never observed can be ignored.
     let matters = |call: &&Call| call.ended.is_some() || call.wrote().is_some_and(|value| seen.contains(&value));
     let calls: Vec<Call> = calls.iter().filter(matters).copied().collect();
     let mut line = Line::of(&calls);
@@ -91,7 +91,7 @@ pub fn check(calls: &[Call], steps_max: u64) -> Verdict {
         if left == 0 {
             return Verdict::Holds;
         }
-        // While a call that has ended is left, its end comes before the end of the line.
+        // While a completed call remains, its end is reached before the end of the list.
         let (is_end, call) = line.moments[at];
         if !is_end {
             at = line.next[at];
@@ -124,7 +124,7 @@ pub fn check(calls: &[Call], steps_max: u64) -> Verdict {
     Verdict::Undecided
 }
 
-/// Beginnings and ends in the order of time, as a ring of which calls are taken and put back. Place 0 is where it closes.
+/// The starts and ends of calls in time order, as a circular linked list with a sentinel at index 0.
 struct Line {
     /// Whether it is an end, and of which call.
     moments: Vec<(bool, usize)>,
@@ -132,7 +132,7 @@ struct Line {
     before: Vec<usize>,
     /// The place of each call's beginning.
     begins: Vec<usize>,
-    /// And of its end, if it has one.
+    /// The index of each call's end, if it has one.
     ends: Vec<Option<usize>>,
 }
 
@@ -161,8 +161,8 @@ impl Line {
         line
     }
 
-    /// For each call without an end the one like it that began last before it. That one goes first: where either may come next, it makes no difference
-    /// which does, and a few lost deletions would else be tried in more ways than there are steps.
+    /// For each unfinished call, returns the previous identical one, which is always ordered first. The two are
+    /// interchangeable, and without this rule a few lost deletions would exhaust the step budget.
     fn twins(&self, calls: &[Call]) -> Vec<Option<usize>> {
         let (mut twins, mut last) = (vec![None; calls.len()], HashMap::new());
         for (is_end, call) in self.moments.iter().skip(1).copied() {
@@ -181,7 +181,7 @@ impl Line {
         }
     }
 
-    /// In the opposite order of [`Line::take`].
+    /// Undoes [`Line::take`]. Must be called in reverse order.
     fn put_back(&mut self, call: usize) {
         for place in [self.ends[call], Some(self.begins[call])].into_iter().flatten() {
             let (before, next) = (self.before[place], self.next[place]);

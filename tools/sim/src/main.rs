@@ -1,4 +1,4 @@
-//! Runs simulations, one on each processor, or a cluster of real processes, and says what broke. Ends with 1 when anything did.
+//! Runs simulations on all CPUs, or a cluster of real processes, and reports violations. Exits with 1 if there are any.
 #![forbid(unsafe_code)]
 
 use std::num::NonZeroUsize;
@@ -12,50 +12,50 @@ use clap::Parser;
 use phalanx_sim::processes::{self, ProcessPlan};
 use phalanx_sim::{Plan, Progress};
 
-/// Control planes and whole clusters under faults, in virtual time or as real processes: what they promise is checked.
+/// Checks the invariants of control planes and whole clusters under faults, in virtual time or with real processes.
 #[derive(Parser)]
 #[cfg_attr(not(feature = "processes"), allow(dead_code))]
 struct Args {
     /// Seed of the first run; each further run has the next number [default: a new one each time]
     #[arg(long)]
     seed: Option<u64>,
-    /// Simulated hours in all, in as many runs as that takes; at least one run
+    /// Total simulated hours, over as many runs as needed; at least one run
     #[arg(long, default_value_t = 0.0, value_name = "H")]
     hours: f64,
     /// Simulated seconds with faults in each run [default: 30, and an hour with --calm]
     #[arg(long, value_name = "S", value_parser = clap::value_parser!(u64).range(1..=3_600))]
     seconds: Option<u64>,
-    /// Have storms of faults of a few seconds, and so many calm seconds after each, on average, as real clusters have [default: one storm]
+    /// Alternate short storms of faults with calm periods of this average length [default: one continuous storm]
     #[arg(long, value_name = "S", value_parser = clap::value_parser!(u64).range(0..=3_600))]
     calm: Option<u64>,
-    /// Have the servers far from each other: messages take up to 25 ms [default: with --calm, in one run of three]
+    /// Simulate distant servers, with up to 25 ms of latency [default: with --calm, in one run of three]
     #[arg(long)]
     far: bool,
-    /// Runs at the same time [default: one for each processor]
+    /// Concurrent runs [default: one per CPU]
     #[arg(long, value_name = "N")]
     jobs: Option<NonZeroUsize>,
-    /// Have the servers talk over the real transport, which takes longer
+    /// Connect the servers through the real transport, which is slower
     #[arg(long)]
     transport: bool,
     /// Two servers and a witness, instead of three to five servers
     #[arg(long, conflicts_with = "transport")]
     witness: bool,
-    /// So many nodes beside the servers, with leases and pods on all of them. Servers talk over the transport then, too
+    /// Add this many nodes, with leases and pods on all machines; implies the real transport
     #[arg(long, default_value_t = 0, value_name = "N", conflicts_with = "witness", value_parser = clap::value_parser!(u64).range(0..=1_000))]
     nodes: u64,
-    /// Have long outages of nodes, zones and servers, one at a time, instead of storms
+    /// Inject long outages of nodes, zones and servers, one at a time, instead of storms
     #[arg(long, requires = "nodes", conflicts_with_all = ["calm", "far"])]
     outages: bool,
     /// Evict pods after the default times, minutes, instead of a few seconds
     #[arg(long, requires = "nodes")]
     default_times: bool,
-    /// Do it to real processes instead: those of a cluster that this `phalanx` starts, and of which nothing is left afterwards
+    /// Test real processes instead, in a temporary cluster started by this `phalanx` binary
     #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["hours", "seconds", "calm", "far", "jobs", "transport", "witness", "nodes"])]
     processes: Option<PathBuf>,
     /// Minutes with faults, for real processes
     #[arg(long, default_value_t = 1, value_name = "M", requires = "processes", value_parser = clap::value_parser!(u64).range(1..=1_440))]
     minutes: u64,
-    /// Wait until the input ends, and clear up a run with real processes. Such a run does it itself
+    /// Internal: wait until stdin closes, then clean up after a run with real processes
     #[arg(long, hide = true, value_name = "DIR", requires = "processes")]
     clear: Option<PathBuf>,
 }
@@ -65,7 +65,7 @@ fn main() -> ExitCode {
     if args.processes.is_some() {
         return with_processes(args);
     }
-    // Nobody listens, and what is told to nobody costs less than what might go to `log`.
+    // Without a subscriber, tracing would fall back to `log`, which is slower.
     let _ = tracing::subscriber::set_global_default(tracing::subscriber::NoSubscriber::new());
     let Ok(wanted) = Duration::try_from_secs_f64(args.hours * 3_600.0) else {
         eprintln!("error: --hours must be a number from 0 on");
@@ -86,10 +86,10 @@ fn main() -> ExitCode {
     };
     let at_once = args.jobs.unwrap_or_else(|| available_parallelism().unwrap_or(NonZeroUsize::MIN));
     println!("from seed {seed} on");
-    // There is one run at least.
+    // There is at least one run.
     let mut progress = Progress::begin(wanted.max(plan.faults));
     let tally = phalanx_sim::run_many(plan, wanted, at_once.get(), |report, tally| {
-        // Of many runs those are told that broke.
+        // With many runs, print only those that failed.
         if wanted <= plan.faults || !report.broken.is_empty() {
             println!("{report}");
         }

@@ -1,4 +1,4 @@
-//! Many runs, one seed each, on as many processors as there are.
+//! Runs many simulations in parallel, one per seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -8,28 +8,28 @@ use parking_lot::Mutex;
 
 use crate::{Plan, Report, Storms};
 
-/// What came of them.
+/// The combined results of many runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// How many there were.
+    /// The number of runs.
     pub runs: u64,
-    /// What they took in all, in virtual time.
+    /// The total virtual time.
     pub elapsed: Duration,
-    /// So much of that had servers that are far from each other.
+    /// The part of that time with distant servers.
     pub far: Duration,
-    /// When there were faults.
+    /// The number and duration of storms.
     pub storms: Storms,
-    /// What was done to their servers, and how often.
+    /// The number of injected faults, by kind.
     pub faults: BTreeMap<&'static str, u64>,
-    /// What clients did and saw, and how often.
+    /// The number of client operations and observations, by kind.
     pub counts: BTreeMap<&'static str, u64>,
-    /// Between servers.
+    /// The number of messages between servers.
     pub messages: u64,
-    /// Histories that took too much work to tell whether they are linearizable.
+    /// The number of histories that exceeded the linearizability checker's budget.
     pub undecided: u64,
-    /// The seeds with which something broke.
+    /// The seeds of the failed runs.
     pub broken: Vec<u64>,
-    /// With this seed others may go on: the runs of all before it have ended.
+    /// The seed from which to resume. All runs with earlier seeds have finished.
     pub next: u64,
 }
 
@@ -55,20 +55,20 @@ impl Tally {
 
 struct Work<T> {
     next: Plan,
-    /// The seeds of those that have not ended.
+    /// The seeds of the runs in progress.
     running: BTreeSet<u64>,
-    /// Faults of the runs that have begun: each takes a little longer than that.
+    /// The total fault time of the started runs. Each run takes slightly longer.
     begun: Duration,
     tally: Tally,
     failed: Option<io::Error>,
     tell: T,
 }
 
-/// Simulates for `wanted`, at least once: `first`, and then the same with each following seed, `at_once` at a time. Each report is given to `tell`,
-/// with what came of all until then.
+/// Runs `first`, and then the same plan with consecutive seeds, `at_once` at a time, until `wanted` virtual time is
+/// covered. Calls `tell` with each report and the tally so far.
 ///
 /// # Errors
-/// The files of simulated servers cannot be written.
+/// Fails if the servers' files cannot be written.
 pub fn run_many(
     first: Plan,
     wanted: Duration,
@@ -102,7 +102,7 @@ impl<T: FnMut(&Report, &Tally)> Work<T> {
         }
         let plan = self.next.one_of_many();
         self.running.insert(plan.seed);
-        // A run without faults takes its time, too.
+        // Count at least 1 ms, so that runs without faults also make progress.
         self.begun += plan.faults.max(Duration::from_millis(1));
         self.next.seed = plan.seed.wrapping_add(1);
         Some(plan)

@@ -1,14 +1,14 @@
-//! What servers and nodes of one cluster have in common: each knows the others, and has the real code for leases, of which the leader's side runs on
-//! whichever server leads. `pods` has what is above that.
+//! The parts that simulated servers and nodes share: the member list and the real lease code. `pods` builds on this.
 //!
 //! ```text
 //!   a server                                              any member
-//!   store: who leads, and did its quorum answer? ──► LeaseEndpoint ◄── datagrams ──► LeaseEndpoint
-//!                                                         │ lost, back                    │ held, or over
+//!   store: leadership and quorum acknowledgments ──► LeaseEndpoint ◄── datagrams ──► LeaseEndpoint
+//!                                                         │ lost, back                    │ held, expired
 //!                                                         ▼                               ▼
 //!                                                    pods::leader                    pods::agent
 //! ```
-//! In the place of `cluster`'s `member`, `roles` and `roster`. Here all hear at once who comes and who is gone for good.
+//! This stands in for `member`, `roles` and `roster` of `phalanx_cluster`. Membership changes reach all members
+//! instantly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -39,7 +39,7 @@ use crate::pods::workloads::{Times, Workload, workload_of};
 use crate::servers::name;
 
 const ZONES: u64 = 3;
-/// A leader that no majority answers for this long stops its controllers, as in the product.
+/// A leader stops its controllers after this long without a quorum, as in the product.
 const ISOLATED_MAX: Duration = Duration::from_secs(1);
 
 /// The zone of a server or a node.
@@ -50,13 +50,14 @@ pub fn zone(id: ServerId) -> u64 {
 /// How a member's process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// As on SIGTERM: it announces its return, secures its lease and hands over the lead. Its containers run on.
+    /// SIGTERM: the member announces its restart, secures its lease and transfers leadership. Its containers keep
+    /// running.
     Orderly,
-    /// As on SIGKILL. Its containers run on.
+    /// SIGKILL. The containers keep running.
     Crash,
-    /// With its containers.
+    /// The containers die too.
     PowerLoss,
-    /// The same, and the cluster has proof of it until the next start.
+    /// A power loss, of which the cluster has proof until the next start.
     ProvenDeath,
 }
 
@@ -65,16 +66,16 @@ pub struct Cluster {
     pub notes: Arc<Notes>,
     pub times: Times,
     pub settings: Mutex<Settings>,
-    /// The newest that a leader has committed.
+    /// The latest objects that a leader has committed.
     pub objects: Mutex<Objects>,
     /// Wakes the leader when members, workloads or proofs change.
     pub changed: watch::Sender<()>,
     workloads: AtomicUsize,
     machines: Mutex<BTreeMap<ServerId, Arc<Machine>>>,
     proven_dead: Mutex<BTreeSet<ServerId>>,
-    /// Who belongs to it, whether or not it runs.
+    /// All members, running or not.
     members: watch::Sender<BTreeSet<ServerId>>,
-    /// The names of those that are believed about who leads.
+    /// The servers whose leader announcements are trusted.
     servers: watch::Sender<Vec<String>>,
 }
 
@@ -94,12 +95,12 @@ impl Cluster {
         }
     }
 
-    /// A machine belongs to it from now on.
+    /// Adds a member.
     pub fn enter(&self, id: ServerId) {
         self.change(|members| members.insert(id));
     }
 
-    /// A machine that has ended will not be back.
+    /// Removes a stopped member permanently.
     pub fn leave(&self, id: ServerId) {
         self.change(|members| members.remove(&id));
         self.machines.lock().remove(&id);
@@ -121,7 +122,7 @@ impl Cluster {
         self.machines.lock().entry(id).or_insert_with(|| Machine::new(name(id), self.notes.clone())).clone()
     }
 
-    /// Does to a machine whose process has ended what this end does besides.
+    /// Applies the effects of `how` to a machine whose process has ended.
     pub fn ended(&self, id: ServerId, how: End) {
         self.machine(id).end_session();
         if matches!(how, End::PowerLoss | End::ProvenDeath) {
@@ -150,7 +151,7 @@ impl Cluster {
         self.changed.send_replace(());
     }
 
-    /// What is not yet as it must become without faults.
+    /// Describes what has not converged yet, if anything.
     pub fn unsettled(&self) -> Option<String> {
         let objects = self.objects.lock();
         for id in self.members() {
@@ -180,7 +181,7 @@ pub struct Member {
     tasks: JoinSet<()>,
 }
 
-/// The same, for its own parts.
+/// The handles that the tasks of one boot share.
 #[derive(Clone)]
 pub struct Boot {
     pub cluster: Arc<Cluster>,
@@ -190,19 +191,19 @@ pub struct Boot {
 }
 
 impl Member {
-    /// Begins with a transport that was just started. Servers have a store.
+    /// Starts a member on a new transport. Servers have a store.
     pub fn start(cluster: &Arc<Cluster>, id: ServerId, transport: Transport, store: Option<ReplicatedStore>) -> Member {
         cluster.proven_dead.lock().remove(&id);
         let heard = store.clone().map(|store| Arc::new(move || store.heard_ago()) as Heard);
         let leases = LeaseEndpoint::start(transport.clone(), LeaseTimes::default(), cluster.servers.subscribe(), heard);
-        // The machine on which all of this runs may sleep. Those that are simulated do not.
+        // Ignore suspends of the real machine, because simulated machines never sleep.
         leases.share_sleep(true);
         if transport.incarnation() > 1 {
             leases.restarted();
         }
         let boot = Boot { cluster: cluster.clone(), machine: cluster.machine(id), transport, leases };
         boot.leases.inherit(|| boot.machine.node_lease_left().as_millis() as u64);
-        // The arguments are times of the real clock.
+        // Ignore the arguments, which use the real clock.
         let (machine, leases) = (boot.machine.clone(), boot.leases.clone());
         boot.leases.keep(move |_, _| machine.hold_node_lease(Duration::from_millis(leases.left_ms())));
         let mut tasks = JoinSet::new();
@@ -215,7 +216,7 @@ impl Member {
         Member { boot, tasks }
     }
 
-    /// Ends its process. Before an orderly end comes [`Boot::announce_restart`].
+    /// Ends the process. For a graceful stop, call [`Boot::announce_restart`] first.
     pub async fn end(mut self, how: End) {
         self.tasks.abort_all();
         if how == End::Orderly {
@@ -223,13 +224,13 @@ impl Member {
             self.boot.transport.close().await;
         }
         self.boot.transport.abort();
-        // Releases the endpoint, which its keeper holds.
+        // Break the reference cycle between the endpoint and its callback.
         self.boot.leases.keep(|_, _| ());
     }
 }
 
 impl Boot {
-    /// What a member does on SIGTERM while all of it still runs.
+    /// Performs the first steps of a graceful stop, while the member is still running.
     pub async fn announce_restart(&self, store: Option<&ReplicatedStore>) {
         self.leases.leave();
         self.leases.secure_restart().await;
@@ -238,7 +239,7 @@ impl Boot {
         }
     }
 
-    /// Has the transport look for the others, for as long as they belong to the cluster.
+    /// Keeps the transport's peers in sync with the member list.
     async fn meet_others(self) {
         let (mut members, mut known) = (self.cluster.members.subscribe(), BTreeSet::new());
         loop {
@@ -252,10 +253,10 @@ impl Boot {
         }
     }
 
-    /// Leads the leases while this server leads, and follows whoever else does.
+    /// Runs the lease table while this server is the leader, and otherwise follows the leader.
     async fn hold_office(self, store: ReplicatedStore) {
         let (desk, mut offices) = (leader::serve(&self.transport), store.leadership());
-        // The term in which it leads, and its controllers unless they are stopped.
+        // The term in which this server leads, and its controllers if they are running.
         let (mut leading, mut control) = (None, None::<JoinSet<()>>);
         let mut isolated_since = None;
         loop {

@@ -1,4 +1,4 @@
-//! The nodes of a simulated cluster that are no servers: started, stopped, and started again.
+//! Starts, stops and restarts the agent nodes of a simulated cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use crate::members::{Cluster, End, Member};
 use crate::packets::Wires;
 use crate::servers::name;
 
-/// The network knows nodes by numbers behind this one, which no server of a run comes to.
+/// Node IDs start after this value, which no server ID reaches.
 pub const NODE_IDS: ServerId = 1 << 15;
-/// More have no address.
+/// The maximum number of nodes.
 pub const NODES_MAX: u64 = 1_000;
 
-/// Whether it is a node's number.
+/// Returns whether `id` belongs to a node.
 pub fn is_node(id: ServerId) -> bool {
     (NODE_IDS + 1..=NODE_IDS + NODES_MAX).contains(&id)
 }
@@ -38,7 +38,7 @@ impl Nodes {
         Nodes { cluster, wires, all: Mutex::default() }
     }
 
-    /// Starts a node that is new, or down. Does nothing to one that runs.
+    /// Starts a new or stopped node. Does nothing if it is running.
     pub fn start(&self, id: ServerId) -> Result<(), String> {
         let mut all = self.all.lock();
         let node = all.entry(id).or_default();
@@ -66,7 +66,7 @@ impl Nodes {
         self.cluster.ended(id, how);
     }
 
-    /// Those that run.
+    /// Returns the running nodes.
     pub fn up(&self) -> Vec<ServerId> {
         self.those(|node| node.member.is_some())
     }

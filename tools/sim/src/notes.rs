@@ -1,4 +1,4 @@
-//! What clients saw, and what happened when: all that a run is judged and told by.
+//! The record of a run: invariants, counters and the event log.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -13,9 +13,9 @@ use crate::invariants::Invariants;
 pub struct Notes {
     pub invariants: Mutex<Invariants>,
     begun: Instant,
-    /// Goes on with every beginning and end of a request: many share a moment of virtual time.
+    /// A logical clock for the starts and ends of requests, since many share one instant of virtual time.
     moments: AtomicU64,
-    /// Clients finish what they do, and begin nothing more.
+    /// Tells clients to finish their current request and exit.
     over: AtomicBool,
     story: Mutex<Vec<String>>,
     counts: Mutex<BTreeMap<&'static str, u64>>,
@@ -23,7 +23,7 @@ pub struct Notes {
 }
 
 impl Notes {
-    /// Of a run that begins now.
+    /// Starts the record of a run.
     pub fn begin() -> Notes {
         Notes {
             invariants: Mutex::default(),
@@ -41,7 +41,7 @@ impl Notes {
         self.begun.elapsed()
     }
 
-    /// The next moment: later than all before it.
+    /// Advances and returns the logical clock.
     pub fn moment(&self) -> u64 {
         self.moments.fetch_add(1, Ordering::Relaxed)
     }
@@ -54,7 +54,7 @@ impl Notes {
         self.over.load(Ordering::Relaxed)
     }
 
-    /// Notes what was done to the servers.
+    /// Adds a line to the event log.
     pub fn tell(&self, what: impl Display) {
         self.story.lock().push(format!("{:>7} ms  {what}", self.elapsed().as_millis()));
     }
@@ -63,7 +63,7 @@ impl Notes {
         *self.counts.lock().entry(what).or_default() += 1;
     }
 
-    /// Notes one fault of a kind, and which it was.
+    /// Counts and logs a fault.
     pub fn strike(&self, kind: &'static str, what: impl Display) {
         self.tell(what);
         *self.faults.lock().entry(kind).or_default() += 1;

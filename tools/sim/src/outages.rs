@@ -1,7 +1,7 @@
-//! Outages of clusters with nodes: one at a time, of a length near one of the times that matter, and calm after each.
+//! Injects long outages into clusters with nodes, one at a time, with lengths near the lease and eviction timeouts.
 //!
-//! Storms (`faults`) find races. Outages last long enough for evictions, and leave the invariant `harm` no doubt about who was silent since when. In half
-//! of them a second fault, a restart or a change of the leader, comes at a random moment.
+//! Storms (`faults`) find races. Outages last long enough for evictions, and give the `harm` invariant an unambiguous
+//! start of each silence. Some overlap at a random moment with a restart or a leader change.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::pods::workloads::Times;
 use crate::servers::name;
 use crate::world::World;
 
-/// How often the invariant is shown the faults. None lasts less than 50 ms.
+/// How often the faults are sampled for the invariant. Every fault lasts at least 50 ms.
 const OBSERVE_EVERY: Duration = Duration::from_millis(25);
 /// How long an orderly restart or a change of the leader keeps a process down.
 const BRIEF_MS: std::ops::RangeInclusive<u64> = 100..=1_500;
@@ -27,9 +27,9 @@ const BRIEF_MS: std::ops::RangeInclusive<u64> = 100..=1_500;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outage {
     Cut,
-    /// The machine is heard, and hears nobody.
+    /// The machine can send but not receive.
     Deaf,
-    /// The machine hears, and is not heard.
+    /// The machine can receive but not send.
     Mute,
     /// Its link is down for up to 1.5 s, again and again.
     Flapping,
@@ -64,7 +64,7 @@ impl Outage {
         Outage::PowerLoss,
         Outage::ProvenDeath,
     ];
-    /// By themselves these stop no container, not even a fenced one.
+    /// On their own, these must stop no container, not even a fenced one.
     const BRIEF: [Outage; 3] = [Outage::OrderlyRestart, Outage::Handover, Outage::Election];
 
     fn counted_as(self) -> &'static str {
@@ -181,7 +181,7 @@ pub async fn live_through(world: &World, seed: u64, times: Times, end: Duration)
     Ok(())
 }
 
-/// Waits until the last outage has no more consequences.
+/// Waits until the cluster has recovered from the last outage.
 pub async fn recover(world: &World, times: Times) -> Result<(), String> {
     run_pods(world).await?;
     // A pod's own lease may be near its end until the next renewal.
@@ -191,7 +191,7 @@ pub async fn recover(world: &World, times: Times) -> Result<(), String> {
     Ok(())
 }
 
-/// A blink, or a length around a pod's own lease, or around one of the times at which a pod is evicted.
+/// Returns a very short length, or one near a pod's own lease or an eviction timeout.
 fn length(chance: &mut Chance, times: Times) -> Duration {
     let (from, to) = match chance.below(6) {
         0 | 1 => (Duration::from_millis(200), Duration::from_millis(1_200)),
@@ -203,7 +203,7 @@ fn length(chance: &mut Chance, times: Times) -> Duration {
     chance.ms(from.as_millis() as u64..=to.as_millis() as u64)
 }
 
-/// Shows the invariant `harm` what the faults do to each machine, until the world is dropped.
+/// Reports each machine's true state to the `harm` invariant, until the world is dropped.
 pub async fn observe(world: Weak<World>, times: Times) {
     while let Some(world) = world.upgrade() {
         for (id, truth) in truths(&world) {
@@ -214,7 +214,8 @@ pub async fn observe(world: Weak<World>, times: Times) {
     }
 }
 
-/// Goes by the injected faults only. In doubt a machine is silent: under packet loss, and where it matters which server leads or votes.
+/// Derives each machine's state from the injected faults only. In doubt it counts as silent: under packet loss, or when
+/// the state depends on which server leads or votes.
 fn truths(world: &World) -> Vec<(ServerId, Truth)> {
     let (all, up, weather) = (world.machines(), world.up(), &world.servers.weather);
     let servers: Vec<ServerId> = all.iter().copied().filter(|id| !is_node(*id)).collect();

@@ -1,29 +1,29 @@
-//! How much is going on: a storm of faults in which clients ask all the time, or the calm between two, in which they ask now and then. So hours cost
-//! little more than what servers say to each other anyway.
+//! Switches between storms, in which clients send requests constantly, and calm periods, in which they rarely do. A
+//! calm hour costs little more than the servers' heartbeats.
 
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// The storms of faults that there were.
+/// Statistics about storms of faults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Storms {
-    /// How many.
+    /// The number of storms.
     pub count: u64,
-    /// How long they took in all, in virtual time.
+    /// Their total duration, in virtual time.
     pub time: Duration,
 }
 
 impl Storms {
-    /// Adds these, too.
+    /// Adds `more` to the totals.
     pub(crate) fn add(&mut self, more: Storms) {
         self.count += more.count;
         self.time += more.time;
     }
 }
 
-/// Begins with a storm.
+/// Whether the run is in a calm period. It starts in a storm.
 #[derive(Default)]
 pub struct Pace {
     is_calm: watch::Sender<bool>,
@@ -38,10 +38,10 @@ impl Pace {
         *self.is_calm.borrow()
     }
 
-    /// Waits until the calm is over, for no longer than `most`. Not at all in a storm.
+    /// Waits until the calm period ends, for at most `most`. Returns at once during a storm.
     pub async fn calm(&self, most: Duration) {
         let mut now = self.is_calm.subscribe();
-        // Who tells it lives as long as this.
+        // `self` keeps the sender alive.
         let _ = timeout(most, now.wait_for(|is_calm| !*is_calm)).await;
     }
 }

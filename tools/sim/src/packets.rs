@@ -1,4 +1,4 @@
-//! UDP between simulated machines, for the real transport: its packets travel through the same weather as messages do without it.
+//! Simulated UDP for the real transport, with the same network faults as in-memory messages.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -19,10 +19,10 @@ use crate::servers::{CLUSTER, name};
 use crate::weather::Weather;
 
 const PORT: u16 = 7_443;
-/// Packets that wait on a machine; more are lost, as in a socket's buffer.
+/// The capacity of a socket's receive buffer, in packets.
 const SOCKET_PACKETS_MAX: usize = 4_096;
 
-/// Where a server or a node is. Each has a machine of its own.
+/// Returns the address of a server or node. Each has its own machine.
 pub fn addr(id: ServerId) -> SocketAddr {
     let [.., high, low] = id.to_be_bytes();
     SocketAddr::from(([10, 0, high, low], PORT))
@@ -34,7 +34,7 @@ fn machine(addr: SocketAddr) -> Option<ServerId> {
     Some(u16::from_be_bytes([high, low]).into())
 }
 
-/// What the real transport of each machine is started with. Clones are the same network.
+/// Starts the real transport for each machine. Clones share the network.
 #[derive(Clone)]
 pub struct Wires {
     packets: Packets,
@@ -62,7 +62,7 @@ struct Packets {
     sockets: Arc<Mutex<BTreeMap<ServerId, Arc<Mutex<Inbox>>>>>,
 }
 
-/// What has come for a machine and was not read.
+/// A machine's unread packets.
 #[derive(Default)]
 struct Inbox {
     packets: VecDeque<(SocketAddr, Vec<u8>)>,
@@ -96,7 +96,7 @@ struct Host {
 impl Network for Host {
     fn bind(&self, _: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>> {
         let inbox = Arc::<Mutex<Inbox>>::default();
-        // What came for the boot before is gone with it.
+        // Discards the packets for the previous boot.
         self.packets.sockets.lock().insert(self.id, inbox.clone());
         Ok(Arc::new(Socket { id: self.id, packets: self.packets.clone(), inbox, runtime: Handle::current() }))
     }
@@ -115,7 +115,7 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        // Nobody there is loss, as with UDP.
+        // As with real UDP, a packet to an unknown address is dropped silently.
         let Some(to) = machine(transmit.destination) else { return Ok(()) };
         let segment_bytes = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
         for packet in transmit.contents.chunks(segment_bytes) {

@@ -1,4 +1,4 @@
-//! What a run is to be like.
+//! The configuration of a run.
 
 use std::fmt;
 use std::time::Duration;
@@ -6,26 +6,26 @@ use std::time::Duration;
 use crate::chance::Chance;
 use crate::pods::workloads::Times;
 
-/// With calm between storms, one run in so many has its servers far from each other.
+/// With calm periods, one in this many runs has distant servers.
 const FAR_ONE_IN: u64 = 3;
 
-/// All of a run follows from it.
+/// The parameters that determine a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// What chance comes from.
+    /// The random seed.
     pub seed: u64,
-    /// For how long there are faults, in virtual time, with the calm between them.
+    /// The duration of the fault phase in virtual time, including calm periods.
     pub faults: Duration,
-    /// How long it is calm after each storm, on average: nearly always, as in real clusters. None at all: one storm that does not end.
+    /// The average calm period after each storm. Zero means one continuous storm.
     pub calm: Duration,
-    /// Servers are at several places, far from each other, and have the timings for that.
+    /// Whether the servers are distant from each other, with matching timeouts.
     pub far: bool,
-    /// Servers talk over the real transport: QUIC, with its encryption, streams and connections that are lost and made again. Takes longer.
+    /// Whether servers use the real QUIC transport, with encryption, streams and reconnects. This is slower.
     pub over_transport: bool,
     /// Two servers and a witness, instead of three to five servers. Not over the transport.
     pub with_witness: bool,
-    /// So many nodes beside the servers, a thousand at most. With any, nodes and servers hold leases and run pods of all kinds, and all talk over the
-    /// transport. Takes longer.
+    /// The number of agent nodes, at most 1,000. With nodes, all machines hold leases, run pods and use the real
+    /// transport, which is slower.
     pub nodes: u64,
     /// With nodes: long outages, one at a time, instead of storms. There are one or three servers, and no clients of the store.
     pub outages: bool,
@@ -34,7 +34,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// One storm on servers that are near each other, without the transport, a witness or nodes.
+    /// Returns a plan for one storm on nearby servers, without the transport, a witness or nodes.
     pub fn new(seed: u64, faults: Duration) -> Plan {
         Plan {
             seed,
@@ -53,21 +53,22 @@ impl Plan {
         if self.default_times { Times::DEFAULT } else { Times::SHORT }
     }
 
-    /// Whether there are connections between machines, and packets.
+    /// Returns whether the run uses the real transport.
     pub(crate) fn has_transport(&self) -> bool {
         self.over_transport || self.nodes > 0
     }
 
-    /// One of many: where real clusters are simulated and nothing else is asked for, the seed says how far from each other the servers are.
+    /// Adapts the plan for a batch of runs. With calm periods and no other options, the seed decides whether servers
+    /// are distant.
     pub(crate) fn one_of_many(self) -> Plan {
         let is_free = !self.calm.is_zero() && !self.has_transport() && !self.with_witness;
-        // Of a part that no run draws from.
+        // No other part of a run uses this random sequence.
         let is_far = self.far || (is_free && Chance::of(self.seed, 3).below(FAR_ONE_IN) == 0);
         Plan { far: is_far, ..self }
     }
 }
 
-/// As the program takes it.
+/// Formats the plan as command-line arguments.
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Plan { seed, faults, calm, far, over_transport, with_witness, nodes, outages, default_times } = self;

@@ -1,4 +1,4 @@
-//! How far many runs are, and what came of them, in words.
+//! Progress lines and the summary for a batch of runs.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,10 +10,10 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use crate::Tally;
 use crate::report::listed;
 
-/// Between two lines.
+/// The interval between progress lines.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// Tells now and then how far many runs are.
+/// Reports the progress of a batch of runs.
 pub struct Progress {
     wanted: Duration,
     begun: Instant,
@@ -21,13 +21,13 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Of runs that begin now, and are to take `wanted` in all, in virtual time.
+    /// Starts tracking a batch that covers `wanted` virtual time.
     pub fn begin(wanted: Duration) -> Progress {
         let begun = Instant::now();
         Progress { wanted, begun, told: begun }
     }
 
-    /// A line, if the last one is long enough ago.
+    /// Returns a progress line if one is due.
     pub fn line(&mut self, tally: &Tally) -> Option<String> {
         if self.told.elapsed() < PAUSE {
             return None;
@@ -36,9 +36,9 @@ impl Progress {
         Some(line(tally, self.wanted, self.begun.elapsed()))
     }
 
-    /// What came of all of them.
+    /// Returns the summary of all runs.
     pub fn summary(&self, tally: &Tally) -> String {
-        summary(tally, self.begun.elapsed(), processor_time())
+        summary(tally, self.begun.elapsed(), cpu_time())
     }
 }
 
@@ -56,9 +56,9 @@ fn line(tally: &Tally, wanted: Duration, taken: Duration) -> String {
     )
 }
 
-fn summary(tally: &Tally, taken: Duration, processor: Duration) -> String {
+fn summary(tally: &Tally, taken: Duration, cpu: Duration) -> String {
     let Tally { runs, elapsed, far, faults, counts, messages, undecided, broken, next, .. } = tally;
-    let per_second = processor.as_secs_f64() * 1_000.0 / elapsed.as_secs_f64().max(1.0);
+    let per_second = cpu.as_secs_f64() * 1_000.0 / elapsed.as_secs_f64().max(1.0);
     let undecided = match undecided {
         0 => String::new(),
         some => format!("\n  not decided: the histories of {some} keys take too much work"),
@@ -66,7 +66,7 @@ fn summary(tally: &Tally, taken: Duration, processor: Duration) -> String {
     format!(
         "{runs} runs, one seed each, {:.2} simulated hours, {:.2} of them with servers far from each other: {}\n  {}\n  \
          {} faults: {}\n  clients: {}\n  {messages} messages between servers\n  \
-         {} of processor time in {}: {per_second:.2} ms for each simulated second{undecided}\n  go on with --seed {next}",
+         {} of CPU time in {}: {per_second:.2} ms for each simulated second{undecided}\n  go on with --seed {next}",
         hours(*elapsed),
         hours(*far),
         Broken(broken),
@@ -74,12 +74,12 @@ fn summary(tally: &Tally, taken: Duration, processor: Duration) -> String {
         faults.values().sum::<u64>(),
         most_first(faults),
         listed(counts),
-        Span(processor),
+        Span(cpu),
         Span(taken),
     )
 }
 
-/// What one hour is like.
+/// Describes an average hour.
 fn hour(tally: &Tally) -> String {
     let (all, storms) = (tally.elapsed.as_secs_f64().max(1.0), tally.storms);
     let each = |count: u64| count as f64 * 3_600.0 / all;
@@ -103,15 +103,15 @@ fn hours(of: Duration) -> f64 {
     of.as_secs_f64() / 3_600.0
 }
 
-/// Of all threads of this process.
-fn processor_time() -> Duration {
+/// Returns the CPU time of all threads of this process.
+fn cpu_time() -> Duration {
     let micros = |of: TimeVal| u64::try_from(of.num_microseconds()).unwrap_or(0);
-    // It fails for no process that asks about itself.
+    // `getrusage` cannot fail for the calling process.
     let used = getrusage(UsageWho::RUSAGE_SELF).map_or(0, |used| micros(used.user_time()) + micros(used.system_time()));
     Duration::from_micros(used)
 }
 
-/// The seeds with which something broke.
+/// The seeds of the failed runs.
 struct Broken<'a>(&'a [u64]);
 
 impl fmt::Display for Broken<'_> {
@@ -123,7 +123,7 @@ impl fmt::Display for Broken<'_> {
     }
 }
 
-/// A time in the two units that say most.
+/// Displays a duration in its two largest units.
 struct Span(Duration);
 
 impl fmt::Display for Span {
@@ -169,7 +169,7 @@ mod tests {
                       broken with the seeds [7]\n  \
                       an hour on average: 1.0 storms of 360.0 s with 4.0 faults in all, 54.0 min without any\n  \
                       8 faults: 5 cuts, 3 crashes\n  clients: 900 writes\n  1000 messages between servers\n  \
-                      1 min 12 s of processor time in 1 h 6 min: 10.00 ms for each simulated second\n  \
+                      1 min 12 s of CPU time in 1 h 6 min: 10.00 ms for each simulated second\n  \
                       not decided: the histories of 1 keys take too much work\n  go on with --seed 9";
         assert_eq!(told, wanted);
     }

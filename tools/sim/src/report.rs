@@ -1,4 +1,4 @@
-//! What one run was like, in words.
+//! The report of one simulated run.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,36 +8,36 @@ use crate::pace::Storms;
 use crate::plan::Plan;
 use crate::world::World;
 
-/// More broken promises are counted, and not told one by one.
+/// The maximum number of violations to print. Further ones are only counted.
 const TOLD_MAX: usize = 10;
 
-/// What happened in one run.
+/// The results of one run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// What it was to be like.
+    /// The run's parameters.
     pub plan: Plan,
     /// How long the run took, in virtual time.
     pub elapsed: Duration,
-    /// When its servers had faults.
+    /// The number and duration of storms.
     pub storms: Storms,
     /// How many faults of each kind its servers had.
     pub faults: BTreeMap<&'static str, u64>,
     /// How many messages servers sent to each other, or packets over the transport.
     pub messages: u64,
-    /// What clients did and saw, and how often.
+    /// The number of client operations and observations, by kind.
     pub counts: BTreeMap<&'static str, u64>,
-    /// What was done to the servers, and when.
+    /// The timestamped log of faults.
     pub story: Vec<String>,
-    /// What did not hold. Empty when all is well.
+    /// The violated invariants. Empty if the run passed.
     pub broken: Vec<String>,
-    /// Histories of keys that took too much work to tell whether they are linearizable.
+    /// The number of histories that exceeded the linearizability checker's budget.
     pub undecided: u64,
-    /// The same for two runs in which all clients saw the same.
+    /// A hash of the client histories, for comparing runs.
     pub fingerprint: u64,
 }
 
 impl Report {
-    /// `failed` is what kept the run from its end.
+    /// `failed` is the error that aborted the run, if any.
     pub(crate) fn of(world: &World, plan: Plan, failed: Option<String>) -> Report {
         let invariants = world.invariants.lock();
         let (broken, undecided) = invariants.judge();
@@ -55,7 +55,7 @@ impl Report {
         }
     }
 
-    /// Of a run that was given up so long after its beginning: what happened in it is not known.
+    /// Returns the empty report of a run that was abandoned after `elapsed`.
     pub(crate) fn cut_short(plan: Plan, elapsed: Duration) -> Report {
         Report {
             plan,
@@ -86,7 +86,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// Runs this program, built as it is now: with other flags, other things are left to chance.
+/// Returns the command that runs this program with the same build flags, which affect determinism.
 fn command() -> String {
     let flags = if cfg!(tokio_unstable) { "RUSTFLAGS=\"--cfg tokio_unstable\" " } else { "" };
     let features = if cfg!(feature = "processes") { "" } else { " --no-default-features" };
@@ -97,7 +97,7 @@ pub(crate) fn listed(counts: &BTreeMap<&'static str, u64>) -> String {
     counts.iter().map(|(what, count)| format!("{count} {what}")).collect::<Vec<_>>().join(", ")
 }
 
-/// What was not decided, and if anything is broken, what and after which story.
+/// Writes the number of undecided histories and, for a failed run, the fault log and the violations.
 pub(crate) fn tell_broken(
     f: &mut fmt::Formatter<'_>,
     undecided: u64,

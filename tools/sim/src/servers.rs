@@ -1,4 +1,4 @@
-//! The servers of one simulated control plane: started, crashed, started again with what their disks have, and replaced.
+//! Starts, crashes, restarts and replaces the servers of a simulated control plane.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -23,27 +23,27 @@ use crate::plan::Plan;
 use crate::weather::{FAR_ROUND_TRIP, Weather};
 
 pub const CLUSTER: &str = "simulated";
-/// The one that there may be.
+/// The ID of the optional witness.
 pub const WITNESS: ServerId = WITNESS_IDS + 1;
 /// Entries between two snapshots: few, so that servers fall behind the log.
 const SNAPSHOT_ENTRIES: u64 = 100;
-/// How long a request waits for an answer. Longer than a forwarded one is repeated after.
+/// The request timeout, which is longer than the retry interval of a forwarded request.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(3);
 
-/// What a healthy disk takes for a write: a server that crashes within it has lost that.
+/// The write latency of a healthy disk. A crash within that time loses the write.
 const DISK: Duration = Duration::from_millis(1);
 
-/// So many runs have one among them whose servers keep their logs in files.
+/// One in this many runs keeps the servers' logs in files.
 const WITH_FILES_ONE_IN: u64 = 8;
 
-/// In memory, if there is room for the files of a run: nobody has to wait for a disk then.
+/// A tmpfs directory for a run's files, used if it has enough space.
 const MEMORY_DIR: &str = "/dev/shm";
 const MEMORY_BYTES_MIN: u64 = 1024 * 1024 * 1024;
 
 pub struct Servers {
     dir: TempDir,
     pub weather: Weather,
-    /// The real transport, if the servers talk over it.
+    /// The real transport, if the run uses it.
     wires: Option<Wires>,
     /// What they share with nodes, if there are any.
     cluster: Option<Arc<Cluster>>,
@@ -51,7 +51,7 @@ pub struct Servers {
     /// See [`Plan::far`].
     far: bool,
     all: Mutex<BTreeMap<ServerId, Server>>,
-    /// Held by whoever starts or stops one: the same directory must not be opened twice.
+    /// Serializes starts and stops, so that a directory is never opened twice.
     hands: tokio::sync::Mutex<()>,
 }
 
@@ -64,7 +64,7 @@ struct Server {
     member: Option<Member>,
     disk: StoreFaults,
     boots: u64,
-    /// Its log is damaged: it stays down until another one takes its place.
+    /// The server's log is damaged, so it stays down until it is replaced.
     is_spoiled: bool,
 }
 
@@ -105,12 +105,12 @@ impl Servers {
         self.start_again(id).await
     }
 
-    /// Whether the logs lie in files, and not in memory.
+    /// Returns whether the logs are in files instead of memory.
     fn has_files(&self) -> bool {
         self.seed.is_multiple_of(WITH_FILES_ONE_IN)
     }
 
-    /// Starts a server that is down. Does nothing to one that runs, or was taken out meanwhile.
+    /// Starts a stopped server. Does nothing if it is running or has been removed.
     pub async fn start_again(&self, id: ServerId) -> Result<(), String> {
         let _hands = self.hands.lock().await;
         let found = self.all.lock().get(&id).map(|server| (server.store.is_some(), server.boots, server.disk.clone()));
@@ -127,7 +127,7 @@ impl Servers {
         Ok(())
     }
 
-    /// What a boot of a server talks to the others with.
+    /// Creates the transport for one boot of a server.
     fn wire(
         &self,
         id: ServerId,
@@ -148,7 +148,7 @@ impl Servers {
         config.request_deadline = REQUEST_DEADLINE;
         if self.far {
             config.timings = ElectionTimings::for_pace(DISK, FAR_ROUND_TRIP);
-            // As servers have it.
+            // As in a real server.
             config.leader_silence_ms = Some(ElectionTimings::default().max_ms);
         }
         if !is_witness(id) {
@@ -157,7 +157,7 @@ impl Servers {
         config
     }
 
-    /// Ends a server as a power cut does: what its disk has not taken is lost.
+    /// Simulates a power loss, which discards unfinished disk writes.
     pub async fn crash(&self, id: ServerId) {
         self.stop(id, End::PowerLoss).await;
     }
@@ -177,7 +177,7 @@ impl Servers {
         let take = |server: &mut Server| (server.store.take(), server.transport.take(), server.member.take());
         let taken = self.all.lock().get_mut(&id).map(take);
         let Some((store, transport, member)) = taken else { return };
-        // First of all, so that not one packet more leaves it.
+        // Stop the network first, so that no further packet is sent.
         if let Some(member) = member {
             member.end(how).await;
         }
@@ -192,8 +192,8 @@ impl Servers {
         }
     }
 
-    /// Ends a server as a power cut does, and changes a bit of its log, with which it must not start. At most one is so at a time. False if this one
-    /// is not.
+    /// Crashes a server, flips a bit in its log, and checks that it refuses to start. At most one server is damaged at
+    /// a time. Returns whether this one was.
     pub async fn spoil(&self, id: ServerId, which: u64) -> Result<bool, String> {
         if !self.may_lose(id) {
             return Ok(false);
@@ -205,7 +205,7 @@ impl Servers {
         }
         let started = self.start_again(id).await;
         let mut all = self.all.lock();
-        // Somebody may have taken its place already.
+        // The server may have been replaced in the meantime.
         let Some(server) = all.get_mut(&id) else { return Ok(false) };
         if started.is_ok() {
             return Err(format!("server {id} has started with a damaged log"));
@@ -214,17 +214,17 @@ impl Servers {
         Ok(true)
     }
 
-    /// Whether the others go on without this one's log.
+    /// Returns whether the cluster can tolerate the loss of this server's log.
     fn may_lose(&self, id: ServerId) -> bool {
         let (whole, all) = (self.running(), self.all.lock());
-        // A witness may lack what only this one has, and the newest may be on its way in: nobody would get it there.
+        // A witness may lack entries that only this server has, and the newest server may still be joining.
         let is_needed = all.contains_key(&WITNESS) || whole.last().is_some_and(|(newest, _)| *newest == id);
         let is_one = all.values().any(|server| server.is_spoiled);
-        // Two of three that are whole have all that was acknowledged.
+        // Any two of three full servers have every acknowledged write.
         whole.len() >= 3 && !is_one && !is_needed && !self.has_files() && self.wires.is_none()
     }
 
-    /// Ends a server that was taken out, for good.
+    /// Permanently stops a removed server.
     pub async fn retire(&self, id: ServerId) {
         let _hands = self.hands.lock().await;
         self.end_process(id, End::PowerLoss).await;
@@ -241,55 +241,55 @@ impl Servers {
         }
     }
 
-    /// From now on the disk of a server takes so long for a write.
+    /// Sets the write latency of a server's disk.
     pub fn slow_disk(&self, id: ServerId, write: Duration) {
         if let Some(server) = self.all.lock().get(&id) {
             server.disk.slow_disk(write);
         }
     }
 
-    /// All disks are as quick as usual again.
+    /// Restores the normal latency of all disks.
     pub fn mend_disks(&self) {
         self.all.lock().values().for_each(|server| server.disk.slow_disk(DISK));
     }
 
-    /// Those that run and have a state.
+    /// Returns the running servers, without the witness.
     pub fn running(&self) -> Vec<(ServerId, ReplicatedStore)> {
         let all = self.all.lock();
         let whole = all.iter().filter(|(id, _)| !is_witness(**id));
         whole.filter_map(|(id, server)| Some((*id, server.store.clone()?))).collect()
     }
 
-    /// All that run, the witness, too.
+    /// Returns the running servers, including the witness.
     pub fn voters(&self) -> Vec<ServerId> {
         self.all.lock().iter().filter(|(_, server)| server.store.is_some()).map(|(id, _)| *id).collect()
     }
 
-    /// Those that are down, and may start again.
+    /// Returns the stopped servers that can be restarted.
     pub fn down(&self) -> Vec<ServerId> {
         let all = self.all.lock();
         all.iter().filter(|(_, server)| server.store.is_none() && !server.is_spoiled).map(|(id, _)| *id).collect()
     }
 
-    /// The one that is to be replaced next: one whose log is damaged, or else the one with the lowest number, whether it runs or not.
+    /// Returns the next server to replace: one with a damaged log, or else the one with the lowest ID.
     pub fn oldest(&self) -> Option<ServerId> {
         let all = self.all.lock();
         let spoiled = all.iter().find(|(_, server)| server.is_spoiled);
         spoiled.or_else(|| all.first_key_value()).map(|(id, _)| *id)
     }
 
-    /// Whether one is down for good, until another takes its place.
+    /// Returns whether a server has a damaged log.
     pub fn is_one_spoiled(&self) -> bool {
         self.all.lock().values().any(|server| server.is_spoiled)
     }
 
-    /// One that runs, if any does.
+    /// Returns a random running server, if any.
     pub fn any(&self, chance: &mut Chance) -> Option<ReplicatedStore> {
         chance.pick(&self.running()).map(|(_, store)| store)
     }
 }
 
-/// By which the others know it, a server or a node.
+/// Returns the name of a server or node.
 pub fn name(id: ServerId) -> String {
     match is_node(id) {
         true => format!("n{}", id - NODE_IDS),

@@ -1,5 +1,5 @@
-//! Looks after a run from outside. It is broken, too, when one of its tasks panics, which tokio keeps to itself, and when it does not come to its end:
-//! a task that goes round and round leaves virtual time no chance, and whoever waits for nothing has it pass without end.
+//! A watchdog for a run. It fails the run if a task panics, which tokio would hide, or if the run hangs: a busy loop
+//! stops virtual time, and a deadlock lets it advance forever.
 
 use std::cell::RefCell;
 use std::io;
@@ -15,18 +15,19 @@ use tokio::time::sleep;
 
 use crate::{Plan, Report};
 
-/// Between two looks. They are counted, and not the time: the machine may sleep.
+/// The poll interval. Polls are counted instead of elapsed time, because the machine may be suspended.
 pub const LOOK: Duration = Duration::from_secs(1);
-/// After so many in which no virtual second has passed a run is given up. On a busy machine one may take several.
+/// A run is abandoned after this many polls without a virtual second passing. On a busy machine, one second may take
+/// several polls.
 const STILL_LOOKS_MAX: u32 = 300;
-/// A run has come to rest so long after its last fault, or has said why not.
+/// A run must have finished this long after its last fault.
 const REST_MAX: Duration = Duration::from_secs(3_600);
 
 thread_local! {
     static RUN: RefCell<Option<Watched>> = const { RefCell::new(None) };
 }
 
-/// What is seen of a run while it lasts.
+/// The watchdog's view of a run.
 #[derive(Clone, Default)]
 pub struct Watched {
     panics: Arc<Mutex<Vec<String>>>,
@@ -34,12 +35,12 @@ pub struct Watched {
 }
 
 impl Watched {
-    /// What panics on this thread belongs to this run from now on.
+    /// Attributes panics on the current thread to this run.
     pub fn enter(&self) {
         RUN.set(Some(self.clone()));
     }
 
-    /// Shows that virtual time goes on, until it is dropped.
+    /// Counts virtual seconds until it is dropped.
     pub async fn count_seconds(self) {
         loop {
             sleep(Duration::from_secs(1)).await;
@@ -47,7 +48,7 @@ impl Watched {
         }
     }
 
-    /// Why it has to be given up, after so many looks without another second.
+    /// Returns why the run must be abandoned, if it hangs. `still` is the number of polls without progress.
     fn hangs(&self, plan: &Plan, still: u32) -> Option<String> {
         let (at, last) = (self.seconds.load(Ordering::Relaxed), (plan.faults + REST_MAX).as_secs());
         if still >= STILL_LOOKS_MAX {
@@ -57,13 +58,13 @@ impl Watched {
     }
 }
 
-/// Notes panics of all threads that have entered a run, and has them told as before.
+/// Installs a hook that records panics for the thread's run, and then calls the previous hook.
 fn note_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let told = panic::take_hook();
         panic::set_hook(Box::new(move |what| {
-            // A thread that ends has forgotten its run.
+            // The thread-local is unavailable while the thread exits.
             let run = RUN.try_with(|run| run.borrow().clone()).ok().flatten();
             if let Some(run) = run {
                 run.panics.lock().push(what.to_string().replace('\n', " "));
@@ -73,7 +74,7 @@ fn note_panics() {
     });
 }
 
-/// Has a thread of its own `simulate`, and looks at it `every` so often. One that hangs stays behind.
+/// Runs `simulate` on its own thread, and polls it at the interval `every`. A hung thread is leaked.
 pub fn run(
     plan: Plan,
     every: Duration,
@@ -84,14 +85,14 @@ pub fn run(
     let own = watched.clone();
     thread::Builder::new().name(format!("seed {}", plan.seed)).spawn(move || {
         own.enter();
-        // Nobody waits for a run that was given up.
+        // The receiver is gone if the run was abandoned.
         let _ = done.send(simulate(&own));
     })?;
     let (mut still, mut last) = (0, 0);
     let (mut report, hangs) = loop {
         let why = match report.recv_timeout(every) {
             Ok(report) => break (report?, None),
-            // Its own thread has panicked.
+            // The run's thread has panicked.
             Err(RecvTimeoutError::Disconnected) => None,
             Err(RecvTimeoutError::Timeout) => {
                 let now = watched.seconds.load(Ordering::Relaxed);

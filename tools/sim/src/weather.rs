@@ -1,8 +1,7 @@
-//! The network between simulated servers, and what is wrong with it: ways that take their time and lose messages, cuts of any shape, and servers that
-//! stand still for the others.
+//! The simulated network and its faults: latency, loss, arbitrary partitions and stalled servers.
 //!
-//! Messages of one server overtake each other. What has arrived is handled, whether or not anybody waits for the answer until then. Nothing arrives
-//! twice: nor does it on the transport's streams, and the store itself repeats what it got no answer to.
+//! Messages can be reordered. A delivered request is handled even if its caller has stopped waiting. Messages are never
+//! duplicated, as on the transport's streams; the store does its own retries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -24,16 +23,16 @@ use crate::chance::Chance;
 use crate::plan::Plan;
 use crate::servers::name;
 
-/// What a message takes on a good day, in milliseconds: the clock goes on by no less than one.
+/// The normal one-way latency in milliseconds, which is the clock's resolution.
 const WAY_MS: RangeInclusive<u64> = 1..=3;
 /// Between servers that are far from each other.
 const FAR_WAY_MS: RangeInclusive<u64> = 15..=25;
-/// There and back at most, where they are.
+/// The maximum round-trip time between distant servers.
 pub const FAR_ROUND_TRIP: Duration = Duration::from_millis(50);
-/// What takes longer was held back.
+/// A message that takes longer counts as stalled.
 const WAY_MAX: Duration = Duration::from_millis(100);
 
-/// Clones are the same network.
+/// The simulated network. Clones share it.
 #[derive(Clone)]
 pub struct Weather {
     state: Arc<Mutex<State>>,
@@ -44,11 +43,11 @@ struct State {
     seed: u64,
     way_ms: RangeInclusive<u64>,
     is_calm: bool,
-    /// What answers on each server that runs.
+    /// The request handler of each running server.
     services: BTreeMap<ServerId, Arc<dyn RaftService>>,
-    /// How many there were.
+    /// The number of messages sent.
     messages: u64,
-    /// One for each direction of each link, so that what happens on one does not depend on the others.
+    /// A random generator for each direction of each link, so that links are independent.
     links: BTreeMap<(ServerId, ServerId), Chance>,
     cut: BTreeSet<(ServerId, ServerId)>,
     still: BTreeSet<ServerId>,
@@ -74,12 +73,12 @@ impl Weather {
         Weather { state: Arc::new(Mutex::new(state)), released: Arc::default() }
     }
 
-    /// What the server `id` is started with.
+    /// Returns the Raft transport for the server `id`.
     pub fn transport(&self, id: ServerId) -> Arc<dyn RaftTransport> {
         Arc::new(Link { id, weather: self.clone() })
     }
 
-    /// From now on all messages take the same time, the shortest, or each its own again.
+    /// In a calm period, every message has the minimum latency. Otherwise latencies are random.
     pub fn set_calm(&self, is_calm: bool) {
         self.state.lock().is_calm = is_calm;
     }
@@ -88,12 +87,12 @@ impl Weather {
         self.state.lock().services.get(&id).cloned()
     }
 
-    /// How many were sent until now, whether or not they arrived.
+    /// Returns the number of messages sent, including lost ones.
     pub fn messages(&self) -> u64 {
         self.state.lock().messages
     }
 
-    /// Loses everything from the one to the other, also what is under way.
+    /// Drops all messages in one direction, including those in flight.
     pub fn cut(&self, from: ServerId, to: ServerId) {
         self.state.lock().cut.insert((from, to));
     }
@@ -117,7 +116,7 @@ impl Weather {
         self.state.lock().lost_percent > 0
     }
 
-    /// Keeps everything from and to a server back until [`Weather::clear`]: to the others it stands still.
+    /// Holds all messages from and to a server until [`Weather::clear`], so that it appears frozen.
     pub fn hold(&self, server: ServerId) {
         self.state.lock().still.insert(server);
     }
@@ -130,7 +129,7 @@ impl Weather {
         self.state.lock().lost_percent = percent;
     }
 
-    /// Ends all of it. What was kept back arrives at once.
+    /// Heals all faults. Held messages arrive at once.
     pub fn clear(&self) {
         {
             let mut state = self.state.lock();
@@ -142,12 +141,12 @@ impl Weather {
         self.released.notify_waiters();
     }
 
-    /// Takes as long as a message does. False if it is lost.
+    /// Waits for a message's latency. Returns false if it is lost.
     pub async fn travel(&self, from: ServerId, to: ServerId) -> bool {
         let Some(way) = self.state.lock().depart(from, to) else { return false };
         tokio::time::sleep(way).await;
         loop {
-            // Registered before looking, so that a release in between is not missed.
+            // Register before checking, so that a release in between is not missed.
             let released = self.released.notified();
             {
                 let state = self.state.lock();
@@ -161,13 +160,13 @@ impl Weather {
 }
 
 impl State {
-    /// How long a message will take, if it arrives.
+    /// Returns a message's latency, or `None` if it is lost.
     fn depart(&mut self, from: ServerId, to: ServerId) -> Option<Duration> {
         let slower = self.slow.get(&from).max(self.slow.get(&to)).copied().unwrap_or(0);
         self.messages += 1;
         let (seed, least_ms) = (self.seed, *self.way_ms.start());
         let most_ms = if self.is_calm { least_ms } else { *self.way_ms.end() + slower };
-        // Another part for each, with a witness, too, whose number is a little above 1 << 32.
+        // This key is unique per link, even for the witness, whose ID is slightly above 1 << 32.
         let link = self.links.entry((from, to)).or_insert_with(|| Chance::of(seed, (from << 20) ^ to));
         let is_lost = link.below(100) < self.lost_percent;
         let way = link.ms(least_ms..=most_ms);
@@ -177,10 +176,10 @@ impl State {
 
 type Answer = Result<Bytes, TransportError>;
 
-/// A request and its answer on their way. They go on by themselves when nobody waits for them any more.
+/// A request and its response in flight. The exchange continues in the background if it is dropped.
 struct Exchange {
     way: Option<BoxFuture<'static, Option<Answer>>>,
-    /// Gone with whoever waits.
+    /// Dropped when the caller stops waiting.
     _asker: Arc<()>,
 }
 
@@ -191,14 +190,14 @@ impl Future for Exchange {
         let Some(way) = &mut self.way else { return Poll::Pending };
         let arrived = ready!(way.as_mut().poll(cx));
         self.way = None;
-        // Nobody says that a message is lost.
+        // A lost message is never reported, so the caller times out.
         arrived.map_or(Poll::Pending, Poll::Ready)
     }
 }
 
 impl Drop for Exchange {
     fn drop(&mut self) {
-        // Without a runtime the whole simulation ends.
+        // Without a runtime, the simulation is ending.
         if let Some(way) = self.way.take()
             && let Ok(runtime) = Handle::try_current()
         {
@@ -207,14 +206,14 @@ impl Drop for Exchange {
     }
 }
 
-/// One server's side of the network. Whoever asks has a deadline of its own.
+/// One server's connection to the network. Callers apply their own timeouts.
 struct Link {
     id: ServerId,
     weather: Weather,
 }
 
 impl Link {
-    /// Has `handle` done with the other's service once the request is there.
+    /// Calls `handle` with the peer's service when the request arrives.
     fn exchange<Handling: Future<Output = Result<Bytes, String>> + Send + 'static>(
         &self,
         to: ServerId,
@@ -227,7 +226,7 @@ impl Link {
             if !weather.travel(from, to).await {
                 return None;
             }
-            // What was held back comes together with the end of its stream.
+            // A stalled request that the caller has abandoned arrives together with its stream's reset.
             if sent.elapsed() > WAY_MAX && asked.strong_count() == 0 {
                 return None;
             }
@@ -262,7 +261,7 @@ impl RaftTransport for Link {
         self.exchange(peer.id, |service| async move { service.snapshot(header, body).await }).await
     }
 
-    /// Its machine says so, unless that stands still.
+    /// The peer's machine reports that the process is gone, unless that machine is unreachable.
     async fn is_gone(&self, peer: &Peer) -> bool {
         self.weather.travel(self.id, peer.id).await
             && self.weather.service(peer.id).is_none()

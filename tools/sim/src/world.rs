@@ -1,4 +1,4 @@
-//! What all parts of one simulation share: the machines, how much is going on, and the notes.
+//! The shared state of one simulation: the machines, the pace and the record.
 
 use std::io;
 use std::ops::Deref;
@@ -35,13 +35,13 @@ impl World {
         Ok(World { servers, nodes, pace: Pace::default(), storms: Mutex::default(), notes })
     }
 
-    /// Begins the calm after a storm, for clients and on the network, or ends it.
+    /// Starts or ends a calm period, for both the clients and the network.
     pub fn set_calm(&self, is_calm: bool) {
         self.servers.weather.set_calm(is_calm);
         self.pace.set_calm(is_calm);
     }
 
-    /// The number of the calm that it is now, if it is any.
+    /// Returns the number of the current calm period, if any.
     pub fn calm(&self) -> Option<u64> {
         self.pace.is_calm().then(|| self.storms.lock().count)
     }
@@ -51,7 +51,7 @@ impl World {
         self.nodes.iter().flat_map(|nodes| nodes.cluster.members()).collect()
     }
 
-    /// The machines that run: servers, the witness, too, and nodes.
+    /// Returns the running machines: servers, the witness and nodes.
     pub fn up(&self) -> Vec<ServerId> {
         let nodes = self.nodes.iter().flat_map(Nodes::up);
         self.servers.voters().into_iter().chain(nodes).collect()
@@ -71,7 +71,7 @@ impl World {
         }
     }
 
-    /// Ends a machine as a power cut does.
+    /// Simulates a power loss.
     pub async fn crash(&self, id: ServerId) {
         self.stop(id, End::PowerLoss).await;
     }

@@ -1,4 +1,4 @@
-//! A contestant of the local figures, with an allocator that counts what is asked of it.
+//! A contestant of the local benchmark, with a counting allocator.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! actix as its documentation writes it; nothing is restarted unless by hand.
+//! The actix contestant, written as in the actix documentation. Restarts are manual.
 
 use super::threads::{Here, There};
 use super::{BURST, MAILBOX, TREE_WORKERS, counted};
@@ -25,7 +25,7 @@ impl Actor for Counter {
     fn started(&mut self, ctx: &mut Self::Context) {
         ctx.set_mailbox_capacity(MAILBOX);
         if let Some(announce) = &self.announce {
-            // Whoever waited may be gone.
+            // The receiver may have been dropped.
             let _ = announce.send(());
         }
     }

@@ -1,4 +1,4 @@
-//! Bare tasks with channels: the limit that any actor library stays above.
+//! Bare tasks with channels: the lower bound for any actor library.
 
 use super::threads::{Here, There};
 use super::{BURST, MAILBOX, TREE_WORKERS, counted};
@@ -9,7 +9,7 @@ use std::pin::Pin;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinHandle, JoinSet, spawn_local};
 
-/// What a task understands.
+/// The messages of a task.
 enum Letter {
     Add(u64),
     Sum(oneshot::Sender<u64>),
@@ -57,7 +57,7 @@ async fn ask(counter: Counter, asks: u64) {
     }
 }
 
-/// One level of the deep tree: stops its own in reverse when it is told to, then itself.
+/// One level of the deep tree. On `stop`, it stops its children in reverse order and exits.
 fn level(depth: u64, up: oneshot::Sender<()>, stop: oneshot::Receiver<()>) -> Pin<Box<dyn Future<Output = ()>>> {
     Box::pin(async move {
         let workers: Vec<_> = (0..TREE_WORKERS).map(|_| start()).collect();

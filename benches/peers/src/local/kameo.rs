@@ -1,4 +1,4 @@
-//! kameo with the features that it has by default, and its own supervision.
+//! The kameo contestant, with default features and kameo's own supervision.
 
 use super::threads::{Here, There};
 use super::{BURST, INTENSITY, MAILBOX, PERIOD, TREE_WORKERS, counted};
@@ -26,7 +26,7 @@ impl Actor for Counter {
 
     async fn on_start(announce: Announce, _: ActorRef<Self>) -> Result<Self, Infallible> {
         if let Some(announce) = &announce {
-            // Whoever waited may be gone.
+            // The receiver may have been dropped.
             let _ = announce.send(());
         }
         Ok(Counter(0))
@@ -85,7 +85,7 @@ fn next_level(above: &ActorRef<Level>, depth: u64) -> Pin<Box<dyn Future<Output 
     Box::pin(async move { Level::supervise(above, depth).spawn().await.wait_for_startup().await })
 }
 
-/// A counter under a supervisor, that has started.
+/// Starts a supervised counter and waits until it runs.
 async fn child<S: Actor>(supervisor: &ActorRef<S>, announce: Announce) -> ActorRef<Counter> {
     let counter = Counter::supervise(supervisor, announce)
         .restart_limit(INTENSITY, PERIOD)

@@ -1,7 +1,7 @@
-//! The local figures: one counter, told, asked, started, crashed and stopped by each contestant.
+//! The local benchmark: each contestant tells, asks, starts, crashes and stops a counter actor.
 //!
-//! The same for all: the handler, the bound of the mailbox where there is one, one thread for all actors and whoever asks them (unless the
-//! operation says otherwise), and the end of a sample: when the last of its work has taken effect.
+//! All use the same handler and mailbox bound (where they have one). Actors and callers share one thread, unless the
+//! operation specifies otherwise. A sample ends when its last operation has taken effect.
 
 mod bare_actix;
 mod bare_tokio;
@@ -17,23 +17,23 @@ use crate::{erlang, machine};
 use std::path::Path;
 use std::process::Command;
 
-/// Tells between two looks whether they were handled: fewer than a mailbox holds, so that none is refused.
+/// Tells per burst. Below the mailbox capacity, so that none is rejected.
 const BURST: u64 = 1_000;
-/// Messages that fit into a mailbox, in all that have a bound.
+/// The capacity of every bounded mailbox.
 const MAILBOX: usize = phalanx_actors::MAILBOX_MESSAGES;
 /// Workers of each supervisor of the deep tree.
 const TREE_WORKERS: u64 = 10;
-/// Restarts that a supervisor allows in [`PERIOD`], where it counts them: more than ever happen.
+/// The restart limit per [`PERIOD`], high enough never to be reached.
 const INTENSITY: u32 = 1_000_000;
 /// The window of the intensity.
 const PERIOD: std::time::Duration = std::time::Duration::from_secs(1);
 
-/// One row of the table and how it is come by.
+/// One row of the table, and how it is measured.
 struct Operation {
     name: &'static str,
     title: &'static str,
     figure: Figure,
-    /// What `prepare` is told, and what in a trial.
+    /// The size passed to `prepare`, in a full run and in a smoke run.
     size: u64,
     smoke: u64,
     /// Samples of each contestant.
@@ -94,7 +94,7 @@ const OPERATIONS: [Operation; 9] = [
     },
 ];
 
-/// Memory that a million actors may take with any contestant, for each of them, in bytes: what decides how many this machine can hold.
+/// An upper bound on the bytes per actor of any contestant. Determines how many actors fit on this machine.
 const ACTOR_BYTES_MAX: u64 = 12 << 10;
 
 /// Prepares an operation of one contestant, inside its process.
@@ -109,7 +109,7 @@ pub fn prepare(contestant: &str, operation: &str, size: u64) -> Option<Round> {
     }
 }
 
-/// As `work`, and says how many more bytes were asked of the allocator and not given back; 0 where it does not count.
+/// Wraps `work` to also report the growth of allocated bytes, which is 0 without the counting allocator.
 fn counted(work: impl FnOnce() -> Outcome + 'static) -> Round {
     let live = || {
         let stats = stats_alloc::INSTRUMENTED_SYSTEM.stats();
@@ -175,10 +175,10 @@ fn contestants(own: &Path, counted: &Path, folder: &Path) -> Vec<Contestant> {
     all
 }
 
-/// Measures everything and prints the table. `own` is this program, `counted` the one that counts what it asks of its allocator.
+/// Measures everything and prints the table. `own` is this program, and `counted` the one with the counting allocator.
 pub fn run(own: &Path, counted: &Path) -> Result<(), String> {
     let folder = tempfile::tempdir().map_err(|e| format!("no temporary folder: {e}"))?;
-    println!("# Local figures\n{}\n", machine::line());
+    println!("# Local results\n{}\n", machine::line());
     let contestants = contestants(own, counted, folder.path());
     let columns: Vec<String> = contestants.iter().map(|contestant| contestant.title.clone()).collect();
     let mut rows = Vec::new();
@@ -205,7 +205,7 @@ fn timed(operation: &Operation, contestants: &[Contestant], row: &mut Row) {
     process::in_turns(&starts, operation.name, size, rounds, row);
 }
 
-/// One after the other, each in a fresh process: a million actors of two contestants at once would not fit.
+/// Runs the contestants one at a time in fresh processes, because two million actors would not fit in memory.
 fn memory(operation: &Operation, contestants: &[Contestant], row: &mut Row) {
     let mut size = if crate::smoke() { operation.smoke } else { operation.size };
     if let Some(available) = machine::available_bytes().filter(|available| *available < size * ACTOR_BYTES_MAX) {
@@ -213,7 +213,7 @@ fn memory(operation: &Operation, contestants: &[Contestant], row: &mut Row) {
         row.title = format!("memory of an actor, of {size} (no room for a million)");
     }
     for (column, contestant) in contestants.iter().enumerate() {
-        // Twice: what is asked of the allocator is counted apart, since counting takes no memory but much time.
+        // Run twice, because counting allocations is slow.
         let measured = (contestant.start)().and_then(|mut it| process::sample(&mut it, operation.name, size));
         let counted = (contestant.start_counted)().and_then(|mut it| process::sample(&mut it, operation.name, size));
         match (measured, counted) {
@@ -230,7 +230,7 @@ fn memory(operation: &Operation, contestants: &[Contestant], row: &mut Row) {
 }
 
 const LEGEND: &str = "\
-Median of the samples (fastest sample), processor time of the whole process, and how many times as long as phalanx by the medians. Each \
+Median of the samples (fastest sample), CPU time of the whole process, and how many times as long as phalanx by the medians. Each \
 contestant is a process of its own; they take turns, sample by sample.
 - *tell*: bursts of 1,000, each followed by a question whose answer proves that all were handled. Mailboxes hold 1,024 messages in phalanx, \
 tokio and kameo; actix's `do_send`, ractor and Erlang know no bound. gen_server: `cast` and `call`; bare process: `!` and `receive`.
@@ -242,7 +242,7 @@ and the bare process by hand, by whoever asked: references that others hold stay
 - *memory*: growth of the resident set (what was asked of the allocator) for each actor, with what keeps it alive and one message handled.
 ";
 
-/// What was to be reached, and whether it was.
+/// Prints whether each target was met.
 fn goals(columns: &[String], rows: &[Row]) {
     println!("Goals, each a peer's time or memory beside phalanx's:");
     for (name, peers, factor) in [
@@ -259,5 +259,5 @@ fn goals(columns: &[String], rows: &[Row]) {
     }
 }
 
-/// All but bare tokio, by the beginnings of their columns' titles.
+/// The title prefixes of all peers except bare tokio.
 const PEERS: [&str; 5] = ["actix", "ractor", "kameo", "Erlang/OTP", "Erlang, bare"];

@@ -1,4 +1,4 @@
-//! Our own: everything under a supervisor.
+//! The Phalanx contestant. Every actor is supervised.
 
 use super::threads::Here;
 use super::{BURST, INTENSITY, MAILBOX, PERIOD, TREE_WORKERS, counted};
@@ -13,19 +13,19 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 struct Counter {
     sum: u64,
-    /// Says when it has started: whoever waits need not look again and again.
+    /// Signals each start, so that the benchmark need not poll.
     announce: Option<UnboundedSender<()>>,
 }
 
 struct Add(u64);
-/// Answers how much was added.
+/// Returns the sum.
 struct Sum;
 struct Panic;
 
 impl Actor for Counter {
     fn started(&mut self, _: &mut Ctx<Self>) -> Result<(), Exit> {
         if let Some(announce) = &self.announce {
-            // Whoever waited may be gone.
+            // The receiver may have been dropped.
             let _ = announce.send(());
         }
         Ok(())
@@ -65,7 +65,7 @@ fn top() -> SupervisorSpec {
     SupervisorSpec::new("top", Strategy::Dynamic).intensity(INTENSITY, PERIOD)
 }
 
-/// Runs work as a task of the arbiter's thread: where actors start others, as they do in a cluster.
+/// Runs work on the arbiter's thread, where actors start other actors in a real cluster.
 struct Runner;
 struct Run(Box<dyn FnOnce() + Send>);
 
@@ -80,7 +80,7 @@ impl Handler<Run> for Runner {
     }
 }
 
-/// A system with a thread of its own, which is all that works until `on_arbiter` returns.
+/// A system with its own thread, the only busy one until `on_arbiter` returns.
 struct There {
     system: System,
     runner: Ref<Runner>,
@@ -106,7 +106,7 @@ impl There {
         let system = self.system.clone();
         let run = move || {
             tokio::task::spawn_local(async move {
-                // Waited for by whoever called.
+                // The caller is waiting for this.
                 let _ = give.send(work(system).await);
             });
         };

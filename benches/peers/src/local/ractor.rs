@@ -1,4 +1,4 @@
-//! ractor with the features that it has by default. It tells a supervisor of failures and restarts nothing; the supervisor here does.
+//! The ractor contestant, with default features. ractor only reports failures to a supervisor, so restarts are manual.
 
 use super::threads::{Here, There};
 use super::{BURST, TREE_WORKERS, counted};
@@ -16,7 +16,7 @@ enum Letter {
     Panic,
 }
 
-/// Where a counter says that it has started, and how to reach it.
+/// The channel on which a started counter sends its reference.
 type Announce = Option<UnboundedSender<ActorRef<Letter>>>;
 
 struct Counter;
@@ -28,7 +28,7 @@ impl Actor for Counter {
 
     async fn pre_start(&self, myself: ActorRef<Letter>, announce: Announce) -> Result<u64, ActorProcessingErr> {
         if let Some(announce) = &announce {
-            // Whoever waited may be gone.
+            // The receiver may have been dropped.
             let _ = announce.send(myself.clone());
         }
         Ok(0)
@@ -139,7 +139,7 @@ async fn ask(counter: ActorRef<Letter>, asks: u64) {
     }
 }
 
-/// Counters under one supervisor, and where they and their successors announce themselves.
+/// Starts counters under one supervisor. Also returns the channel on which restarted counters announce themselves.
 async fn supervised(size: u64) -> (ActorRef<()>, Vec<ActorRef<Letter>>, UnboundedReceiver<ActorRef<Letter>>) {
     let (announce, mut starts) = unbounded_channel();
     let top = supervisor(Some(announce.clone())).await;

@@ -1,11 +1,11 @@
-//! Where contestants run: a thread's own runtime, here or on another thread.
+//! Single-threaded runtimes for the contestants, on the current thread or another one.
 
 use std::future::Future;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 
-/// One thread's runtime: who sends and who receives take turns on it, so wall time is processor time.
+/// A single-threaded runtime. Sender and receiver alternate on it, so wall time equals CPU time.
 pub struct Here {
     local: LocalSet,
     runtime: Runtime,
@@ -17,7 +17,7 @@ impl Here {
         Here { local: LocalSet::new(), runtime }
     }
 
-    /// As a task among the actors, as an actor would run: `block_on` itself may look for I/O between two of its turns.
+    /// Runs the future as a task, like an actor. A future passed to `block_on` may cause extra I/O polls.
     pub fn run<T: 'static>(&self, future: impl Future<Output = T> + 'static) -> T {
         self.local
             .block_on(&self.runtime, self.local.spawn_local(future))

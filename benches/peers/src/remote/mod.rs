@@ -1,8 +1,8 @@
-//! The remote figures: messages, questions and a large body from one process to another on this machine, over loopback.
+//! The remote benchmark: tells, asks and a large body between two processes over loopback.
 //!
-//! Each contestant is two processes, a client that is spoken to and a server; processor time is that of both. phalanx: an actor behind its
-//! transport. quinn: what is below it, with the same batching and nothing else, for the price of all the rest. Erlang: two nodes with an epmd
-//! of their own.
+//! Each contestant has a client and a server process, and the CPU time of both counts. phalanx runs an actor behind its
+//! transport. Raw quinn uses the same batching and nothing else, which shows the transport's overhead. Erlang runs two
+//! nodes with a private epmd.
 
 mod identity;
 mod phalanx;
@@ -17,16 +17,16 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// Callers of the second ask.
+/// The number of callers in the concurrent ask benchmark.
 const CALLERS: u64 = 64;
-/// What a body is written and read in.
+/// The size of each read and write of a body.
 const PIECE_BYTES: usize = 64 << 10;
 const MIB: usize = 1 << 20;
 /// Bytes that may wait to be written before the sender waits; the same for phalanx and quinn.
 const OUTBOX_BYTES: usize = 16 << 20;
-/// Longest wait for what must come.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// A sender whose outbox is full looks again after this.
+/// The timeout for results that must arrive.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// The retry delay when the outbox is full.
 const FULL_PAUSE: Duration = Duration::from_millis(1);
 
 struct Operation {
@@ -74,7 +74,7 @@ const OPERATIONS: [Operation; 5] = [
     Operation { name: "body", title: "a body of 1 GiB", figure: Figure::Throughput, size: 1_024, smoke: 16, rounds: 5 },
 ];
 
-/// What a program of this package does as a contestant.
+/// Runs a Rust contestant's client or server.
 pub fn contestant(words: &[&str]) {
     match words {
         ["phalanx", "server", folder] => phalanx::server(Path::new(folder)),
@@ -85,7 +85,7 @@ pub fn contestant(words: &[&str]) {
     }
 }
 
-/// Ends the process when its input ends: the benchmark is gone, or has what it wanted.
+/// Exits the process when its stdin closes.
 fn end_with_input() {
     std::thread::spawn(|| {
         let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
@@ -100,7 +100,7 @@ fn asked(mut latencies: Vec<u64>) -> Outcome {
     Outcome { operations: latencies.len() as u64, further: vec![at(0.5), at(0.99)], kept: Box::new(()) }
 }
 
-/// So many asks by each of so many callers, one after the other.
+/// Runs `callers` concurrent callers, each with `asks` sequential asks.
 async fn ask_all<F>(callers: u64, asks: u64, ask: impl Fn() -> F + Clone + Send + 'static) -> Outcome
 where
     F: Future<Output = ()> + Send,
@@ -121,7 +121,7 @@ where
     asked(running.join_all().await.concat())
 }
 
-/// The size of the message that an operation's name tells, or how many callers there are.
+/// Returns the number in an operation's name: the message size or the number of callers.
 fn number(operation: &str) -> Option<u64> {
     operation.rsplit_once('-')?.1.parse().ok()
 }
@@ -163,20 +163,20 @@ fn contestants(own: &Path, folder: &Path) -> Vec<Contestant> {
     all
 }
 
-/// Client, server, and the epmd that they know each other by, which is nobody else's.
+/// Starts the client, the server and a private epmd.
 fn erlang_nodes(folder: &Path) -> Result<Vec<Process>, String> {
     let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
         .and_then(|listener| listener.local_addr())
         .map_err(|e| format!("no free port: {e}"))?
         .port();
-    // epmd does not end with its input; the shell sees to that.
+    // epmd does not exit when its stdin closes, so a shell wrapper kills it.
     let script = "epmd -address 127.0.0.1 -port $1 2>/dev/null & pid=$!; trap 'kill $pid; exit' INT TERM HUP; cat >/dev/null; kill $pid; wait";
     let mut command = Command::new("sh");
     command.args(["-c", script, "epmd", &port.to_string()]);
     let epmd = Process::start(command)?;
     let begun = Instant::now();
     while TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err() {
-        if begun.elapsed() > PATIENCE {
+        if begun.elapsed() > TIMEOUT {
             return Err("epmd does not answer".into());
         }
         std::thread::sleep(FULL_PAUSE);
@@ -202,7 +202,7 @@ fn erlang_nodes(folder: &Path) -> Result<Vec<Process>, String> {
 pub fn run(own: &Path) -> Result<(), String> {
     let folder = tempfile::tempdir().map_err(|e| format!("no temporary folder: {e}"))?;
     identity::write(folder.path())?;
-    println!("# Remote figures\n{}\n", machine::line());
+    println!("# Remote results\n{}\n", machine::line());
     let contestants = contestants(own, folder.path());
     let columns: Vec<String> = contestants.iter().map(|contestant| contestant.title.clone()).collect();
     let mut rows = Vec::new();
@@ -223,7 +223,7 @@ pub fn run(own: &Path) -> Result<(), String> {
 }
 
 const LEGEND: &str = "\
-Two processes each, on loopback; they take turns, sample by sample. Medians of the samples (fastest sample), processor time of both processes for one \
+Two processes each, on loopback; they take turns, sample by sample. Medians of the samples (fastest sample), CPU time of both processes for one \
 operation, and how many times as long as phalanx by the medians.
 - *tells*: as many as go, until the receiver has counted the last; in phalanx and Erlang an actor or process counts, in quinn the task that reads. TLS in phalanx and \
 quinn, none in Erlang.
@@ -231,7 +231,7 @@ quinn, none in Erlang.
 - *body*: written and read in pieces of 64 KiB, on a stream of its own; in Erlang in messages, since it has no streams.
 ";
 
-/// What was to be reached, and whether it was.
+/// Prints whether each target was met.
 fn goals(columns: &[String], rows: &[Row]) {
     println!("Goals, each a peer's time beside phalanx's:");
     for (name, peer, factor) in [
@@ -250,7 +250,7 @@ fn goals(columns: &[String], rows: &[Row]) {
     }
 }
 
-/// A round of one operation, as the client of either Rust contestant has it.
+/// Wraps a Rust client's work as a round.
 fn round(work: impl FnOnce() -> Outcome + 'static) -> Option<Round> {
     Some(Box::new(work))
 }

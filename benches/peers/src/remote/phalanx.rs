@@ -1,6 +1,6 @@
-//! Our own: an actor on another node, told and asked through the transport.
+//! The Phalanx contestant: an actor on another node, reached through the transport.
 
-use super::{CALLERS, FULL_PAUSE, MIB, PATIENCE, PIECE_BYTES, ask_all, end_with_input, identity, number, round};
+use super::{CALLERS, FULL_PAUSE, MIB, PIECE_BYTES, TIMEOUT, ask_all, end_with_input, identity, number, round};
 use crate::contestant::{Outcome, Round, say, serve};
 use bytes::Bytes;
 use phalanx_actors::{Actor, ChildSpec, Ctx, Handler, Message, Replier, Reply, Strategy, SupervisorSpec, System};
@@ -94,7 +94,7 @@ fn start(folder: &Path, node: &str) -> Transport {
     Transport::start(config).expect("starts")
 }
 
-/// Actors and handlers on this thread, the transport on its own, as in each member of a cluster.
+/// Runs actors and handlers on this thread and the transport on its own, as in a real member.
 pub fn server(folder: &Path) {
     end_with_input();
     let runtime = runtime();
@@ -152,7 +152,7 @@ fn prepare(runtime: &Rc<Runtime>, transport: &Transport, operation: &str, size: 
                             }
                         }
                     }
-                    transport.ask("server", "counter", &Until(size), PATIENCE).await.expect("all arrive");
+                    transport.ask("server", "counter", &Until(size), TIMEOUT).await.expect("all arrive");
                 });
                 Outcome::new(size, ())
             })
@@ -161,7 +161,7 @@ fn prepare(runtime: &Rc<Runtime>, transport: &Transport, operation: &str, size: 
             let callers = number(operation)?.min(CALLERS);
             round(move || {
                 let ask = move || {
-                    let asking = transport.ask("server", "counter", &Echo(vec![7; 64]), PATIENCE);
+                    let asking = transport.ask("server", "counter", &Echo(vec![7; 64]), TIMEOUT);
                     async move { assert_eq!(asking.await.expect("answered").len(), 64) }
                 };
                 runtime.block_on(ask_all(callers, size, ask))

@@ -1,5 +1,5 @@
-//! quinn and nothing else: frames of a length and bytes, written as our transport does, all that waits at once; a stream for each question and
-//! each body. The endpoint has a thread of its own, as ours.
+//! The raw quinn contestant. Tells are length-prefixed frames, batched as in Phalanx's transport. Each ask and each
+//! body has its own stream. The endpoint has its own thread, as in Phalanx.
 
 use super::{CALLERS, FULL_PAUSE, MIB, OUTBOX_BYTES, PIECE_BYTES, ask_all, end_with_input, identity, number, round};
 use crate::contestant::{Outcome, Round, say, serve};
@@ -17,14 +17,14 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::Notify;
 
-/// What one read takes from a stream at most, as our transport.
+/// The maximum size of one read, as in Phalanx's transport.
 const READ_BYTES: usize = 32 << 10;
-/// Longest request but a body, in bytes.
+/// The maximum size of a request other than a body.
 const REQUEST_BYTES: usize = 2_048;
-/// Questions at once, and a few that are just closing.
+/// The stream limit, for concurrent asks plus streams that are closing.
 const STREAMS: u32 = 1_024;
 
-/// First byte of a stream: what follows.
+/// The first byte of a stream, which identifies the request type.
 const ECHO: u8 = 0;
 const UNTIL: u8 = 1;
 const BODY: u8 = 2;
@@ -53,7 +53,7 @@ fn transport() -> Arc<quinn::TransportConfig> {
 #[derive(Default)]
 struct Counted {
     handled: AtomicU64,
-    /// Something was handled while someone waited.
+    /// Notified when `wanted` messages have been handled.
     more: Notify,
     wanted: AtomicU64,
 }

@@ -1,10 +1,10 @@
-//! A write that was acknowledged survives, and was done once. One that was refused is never seen.
+//! An acknowledged write survives and is applied exactly once. A rejected write is never visible.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use phalanx_store::{KeyValue, ServerId, StoreError, TxnResult};
 
-/// Of keys that are created once and stay.
+/// Tracks keys that are created once and never deleted.
 #[derive(Default)]
 pub struct Acknowledged {
     kept: BTreeSet<String>,
@@ -19,7 +19,7 @@ impl Acknowledged {
                 self.kept.insert(key);
             }
             Ok(_) => self.broken.push(format!("{key} was there before it was created: it was written twice")),
-            // It may be there, or not.
+            // The outcome is unknown.
             Err(StoreError::Unknown { .. }) => {}
             Err(_) => {
                 self.refused.insert(key);
@@ -27,7 +27,7 @@ impl Acknowledged {
         }
     }
 
-    /// What a server has in the end.
+    /// Checks a server's final state.
     pub fn check(&mut self, server: ServerId, found: &[KeyValue]) {
         let versions: BTreeMap<&str, u64> = found.iter().map(|kv| (&*kv.key, kv.version)).collect();
         for key in &self.kept {

@@ -1,4 +1,4 @@
-//! While nothing is wrong, every request is answered.
+//! Without faults, every request succeeds.
 
 use phalanx_store::StoreError;
 
@@ -8,7 +8,8 @@ pub struct Answered {
 }
 
 impl Answered {
-    /// A request has failed. `calms` are the numbers of the calm before and after it, if there was any: between two of them there were faults.
+    /// Records a failed request. `calms` has the calm period, if any, at its start and at its end. Different periods
+    /// have faults between them.
     pub fn failed(&mut self, at_ms: u128, request: &str, calms: [Option<u64>; 2], error: &StoreError) {
         if calms[0].is_some() && calms[0] == calms[1] {
             self.broken.push(format!("after {at_ms} ms a request for {request} failed: {error}"));

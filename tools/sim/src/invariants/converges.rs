@@ -1,5 +1,6 @@
-//! When nothing is wrong any more, every server takes writes again within a bounded time, and all come to have the same. So do nodes hold their leases
-//! again, and each workload has exactly its pods running. The servers go on without any one of them.
+//! After the last fault, the cluster converges within a bounded time: every server accepts writes and has the same
+//! state, nodes hold their leases, and each workload runs exactly its pods. The servers then tolerate the loss of their
+//! leader.
 
 use std::time::Duration;
 
@@ -8,11 +9,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::world::World;
 
-/// In virtual time, after the last fault. An election takes a part of a second, and the transport some seconds until it dials again.
+/// The time limit after the last fault, in virtual time. An election takes under a second, and a redial several
+/// seconds.
 const CALM_MAX: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Waits until every server has taken a write.
+/// Waits until every server has accepted a write.
 pub async fn take_writes(world: &World, key: &str) -> Result<(), String> {
     let deadline = Instant::now() + CALM_MAX;
     for (id, store) in world.servers.running() {
@@ -34,9 +36,9 @@ pub async fn take_writes(world: &World, key: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Ends the server that leads, and waits until each of the others has taken a write.
+/// Crashes the leader, and waits until each other server has accepted a write.
 pub async fn lose_leader(world: &World) -> Result<(), String> {
-    // The others may be just enough already.
+    // With a damaged server, the quorum may have no spare.
     if world.servers.is_one_spoiled() {
         return Ok(());
     }
@@ -47,7 +49,7 @@ pub async fn lose_leader(world: &World) -> Result<(), String> {
     take_writes(world, "without the leader").await
 }
 
-/// Waits until each machine holds its lease, and each workload has exactly its pods running. In a run without nodes nobody has either.
+/// Waits until each machine holds its lease and each workload runs exactly its pods. Does nothing without nodes.
 pub async fn run_pods(world: &World) -> Result<(), String> {
     let Some(nodes) = &world.nodes else { return Ok(()) };
     let deadline = Instant::now() + CALM_MAX;
@@ -62,7 +64,7 @@ pub async fn run_pods(world: &World) -> Result<(), String> {
     }
 }
 
-/// Waits until all servers have the same, and gives what each has. Nobody may write meanwhile.
+/// Waits until all servers have the same state, and returns each one's. There must be no concurrent writes.
 pub async fn agree(world: &World) -> Result<Vec<(ServerId, Vec<KeyValue>)>, String> {
     let deadline = Instant::now() + CALM_MAX;
     loop {

@@ -1,4 +1,5 @@
-//! A fenced pod or a StatefulSet's pod never runs beside its successor. And a pod that its node's lease fences runs on no node that is declared lost.
+//! A fenced or StatefulSet pod never runs at the same time as its replacement. A pod fenced by its node's lease never
+//! runs on a node that is declared lost.
 
 use std::collections::BTreeMap;
 

@@ -59,7 +59,7 @@ pub struct Harm {
     /// The names in the last list.
     listed: Vec<String>,
     clocks: BTreeMap<String, Clock>,
-    /// The present faults are of those that fenced pods are documented to survive.
+    /// Whether fenced pods are documented to survive the current faults.
     pub spares_fenced: bool,
     pub broken: Vec<String>,
 }

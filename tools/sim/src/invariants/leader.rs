@@ -1,4 +1,4 @@
-//! At most one server at a time may do what only the leader may do.
+//! At most one server acts as the leader at any time.
 
 use phalanx_store::ServerId;
 
@@ -8,7 +8,7 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// Who says at one moment that it leads and that its quorum has answered.
+    /// Records the servers that claim, at one instant, to be a leader acknowledged by a quorum.
     pub fn note(&mut self, at_ms: u128, leaders: &[ServerId]) {
         if leaders.len() > 1 {
             self.broken.push(format!("after {at_ms} ms the servers {leaders:?} all did"));

@@ -1,10 +1,10 @@
-//! Whoever writes, reads and swaps sees one key, as if there were one server.
+//! The writes, reads and swaps of each key are linearizable.
 
 use std::collections::BTreeMap;
 
 use crate::linear::{self, Call, Verdict};
 
-/// For each key, whose calls take a few each when all is well. Each may take some hundred bytes of memory.
+/// The search budget per key. A valid history needs a few steps per call, and a step may use some hundred bytes.
 const STEPS_MAX: u64 = 300_000;
 
 /// The calls of each key.
@@ -16,7 +16,7 @@ impl Linearizable {
         self.0.entry(key).or_default().push(call);
     }
 
-    /// What is broken, and how many histories took too much work to tell.
+    /// Returns the violations, and the number of histories that exceeded the search budget.
     pub fn check(&self) -> (Vec<String>, u64) {
         let (mut broken, mut undecided) = (Vec::new(), 0);
         for (key, calls) in &self.0 {
@@ -37,7 +37,7 @@ impl Linearizable {
         (broken, undecided)
     }
 
-    /// A number that is the same for the same histories.
+    /// Returns a hash of the histories.
     pub fn fingerprint(&self) -> u64 {
         let text = format!("{:?}", self.0);
         text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))

@@ -1,6 +1,6 @@
-//! What must hold whatever happens, one file each. They are told what clients saw, and say in words what was broken.
+//! The invariants, one per module. Each records what clients observed, and describes any violation.
 //!
-//! All but `converges` are pure, and judge by what they are told alone.
+//! All except `converges` are pure.
 
 pub mod acknowledged;
 pub mod answered;
@@ -34,7 +34,7 @@ pub struct Invariants {
 }
 
 impl Invariants {
-    /// What was broken, after everything was told, and how many histories took too much work to tell.
+    /// Returns all violations of a finished run, and the number of histories that exceeded the search budget.
     pub fn judge(&self) -> (Vec<String>, u64) {
         let of =
             |name: &'static str, broken: Vec<String>| broken.into_iter().map(move |what| format!("{name}: {what}"));

@@ -1,4 +1,4 @@
-//! Each change has a revision of its own, higher than all that anybody had seen when it was asked for. No read goes back behind them.
+//! Each change has a unique revision, higher than any seen before its request. No read returns an older revision.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +8,14 @@ use crate::linear::Value;
 
 #[derive(Default)]
 pub struct Revisions {
-    /// Every change that was acknowledged: the key and what it has since.
+    /// The key and new value of every acknowledged change.
     pub changes: BTreeMap<Revision, (String, Value)>,
     newest: Revision,
     pub broken: Vec<String>,
 }
 
 impl Revisions {
-    /// The newest that anybody has seen. For [`Revisions::wrote`] and [`Revisions::read`], from before the request.
+    /// Returns the highest revision seen. Read it before a request, for [`Revisions::wrote`] and [`Revisions::read`].
     pub fn newest(&self) -> Revision {
         self.newest
     }
@@ -46,7 +46,7 @@ mod tests {
     fn revisions_that_go_back_or_come_twice_are_found() {
         let mut all = Revisions::default();
         all.wrote(0, 2, "a", Some(1));
-        // Asked for at the same time.
+        // Concurrent requests.
         all.wrote(0, 1, "b", Some(1));
         all.read(all.newest(), 2);
         assert_eq!(all.broken, Vec::<String>::new());

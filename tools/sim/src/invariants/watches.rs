@@ -1,4 +1,4 @@
-//! A watch delivers every change of its range once, in order, also when its watcher goes on with it at another server.
+//! A watch delivers every change in its range once and in order, even when it resumes on another server.
 
 use std::collections::BTreeMap;
 
@@ -6,11 +6,11 @@ use phalanx_store::Revision;
 
 use crate::linear::Value;
 
-/// What was watched without a gap.
+/// A range of revisions that was watched without a gap.
 struct Span {
-    /// The last revision before it.
+    /// The revision before the span.
     after: Revision,
-    /// The last one that it has.
+    /// The last revision in the span.
     upto: Revision,
     seen: BTreeMap<Revision, (String, Value)>,
 }
@@ -23,12 +23,12 @@ pub struct Watches {
 }
 
 impl Watches {
-    /// A watcher begins behind a revision: with its first watch, or after it had to list again.
+    /// Starts a span after a revision, for a first watch or after a relist.
     pub fn begin(&mut self, watcher: u64, after: Revision) {
         self.spans.entry(watcher).or_default().push(Span { after, upto: after, seen: BTreeMap::new() });
     }
 
-    /// One batch of a watch that has everything up to `upto`.
+    /// Records a batch that is complete up to `upto`.
     pub fn note(&mut self, watcher: u64, upto: Revision, events: Vec<(Revision, String, Value)>) {
         let Some(span) = self.spans.get_mut(&watcher).and_then(|spans| spans.last_mut()) else { return };
         let mut last = span.upto;
@@ -44,7 +44,7 @@ impl Watches {
         span.upto = span.upto.max(upto);
     }
 
-    /// A watcher leaves a watch that has had plenty of time, without any faults, for all up to `due`.
+    /// Checks that a watcher has received everything up to `due`, after ample time without faults.
     pub fn leave(&mut self, watcher: u64, due: Revision) {
         let upto = self.spans.get(&watcher).and_then(|spans| spans.last()).map_or(0, |span| span.upto);
         if upto < due {
@@ -52,7 +52,7 @@ impl Watches {
         }
     }
 
-    /// What is broken, given the changes that were acknowledged in the range and elsewhere.
+    /// Returns the violations, given all acknowledged changes.
     pub fn check(&self, changes: &BTreeMap<Revision, (String, Value)>) -> Vec<String> {
         let mut broken = self.broken.clone();
         for (watcher, span) in

@@ -32,12 +32,12 @@ fn good_histories_pass() {
     for calls in [
         vec![],
         vec![call(1, 2, Action::Read(None)), call(3, 4, write(1)), call(5, 6, read(1))],
-        // At the same time either may come first, and both may see it.
+        // Concurrent calls may be ordered either way.
         vec![call(1, 6, write(1)), call(2, 3, Action::Read(None)), call(4, 5, read(1)), call(7, 8, read(1))],
         vec![call(1, 9, write(1)), call(2, 8, write(2)), call(3, 4, read(2)), call(5, 6, read(1))],
         vec![call(1, 2, write(1)), call(3, 8, swap(1, 2)), call(4, 7, swap(2, 3)), call(9, 10, missed(1, 3))],
         vec![call(1, 2, write(1)), call(3, 4, Action::Write(None)), call(5, 6, Action::Read(None))],
-        // Nobody knows what became of it: it was done, was not, or is done much later.
+        // A call without a response may take effect at once, much later, or never.
         vec![lost(1, write(1)), call(2, 3, read(1))],
         vec![lost(1, write(1)), call(2, 3, Action::Read(None))],
         vec![lost(1, write(1)), call(2, 3, write(2)), call(4, 5, read(2)), call(6, 7, read(1))],
@@ -89,7 +89,7 @@ fn a_broken_history_is_found_behind_many_deletions_without_an_answer() {
     assert_eq!(check(&calls, STEPS), Verdict::Broken(calls[calls.len() - 1]));
 }
 
-/// Whether one of all orders is right: slow, and easy to believe.
+/// A brute-force reference check over all orders.
 fn has_order(calls: &[Call], value: Value) -> bool {
     if calls.iter().all(|call| call.ended.is_none()) {
         return true;

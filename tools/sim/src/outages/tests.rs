@@ -14,7 +14,7 @@ const BLINK: Duration = Duration::from_secs(1);
 const HARM: &str = "no container is stopped";
 const OVERLAP: &str = "exclusive pods run at most once";
 
-/// So many servers and one node. With one server each machine has a pod of every kind.
+/// Creates `servers` servers and one node. With one server, each machine has a pod of every kind.
 async fn world(servers: u64) -> Arc<World> {
     let world = Arc::new(World::new(&Plan { nodes: 1, ..Plan::new(1, Duration::ZERO) }).unwrap());
     crate::found(&world, servers).await.unwrap();

@@ -1,6 +1,7 @@
-//! Who uses a cluster of real processes: as the clients of a simulation, but by ConfigMaps, over HTTPS, at each server's own address.
+//! Clients for a cluster of real processes. They mirror the simulated clients, but use ConfigMaps over HTTPS at each
+//! server's own address.
 //!
-//! An answer that is missing, late, or no more than a 5xx says nothing of what was done.
+//! After a timeout, a connection error or a 5xx response, the outcome of a request is unknown.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -19,31 +20,32 @@ use super::cluster::Server;
 use crate::chance::Chance;
 use crate::linear::{Action, Call, Value};
 
-/// Created when all is over. Watchers end when they see it.
+/// The object that makes watchers exit.
 const END: &str = "the-end";
 const SHARED: &str = "default";
 /// A namespace that every cluster has.
 const LEDGER: &str = "kube-public";
-/// Few at a time, so that clients meet.
+/// Few keys at a time, so that clients contend.
 const KEYS: u64 = 4;
-/// Then they go on with new keys: a short history is quickly judged.
+/// Clients move to new keys after this many seconds, because short histories are faster to check.
 const KEYS_FOR_S: u64 = 15;
 /// Between two requests of a client.
 const PAUSE_MS: RangeInclusive<u64> = 5..=60;
 const LEDGER_PAUSE_MS: RangeInclusive<u64> = 20..=150;
-/// Some at each server write for the sake of it. Who waits for a server that stands still does not feel when others take writes again.
+/// The number of probe writers per server. A client that is blocked on a frozen server cannot detect when writes
+/// resume.
 pub const PULSES: u64 = 4;
 const PULSE_MS: RangeInclusive<u64> = 50..=150;
 /// How long a watcher stays with a server.
 const STAY_MS: RangeInclusive<u64> = 100..=4_000;
-/// Who has not answered by then is not waited for.
+/// The request timeout.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
-/// After the last fault, on a busy machine.
+/// The convergence timeout after the last fault, generous enough for a busy machine.
 const CALM_MAX: Duration = Duration::from_secs(30);
-/// Objects of one part of a list.
+/// The page size of lists.
 const PART: u32 = 1_000;
 
-/// What came of a request.
+/// The outcome of a request.
 enum Answer<T> {
     Done(T),
     /// There is no such object.
@@ -52,7 +54,7 @@ enum Answer<T> {
     Exists,
     /// Nothing was done.
     Refused,
-    /// It may have been done, or be done later.
+    /// The request may have taken effect, or may do so later.
     Unknown,
 }
 
@@ -70,15 +72,15 @@ async fn ask<T>(request: impl Future<Output = Result<T, kube::Error>>) -> Answer
 struct Request {
     key: u64,
     name: String,
-    /// Also what it writes: no two write the same, so that a value says which write it is of.
+    /// The logical start time. It is also the written value, so that a read identifies the write.
     began: u64,
-    /// The newest revision that anybody had seen before.
+    /// The highest revision seen by any client before the request.
     before: Revision,
 }
 
 /// Writes, deletes, reads and swaps the objects that all share, until the end.
 pub async fn share(scene: Arc<Scene>, mut chance: Chance) {
-    // What this client last saw of each, and the version to swap it by.
+    // The last value and version that this client saw of each object, for compare-and-swap.
     let mut known: BTreeMap<u64, (Value, Option<String>)> = BTreeMap::new();
     while !scene.is_over() {
         sleep(chance.ms(PAUSE_MS)).await;
@@ -98,14 +100,14 @@ pub async fn share(scene: Arc<Scene>, mut chance: Chance) {
         let (from, version) = known.remove(&key).unwrap_or_default();
         let to = Some(request.began);
         let (answer, action) = match what {
-            // Whatever is there, if anything is.
+            // An unconditional update, if the object exists.
             4..=5 => {
                 let written = config_map(name, request.began, None);
                 (ask(maps.replace(name, &params, &written)).await, Action::Write(to))
             }
             6 => {
                 let answer = match ask(maps.delete(name, &DeleteParams::default())).await {
-                    // It does not say at which revision.
+                    // The response has no revision.
                     Answer::Done(_) => Answer::Done(ConfigMap::default()),
                     Answer::Absent => Answer::Absent,
                     Answer::Exists | Answer::Refused => Answer::Refused,
@@ -128,7 +130,7 @@ pub async fn share(scene: Arc<Scene>, mut chance: Chance) {
     }
 }
 
-/// Gives what is there, and its version.
+/// Reads an object, and returns its value and version.
 async fn read(scene: &Scene, server: &Server, request: &Request, alone: bool) -> Option<(Value, Option<String>)> {
     let maps = server.config_maps(SHARED);
     let found = if alone {
@@ -148,7 +150,7 @@ async fn read(scene: &Scene, server: &Server, request: &Request, alone: bool) ->
     Some((value, found.and_then(|map| map.metadata.resource_version)))
 }
 
-/// Gives what is there, and its version, if that is known.
+/// Records a write, and returns the object's value and version if they are known.
 fn was_written(
     scene: &Scene,
     request: &Request,
@@ -166,7 +168,7 @@ fn was_written(
             invariants.revisions.wrote(request.before, revision, &request.name, Some(began));
             Some((Some(began), version))
         }
-        // What was not there was neither replaced nor deleted.
+        // A write to a missing object is a read of its absence.
         Answer::Absent => {
             invariants.linearizable.note(request.key, Call { began, ended, action: Action::Read(None) });
             scene.count("writes of what was not there");
@@ -177,7 +179,7 @@ fn was_written(
             scene.count("writes without an answer");
             None
         }
-        // If something was written nevertheless, somebody reads what nobody wrote.
+        // If the write took effect anyway, a later read fails the check.
         Answer::Exists | Answer::Refused => {
             scene.count("refused writes");
             None
@@ -228,7 +230,7 @@ pub async fn fill_ledger(scene: Arc<Scene>, client: u64, mut chance: Chance) {
     }
 }
 
-/// Writes one object again and again through one server, until the end: so is felt for how long nobody can write.
+/// Repeatedly writes one object through one server, to measure write pauses.
 pub async fn pulse(scene: Arc<Scene>, server: Server, pulse: u64, mut chance: Chance) {
     let (maps, params) = (server.config_maps(SHARED), PostParams::default());
     let name = format!("pulse-{}-{pulse}", server.name);
@@ -281,14 +283,14 @@ pub async fn watch(scene: Arc<Scene>, watcher: u64, mut chance: Chance) {
                 WatchEvent::Added(map) | WatchEvent::Modified(map) => (map, false),
                 WatchEvent::Deleted(map) => (map, true),
                 WatchEvent::Bookmark(mark) => {
-                    // All up to there was told.
+                    // All events up to this revision were delivered.
                     if let Some(revision) = number(Some(&mark.metadata.resource_version)) {
                         scene.invariants.lock().watches.note(watcher, revision, Vec::new());
                         last = last.max(Some(revision));
                     }
                     continue;
                 }
-                // As every client does then: it lists again, and goes on from there.
+                // Relist and resume, like a real client.
                 WatchEvent::Error(status) => {
                     if status.code == 410 {
                         last = None;
@@ -296,7 +298,7 @@ pub async fn watch(scene: Arc<Scene>, watcher: u64, mut chance: Chance) {
                     break;
                 }
             };
-            // Not from here: the cluster has some of its own, and may write several at once.
+            // Skip the cluster's own ConfigMaps, of which it may write several in one revision.
             let Some(had) = value(&map) else { continue };
             let now = if is_gone { None } else { Some(had) };
             let Some(revision) = number(map.metadata.resource_version.as_deref()) else { continue };
@@ -312,14 +314,14 @@ pub async fn watch(scene: Arc<Scene>, watcher: u64, mut chance: Chance) {
     }
 }
 
-/// Waits until every server has taken a write. `last`: what the watchers wait for comes after all of them.
+/// Waits until every server has accepted a write. With `last`, then creates [`END`].
 pub async fn take_writes(scene: &Scene, last: bool) -> Result<(), String> {
     let deadline = Instant::now() + CALM_MAX;
     let named = scene.cluster.servers.iter().map(|server| (server, format!("calm-{}-{last}", server.name)));
     let end = scene.cluster.servers.first().filter(|_| last).map(|server| (server, END.to_owned()));
     for (server, name) in named.chain(end) {
         let maps = server.config_maps(SHARED);
-        // One that was created without an answer is there as well.
+        // An earlier attempt may have succeeded without a response.
         while !matches!(
             ask(maps.create(&PostParams::default(), &config_map(&name, 0, None))).await,
             Answer::Done(_) | Answer::Exists
@@ -355,7 +357,7 @@ pub async fn check_ledger(scene: &Scene) -> Result<(), String> {
     Ok(())
 }
 
-/// As the store has it. It was written once if it is still of the revision that was acknowledged.
+/// Converts an object to a store entry. It counts as written once if it still has the acknowledged revision.
 fn stored(scene: &Scene, map: ConfigMap) -> KeyValue {
     let name = map.metadata.name.unwrap_or_default();
     let revision = number(map.metadata.resource_version.as_deref()).unwrap_or_default();

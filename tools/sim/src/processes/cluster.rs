@@ -1,4 +1,4 @@
-//! A cluster that `phalanx up` has started in the run's own directory: its servers, each with a client of its own, and what is done to them.
+//! A cluster that `phalanx up` starts in the run's directory, with one client per server and fault injection.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::guard;
 
 const SERVERS: &str = "3";
-/// For so long a server is helped back, on a busy machine too.
+/// The timeout for healing a server, generous enough for a busy machine.
 const WELL_MAX: Duration = Duration::from_secs(90);
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -30,7 +30,7 @@ pub struct Cluster {
 pub struct Server {
     pub id: ServerId,
     pub name: String,
-    /// Of its own address, not of the one that all share.
+    /// A client for the server's own address, not the shared one.
     client: Client,
 }
 
@@ -39,7 +39,7 @@ impl Server {
         Api::namespaced(self.client.clone(), namespace)
     }
 
-    /// Of all namespaces.
+    /// Returns the ConfigMap API for all namespaces.
     pub fn all_config_maps(&self) -> Api<ConfigMap> {
         Api::all(self.client.clone())
     }
@@ -48,7 +48,7 @@ impl Server {
 impl Cluster {
     pub async fn start(program: &Path, dir: &Path) -> Result<Cluster, String> {
         let mut cluster = Cluster { program: program.to_owned(), dir: dir.to_owned(), servers: Vec::new() };
-        // No pod runs here, so the runtime that needs no rights will do.
+        // No pods run here, so the unprivileged runtime is enough.
         cluster
             .command(&["up", "--detach", "--runtime", "process", "--nodes", SERVERS, "--servers", SERVERS])
             .await
@@ -66,7 +66,7 @@ impl Cluster {
                 .map_err(|error| failed(error.to_string()))?;
             config.cluster_url =
                 format!("https://{api}").parse().map_err(|_| failed(format!("{api} is no address")))?;
-            // A second attempt would hide what became of the first.
+            // A retry would hide the outcome of the first attempt.
             config.default_retry = false;
             let client = Client::try_from(config).map_err(|error| failed(error.to_string()))?;
             cluster.servers.push(Server { id, name: name.to_owned(), client });
@@ -77,14 +77,14 @@ impl Cluster {
         }
     }
 
-    /// Who leads, if somebody does and can be asked.
+    /// Returns the leader, if there is one and it responds.
     pub async fn leader(&self) -> Option<String> {
         self.status().await.ok()?["leader"].as_str().map(str::to_owned)
     }
 
     async fn status(&self) -> Result<Value, String> {
         let output = self.run(&["status", "-o", "json"]).await?;
-        // It also fails when one of them does not answer, and tells of the others.
+        // The command also fails if one node does not respond, but still prints the status.
         serde_json::from_slice(&output.stdout).map_err(|_| said(&output))
     }
 
@@ -100,7 +100,7 @@ impl Cluster {
         guard::signal(signal, is_it) > 0
     }
 
-    /// Ends whatever was done to a server.
+    /// Heals all faults of a server, and restarts it if necessary.
     pub async fn mend(&self, name: &str) -> Result<(), String> {
         let deadline = Instant::now() + WELL_MAX;
         loop {
@@ -112,7 +112,7 @@ impl Cluster {
                 Err(why) if Instant::now() >= deadline => {
                     return Err(format!("all converges: {name} was not back after {WELL_MAX:?}: {why}"));
                 }
-                // One that was just killed may still be seen.
+                // A process that was just killed may still be listed.
                 Err(_) => sleep(PAUSE).await,
                 Ok(()) => return Ok(()),
             }
@@ -127,13 +127,13 @@ impl Cluster {
     async fn run(&self, args: &[&str]) -> Result<std::process::Output, String> {
         let mut command = Command::new(&self.program);
         command.args(args).arg("--dir").arg(&self.dir).stdin(Stdio::null());
-        // A Ctrl-C at the terminal ends the run in order, and no command half-way.
+        // Keeps Ctrl-C from interrupting the command, so that the run ends cleanly.
         command.process_group(0);
         command.output().await.map_err(|error| format!("cannot run {}: {error}", self.program.display()))
     }
 }
 
-/// What a command that failed has to say.
+/// Returns the error message of a failed command.
 fn said(output: &std::process::Output) -> String {
     let said = String::from_utf8_lossy(&output.stderr);
     let error = said.lines().find_map(|line| line.strip_prefix("error: ")).or(said.lines().next_back());

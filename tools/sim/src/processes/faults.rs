@@ -1,4 +1,4 @@
-//! What is done to the servers, one thing after the other: which, to whom and for how long follows from the seed.
+//! Injects faults into real servers, one at a time. The seed determines each fault, its target and its duration.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -9,18 +9,18 @@ use nix::sys::signal::Signal;
 use super::Scene;
 use crate::chance::Chance;
 
-/// How long a server is away, stands still, or is cut off.
+/// How long a server stays killed, frozen or partitioned.
 const HARM_MS: RangeInclusive<u64> = 100..=3_000;
 /// Between two faults.
 const CALM_MS: RangeInclusive<u64> = 200..=1_200;
 const DELAY_MS: RangeInclusive<u64> = 5..=200;
 
-/// Until `end`, which is since the run's beginning. All is well again afterwards.
+/// Injects faults until `end`, measured from the start of the run. Each fault is healed before the next.
 pub async fn storm(scene: &Scene, mut chance: Chance, end: Duration) -> Result<(), String> {
     let cluster = &scene.cluster;
     while scene.elapsed() < end {
         tokio::time::sleep(chance.ms(CALM_MS)).await;
-        // All is drawn each time, so that what comes later does not depend on who leads.
+        // Always draw every value, so that later faults do not depend on which server leads.
         let (fault, hits_leader) = (chance.below(12), chance.below(2) == 0);
         let (harm, delay) = (chance.ms(HARM_MS), chance.within(DELAY_MS).to_string());
         let Some(any) = chance.pick(&cluster.servers) else { return Err("there is no server".to_owned()) };
@@ -61,7 +61,7 @@ pub async fn storm(scene: &Scene, mut chance: Chance, end: Duration) -> Result<(
                     cluster.signal(&server.name, Signal::SIGKILL);
                 }
                 tokio::time::sleep(harm).await;
-                // That nobody writes without any server is no pause.
+                // Time without any running server does not count as a pause.
                 scene.pauses.lock().forget();
                 mend(scene).await?;
                 continue;
@@ -73,16 +73,16 @@ pub async fn storm(scene: &Scene, mut chance: Chance, end: Duration) -> Result<(
     Ok(())
 }
 
-/// A server that has just come back may be too busy to be harmed: then it is not.
+/// Runs `phalanx chaos`. The fault is skipped if a server that has just restarted is too busy to accept it.
 async fn on_purpose(scene: &Scene, harm: &[&str]) {
     if let Err(why) = scene.cluster.chaos(harm).await {
         scene.tell(format_args!("which was not done: {why}"));
     }
 }
 
-/// Has all servers run, undisturbed.
+/// Heals and restarts all servers.
 pub async fn mend(scene: &Scene) -> Result<(), String> {
-    // At the same time: one alone has no majority to start with.
+    // Concurrently, because one server alone has no quorum to start with.
     try_join_all(scene.cluster.servers.iter().map(|server| scene.cluster.mend(&server.name))).await?;
     scene.tell("all servers run");
     Ok(())

@@ -1,6 +1,6 @@
-//! Clears up after a run, however that ends: a process of its own, which waits until who started it is gone.
+//! Cleans up after a run however it ends, from a separate process that waits for its parent to exit.
 //!
-//! Nothing is signalled that was not just found to work in the run's own directory.
+//! Only processes whose command line refers to the run's directory are signaled.
 
 use std::io::{self, Read};
 use std::os::unix::process::CommandExt;
@@ -11,10 +11,10 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// Rounds of looking and killing, each with a pause: a command that is ended may just have started a server.
+/// The maximum number of scan-and-kill rounds. A killed command may have just started a server.
 const ROUNDS_MAX: u32 = 500;
 const PAUSE: Duration = Duration::from_millis(10);
-/// What this run starts, by the first argument.
+/// The subcommands that a run starts.
 const OURS: [&str; 4] = ["up", "chaos", "status", "server"];
 
 pub struct Guard(Child);
@@ -24,7 +24,7 @@ impl Guard {
     pub fn post(program: &Path, dir: &Path) -> io::Result<Guard> {
         let mut command = Command::new(std::env::current_exe()?);
         command.arg("--processes").arg(program).arg("--clear").arg(dir);
-        // A group of its own: a Ctrl-C at the terminal is not for it.
+        // A separate process group, so that Ctrl-C does not reach it.
         command.stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0);
         command.spawn().map(Guard)
     }
@@ -32,18 +32,18 @@ impl Guard {
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        // Which closes what it reads from.
+        // `wait` closes the child's stdin first.
         let _ = self.0.wait();
     }
 }
 
-/// Waits for the end of the input, which comes with the end of whoever holds its other side. Then ends all processes that work in `dir`, and removes
+/// Waits until stdin closes, which happens when the parent exits. Then kills all processes that use `dir`, and removes
 /// it.
 ///
 /// # Errors
-/// Something of the directory cannot be removed.
+/// Fails if the directory cannot be removed.
 pub fn wait_and_clear(program: &Path, dir: &Path) -> io::Result<()> {
-    // An error is an end, too.
+    // An error counts as end of input.
     let _ = io::stdin().read_to_end(&mut Vec::new());
     clear(program, dir)
 }
@@ -59,7 +59,7 @@ fn clear(program: &Path, dir: &Path) -> io::Result<()> {
         }
         std::thread::sleep(PAUSE);
     }
-    // What the nodes had besides processes. It fails where the cluster never came to be.
+    // Removes the nodes' other resources. Fails if the cluster was never created.
     let mut down = Command::new(program);
     down.args(["down", "--now", "--dir"]).arg(dir);
     let _ = down.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
@@ -69,12 +69,12 @@ fn clear(program: &Path, dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Signals the processes whose command line is meant, and says how many there were.
+/// Signals the processes whose command line matches, and returns their number.
 pub fn signal(signal: Signal, is_meant: impl Fn(&[&str]) -> bool) -> usize {
     let mut signalled = 0;
     for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
-        // One that is dead and not yet reaped has none.
+        // A zombie has no command line.
         let Ok(line) = std::fs::read(entry.path().join("cmdline")) else { continue };
         let line = String::from_utf8_lossy(&line);
         let args: Vec<&str> = line.split('\0').collect();
@@ -92,12 +92,12 @@ mod tests {
     #[test]
     fn who_works_in_the_directory_is_ended_and_nobody_else() {
         let (ours, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        // As `PROGRAM server --dir DIR` looks in the table of processes.
+        // Imitates the command line `PROGRAM server --dir DIR`.
         let start = |dir: &Path| {
             let wait = ["-c", "echo; read line", "server", "--dir"];
             let mut command = Command::new("sh");
             let mut child = command.args(wait).arg(dir).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-            // Before it says something it may have no command line yet.
+            // Until its first output, the child may not have its command line yet.
             child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
             child
         };
@@ -108,7 +108,7 @@ mod tests {
         assert!(in_other.try_wait().unwrap().is_none());
         clear(Path::new("true"), ours.path()).unwrap();
         assert!(!ours.path().exists() && other.path().exists());
-        // It reads to its end.
+        // It exits at the end of its input.
         assert!(in_other.wait().is_ok());
     }
 }

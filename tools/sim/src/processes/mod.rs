@@ -1,7 +1,8 @@
-//! The same histories against real processes: `phalanx up` in a directory of its own, whose servers are killed, frozen, cut off and slowed down.
+//! Checks the same invariants against real processes: a temporary `phalanx up` cluster whose servers are killed,
+//! frozen, partitioned and slowed down.
 //!
-//! Which faults there are, and what each client asks for, follows from the seed. When exactly it comes to pass does not: the machine has its say.
-//! Nobody can be asked here who leads at one moment, so that one server leads shows in the histories alone.
+//! The seed determines the faults and the requests, but not their exact timing. Leadership cannot be sampled at one
+//! instant here, so a second leader shows up only in the histories.
 
 mod clients;
 mod cluster;
@@ -27,17 +28,17 @@ use crate::chance::Chance;
 use crate::notes::Notes;
 use crate::{LEDGER_CLIENTS, SHARING_CLIENTS, WATCHERS, ended};
 
-/// Clients go on for so long after all is well again.
+/// How long clients keep running after the cluster has recovered.
 const CALM: Duration = Duration::from_secs(1);
 
-/// What a run against real processes is to be like.
+/// The parameters of a run against real processes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProcessPlan {
     /// The path of `phalanx`.
     pub program: PathBuf,
-    /// For how long there are faults.
+    /// The duration of the fault phase.
     pub minutes: u64,
-    /// What chance comes from.
+    /// The random seed.
     pub seed: u64,
 }
 
@@ -56,11 +57,11 @@ impl Deref for Scene {
     }
 }
 
-/// Runs a cluster under faults, and judges what was seen. The calling program must serve `--processes PROGRAM --clear DIR` with
-/// [`wait_and_clear`]: it is run once more to clear up.
+/// Runs a cluster under faults and checks the invariants. The current program is spawned again for the cleanup, so it
+/// must handle `--processes PROGRAM --clear DIR` by calling [`wait_and_clear`].
 ///
 /// # Errors
-/// There is no cluster to be judged; the text says why.
+/// Fails if the cluster cannot be started.
 pub fn run(plan: ProcessPlan) -> Result<ProcessReport, String> {
     let program = plan.program.canonicalize();
     let program = program.map_err(|error| format!("cannot run {}: {error}", plan.program.display()))?;
@@ -68,7 +69,7 @@ pub fn run(plan: ProcessPlan) -> Result<ProcessReport, String> {
     let place = tempfile::Builder::new().prefix("phalanx-sim-").tempdir().map_err(failed)?;
     let dir = place.path().canonicalize().map_err(failed)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
-    // The first to be dropped: it ends what works in the directory.
+    // Dropped first, which kills the processes that use the directory.
     let _guard = Guard::post(&program, &dir).map_err(failed)?;
     runtime.block_on(besiege(plan, &program, &dir))
 }
@@ -81,7 +82,7 @@ async fn besiege(plan: ProcessPlan, program: &Path, dir: &Path) -> Result<Proces
     Ok(ProcessReport::of(&scene, plan, failed))
 }
 
-/// All of a run. An error is what kept it from its end, which is as bad as a broken invariant.
+/// Performs a run. An error aborts it, and counts like a violated invariant.
 async fn play(scene: &Arc<Scene>, plan: &ProcessPlan) -> Result<(), String> {
     let part = |part: u64| Chance::of(plan.seed, part);
     let mut clients: Vec<_> =
@@ -96,7 +97,7 @@ async fn play(scene: &Arc<Scene>, plan: &ProcessPlan) -> Result<(), String> {
 
     tokio::select! {
         done = faults::storm(scene, part(2), Duration::from_secs(plan.minutes * 60)) => done?,
-        // What was seen so far is judged.
+        // The history so far is still checked.
         _ = tokio::signal::ctrl_c() => scene.tell("the faults were ended by Ctrl-C"),
     }
     faults::mend(scene).await?;

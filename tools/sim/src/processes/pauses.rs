@@ -1,4 +1,4 @@
-//! For how long nobody could write. Pure: it is told when writes began and ended, and when a leader was killed.
+//! Computes write pauses from the times of writes and leader kills.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ impl Pauses {
         self.kills.push(at);
     }
 
-    /// A write was acknowledged. One that began before a kill may have been done by who was killed.
+    /// Records an acknowledged write. One that started before a kill may have been handled by the old leader.
     pub fn wrote(&mut self, began: Duration, ended: Duration) {
         self.longest = self.longest.max(ended.saturating_sub(self.last.unwrap_or(ended)));
         self.last = self.last.max(Some(ended));
@@ -33,7 +33,7 @@ impl Pauses {
         });
     }
 
-    /// Nobody could have written lately: no server ran.
+    /// Discards the current pause, because no server was running.
     pub fn forget(&mut self) {
         self.last = None;
         self.kills.clear();
@@ -52,7 +52,7 @@ impl Pauses {
     }
 }
 
-/// What so many in a hundred do not exceed.
+/// Returns the given percentile of sorted durations.
 pub fn percentile(sorted: &[Duration], percent: usize) -> Option<Duration> {
     sorted.get((sorted.len() * percent).div_ceil(100).saturating_sub(1)).copied()
 }

@@ -1,4 +1,4 @@
-//! What a run against real processes was like, in words.
+//! The report of a run against real processes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,29 +8,29 @@ use super::pauses::percentile;
 use super::{ProcessPlan, Scene};
 use crate::report::{listed, tell_broken};
 
-/// What happened in one run.
+/// The results of one run.
 #[derive(Clone, Debug)]
 pub struct ProcessReport {
-    /// What it was to be like.
+    /// The run's parameters.
     pub plan: ProcessPlan,
-    /// How long it took.
+    /// The run's duration.
     pub elapsed: Duration,
-    /// How often what happened.
+    /// The number of faults and client operations, by kind.
     pub counts: BTreeMap<&'static str, u64>,
     /// The longest time between two acknowledged writes while any server ran.
     pub longest_pause: Duration,
     /// From each kill of a leader to the next write, the shortest first.
     pub after_kills: Vec<Duration>,
-    /// What was done to the servers, and when.
+    /// The timestamped log of faults.
     pub story: Vec<String>,
-    /// What did not hold. Empty when all is well.
+    /// The violated invariants. Empty if the run passed.
     pub broken: Vec<String>,
-    /// Histories of objects that took too much work to tell whether they are linearizable.
+    /// The number of histories that exceeded the linearizability checker's budget.
     pub undecided: u64,
 }
 
 impl ProcessReport {
-    /// `failed` is what kept the run from its end.
+    /// `failed` is the error that aborted the run, if any.
     pub(super) fn of(scene: &Scene, plan: ProcessPlan, failed: Option<String>) -> ProcessReport {
         let (broken, undecided) = scene.invariants.lock().judge();
         let pauses = scene.pauses.lock();
