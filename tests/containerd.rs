@@ -306,7 +306,7 @@ fn users_of_its_own(world: &World) {
     let mut refused = false;
     world.wait_for("a pod with users of its own, or why not", |world| {
         let waiting = pod(world, "own")["status"]["containerStatuses"][0]["state"]["waiting"]["message"].clone();
-        refused = waiting.as_str().is_some_and(|why| why.contains("cannot give a pod users of its own"));
+        refused = waiting.as_str().is_some_and(|why| why.contains("does not support user namespaces"));
         refused || condition(&pod(world, "own"), "Ready")
     });
     let version = world.machines[0].must("containerd --version");

@@ -1,12 +1,13 @@
-//! The pods' network as containerd sees it: this very program as a CNI plugin, which answers with the address that the agent chose.
+//! The pod network as containerd sees it: this binary acts as a CNI plugin that returns the address chosen by the
+//! agent.
 //!
 //! ```text
 //! agent: sandbox with the annotation ADDRESS ──> containerd: a network namespace ──ADD──> plugin: "eth0 has ADDRESS"
-//! agent: the interface, ways and loopback in that namespace (`network::pods`, as for any pod) ──> containers start
+//! agent: interface, routes and loopback in that namespace (`network::pods`, as for any pod) ──> containers start
 //! ```
-//! The interface is the agent's work: it makes and repairs it for every runtime in the same way, and no container starts before. So the plugin
-//! needs neither an agent that lives nor a state of its own, and DEL has nothing to do: a pod's interface ends with its namespace.
-//! Must never answer for a sandbox that is not Phalanx's.
+//! The agent creates and repairs the interface in the same way for every runtime, and no container starts before that.
+//! The plugin therefore needs neither a running agent nor its own state. DEL does nothing, because a pod's interface is
+//! removed with its namespace. The plugin rejects sandboxes that do not belong to Phalanx.
 use std::io::{Read, Write};
 use std::net::IpAddr;
 use std::os::unix::fs::symlink;
@@ -18,27 +19,27 @@ use phalanx_runtime::RuntimeError;
 use phalanx_sys::files::{Survives, replace};
 use serde_json::{Value, json};
 
-use super::service::{ANSWER, Service, ask};
+use super::service::{ANSWER_TIMEOUT, Service, ask};
 
-/// On a sandbox: its pod's address.
+/// The sandbox annotation with the pod's address.
 pub const ADDRESS: &str = "phalanx.dev/address";
-/// How containerd hands a sandbox's annotations to plugins that want them.
+/// The CNI capability through which containerd passes a sandbox's annotations to a plugin.
 const ANNOTATIONS: &str = "io.kubernetes.cri.pod-annotations";
-/// The plugin's name, and that of the one that containerd calls for every namespace before.
+/// The names of this plugin and of the loopback plugin, which containerd calls first for every namespace.
 const PLUGIN: &str = "phalanx-cni";
 const LOOPBACK: &str = "loopback";
-/// Before all others: containerd takes the first.
+/// The name sorts first, because containerd uses the first configuration file.
 const NETWORK_FILE: &str = "00-phalanx.conflist";
 const COMMAND: &str = "CNI_COMMAND";
 const VERSION: &str = "1.0.0";
 const VERSIONS: [&str; 3] = ["0.3.1", "0.4.0", VERSION];
-/// More than any configuration has.
+/// The size limit for a network configuration.
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
-/// How long containerd may take to see a new configuration.
-const SEEN_WITHIN: Duration = Duration::from_secs(10);
-const LOOK: Duration = Duration::from_millis(50);
+/// How long containerd may take to load a new configuration.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Answers as a CNI plugin, and does not return, if this process was started as one. See
+/// If this process was started as a CNI plugin, handles the request and does not return. See
 /// [`run_shim_if_invoked`](phalanx_runtime::shim::run_shim_if_invoked).
 pub(crate) fn run_if_invoked() {
     let name =
@@ -65,7 +66,7 @@ fn version(config: &Value) -> &str {
     config["cniVersion"].as_str().unwrap_or(VERSION)
 }
 
-/// What the plugin says. Null: nothing.
+/// Returns the plugin's result. `Null` means no output.
 fn answer(command: &str, config: &Value, interface: &str, namespace: &str) -> Result<Value, String> {
     match command {
         "VERSION" => Ok(json!({"cniVersion": VERSION, "supportedVersions": VERSIONS})),
@@ -75,7 +76,7 @@ fn answer(command: &str, config: &Value, interface: &str, namespace: &str) -> Re
                 [127, 0, 0, 1].into()
             } else {
                 let given = &config["runtimeConfig"][ANNOTATIONS][ADDRESS];
-                let missing = "the sandbox is not Phalanx's, and this network is for no other";
+                let missing = "the sandbox does not belong to Phalanx, and this network serves only Phalanx pods";
                 given.as_str().and_then(|text| text.parse().ok()).ok_or(missing)?
             };
             let bits = match address {
@@ -94,35 +95,35 @@ fn answer(command: &str, config: &Value, interface: &str, namespace: &str) -> Re
                 "dns": {},
             }))
         }
-        other => Err(format!("{other:?} is no command of CNI")),
+        other => Err(format!("{other:?} is not a CNI command")),
     }
 }
 
-/// Where containerd looks for networks and for plugins.
+/// Returns containerd's CNI configuration directory and plugin directory.
 fn directories(config: &Value) -> Option<(PathBuf, PathBuf)> {
     let cni = &config["cni"];
     let path = |of: &Value| of.as_str().filter(|path| !path.is_empty()).map(PathBuf::from);
-    // containerd 2.1 takes several.
+    // containerd 2.1 accepts several plugin directories.
     let plugins = path(&cni["binDir"]).or_else(|| path(&cni["binDirs"][0]))?;
     Some((path(&cni["confDir"])?, plugins))
 }
 
-/// Tells containerd of the plugin, which is `program` by another name. Changes nothing where that was done.
+/// Installs the plugin, a link to `program`, and its network configuration for containerd. Idempotent.
 pub async fn install(service: &Service, program: &Path) -> Result<(), RuntimeError> {
     let status = async || {
-        let answer = service.runtime().status(ask(StatusRequest { verbose: true }, ANSWER)).await;
-        Ok::<_, RuntimeError>(answer.map_err(service.failed("ask containerd for its settings"))?.into_inner())
+        let answer = service.runtime().status(ask(StatusRequest { verbose: true }, ANSWER_TIMEOUT)).await;
+        Ok::<_, RuntimeError>(answer.map_err(service.failed("get containerd's settings"))?.into_inner())
     };
     let info = status().await?.info;
     let config: Value = info.get("config").and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
-    let unknown = || RuntimeError::Start("containerd does not say where its CNI plugins are".to_owned());
+    let unknown = || RuntimeError::Start("containerd does not report its CNI plugin directory".to_owned());
     let (networks, plugins) = directories(&config).ok_or_else(unknown)?;
     for dir in [&networks, &plugins] {
         std::fs::create_dir_all(dir).map_err(RuntimeError::io("cannot create", dir))?;
     }
     link(program, &plugins.join(PLUGIN))?;
     let loopback = plugins.join(LOOPBACK);
-    // Somebody else's does as well.
+    // An existing loopback plugin works just as well.
     if std::fs::symlink_metadata(&loopback).is_err() || std::fs::read_link(&loopback).is_ok_and(|to| !to.exists()) {
         link(program, &loopback)?;
     }
@@ -133,7 +134,7 @@ pub async fn install(service: &Service, program: &Path) -> Result<(), RuntimeErr
     });
     let (file, text) = (networks.join(NETWORK_FILE), network.to_string());
     if std::fs::read_to_string(&file).ok().as_ref() != Some(&text) {
-        // containerd reads whatever changes, also half of it.
+        // Replace the file atomically, because containerd reloads it on every change.
         let written = replace(&file, text.as_bytes(), 0o644, Survives::Process).map_err(|error| error.source);
         written.map_err(RuntimeError::io("cannot write", &file))?;
     }
@@ -143,18 +144,18 @@ pub async fn install(service: &Service, program: &Path) -> Result<(), RuntimeErr
             if conditions.iter().any(|of| of.r#type == "NetworkReady" && of.status) {
                 return Ok::<_, RuntimeError>(());
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    let late = |_| RuntimeError::Start(format!("containerd does not take the network in {}", file.display()));
-    tokio::time::timeout(SEEN_WITHIN, seen).await.map_err(late)?
+    let late = |_| RuntimeError::Start(format!("containerd did not load the network in {}", file.display()));
+    tokio::time::timeout(RELOAD_TIMEOUT, seen).await.map_err(late)?
 }
 
 fn link(program: &Path, at: &Path) -> Result<(), RuntimeError> {
     if std::fs::read_link(at).is_ok_and(|to| to == program) {
         return Ok(());
     }
-    // Agents that share a containerd do this at the same time.
+    // Agents that share a containerd may do this concurrently.
     let new = at.with_extension(format!("new-{}", std::process::id()));
     let _ = std::fs::remove_file(&new);
     let linked = symlink(program, &new).and_then(|()| std::fs::rename(&new, at));
@@ -188,7 +189,7 @@ mod tests {
 
     #[test]
     fn what_is_not_phalanxs_is_refused() {
-        assert!(add(json!({"type": PLUGIN})).unwrap_err().contains("is not Phalanx's"));
+        assert!(add(json!({"type": PLUGIN})).unwrap_err().contains("does not belong to Phalanx"));
         assert!(add(json!({"type": PLUGIN, "runtimeConfig": {ANNOTATIONS: {ADDRESS: "ten"}}})).is_err());
         assert!(answer("MAKE", &Value::Null, "", "").is_err());
     }

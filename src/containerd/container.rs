@@ -1,6 +1,6 @@
-//! A container as the agent has it: a name for what containerd runs.
+//! The agent's handle to a container that containerd runs.
 //!
-//! Dropping it changes nothing. Must never report an end that containerd has not seen.
+//! Dropping the handle does not affect the container. An exit is never reported before containerd has seen it.
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,24 +21,25 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, interval_at};
 use tonic::Code;
 
-use super::service::{ANSWER, Service, ask};
+use super::service::{ANSWER_TIMEOUT, Service, ask};
 use super::{NAME, convert, streams};
 
 const SIGKILL: i32 = 9;
-/// How long the processes of a container may take to die, and the pause between two looks.
+/// How long to wait for a container's processes to die, and the poll interval meanwhile.
 const END_MAX: Duration = Duration::from_secs(5);
-const END_LOOK: Duration = Duration::from_millis(2);
-/// How often is looked whether a log is full.
-const LOG_LOOK: Duration = Duration::from_secs(10);
-/// How often is looked how much memory a container has had: with its end that is forgotten.
-const MEMORY_LOOK: Duration = Duration::from_secs(1);
-/// How long containerd waits before it kills what was asked to end: for ever, since the node decides that. (More than a year is too much for it.)
-const PATIENCE_S: i64 = 365 * 24 * 3_600;
+const END_POLL: Duration = Duration::from_millis(2);
+/// How often to check whether a log file must be rotated.
+const LOG_POLL: Duration = Duration::from_secs(10);
+/// How often to sample a container's peak memory usage, which is lost when it exits.
+const MEMORY_POLL: Duration = Duration::from_secs(1);
+/// The stop timeout passed to containerd. It is effectively infinite, because the node decides when to kill.
+/// (containerd cannot handle more than a year.)
+const STOP_TIMEOUT_S: i64 = 365 * 24 * 3_600;
 
 pub struct CriContainer {
     service: Arc<Service>,
     spec: ContainerSpec,
-    /// containerd's name for it.
+    /// containerd's container ID.
     id: String,
     group: Cgroup,
     started_at: Timestamp,
@@ -46,7 +47,7 @@ pub struct CriContainer {
 }
 
 impl CriContainer {
-    /// One that was started, and how it stood a moment ago.
+    /// Returns a handle to a started container, given its latest status.
     pub fn watch(
         service: Arc<Service>,
         spec: ContainerSpec,
@@ -55,16 +56,16 @@ impl CriContainer {
         status: Option<&ContainerStatus>,
     ) -> Arc<dyn Container> {
         let started_at = status.and_then(|status| convert::time(status.started_at)).unwrap_or_else(Timestamp::now);
-        // Whoever finds it again wants to know at once.
-        let (tell, exit) = watch::channel(ended(status));
+        // A caller that adopts an exited container must see the exit immediately.
+        let (exit_tx, exit) = watch::channel(ended(status));
         if exit.borrow().is_none() {
             let (service, id, log, group) = (service.clone(), id.clone(), spec.log_path.clone(), group.clone());
             tokio::spawn(async move {
                 let mut running = service.running();
-                let mut log_look = interval_at(tokio::time::Instant::now() + LOG_LOOK, LOG_LOOK);
-                let mut memory_look = interval(MEMORY_LOOK);
-                for look in [&mut log_look, &mut memory_look] {
-                    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+                let mut log_poll = interval_at(tokio::time::Instant::now() + LOG_POLL, LOG_POLL);
+                let mut memory_poll = interval(MEMORY_POLL);
+                for ticker in [&mut log_poll, &mut memory_poll] {
+                    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
                 }
                 let mut memory_peak_bytes = None;
                 loop {
@@ -75,23 +76,24 @@ impl CriContainer {
                                 if let Some(exit) = ended(status.as_ref()) {
                                     let exit = ExitStatus { memory_peak_bytes, ..exit };
                                     if status.is_none() {
-                                        // It has lost its memory: what it ran may run on, and is nobody's now.
-                                        bury(&group).await;
+                                        // containerd has lost the container, whose processes may still be running
+                                        // unmanaged.
+                                        kill_processes(&group).await;
                                     }
-                                    break drop(tell.send(Some(exit)));
+                                    break drop(exit_tx.send(Some(exit)));
                                 }
                             }
-                            Err(error) => tracing::debug!(%error, "it is not known whether a container runs"),
+                            Err(error) => tracing::debug!(%error, "cannot get the status of a container"),
                         }
                     }
                     tokio::select! {
                         changed = running.changed() => if changed.is_err() { return },
-                        _ = memory_look.tick() => {}
-                        _ = log_look.tick() => {
+                        _ = memory_poll.tick() => {}
+                        _ = log_poll.tick() => {
                             if LogFile::open(&log, Rotation::default()).rotate_if_full() {
                                 let reopen = ReopenContainerLogRequest { container_id: id.clone() };
-                                if let Err(error) = service.runtime().reopen_container_log(ask(reopen, ANSWER)).await {
-                                    tracing::warn!(%error, log = %log.display(), "containerd goes on writing to a full log");
+                                if let Err(error) = service.runtime().reopen_container_log(ask(reopen, ANSWER_TIMEOUT)).await {
+                                    tracing::warn!(%error, log = %log.display(), "containerd did not reopen a rotated log file");
                                 }
                             }
                         }
@@ -106,32 +108,33 @@ impl CriContainer {
         self.exit.borrow().is_some()
     }
 
-    fn stop(&self, patience_s: i64) -> StopContainerRequest {
-        StopContainerRequest { container_id: self.id.clone(), timeout: patience_s }
+    fn stop(&self, timeout_s: i64) -> StopContainerRequest {
+        StopContainerRequest { container_id: self.id.clone(), timeout: timeout_s }
     }
 }
 
-/// Ends all processes of a container. True if there were any.
-async fn bury(group: &Cgroup) -> bool {
+/// Kills all processes of a container. Returns true if there were any.
+async fn kill_processes(group: &Cgroup) -> bool {
     let group = group.clone();
     let killed = tokio::task::spawn_blocking(move || {
         let (found, since) = (group.kill(), Instant::now());
         while group.kill() && since.elapsed() < END_MAX {
-            std::thread::sleep(END_LOOK);
+            std::thread::sleep(END_POLL);
         }
         found
     });
     killed.await.unwrap_or(false)
 }
 
-/// How a container ended; `None` while it runs. One that containerd does not have has ended, too.
+/// Returns the exit status, or `None` while the container runs. A container that containerd does not know counts as
+/// exited.
 fn ended(status: Option<&ContainerStatus>) -> Option<ExitStatus> {
     match status {
         Some(status) if status.state == ContainerState::ContainerExited as i32 => Some(convert::exit(status)),
         Some(_) => None,
         None => Some(
             ExitStatus::exited(SIGKILL_EXIT_CODE)
-                .because("ContainerStatusUnknown", "containerd does not have the container any more"),
+                .because("ContainerStatusUnknown", "containerd no longer has the container"),
         ),
     }
 }
@@ -161,27 +164,27 @@ impl Container for CriContainer {
     async fn signal(&self, signal: i32) -> Result<(), RuntimeError> {
         match signal {
             _ if self.has_ended() => Ok(()),
-            // The image may have another signal for it, which containerd knows. Its answer comes when the container has ended.
+            // Let containerd send the image's stop signal. It answers only when the container has exited.
             SIGTERM => {
-                let (mut runtime, request) = (self.service.runtime(), self.stop(PATIENCE_S));
+                let (mut runtime, request) = (self.service.runtime(), self.stop(STOP_TIMEOUT_S));
                 tokio::spawn(async move {
                     if let Err(error) = runtime.stop_container(request).await {
-                        tracing::debug!(%error, "containerd was not there until a container had ended");
+                        tracing::debug!(%error, "the stop request to containerd failed before the container exited");
                     }
                 });
                 Ok(())
             }
             SIGKILL => self.kill().await,
-            _ => Err(RuntimeError::Unsupported { runtime: NAME, what: "send other signals than SIGTERM and SIGKILL" }),
+            _ => Err(RuntimeError::Unsupported { runtime: NAME, what: "send signals other than SIGTERM and SIGKILL" }),
         }
     }
 
     async fn kill(&self) -> Result<(), RuntimeError> {
-        // Without containerd, which may hang; it sees the end as any.
-        if self.has_ended() || bury(&self.group).await {
+        // Bypass containerd, which may hang. It notices the exit like any other.
+        if self.has_ended() || kill_processes(&self.group).await {
             return Ok(());
         }
-        match self.service.runtime().stop_container(ask(self.stop(0), ANSWER)).await {
+        match self.service.runtime().stop_container(ask(self.stop(0), ANSWER_TIMEOUT)).await {
             Err(status) if status.code() != Code::NotFound => Err(self.service.failed("kill the container")(status)),
             _ => Ok(()),
         }
@@ -192,12 +195,12 @@ impl Container for CriContainer {
             return Err(RuntimeError::NotRunning);
         }
         let late = || RuntimeError::Timeout { command: command.to_vec(), after: timeout };
-        // containerd ends what takes longer; it counts in seconds.
-        let seconds = i64::try_from(timeout.as_secs()).unwrap_or(PATIENCE_S).saturating_add(1).min(PATIENCE_S);
+        // containerd kills the command after this timeout, which is in whole seconds.
+        let seconds = i64::try_from(timeout.as_secs()).unwrap_or(STOP_TIMEOUT_S).saturating_add(1).min(STOP_TIMEOUT_S);
         let request = ExecSyncRequest { container_id: self.id.clone(), cmd: command.to_vec(), timeout: seconds };
         let mut runtime = self.service.runtime();
         let answer = match tokio::time::timeout(timeout, runtime.exec_sync(request)).await {
-            // A command may take long; that containerd hangs says nothing of it.
+            // Report a timeout only if containerd responds. If it hangs, the command's result is unknown.
             Err(_) => return Err(self.service.check().await.err().unwrap_or_else(late)),
             Ok(Err(status)) if status.code() == Code::DeadlineExceeded => return Err(late()),
             Ok(answer) => answer.map_err(self.service.failed("run a command in the container"))?.into_inner(),
@@ -221,7 +224,7 @@ impl Container for CriContainer {
             stdout: true,
             stderr: !tty,
         };
-        let answer = self.service.runtime().exec(ask(exec, ANSWER)).await;
+        let answer = self.service.runtime().exec(ask(exec, ANSWER_TIMEOUT)).await;
         let url = answer.map_err(self.service.failed("run a command in the container"))?.into_inner().url;
         let opened = streams::open(&url, stdin, tty).await;
         let session = opened.map_err(RuntimeError::io("cannot run a command in the container of", &self.spec.dir))?;
@@ -237,7 +240,7 @@ impl Container for CriContainer {
         }
         let (stdin, tty) = (self.spec.stdin, self.spec.tty);
         let attach = AttachRequest { container_id: self.id.clone(), stdin, tty, stdout: true, stderr: !tty };
-        let answer = self.service.runtime().attach(ask(attach, ANSWER)).await;
+        let answer = self.service.runtime().attach(ask(attach, ANSWER_TIMEOUT)).await;
         let url = answer.map_err(self.service.failed("attach to the container"))?.into_inner().url;
         let opened = streams::open(&url, stdin, tty).await;
         opened.map_err(RuntimeError::io("cannot attach to the container of", &self.spec.dir))
@@ -262,7 +265,7 @@ impl Container for CriContainer {
             linux: Some(convert::changed(limits)),
             ..UpdateContainerResourcesRequest::default()
         };
-        let changed = self.service.runtime().update_container_resources(ask(request, ANSWER)).await;
+        let changed = self.service.runtime().update_container_resources(ask(request, ANSWER_TIMEOUT)).await;
         changed.map(drop).map_err(self.service.failed("change the container's limits"))
     }
 

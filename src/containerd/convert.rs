@@ -1,6 +1,6 @@
-//! From what the node says of pods and containers to the words of the container runtime interface, and back.
+//! Converts between the node's pod and container specs and CRI messages.
 //!
-//! Pure. What the interface has no word for is refused here, never dropped. Called by the runtime `containerd` alone.
+//! Does no I/O. A setting that CRI cannot express is rejected, never dropped. Used only by the `containerd` runtime.
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
@@ -21,12 +21,12 @@ use phalanx_runtime::{
 
 use super::cni::ADDRESS;
 
-/// Whose pod it is: the agent's directory.
+/// The label that identifies a pod's agent by its directory.
 pub const AGENT_LABEL: &str = "phalanx.dev/agent";
-/// On a sandbox: where the agent keeps what it knows of it.
+/// Records on a sandbox the agent's state directory for it.
 pub const DIRECTORY: &str = "phalanx.dev/directory";
 pub const ATTEMPT_LABEL: &str = "phalanx.dev/attempt";
-/// As a kubelet labels its own, which tools such as crictl show.
+/// The labels that the kubelet sets, which tools such as crictl display.
 pub const POD_UID_LABEL: &str = "io.kubernetes.pod.uid";
 pub const CONTAINER_LABEL: &str = "io.kubernetes.container.name";
 const POD_LABEL: &str = "io.kubernetes.pod.name";
@@ -34,11 +34,11 @@ const NAMESPACE_LABEL: &str = "io.kubernetes.pod.namespace";
 
 const CPU_PERIOD_US: i64 = 100_000;
 const PING_GROUPS: &str = "net.ipv4.ping_group_range";
-/// containerd's reason for a container that the kernel ended for want of memory; Kubernetes' too.
+/// The reason that both containerd and Kubernetes use for an OOM kill.
 const OOM_KILLED: &str = "OOMKilled";
 
-/// Where the control group `group` of a node, or of one of its pods, is when containerd runs it: beside those of the runtime `oci`, which
-/// removes whatever no shim of its own holds.
+/// Maps a node or pod cgroup to its path under containerd. It is separate from the cgroups of the `oci` runtime, which
+/// removes any cgroup that none of its shims holds.
 pub fn cgroup(group: &Path) -> PathBuf {
     let mut parts = group.iter();
     let top: PathBuf = parts.next().into_iter().collect();
@@ -76,7 +76,7 @@ fn ids(range: IdRange) -> IdMapping {
     IdMapping { host_id: range.first, container_id: 0, length: range.count }
 }
 
-/// The value of a sysctl. The kernel refuses groups that a pod does not have.
+/// Adjusts the value of a sysctl, because the kernel rejects group IDs that are not mapped in the pod.
 fn sysctl(pod: &SandboxSpec, name: &str, value: &str) -> String {
     match (pod.user_ids, value.split_ascii_whitespace().next()) {
         (Some(range), Some(first)) if name == PING_GROUPS => format!("{first} {}", range.count - 1),
@@ -84,9 +84,9 @@ fn sysctl(pod: &SandboxSpec, name: &str, value: &str) -> String {
     }
 }
 
-/// A pod's sandbox. `privileged`: for a container that is.
+/// Builds a pod's sandbox configuration. `privileged` must be set for a privileged container.
 pub fn sandbox(pod: &SandboxSpec, agent: &str, privileged: bool) -> PodSandboxConfig {
-    // The sandbox itself has no processes to target, and its own are nobody's business.
+    // The sandbox has no target container, and its own processes stay private.
     let security_context = LinuxSandboxSecurityContext {
         namespace_options: Some(namespaces(pod, None)),
         seccomp: Some(SecurityProfile::default()),
@@ -102,7 +102,7 @@ pub fn sandbox(pod: &SandboxSpec, agent: &str, privileged: bool) -> PodSandboxCo
             attempt: 0,
         }),
         hostname: if pod.host_network { String::new() } else { pod.hostname.clone() },
-        // Without one containerd writes no logs. The containers' own paths begin there.
+        // containerd writes no logs without a log directory. The containers' log paths are relative to it.
         log_directory: "/".to_owned(),
         labels: labels(&pod.pod_uid, &pod.pod, &pod.namespace, agent),
         annotations: address
@@ -120,10 +120,11 @@ pub fn sandbox(pod: &SandboxSpec, agent: &str, privileged: bool) -> PodSandboxCo
     }
 }
 
-/// A container. `sources`: where each of its mounts is to be had; `target`: whose processes it joins.
+/// Builds a container's configuration. `sources` has the host path of each mount. `target` is the container whose PID
+/// namespace it joins.
 ///
 /// # Errors
-/// [`RuntimeError::Config`]: it may not run as it is written.
+/// [`RuntimeError::Config`] if the spec is invalid or not supported.
 pub fn container(
     spec: &ContainerSpec,
     isolation: &Isolation,
@@ -134,7 +135,8 @@ pub fn container(
 ) -> Result<ContainerConfig, RuntimeError> {
     let text = |path: &Path| path.to_string_lossy().into_owned();
     if pod.user_ids.is_some() && !isolation.block_volumes.is_empty() {
-        let why = "the runtime containerd gives no block devices to a pod with users of its own (hostUsers: false)";
+        let why =
+            "the runtime containerd does not support block devices in a pod with a user namespace (hostUsers: false)";
         return Err(RuntimeError::Config(why.to_owned()));
     }
     let devices = isolation.block_volumes.iter().map(|volume| Device {
@@ -142,7 +144,7 @@ pub fn container(
         host_path: text(&volume.source),
         permissions: if volume.read_only { "r" } else { "rwm" }.to_owned(),
     });
-    // What is root's on the disk is root's inside, whoever that is outside.
+    // ID-map the mounts, so that files owned by root on disk are owned by root in the pod.
     let users: Vec<IdMapping> = pod.user_ids.into_iter().map(ids).collect();
     let mounts = isolation.mounts.iter().zip(sources).map(|(mount, source)| Mount {
         container_path: text(&mount.destination),
@@ -172,7 +174,7 @@ pub fn container(
     Ok(ContainerConfig {
         metadata: Some(ContainerMetadata { name: spec.container.clone(), attempt: spec.attempt }),
         image: Some(ImageSpec { image: spec.image.clone(), ..ImageSpec::default() }),
-        // The image's own have been considered.
+        // The spec already includes the image's entrypoint and arguments.
         command: spec.command.iter().chain(&spec.args).cloned().collect(),
         working_dir: spec.working_dir.as_deref().map(text).unwrap_or_default(),
         envs: spec
@@ -199,7 +201,7 @@ fn security(isolation: &Isolation, namespaces: NamespaceOption) -> Result<LinuxC
     let (user, may) = (&isolation.user, &isolation.privileges);
     check_user(user)?;
     let id = |id: u32| Int64Value { value: i64::from(id) };
-    // A group alone is refused by containerd: beside it stands the image's user, who is root where it names none.
+    // containerd rejects a group without a user, so pass the image's user, which defaults to root.
     let image = user.image.split(':').next().unwrap_or_default();
     let named = user.uid.is_none() && user.gid.is_some() && !image.is_empty();
     let root = user.uid.is_none() && user.gid.is_some() && image.is_empty();
@@ -230,7 +232,7 @@ fn security(isolation: &Isolation, namespaces: NamespaceOption) -> Result<LinuxC
     })
 }
 
-/// `runAsNonRoot`, with a kubelet's words: containerd does not look.
+/// Enforces `runAsNonRoot` with the kubelet's messages. containerd does not check it.
 fn check_user(user: &User) -> Result<(), RuntimeError> {
     let image = user.image.split(':').next().unwrap_or_default();
     let refused = match (user.uid, image.parse::<u32>()) {
@@ -266,7 +268,7 @@ fn seccomp(wanted: &Seccomp) -> SecurityProfile {
     SecurityProfile { profile_type: kind as i32, localhost_ref: path }
 }
 
-/// The limits of one container. That of processes is its pod's.
+/// Converts a container's limits. The PID limit is set on the pod.
 pub fn resources(limits: &Resources) -> LinuxContainerResources {
     let number = |of: Option<u64>| of.map_or(0, |of| i64::try_from(of).unwrap_or(i64::MAX));
     LinuxContainerResources {
@@ -279,7 +281,7 @@ pub fn resources(limits: &Resources) -> LinuxContainerResources {
     }
 }
 
-/// The limits of one that runs: there, 0 stands for what it has.
+/// Converts limits for an update of a running container, where 0 means "unchanged".
 pub fn changed(limits: &Resources) -> LinuxContainerResources {
     let all = resources(limits);
     let or_none = |limit: i64| if limit == 0 { -1 } else { limit };
@@ -290,12 +292,12 @@ pub fn changed(limits: &Resources) -> LinuxContainerResources {
     }
 }
 
-/// A time in nanoseconds, if it is one.
+/// Converts a CRI timestamp in nanoseconds. Returns `None` if it is unset or invalid.
 pub fn time(nanoseconds: i64) -> Option<Timestamp> {
     (nanoseconds > 0).then(|| Timestamp::from_nanosecond(nanoseconds.into()).ok()).flatten()
 }
 
-/// How a container ended that containerd says has.
+/// Converts the status of an exited container.
 pub fn exit(status: &ContainerStatus) -> ExitStatus {
     let exit = ExitStatus {
         finished_at: time(status.finished_at).unwrap_or_else(Timestamp::now),
@@ -303,7 +305,7 @@ pub fn exit(status: &ContainerStatus) -> ExitStatus {
     };
     match &*status.reason {
         OOM_KILLED => exit.because(OOM_KILLED, status.message.clone()),
-        // What the code says is said by the node.
+        // The node derives other reasons from the exit code.
         _ => exit,
     }
 }

@@ -1,12 +1,13 @@
-//! The end of exclusive pods when their agent dies: containerd would let them run on.
+//! Guard processes that kill exclusive pods when their agent dies. containerd itself would keep them running.
 //!
 //! ```text
-//! agent ──spawns──> guard, one for each exclusive pod: the agent's end of its stdin, and the agent's lock, say that the agent lives
-//!   ✗ dies, or stands still until its lease is over
-//!     ────────────> the guard has the kernel refuse new processes in the pod's control group, and kills all that are in it
+//! agent ──spawns──> one guard per exclusive pod, which watches its stdin and the agent's lock
+//!   ✗ dies, or is frozen until its lease expires
+//!     ────────────> the guard blocks new processes in the pod's cgroup and kills all that are in it
 //! ```
-//! It needs no containerd for that, which may hang or be about to start a container. A guard that is killed is replaced at once by the agent, so
-//! that only the death of both within that moment leaves a pod unguarded. Must never touch another group than the pod's.
+//! The guard does not use containerd, which may hang or be about to start a container. The agent immediately replaces a
+//! killed guard, so a pod is unguarded only if both die at the same moment. A guard only ever changes its own pod's
+//! cgroup.
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::io::Write;
@@ -28,16 +29,16 @@ use super::blocking;
 
 /// The subcommand that makes this binary a guard.
 const COMMAND: &str = "pod-guard";
-/// What a guard says once it watches.
-const WATCHES: &str = "watches";
-/// The pause between two looks at a group that is being emptied, in milliseconds.
-const END_LOOK_MS: u64 = 2;
-/// The same where the lease is over, and the agent has yet to take the empty group away.
-const CLOSED_LOOK: Duration = Duration::from_millis(50);
-/// A guard that says nothing for this long has failed to start.
-const START: Duration = Duration::from_secs(10);
+/// The line that a guard prints when it is ready.
+const READY: &str = "watches";
+/// The poll interval while a cgroup is being emptied, in milliseconds.
+const END_POLL_MS: u64 = 2;
+/// The poll interval after the lease has expired, until the agent removes the empty cgroup.
+const CLOSED_POLL: Duration = Duration::from_millis(50);
+/// The timeout for a new guard to become ready.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Becomes a guard, and does not return, if this process was started as one. See
+/// If this process was started as a guard, runs it and does not return. See
 /// [`run_shim_if_invoked`](phalanx_runtime::shim::run_shim_if_invoked).
 pub fn run_if_invoked(role: &OsStr, args: &mut dyn Iterator<Item = OsString>) {
     if role != COMMAND {
@@ -45,58 +46,60 @@ pub fn run_if_invoked(role: &OsStr, args: &mut dyn Iterator<Item = OsString>) {
     }
     let (Some(lock), Some(group)) = (args.next(), args.next()) else { std::process::exit(2) };
     let _ = nix::unistd::setsid(); // fails only for a session leader, which is what we want to be
-    let _ = writeln!(std::io::stdout(), "{WATCHES}");
+    let _ = writeln!(std::io::stdout(), "{READY}");
     let lease = args.next();
     let bound = Bound { lock: Some(Path::new(&lock)), lease: lease.as_ref().map(Path::new) };
     guard(bound, &Cgroup::at(Path::new(&group)));
     std::process::exit(0);
 }
 
-/// Returns when the group is gone, or emptied because the agent is. When the lease is over it is emptied, too, and stays so until the agent has taken
-/// the pod away: a guard that ended would be replaced again and again meanwhile.
+/// Returns when the cgroup is gone, or after emptying it because the agent died. When the lease expires, the guard
+/// empties the cgroup and keeps it empty until the agent removes the pod. If it exited instead, the agent would keep
+/// replacing it.
 fn guard(bound: Bound<'_>, group: &Cgroup) {
     let stdin = std::io::stdin();
     while group.exists() {
         let mut agent = [PollFd::new(stdin.as_fd(), PollFlags::POLLIN)];
-        let patience = bound.next_look_ms().map_or(PollTimeout::NONE, PollTimeout::from);
-        // Nobody writes: whatever wakes it is the end.
-        let hung_up = poll(&mut agent, patience).is_ok_and(|ready| ready > 0);
+        let timeout = bound.next_look_ms().map_or(PollTimeout::NONE, PollTimeout::from);
+        // The agent never writes to the pipe, so any event means that it has exited.
+        let hung_up = poll(&mut agent, timeout).is_ok_and(|ready| ready > 0);
         if hung_up || (Bound { lease: None, ..bound }).is_over() {
             return close(group);
         }
         if bound.is_over() {
             close(group);
-            std::thread::sleep(CLOSED_LOOK);
+            std::thread::sleep(CLOSED_POLL);
         }
     }
 }
 
-/// Ends everything in a group, and whatever is about to start in it: the next pod there begins with a new group. Blocks.
+/// Kills all processes in a cgroup and blocks new ones. The next pod at this path gets a new cgroup. Blocks.
 pub fn close(group: &Cgroup) {
     let _ = group.limit(&Resources { pids_max: Some(0), ..Resources::default() });
     while group.kill() {
-        std::thread::sleep(Duration::from_millis(END_LOOK_MS));
+        std::thread::sleep(Duration::from_millis(END_POLL_MS));
     }
 }
 
 /// The guards of an agent's pods.
 #[derive(Default)]
 pub struct Guards {
-    /// The control groups that have one.
+    /// The cgroups that have a guard.
     guarded: tokio::sync::Mutex<BTreeSet<PathBuf>>,
 }
 
 impl Guards {
-    /// Whether this very agent has a guard for a pod.
+    /// Whether this agent process has a guard for the pod.
     pub async fn has(&self, group: &Path) -> bool {
         self.guarded.lock().await.contains(group)
     }
 
-    /// Has a pod end with this agent from now on. `lock`: what the agent holds while it lives; `lease`: see
+    /// Starts a guard, so that the pod dies with this agent. `lock` is the file that the agent holds while it lives.
+    /// For `lease`, see
     /// [`ContainerSpec::lease`](phalanx_runtime::ContainerSpec::lease).
     ///
     /// # Errors
-    /// There is no guard: nothing exclusive may start.
+    /// The guard cannot start, so the exclusive pod must not start either.
     pub async fn watch(
         self: &Arc<Self>,
         program: &Path,
@@ -116,10 +119,10 @@ impl Guards {
         Ok(())
     }
 
-    /// Replaces the guard of a pod for as long as there is something to guard.
+    /// Restarts a pod's guard for as long as the pod exists.
     async fn keep(self: Arc<Self>, mut guard: Child, program: PathBuf, command: Vec<OsString>, group: PathBuf) {
         loop {
-            // Waiting would close it.
+            // `wait` would close stdin.
             let stdin = guard.stdin.take();
             let _ = guard.wait().await;
             drop(stdin);
@@ -131,10 +134,10 @@ impl Guards {
             guard = match spawn(&program, &command).await {
                 Ok(next) => next,
                 Err(error) => {
-                    tracing::warn!(error = %in_one_line(&error), "an exclusive pod is ended, for it would outlive this agent");
+                    tracing::warn!(error = %in_one_line(&error), "killing an exclusive pod, because its guard cannot restart");
                     guarded.remove(&group);
                     drop(guarded);
-                    let _ = blocking("end a pod", move || {
+                    let _ = blocking("kill a pod", move || {
                         close(&Cgroup::at(&group));
                         Ok(())
                     })
@@ -146,7 +149,7 @@ impl Guards {
     }
 }
 
-/// `what`: the lock, the group, and the file of the lease if there is one.
+/// `what` holds the guard's arguments: the lock, the cgroup and the optional lease file.
 async fn spawn(program: &Path, what: &[OsString]) -> Result<Child, RuntimeError> {
     let mut command = Command::new(program);
     command.arg(COMMAND).args(what).env_clear();
@@ -154,13 +157,13 @@ async fn spawn(program: &Path, what: &[OsString]) -> Result<Child, RuntimeError>
     let mut guard = command.spawn().map_err(RuntimeError::io("cannot start the guard", program))?;
     let mut said = String::new();
     if let Some(stdout) = guard.stdout.take() {
-        let _ = tokio::time::timeout(START, BufReader::new(stdout).read_line(&mut said)).await;
+        let _ = tokio::time::timeout(START_TIMEOUT, BufReader::new(stdout).read_line(&mut said)).await;
     }
     match said.trim_end() {
-        WATCHES => Ok(guard),
+        READY => Ok(guard),
         _ => {
             let _ = guard.start_kill();
-            let why = "an exclusive pod must end with its agent, and the guard that sees to it under containerd does not start";
+            let why = "the guard that stops an exclusive pod under containerd when its agent dies did not start";
             Err(RuntimeError::Config(why.to_owned()))
         }
     }

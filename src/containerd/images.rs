@@ -1,7 +1,8 @@
-//! containerd's own images: fetched when a pod's policy says so, with its credentials, and removed when the disk is too full.
+//! Manages containerd's images: pulls them according to a pod's pull policy and credentials, and removes them when the
+//! disk is too full.
 //!
-//! Must never run what a pull policy forbids to fetch, or what the policy of this machine has not let through: where that wants more than a
-//! name, containerd is asked for the digest that was found good. Called by `node` through [`Images`].
+//! The pull policy and the node's image policy are always enforced. If the image policy requires more than a name,
+//! containerd is asked for the verified digest. Called by `node` through [`Images`].
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
@@ -22,14 +23,14 @@ use phalanx_runtime::Images;
 use serde_json::Value;
 use tonic::Status;
 
-use super::service::{ANSWER, Service, ask};
+use super::service::{ANSWER_TIMEOUT, Service, ask};
 
-/// The images of a containerd, as one agent uses them.
+/// One agent's view of containerd's images.
 pub struct CriImages {
     service: Arc<Service>,
-    /// Says which may run, and when the disk is too full.
+    /// Provides the image policy and the garbage collection thresholds.
     policy: ImageService,
-    /// When each was needed last, or seen first, by its id.
+    /// When each image was last needed or first seen, by image ID.
     needed: Mutex<BTreeMap<String, Instant>>,
 }
 
@@ -43,7 +44,7 @@ impl Images for CriImages {
         let (name, kept) = match &vetted.digest {
             None => (name, kept),
             Some(digest) => {
-                // It stands for the same tomorrow.
+                // A digest always refers to the same content.
                 request.policy = PullPolicy::IfNotPresent;
                 let name = reference(&name)?.clone_with_digest(digest.to_string()).whole();
                 let kept = if kept_digest.as_ref() == Some(digest) { kept } else { self.present(&name).await? };
@@ -69,9 +70,11 @@ impl Images for CriImages {
         let settings = if all { settings.for_all() } else { settings };
         let failed = |status: Status| self.failed("containerd's images", &status);
         let mut images = self.service.image_service();
-        let listed = images.list_images(ask(ListImagesRequest::default(), ANSWER)).await.map_err(failed)?.into_inner();
-        // Of anybody: they are shared.
-        let containers = self.service.runtime().list_containers(ask(ListContainersRequest::default(), ANSWER)).await;
+        let listed =
+            images.list_images(ask(ListImagesRequest::default(), ANSWER_TIMEOUT)).await.map_err(failed)?.into_inner();
+        // List the containers of all clients, because images are shared.
+        let containers =
+            self.service.runtime().list_containers(ask(ListContainersRequest::default(), ANSWER_TIMEOUT)).await;
         let containers = containers.map_err(failed)?.into_inner().containers;
         let mut used: BTreeSet<String> = containers
             .into_iter()
@@ -80,7 +83,8 @@ impl Images for CriImages {
         used.extend(self.sandbox_image().await?);
         let idle = idle(&listed.images, &used, &mut self.needed.lock(), Instant::now(), &settings);
 
-        let places = images.image_fs_info(ask(ImageFsInfoRequest {}, ANSWER)).await.map_err(failed)?.into_inner();
+        let places =
+            images.image_fs_info(ask(ImageFsInfoRequest {}, ANSWER_TIMEOUT)).await.map_err(failed)?.into_inner();
         let place = places.image_filesystems.into_iter().find_map(|of| of.fs_id).unwrap_or_default().mountpoint;
         let disk = || Disk::of(Path::new(&place));
         let (before, mut collected) = (disk()?, Collected::default());
@@ -90,7 +94,7 @@ impl Images for CriImages {
                 break;
             }
             let spec = ImageSpec { image: image.id.clone(), ..ImageSpec::default() };
-            images.remove_image(ask(RemoveImageRequest { image: Some(spec) }, ANSWER)).await.map_err(failed)?;
+            images.remove_image(ask(RemoveImageRequest { image: Some(spec) }, ANSWER_TIMEOUT)).await.map_err(failed)?;
             collected.removed.extend(image.repo_tags);
             collected.freed_bytes = disk()?.available().saturating_sub(before.available());
         }
@@ -99,7 +103,7 @@ impl Images for CriImages {
     }
 }
 
-/// The images that nobody has needed for a while, the longest unused first.
+/// Returns the images that have been unused for a while, least recently used first.
 fn idle(
     images: &[Image],
     used: &BTreeSet<String>,
@@ -135,9 +139,9 @@ impl CriImages {
         ImageError::Pull { image: image.to_owned(), why: format!("containerd: {}", status.message()) }
     }
 
-    /// What every sandbox begins with. Newer versions list it as pinned.
+    /// Returns the sandbox (pause) image. Newer containerd versions list it as pinned.
     async fn sandbox_image(&self) -> Result<Option<String>, ImageError> {
-        let answer = self.service.runtime().status(ask(StatusRequest { verbose: true }, ANSWER)).await;
+        let answer = self.service.runtime().status(ask(StatusRequest { verbose: true }, ANSWER_TIMEOUT)).await;
         let info = answer.map_err(|status| self.failed("containerd's images", &status))?.into_inner().info;
         let config: Value = info.get("config").and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
         Ok(config["sandboxImage"].as_str().and_then(|name| full_name(name).ok()))
@@ -146,20 +150,20 @@ impl CriImages {
     async fn present(&self, name: &str) -> Result<Option<ReadyImage>, ImageError> {
         let failed = |why: String| ImageError::Pull { image: name.to_owned(), why };
         let request = ImageStatusRequest { image: Some(spec(name)), verbose: true };
-        let answer = self.service.image_service().image_status(ask(request, ANSWER)).await;
+        let answer = self.service.image_service().image_status(ask(request, ANSWER_TIMEOUT)).await;
         let answer = answer.map_err(|status| self.failed(name, &status))?.into_inner();
         let Some(image) = answer.image else { return Ok(None) };
         let info: Value = answer.info.get("info").and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
         let config: ImageConfiguration = serde_json::from_value(info["imageSpec"].clone())
-            .map_err(|error| failed(format!("containerd does not say what is in it: {error}")))?;
-        // It may have the same from several registries.
+            .map_err(|error| failed(format!("containerd did not return its configuration: {error}")))?;
+        // containerd may have the same image from several registries.
         let asked = pinned(name).map(|digest: Digest| digest.to_string());
         let is_asked = |known: &&String| asked.as_ref().is_some_and(|digest| known.ends_with(digest.as_str()));
         let id = image.repo_digests.iter().find(is_asked).or(image.repo_digests.first()).unwrap_or(&image.id).clone();
         Ok(Some(ReadyImage::kept_elsewhere(name.to_owned(), image.id, id, image.size, config)))
     }
 
-    /// With each of the credentials that are for it, the closest first, and last without any, as a kubelet does.
+    /// Tries each matching set of credentials, most specific first, and finally none, as the kubelet does.
     async fn pull(&self, name: &str, credentials: &[Credentials]) -> Result<(), ImageError> {
         let of = reference(name)?;
         let known = Credentials::fitting(credentials, of.registry(), of.repository());
@@ -174,7 +178,7 @@ impl CriImages {
         let mut refusals: Vec<String> = Vec::new();
         for auth in logins.chain([None]) {
             let request = PullImageRequest { image: Some(spec(name)), auth, sandbox_config: None };
-            // Without a limit: containerd gives up where nothing comes.
+            // No timeout: containerd itself aborts a stalled pull.
             match self.service.image_service().pull_image(request).await {
                 Ok(_) => return Ok(()),
                 Err(status) => refusals.push(status.message().to_owned()),
@@ -213,7 +217,7 @@ mod tests {
         assert_eq!(ids(&images, minute), Vec::<String>::new());
         assert_eq!(ids(&images, 2 * minute), ["old"]);
         assert_eq!(ids(&images, 3 * minute), ["old", "new"]);
-        // One that went and came again is new.
+        // An image that was removed and pulled again counts as new.
         assert_eq!(ids(&images[2..], 4 * minute), Vec::<String>::new());
         assert_eq!(ids(&images, 5 * minute), Vec::<String>::new());
     }

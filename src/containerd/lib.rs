@@ -1,15 +1,17 @@
-//! The runtime `containerd`: pods run by a containerd of this machine, over Kubernetes' container runtime interface (CRI).
+//! The `containerd` runtime: runs pods with this machine's containerd, through Kubernetes' Container Runtime Interface
+//! (CRI).
 //!
 //! ```text
 //! agent: CriRuntime, CriContainer ──containerd.sock──> containerd ──> shim, runc ──> the container
-//!        StreamServer <──SPDY── exec, attach                  └── this very binary as CNI plugin, see [`cni`]
+//!        StreamServer <──SPDY── exec, attach                  └── this binary as a CNI plugin, see `cni`
 //! ```
-//! containerd keeps images, sandboxes, containers and their output, and goes on without the agent. What belongs to whom is said by labels
-//! in containerd, so an agent that was killed finds everything again, and nothing is lost between two steps.
-//! Must never touch what bears another agent's label. Called by `node`, as any runtime. Who has none yet, or none any more, calls
-//! it through [`AddedRuntime`].
+//! containerd manages images, sandboxes, containers and their output, and keeps running without the agent. Ownership is
+//! recorded in containerd labels, so a killed agent finds its pods again and nothing leaks between two steps. Objects
+//! with another agent's label are never touched. `node` calls this like any other runtime. Code that runs before or
+//! after an agent calls it through [`AddedRuntime`].
 //!
-//! There is nothing here without the feature `cri`: the interface is compiled with `protoc`, which not every machine has.
+//! The crate is empty without the `cri` feature, because compiling the interface needs `protoc`, which not every
+//! machine has.
 #![cfg(feature = "cri")]
 #![forbid(unsafe_code)]
 
@@ -49,45 +51,49 @@ use self::guard::Guards;
 use self::images::CriImages;
 use self::service::{Found, Service};
 
-/// Where containerd listens unless it is told otherwise.
+/// containerd's default socket.
 pub const SOCKET: &str = "/run/containerd/containerd.sock";
-/// The name of the runtime, and of the class by which pods ask for it.
+/// The name of the runtime, and of the RuntimeClass that selects it.
 pub const NAME: &str = "containerd";
-/// What the pod's sandbox was made from, in its directory. Another name than that of `oci`, which would look for its shim.
+/// The sandbox spec, in the sandbox's directory. The name differs from that of `oci`, which would otherwise search for
+/// a shim.
 const SANDBOX_FILE: &str = "containerd.json";
-/// How long everything in a pod may take to die.
+/// How long to wait for all processes of a pod to die.
 const END_MS_MAX: u64 = 15_000;
-/// How often is looked, and after which pauses, whether containerd has seen the end of a pod that was killed.
-const ENDED_LOOKS_MAX: usize = 100;
-const ENDED_LOOK: Duration = Duration::from_millis(50);
-/// How often containerd is asked again that does not answer when containers are to be found again.
+/// How many times, and at what interval, to check whether containerd has noticed that a pod was killed.
+const ENDED_POLLS_MAX: usize = 100;
+const ENDED_POLL: Duration = Duration::from_millis(50);
+/// The retry interval while containerd does not respond during adoption.
 const ANSWER_RETRY: Duration = Duration::from_secs(1);
 
-/// Runs containers by a containerd.
+/// Runs containers with containerd.
 pub struct CriRuntime {
     service: Arc<Service>,
     images: CriImages,
-    /// The program that containerd calls for the pods' network, and that guards exclusive pods.
+    /// The binary that serves as containerd's CNI plugin and as the guard of exclusive pods.
     plugin: PathBuf,
     guards: Arc<Guards>,
     network: tokio::sync::OnceCell<()>,
-    /// Where parts of volumes are held until a container has them.
+    /// The directory in which subPath mounts are staged until a container has mounted them.
     staging: PathBuf,
 }
 
 impl CriRuntime {
-    /// The pods of the agent with this directory, run by the containerd that listens at `socket`. `plugin` is a program whose `main` calls
-    /// [`run_shim_if_invoked`](phalanx_runtime::shim::run_shim_if_invoked) first, as this one does. `policy` says which images may run. Asks
-    /// nothing of containerd yet. To be called on the tokio runtime that is to carry the connection.
+    /// Creates the runtime for the agent whose directory is `agent`, using the containerd at `socket`. Does not contact
+    /// containerd yet.
+    ///
+    /// `plugin` is a binary whose `main` first calls
+    /// [`run_shim_if_invoked`](phalanx_runtime::shim::run_shim_if_invoked). `policy` decides which images may run. Call
+    /// this on the tokio runtime that will drive the connection.
     ///
     /// # Errors
     /// The directory cannot be used.
     pub fn new(socket: &Path, agent: &Path, plugin: PathBuf, policy: ImageService) -> Result<Self, RuntimeError> {
-        // A program may give this to a cluster of its own without another word.
+        // An embedding program may pass this runtime to its cluster without calling `add`.
         add();
         let agent = absolute(agent)?;
         let staging = agent.join("containerd");
-        // What a killed agent was about to give to a container.
+        // Remove mounts that a killed agent had staged.
         staging::clear(&staging)?;
         let service = Service::new(socket.to_owned(), agent);
         tokio::spawn(remove_leftovers(Arc::downgrade(&service)));
@@ -95,8 +101,8 @@ impl CriRuntime {
         Ok(Self { service, images, plugin, guards: Arc::default(), network: tokio::sync::OnceCell::new(), staging })
     }
 
-    /// The living sandbox of a pod, with its network.
-    async fn living(&self, uid: &str) -> Result<Option<(String, Sandbox)>, RuntimeError> {
+    /// Returns a pod's running sandbox with its network.
+    async fn running_sandbox(&self, uid: &str) -> Result<Option<(String, Sandbox)>, RuntimeError> {
         let sandboxes = self.service.sandboxes(Some(uid)).await?;
         let Some(found) = sandboxes.into_iter().find(|of| of.state == PodSandboxState::SandboxReady as i32) else {
             return Ok(None);
@@ -105,11 +111,11 @@ impl CriRuntime {
         Ok(Some((found.id, Sandbox { network_namespace, created: false })))
     }
 
-    /// Ends and removes all that containerd, and the kernel, have of a pod.
+    /// Kills a pod and removes it from containerd and the kernel.
     async fn clear(&self, spec: &SandboxSpec) -> Result<(), RuntimeError> {
-        // First, for containerd may hang, or just be starting something in it.
+        // Kill through the cgroup first, because containerd may hang or be starting a container.
         let group = Cgroup::at(&convert::cgroup(&spec.cgroup));
-        blocking("end a pod", move || {
+        blocking("kill a pod", move || {
             guard::close(&group);
             Ok(())
         })
@@ -118,24 +124,25 @@ impl CriRuntime {
             self.service.remove_sandbox(&sandbox.id).await?;
         }
         let group = Cgroup::at(&convert::cgroup(&spec.cgroup));
-        blocking("end what is left of a pod", move || group.destroy(Duration::from_millis(END_MS_MAX))).await
+        blocking("kill the remaining processes of a pod", move || group.destroy(Duration::from_millis(END_MS_MAX)))
+            .await
     }
 }
 
-/// Ends every pod that containerd runs for an agent, as the loss of the machine would, and takes back what they had mounted: `node` is the
-/// agent's own control group, `agent` its directory. Nobody tells containerd, which finds out by itself. Blocks.
+/// Kills every pod that containerd runs for an agent, as a machine failure would, and unmounts their volumes. `node` is
+/// the agent's cgroup and `agent` its directory. containerd is not notified and detects the exits itself. Blocks.
 pub fn kill_pods(node: &Path, agent: &Path) {
     let path = convert::cgroup(node);
     let group = Cgroup::at(&path);
     if group.exists() {
         let _ = group.destroy(Duration::from_millis(END_MS_MAX));
-        // What all nodes of the machine share, if this was the last.
+        // Remove the parent that all nodes share if this node was the last.
         Cgroup::at(path.parent().unwrap_or(&path)).remove_empty();
         staging::unmount_below(agent);
     }
 }
 
-/// Has this program bring the runtime: to be called before [`run_shim_if_invoked`](phalanx_runtime::shim::run_shim_if_invoked).
+/// Registers this runtime. Call it before [`run_shim_if_invoked`](phalanx_runtime::shim::run_shim_if_invoked).
 pub fn add() {
     added::add(&Containerd);
 }
@@ -156,7 +163,7 @@ impl AddedRuntime for Containerd {
         guard::run_if_invoked(role, args);
     }
 
-    /// A containerd that was named is waited for; one that is looked for must be there.
+    /// An explicitly configured socket is waited for. The default socket must already exist.
     fn open(
         &self,
         socket: Option<&Path>,
@@ -166,7 +173,10 @@ impl AddedRuntime for Containerd {
     ) -> Result<Option<Arc<dyn Runtime>>, RuntimeError> {
         let usual = Path::new(SOCKET);
         if socket.is_none() && !usual.exists() {
-            tracing::info!(socket = SOCKET, "no containerd: pods of the class containerd run elsewhere");
+            tracing::info!(
+                socket = SOCKET,
+                "containerd not found: pods of the class containerd will run on other nodes"
+            );
             return Ok(None);
         }
         Ok(Some(Arc::new(CriRuntime::new(socket.unwrap_or(usual), agent, program, images)?)))
@@ -197,23 +207,22 @@ impl Runtime for CriRuntime {
 
     async fn create_sandbox(&self, mut spec: SandboxSpec) -> Result<Sandbox, RuntimeError> {
         if spec.user_ids.is_some() && !self.service.has_user_namespaces().await? {
-            let why =
-                "this containerd cannot give a pod users of its own (hostUsers: false); version 2 with runc 1.2 can";
+            let why = "this containerd does not support user namespaces (hostUsers: false); that needs version 2 with runc 1.2";
             return Err(RuntimeError::Config(why.to_owned()));
         }
         if let Some(volume) = spec.nfs.first() {
-            let why = "the runtime containerd mounts no NFS".to_owned();
+            let why = "the runtime containerd does not support NFS volumes".to_owned();
             return Err(RuntimeError::Volume { volume: volume.volume.clone(), why });
         }
         if spec.address.is_none() && !spec.host_network {
-            let why = "the runtime containerd needs Phalanx's own pod network: this node has its pods' interfaces made by CNI plugins";
+            let why = "the runtime containerd needs Phalanx's own pod network, but this node uses CNI plugins";
             return Err(RuntimeError::Config(why.to_owned()));
         }
-        if let Some((_, sandbox)) = self.living(&spec.pod_uid).await? {
+        if let Some((_, sandbox)) = self.running_sandbox(&spec.pod_uid).await? {
             return Ok(sandbox);
         }
         self.network.get_or_try_init(|| cni::install(&self.service, &self.plugin)).await?;
-        // What a killed one left behind.
+        // Clean up after a sandbox that was killed.
         self.clear(&spec).await?;
         spec.dir = absolute(&spec.dir)?;
         let dir = &spec.dir;
@@ -221,7 +230,7 @@ impl Runtime for CriRuntime {
         let file = dir.join(SANDBOX_FILE);
         write_json(&file, &spec).map_err(RuntimeError::io("cannot write", &file))?;
         let (group, limits) = (Cgroup::at(&convert::cgroup(&spec.cgroup)), spec.resources.clone());
-        blocking("make the pod's control group", move || group.create().and_then(|()| group.limit(&limits))).await?;
+        blocking("create the pod's cgroup", move || group.create().and_then(|()| group.limit(&limits))).await?;
         for volume in spec.tmpfs.iter().filter(|volume| !staging::is_mounted(&volume.path)) {
             mount_volume(volume).map_err(|error| RuntimeError::Start(in_one_line(&error)))?;
         }
@@ -234,7 +243,7 @@ impl Runtime for CriRuntime {
         if !spec.host_network && address != spec.address {
             self.service.remove_sandbox(&id).await?;
             return Err(RuntimeError::Start(format!(
-                "containerd has given the pod the address {}, which is not of this cluster: remove other networks from its CNI directory",
+                "containerd assigned the pod the address {}, which does not belong to this cluster: remove other networks from its CNI directory",
                 address.map_or_else(|| "none".to_owned(), |ip| ip.to_string())
             )));
         }
@@ -243,7 +252,7 @@ impl Runtime for CriRuntime {
 
     async fn find_sandbox(&self, dir: &Path) -> Option<Sandbox> {
         let spec: SandboxSpec = read_json(&absolute(dir).ok()?.join(SANDBOX_FILE)).ok()??;
-        self.living(&spec.pod_uid).await.ok()?.map(|(_, sandbox)| sandbox)
+        self.running_sandbox(&spec.pod_uid).await.ok()?.map(|(_, sandbox)| sandbox)
     }
 
     async fn update_sandbox(&self, dir: &Path, limits: &Resources) -> Result<(), RuntimeError> {
@@ -275,11 +284,11 @@ impl Runtime for CriRuntime {
         };
         let gone = || RuntimeError::Waiting {
             reason: "ContainerCreating",
-            message: "the pod's sandbox has ended; it is made anew".to_owned(),
+            message: "the pod's sandbox has exited and is being recreated".to_owned(),
         };
         let pod: Option<SandboxSpec> = read_json(&absolute(&isolation.sandbox)?.join(SANDBOX_FILE)).ok().flatten();
         let pod = pod.ok_or_else(gone)?;
-        let (sandbox, _) = self.living(&spec.pod_uid).await?.ok_or_else(gone)?;
+        let (sandbox, _) = self.running_sandbox(&spec.pod_uid).await?.ok_or_else(gone)?;
         spec.dir = absolute(&spec.dir)?;
         spec.log_path = absolute(&spec.log_path)?;
         prepare(&spec)?;
@@ -289,7 +298,8 @@ impl Runtime for CriRuntime {
             self.guards.watch(&self.plugin, lock, spec.lease.as_deref(), &group).await?;
         }
 
-        // Kubernetes keeps one dead run of each container. One of the same number was made and never started.
+        // Kubernetes keeps one exited attempt of each container. One with this attempt number was created but never
+        // started.
         for known in
             self.service.containers(&[(POD_UID_LABEL, &spec.pod_uid), (CONTAINER_LABEL, &spec.container)]).await?
         {
@@ -329,9 +339,9 @@ impl Runtime for CriRuntime {
         let dir = absolute(dir)?;
         loop {
             match self.take_up(&dir).await {
-                // It may well run: who takes it for lost would start it twice.
+                // The container may be running, and treating it as lost would start it twice.
                 Err(error @ RuntimeError::Waiting { .. }) => {
-                    tracing::warn!(%error, "a container cannot be found again yet");
+                    tracing::warn!(%error, "cannot adopt a container yet");
                     tokio::time::sleep(ANSWER_RETRY).await;
                 }
                 found => return found,
@@ -351,19 +361,19 @@ impl CriRuntime {
         let pod: SandboxSpec = read_json(&sandbox).ok().flatten().unwrap_or_default();
         let group = convert::cgroup(&pod.cgroup);
         if spec.bound_to.is_some() && !self.guards.has(&group).await {
-            // An earlier agent's: its guard is about to end it, or was killed.
+            // An earlier agent started this pod. Its guard is about to kill it, or was itself killed.
             let all = Cgroup::at(&group);
-            blocking("end an exclusive pod", move || {
+            blocking("kill an exclusive pod", move || {
                 guard::close(&all);
                 Ok(())
             })
             .await?;
-            // containerd sees that a little later, and until then would have more start in it.
-            for _ in 0..ENDED_LOOKS_MAX {
-                if self.living(&spec.pod_uid).await?.is_none() {
+            // Wait for containerd to notice, or it would start more containers in the sandbox.
+            for _ in 0..ENDED_POLLS_MAX {
+                if self.running_sandbox(&spec.pod_uid).await?.is_none() {
                     break;
                 }
-                tokio::time::sleep(ENDED_LOOK).await;
+                tokio::time::sleep(ENDED_POLL).await;
             }
         }
         let group = Cgroup::at(&group.join(&found.id));
@@ -371,7 +381,7 @@ impl CriRuntime {
         Ok(Some(CriContainer::watch(self.service.clone(), spec, group, found.id, status.as_ref())))
     }
 
-    /// The container whose state is in `dir`, if containerd has it.
+    /// Finds the container whose state is in `dir`, if containerd has it.
     async fn find(&self, dir: &Path) -> Result<Option<(ContainerSpec, Found)>, RuntimeError> {
         let spec = read_spec(dir).map_err(RuntimeError::io("cannot read the spec in", dir))?;
         let Some(spec) = spec else { return Ok(None) };
@@ -381,7 +391,8 @@ impl CriRuntime {
     }
 }
 
-/// Removes pods of an agent whose directory has gone, and with it all that it knew of them. The next one in the same place does so.
+/// Removes this agent's pods whose state directory no longer exists. The next agent with the same directory path does
+/// this.
 async fn remove_leftovers(service: Weak<Service>) {
     loop {
         let Some(service) = service.upgrade() else { return };
@@ -389,7 +400,7 @@ async fn remove_leftovers(service: Weak<Service>) {
             for sandbox in service.sandboxes(None).await? {
                 let known = sandbox.annotations.get(convert::DIRECTORY).map(|dir| Path::new(dir).join(SANDBOX_FILE));
                 if known.is_some_and(|file| matches!(file.try_exists(), Ok(false))) {
-                    tracing::info!(sandbox = sandbox.id, "removes a pod that nobody knows");
+                    tracing::info!(sandbox = sandbox.id, "removing an orphaned pod");
                     service.remove_sandbox(&sandbox.id).await?;
                 }
             }
@@ -398,7 +409,7 @@ async fn remove_leftovers(service: Weak<Service>) {
         match removed.await {
             Ok(()) => return,
             Err(error) => {
-                tracing::debug!(error = %in_one_line(&error), "it is not known yet what is left of former pods")
+                tracing::debug!(error = %in_one_line(&error), "cannot list orphaned pods yet")
             }
         }
         drop(service);
@@ -406,7 +417,7 @@ async fn remove_leftovers(service: Weak<Service>) {
     }
 }
 
-/// Whoever the container runs as writes his last words there.
+/// Creates the termination log, writable by whichever user the container runs as.
 fn make_termination_log(dir: &Path) -> Result<(), RuntimeError> {
     let words = dir.join(TERMINATION_LOG_FILE);
     let made = OpenOptions::new().create(true).append(true).mode(0o666).open(&words);

@@ -1,7 +1,8 @@
-//! The connection to containerd: its calls, each with a time limit and an error for people, and which of its containers run.
+//! The connection to containerd: CRI calls with timeouts and readable errors, and polling for running containers.
 //!
-//! Must never see a container of another agent. containerd may be started anew at any time: the connection mends itself, and what cannot be
-//! asked is [`RuntimeError::Waiting`], never an end of a container. Meanwhile probes wait, and what must die is killed through its control group.
+//! Only this agent's containers are visible. containerd may restart at any time. The connection then recovers by
+//! itself, and a failed call returns [`RuntimeError::Waiting`] and is never treated as a container exit. Meanwhile
+//! probes wait, and containers that must die are killed through their cgroup.
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -26,31 +27,32 @@ use tonic::{Code, Request, Status};
 
 use super::convert::{AGENT_LABEL, ATTEMPT_LABEL, POD_UID_LABEL};
 
-/// How long a simple question may take.
-pub const ANSWER: Duration = Duration::from_secs(30);
-/// How long a sandbox may take: containerd may have to fetch its image first (kubelet waits as long).
-const SANDBOX: Duration = Duration::from_secs(240);
-/// How long containerd may take to say that it is there.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(5);
-/// What containerd refuses everything with until it has read what it ran before.
-const NOT_YET: &str = "server is not initialized yet";
-/// A kubelet's limit for answers, too.
+/// The timeout for a simple request.
+pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for creating a sandbox, as in the kubelet. containerd may have to pull the sandbox image first.
+const SANDBOX_TIMEOUT: Duration = Duration::from_secs(240);
+/// The timeout for a health check.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The error that containerd returns for every request until it has recovered its state.
+const NOT_INITIALIZED: &str = "server is not initialized yet";
+/// The maximum response size, as in the kubelet.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
-/// How often containerd is asked who runs, in one question for all containers of this agent. (A kubelet asks each second.)
-const LOOK: Duration = Duration::from_millis(200);
+/// The poll interval for running containers. One request covers all of this agent's containers. (The kubelet polls
+/// every second.)
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A containerd, as one agent uses it.
+/// One agent's client for containerd.
 pub struct Service {
     socket: PathBuf,
-    /// The agent's directory, by which its pods are known.
+    /// The agent's directory, with which its pods are labeled.
     agent: String,
     channel: Channel,
     running: watch::Sender<BTreeSet<String>>,
-    /// What keeps containerd from answering, as it was last seen.
+    /// The last known reason why containerd is unavailable.
     trouble: watch::Sender<Option<String>>,
 }
 
-/// A container that containerd has.
+/// A container that exists in containerd.
 #[derive(Debug)]
 pub struct Found {
     pub id: String,
@@ -58,24 +60,25 @@ pub struct Found {
     pub state: i32,
 }
 
-/// Whether containerd has said nothing, which says nothing of what was asked. An answer of its own has no source here.
-pub fn is_silence(status: &Status) -> bool {
+/// Whether containerd failed to respond, so that the outcome of the request is unknown. An error sent by containerd
+/// itself has no source.
+pub fn is_no_response(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::Cancelled)
         || std::error::Error::source(status).is_some()
-        || status.message().contains(NOT_YET)
+        || status.message().contains(NOT_INITIALIZED)
 }
 
-/// A question with its time limit.
+/// Creates a request with a timeout.
 pub fn ask<T>(message: T, within: Duration) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(within);
     request
 }
 
-/// The answer to a sign of life that was asked for. The limit of [`ask`] ends with the head of an answer, and who is stopped right after that
-/// never sends the rest.
-async fn sign_of_life<T>(answer: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    match tokio::time::timeout(SIGN_OF_LIFE, answer).await {
+/// Awaits a health check with an overall timeout. The timeout of [`ask`] covers only the response headers, and a server
+/// that freezes after them never sends the body.
+async fn health_check<T>(answer: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    match tokio::time::timeout(HEALTH_TIMEOUT, answer).await {
         Ok(answer) => answer,
         Err(_) => Err(Status::cancelled("Timeout expired")),
     }
@@ -100,18 +103,18 @@ impl Service {
         let of = Arc::downgrade(&service);
         tokio::spawn(async move {
             loop {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 let Some(service) = of.upgrade() else { return };
-                // Whoever has heard of trouble wants to hear that it is over.
+                // Keep polling while containerd is unavailable, to report when it recovers.
                 if service.running.receiver_count() > 0 || service.trouble.borrow().is_some() {
-                    service.look().await;
+                    service.refresh().await;
                 }
             }
         });
         service
     }
 
-    /// Whose pods these are.
+    /// Returns the agent's directory, which identifies its pods.
     pub fn agent(&self) -> &str {
         &self.agent
     }
@@ -124,45 +127,45 @@ impl Service {
         ImageServiceClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
-    /// Says what was being done when containerd refused, or did not answer.
+    /// Returns a function that converts a failed call to an error naming the operation `what`.
     pub fn failed(&self, what: &str) -> impl FnOnce(Status) -> RuntimeError {
         let (what, socket) = (what.to_owned(), self.socket.display().to_string());
-        move |status| match is_silence(&status) {
+        move |status| match is_no_response(&status) {
             true => RuntimeError::Waiting {
                 reason: "ContainerCreating",
-                message: format!("cannot {what}: containerd does not answer at {socket}: {}", status.message()),
+                message: format!("cannot {what}: containerd does not respond at {socket}: {}", status.message()),
             },
             false => RuntimeError::Start(format!("cannot {what}: {}", status.message())),
         }
     }
 
-    /// Whether containerd answers at all.
+    /// Checks that containerd responds.
     pub async fn check(&self) -> Result<(), RuntimeError> {
         let mut runtime = self.runtime();
-        let answer = sign_of_life(runtime.version(ask(VersionRequest::default(), SIGN_OF_LIFE))).await;
-        answer.map(drop).map_err(self.failed("ask for a sign of life"))
+        let answer = health_check(runtime.version(ask(VersionRequest::default(), HEALTH_TIMEOUT))).await;
+        answer.map(drop).map_err(self.failed("check containerd's health"))
     }
 
-    /// What keeps containerd from answering; `None` in it while it does, as far as somebody has asked.
+    /// Subscribes to the reason why containerd is unavailable. The value is `None` unless a check has failed.
     pub fn trouble(&self) -> watch::Receiver<Option<String>> {
         self.trouble.subscribe()
     }
 
-    /// The containers of this agent that run, as they were last seen. Changes when they do.
+    /// Subscribes to the set of this agent's running containers, as of the last poll.
     pub fn running(&self) -> watch::Receiver<BTreeSet<String>> {
         self.running.subscribe()
     }
 
-    async fn look(&self) {
+    async fn refresh(&self) {
         let state = Some(ContainerStateValue { state: ContainerState::ContainerRunning as i32 });
         let filter = ContainerFilter { state, label_selector: self.labels(&[]), ..ContainerFilter::default() };
-        let request = ask(ListContainersRequest { filter: Some(filter) }, SIGN_OF_LIFE);
-        let listed = sign_of_life(self.runtime().list_containers(request)).await;
+        let request = ask(ListContainersRequest { filter: Some(filter) }, HEALTH_TIMEOUT);
+        let listed = health_check(self.runtime().list_containers(request)).await;
         let why = listed
             .as_ref()
             .err()
-            .map(|status| format!("containerd does not answer at {}: {}", self.socket.display(), status.message()));
-        // Its first words count: they change with each try.
+            .map(|status| format!("containerd does not respond at {}: {}", self.socket.display(), status.message()));
+        // Keep the first message, because the text changes with each attempt.
         self.trouble.send_if_modified(|known| {
             let changed = known.is_some() != why.is_some();
             if changed {
@@ -179,7 +182,7 @@ impl Service {
                     changed
                 });
             }
-            Err(error) => tracing::debug!(%error, "containerd does not say who runs"),
+            Err(error) => tracing::debug!(%error, "cannot list containerd's running containers"),
         }
     }
 
@@ -188,25 +191,25 @@ impl Service {
         own.iter().chain(more).map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
     }
 
-    /// All sandboxes that a pod has or had; `None`: that any pod of the agent has.
+    /// Lists the current and past sandboxes of a pod, or of all this agent's pods if `uid` is `None`.
     pub async fn sandboxes(&self, uid: Option<&str>) -> Result<Vec<PodSandbox>, RuntimeError> {
         let of: Vec<(&str, &str)> = uid.into_iter().map(|uid| (POD_UID_LABEL, uid)).collect();
         let filter = PodSandboxFilter { label_selector: self.labels(&of), ..PodSandboxFilter::default() };
-        let request = ask(ListPodSandboxRequest { filter: Some(filter) }, ANSWER);
+        let request = ask(ListPodSandboxRequest { filter: Some(filter) }, ANSWER_TIMEOUT);
         let listed = self.runtime().list_pod_sandbox(request).await;
         Ok(listed.map_err(self.failed("list the pod's sandboxes"))?.into_inner().items)
     }
 
     pub async fn run_sandbox(&self, request: RunPodSandboxRequest) -> Result<String, RuntimeError> {
-        let made = self.runtime().run_pod_sandbox(ask(request, SANDBOX)).await;
-        Ok(made.map_err(self.failed("make the sandbox"))?.into_inner().pod_sandbox_id)
+        let made = self.runtime().run_pod_sandbox(ask(request, SANDBOX_TIMEOUT)).await;
+        Ok(made.map_err(self.failed("create the sandbox"))?.into_inner().pod_sandbox_id)
     }
 
-    /// The address of a sandbox and where its network namespace can be opened; none on the machine's network.
+    /// Returns a sandbox's address and the path of its network namespace. Both are `None` on the host network.
     pub async fn sandbox_network(&self, id: &str) -> Result<(Option<IpAddr>, Option<PathBuf>), RuntimeError> {
         let request = PodSandboxStatusRequest { pod_sandbox_id: id.to_owned(), verbose: true };
-        let status = self.runtime().pod_sandbox_status(ask(request, ANSWER)).await;
-        let answer = status.map_err(self.failed("look at the pod's sandbox"))?.into_inner();
+        let status = self.runtime().pod_sandbox_status(ask(request, ANSWER_TIMEOUT)).await;
+        let answer = status.map_err(self.failed("get the status of the pod's sandbox"))?.into_inner();
         let address = answer.status.and_then(|status| status.network?.ip.parse().ok());
         let info: Value = answer.info.get("info").and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
         let mut namespaces = info["runtimeSpec"]["linux"]["namespaces"].as_array().into_iter().flatten();
@@ -215,25 +218,25 @@ impl Service {
         Ok((address, path.map(PathBuf::from)))
     }
 
-    /// Ends all that runs in a sandbox, and removes it. Not an error when it is gone.
+    /// Stops and removes a sandbox. Succeeds if it does not exist.
     pub async fn remove_sandbox(&self, id: &str) -> Result<(), RuntimeError> {
         let stop = StopPodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        let stopped = self.runtime().stop_pod_sandbox(ask(stop, ANSWER)).await;
+        let stopped = self.runtime().stop_pod_sandbox(ask(stop, ANSWER_TIMEOUT)).await;
         if let Some(error) = stopped.err().filter(|status| status.code() != Code::NotFound) {
             return Err(self.failed("stop the pod's sandbox")(error));
         }
         let remove = RemovePodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        match self.runtime().remove_pod_sandbox(ask(remove, ANSWER)).await {
+        match self.runtime().remove_pod_sandbox(ask(remove, ANSWER_TIMEOUT)).await {
             Err(status) if status.code() != Code::NotFound => Err(self.failed("remove the pod's sandbox")(status)),
             _ => Ok(()),
         }
     }
 
-    /// Whether it can give pods users of their own. Versions that do not say cannot.
+    /// Whether containerd supports user namespaces. Versions that do not report this lack them.
     pub async fn has_user_namespaces(&self) -> Result<bool, RuntimeError> {
-        let answer = self.runtime().status(ask(StatusRequest::default(), ANSWER)).await;
-        let handlers = answer.map_err(self.failed("ask what containerd can do"))?.into_inner().runtime_handlers;
-        // That without a name serves whoever names none.
+        let answer = self.runtime().status(ask(StatusRequest::default(), ANSWER_TIMEOUT)).await;
+        let handlers = answer.map_err(self.failed("get containerd's features"))?.into_inner().runtime_handlers;
+        // The handler without a name is the default.
         let own = handlers.into_iter().find(|handler| handler.name.is_empty());
         Ok(own.and_then(|handler| handler.features).is_some_and(|features| features.user_namespaces))
     }
@@ -241,7 +244,8 @@ impl Service {
     /// The containers with these labels.
     pub async fn containers(&self, of: &[(&str, &str)]) -> Result<Vec<Found>, RuntimeError> {
         let filter = ContainerFilter { label_selector: self.labels(of), ..ContainerFilter::default() };
-        let listed = self.runtime().list_containers(ask(ListContainersRequest { filter: Some(filter) }, ANSWER)).await;
+        let listed =
+            self.runtime().list_containers(ask(ListContainersRequest { filter: Some(filter) }, ANSWER_TIMEOUT)).await;
         let listed = listed.map_err(self.failed("list the pod's containers"))?.into_inner().containers;
         let found = listed.into_iter().map(|of| {
             let attempt = of.labels.get(ATTEMPT_LABEL).and_then(|text| text.parse().ok()).unwrap_or(0);
@@ -251,8 +255,8 @@ impl Service {
     }
 
     pub async fn create_container(&self, request: CreateContainerRequest) -> Result<String, RuntimeError> {
-        let made = self.runtime().create_container(ask(request, ANSWER)).await;
-        // Nothing has run yet: a kubelet tries again, too.
+        let made = self.runtime().create_container(ask(request, ANSWER_TIMEOUT)).await;
+        // Nothing has run yet, so this is retried, as in the kubelet.
         let failed = |error: RuntimeError| match error {
             RuntimeError::Start(message) => RuntimeError::Waiting { reason: "CreateContainerError", message },
             error => error,
@@ -261,24 +265,24 @@ impl Service {
     }
 
     pub async fn start_container(&self, request: StartContainerRequest) -> Result<(), RuntimeError> {
-        let started = self.runtime().start_container(ask(request, ANSWER)).await;
+        let started = self.runtime().start_container(ask(request, ANSWER_TIMEOUT)).await;
         started.map(drop).map_err(self.failed("start the container"))
     }
 
-    /// How a container stands; `None`: there is no such container.
+    /// Returns a container's status, or `None` if it does not exist.
     pub async fn container(&self, id: &str) -> Result<Option<ContainerStatus>, RuntimeError> {
         let request = ContainerStatusRequest { container_id: id.to_owned(), verbose: false };
-        match self.runtime().container_status(ask(request, ANSWER)).await {
+        match self.runtime().container_status(ask(request, ANSWER_TIMEOUT)).await {
             Ok(answer) => Ok(answer.into_inner().status),
             Err(status) if status.code() == Code::NotFound => Ok(None),
-            Err(status) => Err(self.failed("look at the container")(status)),
+            Err(status) => Err(self.failed("get the status of the container")(status)),
         }
     }
 
-    /// Removes a container, and ends it first. Not an error when it is gone.
+    /// Kills and removes a container. Succeeds if it does not exist.
     pub async fn remove_container(&self, id: &str) -> Result<(), RuntimeError> {
         let request = RemoveContainerRequest { container_id: id.to_owned() };
-        match self.runtime().remove_container(ask(request, ANSWER)).await {
+        match self.runtime().remove_container(ask(request, ANSWER_TIMEOUT)).await {
             Err(status) if status.code() != Code::NotFound => Err(self.failed("remove the container")(status)),
             _ => Ok(()),
         }
@@ -292,7 +296,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_answer_that_breaks_off_is_silence() {
         let begun = std::future::pending::<Result<(), Status>>();
-        assert!(is_silence(&sign_of_life(begun).await.expect_err("it never ends")));
-        assert!(sign_of_life(std::future::ready(Ok(()))).await.is_ok());
+        assert!(is_no_response(&health_check(begun).await.expect_err("it never ends")));
+        assert!(health_check(std::future::ready(Ok(()))).await.is_ok());
     }
 }

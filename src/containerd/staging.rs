@@ -1,8 +1,9 @@
-//! Parts of volumes on their way into a container, and what is mounted for a pod outside of it.
+//! Stages subPath mounts for containerd, and unmounts what was mounted on the host for a pod.
 //!
-//! containerd looks paths up again, and containers may have put a link there meanwhile (`subPath`). So what was found is bound to a place that
-//! no container can write, until the container has it. Such a place is the agent's own and never in a directory that is removed with all
-//! it holds: what is mounted there is somebody's data. Must never remove a directory but an empty one.
+//! containerd resolves paths again, and a container may have inserted a symbolic link into a `subPath` meanwhile. The
+//! resolved source is therefore bind-mounted on a path that no container can write, until the container has mounted it.
+//! These paths belong to the agent and are never inside a directory that is removed recursively, because the mounts
+//! contain user data. This module removes only empty directories.
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
@@ -10,7 +11,7 @@ use nix::mount::{MntFlags, umount2};
 use phalanx_runtime::{Mount, RuntimeError, proc};
 use phalanx_sys::errors::in_one_line;
 
-/// Where the sources of a container's mounts are, for as long as this lives.
+/// The source paths of a container's mounts. Staged ones are unmounted on drop.
 pub struct Staged {
     sources: Vec<PathBuf>,
     held: Vec<PathBuf>,
@@ -27,26 +28,27 @@ impl Drop for Staged {
     fn drop(&mut self) {
         for place in &self.held {
             if let Err(error) = release(place) {
-                tracing::warn!(error = %in_one_line(&error), "part of a volume stays mounted until the agent starts again");
+                tracing::warn!(error = %in_one_line(&error), "a staged subPath stays mounted until the agent restarts");
             }
         }
     }
 }
 
-/// Holds what is meant by each mount.
+/// Resolves the source of each mount and stages those with a subPath.
 ///
 /// # Errors
-/// It is not there, or leads out of its volume.
+/// A subPath does not exist or points outside its volume.
 pub fn stage(staging: &Path, container: &str, mounts: &[Mount]) -> Result<Staged, RuntimeError> {
     let mut staged = Staged { sources: Vec::new(), held: Vec::new() };
     for (number, mount) in mounts.iter().enumerate() {
         if mount.image.is_some() && mount.sub_path.is_some() {
             let at = mount.destination.display();
-            let why = format!("cannot mount a subPath of an image at {at}: the runtime containerd mounts images whole");
+            let why =
+                format!("cannot mount a subPath of an image at {at}: the runtime containerd only mounts whole images");
             return Err(RuntimeError::Config(why));
         }
         if mount.sub_path.is_none() {
-            // Chosen by the node.
+            // The node chose this path, so it needs no staging.
             staged.sources.push(mount.source.clone());
             continue;
         }
@@ -59,7 +61,7 @@ pub fn stage(staging: &Path, container: &str, mounts: &[Mount]) -> Result<Staged
     Ok(staged)
 }
 
-/// Takes back what an agent held that was killed.
+/// Removes the mounts that a killed agent had staged.
 pub fn clear(staging: &Path) -> Result<(), RuntimeError> {
     for entry in std::fs::read_dir(staging).into_iter().flatten().flatten() {
         release(&entry.path())?;
@@ -69,7 +71,7 @@ pub fn clear(staging: &Path) -> Result<(), RuntimeError> {
 
 fn release(place: &Path) -> Result<(), RuntimeError> {
     unmount(place)?;
-    // An empty file or directory: of anything else the kernel refuses it, and nothing else may go.
+    // Remove only the empty mount point. The kernel refuses if it is still mounted or is a non-empty directory.
     let removed = match std::fs::symlink_metadata(place) {
         Ok(found) if found.is_dir() => std::fs::remove_dir(place),
         Ok(found) if found.len() == 0 => std::fs::remove_file(place),
@@ -78,11 +80,11 @@ fn release(place: &Path) -> Result<(), RuntimeError> {
     removed.map_err(RuntimeError::io("cannot remove", place))
 }
 
-/// Takes off whatever is mounted on a path. Not an error when nothing is.
+/// Unmounts everything that is mounted on a path. Succeeds if nothing is.
 pub fn unmount(path: &Path) -> Result<(), RuntimeError> {
     loop {
         match umount2(path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
-            // Perhaps on top of another.
+            // There may be another mount underneath.
             Ok(()) => {}
             Err(Errno::EINVAL | Errno::ENOENT) => return Ok(()),
             Err(errno) => return Err(RuntimeError::io("cannot unmount", path)(errno.into())),
@@ -103,12 +105,12 @@ pub fn is_mounted(path: &Path) -> bool {
     mounted().contains(&path)
 }
 
-/// Takes off all that is mounted below a directory.
+/// Unmounts everything below a directory.
 pub fn unmount_below(dir: &Path) {
     let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
     for place in mounted().into_iter().filter(|place| place.starts_with(&dir)) {
         if let Err(error) = unmount(&place) {
-            tracing::warn!(error = %in_one_line(&error), "a volume of a pod that is no more stays mounted");
+            tracing::warn!(error = %in_one_line(&error), "cannot unmount a volume of a deleted pod");
         }
     }
 }

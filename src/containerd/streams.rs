@@ -1,9 +1,10 @@
-//! The live streams of a process that containerd runs: its streaming server speaks SPDY, the rest of the agent frames of [`attach`].
+//! Relays the live streams of a containerd process between containerd's SPDY streaming server and the agent's
+//! [`attach`] frames.
 //!
 //! ```text
 //! Session ──frames── relay ──SPDY: error, stdin, stdout, stderr, resize── containerd ── process
 //! ```
-//! Must never wait for one stream while another has something, but as flow control of the one connection has it.
+//! One stream never blocks another, except through the flow control of the shared connection.
 use std::io;
 
 use bytes::{Bytes, BytesMut};
@@ -20,18 +21,18 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream
 use tokio::net::TcpStream;
 use tokio_util::codec::{FramedRead, FramedWrite};
 
-/// What a client of exec and attach says that it speaks.
+/// The subprotocol for exec and attach.
 const PROTOCOL: &str = "v4.channel.k8s.io";
 const READ_BYTES: usize = 32 * 1024;
 const PIPE_BYTES: usize = 64 * 1024;
-/// Numbers of streams that a client opens are odd.
+/// Streams that a client opens have odd IDs.
 const ERROR: u32 = 1;
 const STDIN: u32 = 3;
 const STDOUT: u32 = 5;
 const STDERR: u32 = 7;
 const RESIZE: u32 = 9;
 
-/// Connects to the streams behind an address that containerd gave.
+/// Connects to a streaming URL that containerd returned.
 pub async fn open(url: &str, stdin: bool, tty: bool) -> io::Result<Session> {
     let connection = connect(url).await?;
     let (near, far) = tokio::io::duplex(PIPE_BYTES);
@@ -41,7 +42,7 @@ pub async fn open(url: &str, stdin: bool, tty: bool) -> io::Result<Session> {
         streams.filter(|(_, _, wanted)| *wanted).map(|(stream, kind, _)| (stream, kind)).collect();
     tokio::spawn(async move {
         if let Err(error) = relay(connection, far, &streams).await {
-            tracing::debug!(%error, "a connection to a container broke off");
+            tracing::debug!(%error, "a connection to a container was lost");
         }
     });
     Ok(session(near, stdin, tty))
@@ -49,7 +50,7 @@ pub async fn open(url: &str, stdin: bool, tty: bool) -> io::Result<Session> {
 
 async fn connect(url: &str) -> io::Result<impl AsyncRead + AsyncWrite + Send + use<>> {
     let uri: Uri = url.parse().map_err(io::Error::other)?;
-    let authority = uri.authority().ok_or_else(|| io::Error::other(format!("{url} names no server")))?.to_string();
+    let authority = uri.authority().ok_or_else(|| io::Error::other(format!("{url} has no host")))?.to_string();
     let stream = TcpStream::connect(&authority).await?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
@@ -63,7 +64,7 @@ async fn connect(url: &str) -> io::Result<impl AsyncRead + AsyncWrite + Send + u
         .map_err(io::Error::other)?;
     let response = sender.send_request(request).await.map_err(io::Error::other)?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        return Err(io::Error::other(format!("containerd refuses the streams: {}", response.status())));
+        return Err(io::Error::other(format!("containerd rejected the stream request: {}", response.status())));
     }
     Ok(TokioIo::new(hyper::upgrade::on(response).await.map_err(io::Error::other)?))
 }
@@ -99,11 +100,11 @@ async fn relay(
             let payload = if fin { Bytes::new() } else { frame.payload };
             encoder.encode(&Frame::Data { stream, fin, bytes: payload }, &mut bytes);
             if to.write_all(&bytes.split()).await.is_err() || to.flush().await.is_err() {
-                // What it said before is still to be read.
+                // Keep reading the output that containerd has already sent.
                 std::future::pending::<()>().await;
             }
         }
-        // Nobody is there any more.
+        // The client has disconnected.
         Ok::<_, io::Error>(())
     };
     let down = async {
@@ -127,7 +128,7 @@ async fn relay(
                     shown.send(attach::Frame::new(channel, piece.to_vec())).await?;
                 }
             }
-            // It says how it ended when all output was written.
+            // containerd sends the exit status after all output.
             if let Some(exit) = exit(&end) {
                 return shown.send(attach::Frame::new(Channel::Status, serde_json::to_vec(&exit)?)).await;
             }
@@ -142,7 +143,7 @@ async fn relay(
     }
 }
 
-/// What the stream `error` says; `None` while it is not all there.
+/// Parses the exit status from the `error` stream. Returns `None` while it is incomplete.
 fn exit(said: &[u8]) -> Option<ExitStatus> {
     let status: Value = serde_json::from_slice(said).ok()?;
     if status["status"] == "Success" {
@@ -153,7 +154,7 @@ fn exit(said: &[u8]) -> Option<ExitStatus> {
     Some(match code.and_then(|code| code.parse().ok()) {
         Some(code) => ExitStatus::exited(code),
         None => {
-            let why = status["message"].as_str().unwrap_or("containerd does not say why");
+            let why = status["message"].as_str().unwrap_or("containerd gave no reason");
             ExitStatus::exited(START_ERROR_EXIT_CODE).because("StartError", why)
         }
     })

@@ -1,11 +1,11 @@
-//! One registry, asked over HTTP as one user: who is let in, and why somebody is not (distribution project, token authentication).
+//! Authenticated HTTP access to one registry as one user, following the distribution project's token authentication.
 //!
 //! ```text
-//! GET /v2/ ──▶ 401 and where to ask for a token ──▶ its token server: a token, or a refusal ──▶ the registry itself
+//! GET /v2/ ──▶ 401 with a challenge ──▶ token server: a token or a rejection ──▶ the registry, with the token
 //! ```
-//! A token grows old within minutes, and some registries ask only where there is something to see: whoever is refused asks for a token once
-//! more. Must never send credentials to anybody but the registry that they are for and the token server that it names. Called by `remote` and
-//! `referrers`.
+//! Tokens expire within minutes, and some registries send a challenge only for specific resources, so a rejected
+//! request is retried once with a new token. Credentials are sent only to their registry and to the token server that
+//! it names. Called by `remote` and `referrers`.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -19,32 +19,32 @@ use super::credentials::{Credentials, IDENTITY_TOKEN, REGISTRY_TOKEN};
 use super::failure::{Failure, body, first_line, judge, root_cause};
 use super::redirects::{self, SendError, anywhere};
 
-/// A repository of a registry, and who asks for it.
+/// A client for one repository of a registry, with one set of credentials.
 pub(super) struct Access {
     http: reqwest::Client,
-    /// Of the registry, such as `https://r.example`.
+    /// The registry's base URL, such as `https://r.example`.
     base: String,
     repository: String,
-    /// `None`: anybody.
+    /// `None` for anonymous access.
     user: Option<Credentials>,
-    /// What is shown at the next question. `None`: nobody has found out yet.
-    shown: Mutex<Option<Shown>>,
+    /// The authorization for the next request. `None` until it has been determined.
+    shown: Mutex<Option<Authorization>>,
 }
 
-/// `Authorization`. `None`: nothing is asked for, or there is nothing to show.
-type Shown = Option<HeaderValue>;
+/// An `Authorization` header. `None` if the registry requires none or there are no credentials.
+type Authorization = Option<HeaderValue>;
 
-/// What a registry is asked.
-pub(super) struct Question<'a> {
+/// A request to a registry.
+pub(super) struct RegistryRequest<'a> {
     pub method: Method,
-    /// From the root, with what follows it.
+    /// The absolute path, including the query.
     pub path: &'a str,
     pub accept: &'a str,
-    /// From which byte on.
+    /// The start offset of a range request.
     pub from: Option<u64>,
 }
 
-/// Where tokens for a registry are had, and for what.
+/// A bearer challenge: the token server's URL, the service and the scope.
 #[derive(Debug, PartialEq, Eq)]
 struct Challenge {
     realm: String,
@@ -63,17 +63,17 @@ impl Access {
         Self { http, base, repository, user, shown: Mutex::default() }
     }
 
-    /// What the registry gives, or why it gives nothing.
-    pub(super) async fn given(&self, question: &Question<'_>) -> Result<Response, Failure> {
+    /// Sends a request and converts an unsuccessful response into a failure.
+    pub(super) async fn given(&self, question: &RegistryRequest<'_>) -> Result<Response, Failure> {
         let answer = self.ask(question).await?;
         match answer.status() {
             StatusCode::OK | StatusCode::PARTIAL_CONTENT => Ok(answer),
-            _ => Err(self.why_not(answer).await),
+            _ => Err(self.failure_of(answer).await),
         }
     }
 
-    /// What the registry answers, whatever that is.
-    pub(super) async fn ask(&self, question: &Question<'_>) -> Result<Response, Failure> {
+    /// Sends a request and returns the response, whatever its status.
+    pub(super) async fn ask(&self, question: &RegistryRequest<'_>) -> Result<Response, Failure> {
         let known = self.shown.lock().clone();
         let shown = match known {
             Some(shown) => shown,
@@ -93,12 +93,12 @@ impl Access {
         }
     }
 
-    fn keep(&self, shown: Shown) -> Shown {
+    fn keep(&self, shown: Authorization) -> Authorization {
         *self.shown.lock() = Some(shown.clone());
         shown
     }
 
-    async fn send(&self, question: &Question<'_>, shown: Shown) -> Result<Response, Failure> {
+    async fn send(&self, question: &RegistryRequest<'_>, shown: Authorization) -> Result<Response, Failure> {
         let mut request = self.http.request(question.method.clone(), format!("{}{}", self.base, question.path));
         request = request.header(ACCEPT, question.accept);
         if let Some(from) = question.from {
@@ -110,14 +110,14 @@ impl Access {
         Ok(redirects::send(request, anywhere).await?)
     }
 
-    /// What to show where this is the answer.
-    async fn authorization(&self, answer: &Response) -> Result<Shown, Failure> {
+    /// Returns the authorization that satisfies the challenge in this response.
+    async fn authorization(&self, answer: &Response) -> Result<Authorization, Failure> {
         if let Some(user) = &self.user
             && user.username == REGISTRY_TOKEN
         {
             return Ok(secret(format!("Bearer {}", user.password)));
         }
-        // Whoever a registry leads to, such as the storage of its layers, could name any token server.
+        // Ignore challenges from redirect targets such as blob storage, which could name any token server.
         if !Url::parse(&self.base).is_ok_and(|base| base.origin() == answer.url().origin()) {
             return Ok(None);
         }
@@ -130,25 +130,25 @@ impl Access {
         }
     }
 
-    /// A token of the server that a registry names. `from`: where it does.
+    /// Fetches a token from the server named in a challenge. `from` is the URL that sent the challenge.
     async fn token(&self, challenge: &Challenge, from: &Url) -> Result<HeaderValue, Failure> {
         let url = from.join(&challenge.realm).ok();
         let url = url.filter(|url| matches!(url.scheme(), "http" | "https") && !challenge.realm.is_empty());
         let url = url.ok_or_else(|| {
             let realm = first_line(&challenge.realm);
-            Failure::there(format!("it names `{realm}` as its token server, which is no address"))
+            Failure::permanent(format!("its token server `{realm}` is not a valid URL"))
         })?;
         let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
         let server = format!("its token server {}{port}", url.host_str().unwrap_or_default());
         let repository = format!("repository:{}:", self.repository);
         let own = format!("{repository}pull");
-        // Some want to be asked for more than the repository.
+        // Some registries require scopes in addition to the repository.
         let more = challenge.scope.iter().flat_map(|scopes| scopes.split_whitespace());
         let scopes: Vec<&str> = [&*own].into_iter().chain(more.filter(|one| !one.starts_with(&repository))).collect();
         let service = challenge.service.iter().map(|service| ("service", &**service));
         let by_token = self.user.as_ref().is_some_and(|user| user.username == IDENTITY_TOKEN);
         let request = match &self.user {
-            // One token for another (OAuth 2.0, 6).
+            // Exchange a refresh token for an access token (OAuth 2.0, section 6).
             Some(user) if by_token => {
                 let scope = scopes.join(" ");
                 let mut form = url.clone();
@@ -173,26 +173,27 @@ impl Access {
         };
         // An identity token is in the body, which a redirect would repeat.
         let allow = |first: &Url, next: &Url| match by_token && next.origin() != first.origin() {
-            true => {
-                Err(format!("it redirects to {}, which must not get the token", next.origin().ascii_serialization()))
-            }
+            true => Err(format!(
+                "it redirects to {}, which must not receive the token",
+                next.origin().ascii_serialization()
+            )),
             false => Ok(()),
         };
         let answer = redirects::send(request, allow).await.map_err(|error| match error {
-            SendError::Http(error) => Failure::passing(format!("{server} does not answer: {}", root_cause(&error))),
-            SendError::Redirect(why) => Failure::there(format!("{server}: {why}")),
+            SendError::Http(error) => Failure::transient(format!("{server} does not respond: {}", root_cause(&error))),
+            SendError::Redirect(why) => Failure::permanent(format!("{server}: {why}")),
         })?;
         match answer.status().as_u16() {
             200 => {}
-            401 => return Err(Failure::there(self.refused(true))),
-            // So it says of a token that it does not exchange.
-            400 => return Err(Failure::there(self.refused(by_token))),
-            403 => return Err(Failure::there(self.refused(false))),
+            401 => return Err(Failure::permanent(self.refused(true))),
+            // A token server returns 400 for an invalid refresh token.
+            400 => return Err(Failure::permanent(self.refused(by_token))),
+            403 => return Err(Failure::permanent(self.refused(false))),
             status if status >= 500 || status == 429 => {
-                let why = format!("{server} is out of order: it answers {status}");
+                let why = format!("{server} is unavailable: it returned {status}");
                 return Err(Failure::until(&why, answer.headers()));
             }
-            status => return Err(Failure::there(format!("{server} answers {status}"))),
+            status => return Err(Failure::permanent(format!("{server} returned {status}"))),
         }
         let granted = serde_json::from_slice(&body(answer, DOCUMENT_BYTES_MAX).await?).ok();
         let token = granted.and_then(|granted: Granted| {
@@ -200,21 +201,21 @@ impl Access {
             all.into_iter().flatten().find(|token| !token.trim().is_empty())
         });
         let shown = token.and_then(|token| secret(format!("Bearer {}", token.trim())));
-        shown.ok_or_else(|| Failure::there(format!("{server} gives no token")))
+        shown.ok_or_else(|| Failure::permanent(format!("{server} returned no token")))
     }
 
-    /// Why an answer is not what was asked for.
-    pub(super) async fn why_not(&self, answer: Response) -> Failure {
+    /// Converts an unsuccessful response into a failure.
+    pub(super) async fn failure_of(&self, answer: Response) -> Failure {
         let (status, headers) = (answer.status(), answer.headers().clone());
-        // What it says is worth less than that it refuses.
+        // The status matters more than the body, so ignore errors in reading the body.
         let text = body(answer, DOCUMENT_BYTES_MAX).await.unwrap_or_default();
-        let said = match judge(status, &headers, &text) {
+        let detail = match judge(status, &headers, &text) {
             Ok(failure) => return failure,
-            Err(said) => said,
+            Err(detail) => detail,
         };
         let shown = self.shown.lock().clone().flatten();
         let is_unknown = match shown.filter(|shown| shown.as_bytes().starts_with(b"Basic ")) {
-            // The registry knows its users itself.
+            // With basic authentication, `/v2/` shows whether the credentials are valid at all.
             Some(basic) => {
                 let request = self.http.get(format!("{}/v2/", self.base)).header(AUTHORIZATION, basic);
                 let answer = redirects::send(request, anywhere).await;
@@ -223,28 +224,30 @@ impl Access {
             None => false,
         };
         let why = self.refused(is_unknown);
-        Failure::there(if said.is_empty() { why } else { format!("{why} (it says: {said})") })
+        Failure::permanent(if detail.is_empty() { why } else { format!("{why} (registry message: {detail})") })
     }
 
-    /// Registries tell strangers neither what there is nor what there is not.
+    /// Explains a rejection. Registries do not reveal to unauthorized clients whether an image exists.
     fn refused(&self, is_unknown: bool) -> String {
         let Some(user) = &self.user else {
-            return "it has no such image, or not for everybody: check the name, or name a pull secret".to_owned();
+            return "no such image, or it is private: check the name, or add a pull secret".to_owned();
         };
         let (what, whom) = match &*user.username {
-            IDENTITY_TOKEN | REGISTRY_TOKEN => ("token".to_owned(), "whoever has this token"),
+            IDENTITY_TOKEN | REGISTRY_TOKEN => ("token".to_owned(), "this token"),
             name => (format!("password of {name}"), name),
         };
         match is_unknown {
-            true => format!("it does not accept the {what}: name a pull secret with a valid one"),
+            true => format!("the {what} was rejected: use a pull secret with a valid one"),
             false => {
-                format!("it has no such image, or not for {whom}: check the name, or name a pull secret of others")
+                format!(
+                    "no such image, or {whom} has no access to it: check the name, or use a pull secret with access"
+                )
             }
         }
     }
 }
 
-/// A header that is printed nowhere. `None`: it holds what no header may.
+/// Creates a sensitive header value, which is never printed. Returns `None` if the text is not a valid header value.
 fn secret(text: String) -> Option<HeaderValue> {
     let mut value = HeaderValue::try_from(text).ok()?;
     value.set_sensitive(true);
@@ -273,7 +276,7 @@ impl Challenge {
                 "scope" => &mut scope,
                 _ => continue,
             };
-            // What follows of another challenge is not of this one.
+            // Keep the first value. Later ones belong to another challenge.
             field.get_or_insert_with(|| value.trim().to_owned());
         }
         realm.map(|realm| Self { realm, service, scope })

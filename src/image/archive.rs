@@ -1,7 +1,8 @@
-//! The entries of a layer's tar archive, one after the other, out of a stream that is read once.
+//! Reads the entries of a layer's tar archive from a stream, in one pass.
 //!
-//! The fields of a header are read by `tar`. What stands between headers is read here, since a layer is not trusted: an extended header has a
-//! bound, which would else fill the memory, and its values may hold any byte, as capabilities do. Must never touch a file. Called by `unpack`.
+//! The `tar` crate parses the header fields. Extended headers are parsed here, because layers are untrusted: their size
+//! must be limited so that they cannot exhaust memory, and their values (such as file capabilities) may contain any
+//! byte. This module never accesses files. Called by `unpack`.
 
 use std::io::{self, Read};
 
@@ -9,42 +10,42 @@ use tar::{EntryType, Header};
 
 use super::sparse::{Map, Records};
 
-/// Tar counts in blocks.
+/// The tar block size.
 const BLOCK_BYTES: u64 = 512;
-/// Most bytes of one extended header, as Go's reader has it: longer names and attributes do not exist.
+/// The maximum size of one extended header, as in Go's reader. Real names and attributes are shorter.
 const EXTENSION_BYTES_MAX: u64 = 1 << 20;
 
-/// What one entry says.
+/// The metadata of one entry.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub kind: EntryType,
-    /// As it is written: it may be any path.
+    /// The path as stored in the archive. It is not validated.
     pub path: Vec<u8>,
-    /// Where a link leads.
+    /// The target of a link.
     pub link: Vec<u8>,
     pub mode: u32,
     pub uid: u64,
     pub gid: u64,
-    /// Seconds since 1970 and nanoseconds.
+    /// Seconds since the Unix epoch, and nanoseconds.
     pub mtime: (i64, u32),
     /// Major and minor number.
     pub device: (u32, u32),
     /// Extended attributes by name.
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Where the content of a file with holes belongs.
+    /// The data map of a sparse file.
     pub sparse: Option<Map>,
 }
 
 /// The entries of an archive.
 pub(super) struct Entries<R> {
     from: R,
-    /// What is left of the content of the last entry.
+    /// The unread content bytes of the current entry.
     content: u64,
-    /// What follows it up to the next header.
+    /// The padding between that content and the next header.
     padding: u64,
 }
 
-/// What extended headers say of the entry that follows them.
+/// The values that extended headers set for the next entry.
 #[derive(Default)]
 struct Extended {
     path: Option<Vec<u8>>,
@@ -66,7 +67,7 @@ impl<R: Read> Entries<R> {
         Self { from, content: 0, padding: 0 }
     }
 
-    /// The next entry. What has not been read of the last one is skipped.
+    /// Returns the next entry, skipping any unread content of the current one.
     pub(super) fn next(&mut self) -> io::Result<Option<Entry>> {
         let mut extended = Extended::default();
         loop {
@@ -86,7 +87,7 @@ impl<R: Read> Entries<R> {
                 EntryType::XHeader => extended.read_pax(&self.extension()?)?,
                 EntryType::GNULongName => extended.path = Some(c_string(self.extension()?)),
                 EntryType::GNULongLink => extended.link = Some(c_string(self.extension()?)),
-                // Of the whole archive, such as the commit that it was made from.
+                // Metadata about the whole archive, such as the commit that it was created from.
                 EntryType::XGlobalHeader => {}
                 _ => {
                     let sparse = match kind {
@@ -103,12 +104,12 @@ impl<R: Read> Entries<R> {
         }
     }
 
-    /// What is left of the content of the last entry.
+    /// Returns a reader for the remaining content of the current entry.
     pub(super) fn content(&mut self) -> Content<'_, R> {
         Content(self)
     }
 
-    /// A header; `None` at the end of the archive.
+    /// Reads a header, or returns `None` at the end of the archive.
     fn header(&mut self) -> io::Result<Option<Header>> {
         let mut header = Header::new_old();
         let block = header.as_mut_bytes();
@@ -125,12 +126,12 @@ impl<R: Read> Entries<R> {
         if block.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
-        // The field of the sum itself counts as blanks.
+        // The checksum field itself counts as spaces.
         let sum: u32 = block.iter().map(|byte| u32::from(*byte)).sum();
         let field: u32 = block[148..156].iter().map(|byte| u32::from(*byte)).sum();
         match header.cksum()? == sum - field + 8 * u32::from(b' ') {
             true => Ok(Some(header)),
-            false => Err(invalid("the checksum of a header does not hold")),
+            false => Err(invalid("a header has an invalid checksum")),
         }
     }
 
@@ -171,14 +172,14 @@ fn skip(from: &mut impl Read, bytes: u64) -> io::Result<()> {
     }
 }
 
-/// Up to the first zero, where a name ends.
+/// Truncates a name at its first NUL byte.
 fn c_string(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes.truncate(bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len()));
     bytes
 }
 
 impl Extended {
-    /// Records of `<length> <key>=<value>\n`, where the length counts all of it (POSIX pax).
+    /// Parses POSIX pax records, `<length> <key>=<value>\n`, where the length covers the whole record.
     fn read_pax(&mut self, mut records: &[u8]) -> io::Result<()> {
         let broken = || invalid("an extended header is malformed");
         while !records.is_empty() {
@@ -190,7 +191,7 @@ impl Extended {
             let (key, value) = (&record[..equals], &record[equals + 1..]);
             records = &records[length..];
             match key {
-                // What the header says counts again.
+                // An empty value restores the value from the header.
                 b"path" | b"linkpath" | b"uid" | b"gid" | b"size" | b"mtime" if value.is_empty() => {}
                 b"path" => self.path = Some(value.to_vec()),
                 b"linkpath" => self.link = Some(value.to_vec()),
@@ -214,7 +215,7 @@ impl Extended {
         let path = self.sparse.name.or(self.path).unwrap_or_else(|| header.path_bytes().into_owned());
         let kind = match header.entry_type() {
             EntryType::GNUSparse => EntryType::Regular,
-            // As archives were before there was a type for directories.
+            // Old archives mark directories only with a trailing slash.
             EntryType::Regular if path.ends_with(b"/") => EntryType::Directory,
             kind => kind,
         };
@@ -241,7 +242,7 @@ impl Extended {
     }
 }
 
-/// A number of a header, where some writers leave out a zero.
+/// Reads a numeric header field. Some writers leave it empty to mean zero.
 fn field<N: Default>(bytes: &[u8], read: impl FnOnce() -> io::Result<N>) -> io::Result<N> {
     match bytes.iter().all(|byte| matches!(byte, 0 | b' ')) {
         true => Ok(N::default()),
@@ -251,10 +252,10 @@ fn field<N: Default>(bytes: &[u8], read: impl FnOnce() -> io::Result<N>) -> io::
 
 pub(super) fn number<N: std::str::FromStr>(digits: &[u8]) -> io::Result<N> {
     let text = str::from_utf8(digits).ok().filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
-    text.and_then(|text| text.parse().ok()).ok_or_else(|| invalid("an extended header has no number where one must be"))
+    text.and_then(|text| text.parse().ok()).ok_or_else(|| invalid("an extended header has an invalid number"))
 }
 
-/// Seconds with a fraction, perhaps before 1970.
+/// Parses fractional seconds since the Unix epoch, which may be negative.
 fn time(value: &[u8]) -> io::Result<(i64, u32)> {
     let (negative, value) = value.strip_prefix(b"-").map_or((false, value), |rest| (true, rest));
     let point = value.iter().position(|byte| *byte == b'.').unwrap_or(value.len());
@@ -265,7 +266,7 @@ fn time(value: &[u8]) -> io::Result<(i64, u32)> {
     Ok(match (negative, nanoseconds) {
         (false, _) => (seconds, nanoseconds),
         (true, 0) => (-seconds, 0),
-        // Nanoseconds count forward.
+        // Nanoseconds are always a positive offset.
         (true, _) => (-seconds - 1, 1_000_000_000 - nanoseconds),
     })
 }

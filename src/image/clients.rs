@@ -1,5 +1,6 @@
-//! What speaks to registries over HTTP, with their certificates and through this machine's proxies. It reads files: never made on an async
-//! thread. Called by `remote`.
+//! Builds the HTTP clients for registries, with their CA certificates and this machine's proxy settings.
+//!
+//! This reads files, so it must not run on an async thread. Called by `remote`.
 
 use std::time::Duration;
 
@@ -8,13 +9,13 @@ use super::failure::root_cause;
 use super::registries::Endpoint;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// A registry that says nothing for so long is asked again.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// The read timeout, after which a request is retried.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 const USER_AGENT: &str = concat!("phalanx/", env!("CARGO_PKG_VERSION"));
 
-/// What asks an endpoint. It leaves redirects to [`crate::redirects::send`].
+/// Builds the client for an endpoint. Redirects are left to [`crate::redirects::send`].
 pub(super) fn client(endpoint: &Endpoint) -> Result<reqwest::Client, ImageError> {
-    // It takes the provider of the process; there is one in this program.
+    // reqwest uses the process-wide crypto provider, and this program has only one.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let unusable = |error: reqwest::Error| ImageError::Setting {
         what: format!("registry {}", endpoint.host),
@@ -31,7 +32,7 @@ pub(super) fn client(endpoint: &Endpoint) -> Result<reqwest::Client, ImageError>
         .danger_accept_invalid_certs(endpoint.unverified)
         .redirect(reqwest::redirect::Policy::none())
         .connect_timeout(CONNECT_TIMEOUT)
-        .read_timeout(SILENCE_MAX)
+        .read_timeout(READ_TIMEOUT)
         .user_agent(USER_AGENT);
         let but = || proxy("NO_PROXY").and_then(|hosts| reqwest::NoProxy::from_string(&hosts));
         if let Some(url) = proxy("HTTPS_PROXY") {
@@ -43,14 +44,14 @@ pub(super) fn client(endpoint: &Endpoint) -> Result<reqwest::Client, ImageError>
         builder.build()
     };
     match client(false) {
-        // Without TLS no certificates are needed, and a small machine may have none.
+        // Plain HTTP needs no root certificates, and a minimal machine may have none.
         Err(_) if endpoint.plain => client(true),
         made => made,
     }
     .map_err(unusable)
 }
 
-/// Each by itself: the client reads the first of a file.
+/// Splits the CA bundle into single certificates, because the client reads only the first one of a file.
 fn authorities(endpoint: &Endpoint) -> impl Iterator<Item = Vec<u8>> {
     endpoint.authorities.iter().flat_map(|pem| {
         let all = x509_parser::pem::Pem::iter_from_buffer(pem).flatten();
@@ -58,7 +59,7 @@ fn authorities(endpoint: &Endpoint) -> impl Iterator<Item = Vec<u8>> {
     })
 }
 
-/// What everybody reads it from, in capitals or not.
+/// Reads a proxy environment variable in upper or lower case.
 fn proxy(name: &str) -> Option<String> {
     [name.to_owned(), name.to_lowercase()]
         .iter()

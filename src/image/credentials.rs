@@ -1,7 +1,8 @@
-//! Whom a registry takes us for: what a `docker login` writes, and what a Secret of type `kubernetes.io/dockerconfigjson` or
-//! `kubernetes.io/dockercfg` holds.
+//! Registry credentials, as written by `docker login` or stored in a Secret of type `kubernetes.io/dockerconfigjson` or
+//! `kubernetes.io/dockercfg`.
 //!
-//! Must never print a password. Called by `node` with pull secrets, by `cli::image` with the user's own file, and by `pull`.
+//! Passwords are never printed. Called by `node` for pull secrets, by the `phalanx image` command for the user's own
+//! file, and by `pull`.
 
 use std::fmt;
 
@@ -13,17 +14,19 @@ use serde_json::{Map, Value};
 use super::ImageError;
 use super::registries::port_of;
 
-/// The user of somebody who has a token to be exchanged at a registry's token server, as docker's helpers write it.
+/// The username that marks an identity token, which is exchanged at the registry's token server. Docker's credential
+/// helpers use the same name.
 pub const IDENTITY_TOKEN: &str = "<token>";
-/// The user of somebody who has a token that the registry itself takes.
+/// The username that marks a bearer token that is sent directly to the registry.
 pub const REGISTRY_TOKEN: &str = "<registrytoken>";
 
-/// A user of a registry, or of a part of one.
+/// Credentials for a registry, or for some of its repositories.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// `host`, `host:port` or `host/repository`, as a docker configuration has it; within a part of the host's name `*` stands for anything.
+    /// `host`, `host:port` or `host/repository`, as in a Docker configuration. `*` is a wildcard within one label of
+    /// the hostname.
     pub registry: String,
-    /// Who; [`IDENTITY_TOKEN`] or [`REGISTRY_TOKEN`] where that is for the token to say.
+    /// The username, or [`IDENTITY_TOKEN`] or [`REGISTRY_TOKEN`] for a token.
     pub username: String,
     /// The password, or the token.
     pub password: String,
@@ -35,7 +38,7 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// What a configuration has of a registry. All of it may be missing: a helper program keeps it then.
+/// The configuration entry for one registry. All fields may be missing if a credential helper stores them.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Login {
@@ -46,7 +49,7 @@ struct Login {
     registrytoken: Option<String>,
 }
 
-/// Base64 with its padding or without, as tools write it.
+/// Base64 with optional padding, since tools differ.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new()
@@ -55,16 +58,16 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 );
 
 impl Credentials {
-    /// All of a docker configuration: of `config.json`, of `.dockerconfigjson`, or of the older `.dockercfg`. What a helper program keeps
-    /// (`credsStore`, `credHelpers`) is not in it, and no helper is run, as a kubelet runs none for pull secrets: a configuration may have no
-    /// credentials at all.
+    /// Parses all credentials in a Docker configuration: `config.json`, `.dockerconfigjson` or the older `.dockercfg`.
+    /// Credential helpers (`credsStore`, `credHelpers`) are not run, just as the kubelet runs none for pull secrets, so
+    /// the result may be empty.
     ///
     /// # Errors
-    /// [`ImageError::Setting`]; it holds no word of the file, which is secret. `what` is where it is from.
+    /// [`ImageError::Setting`], with `what` as the source. The message never quotes the secret values in the file.
     pub fn from_docker_config(what: &str, text: &[u8]) -> Result<Vec<Self>, ImageError> {
         let wrong = |why: &str| ImageError::Setting { what: what.into(), why: why.into() };
-        const FORM: &str = "it is no docker configuration: JSON with `auths`";
-        // Some editors begin each file with a mark.
+        const FORM: &str = "it is not a Docker configuration (JSON with `auths`)";
+        // Some editors start a file with a byte order mark.
         let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
         if text.trim_ascii().is_empty() {
             return Ok(vec![]);
@@ -74,22 +77,22 @@ impl Credentials {
             Some(Value::Object(logins)) => logins,
             Some(Value::Null) => return Ok(vec![]),
             Some(_) => return Err(wrong(FORM)),
-            // The older form has the registries at its top. What else is there are settings.
+            // The older format has the registries at the top level. Other top-level keys are settings.
             None => file.into_iter().filter(|(_, login)| is_login(login)).collect(),
         };
         let mut all = vec![];
         for (registry, login) in logins {
             let login: Option<Login> = serde_json::from_value(login).map_err(|_| {
-                wrong(&format!("what it has of {registry} is not `auth`, or `username` and `password`"))
+                wrong(&format!("the entry for {registry} must have `auth`, or `username` and `password`"))
             })?;
             let login = login.unwrap_or_default();
             let (username, password) = match login.auth.filter(|auth| !auth.trim().is_empty()) {
-                // It counts before the others, as for a kubelet.
+                // `auth` takes precedence, as in the kubelet.
                 Some(auth) => user_of(&auth)
                     .ok_or_else(|| wrong(&format!("`auth` of {registry} is not `user:password` in base64")))?,
                 None => (login.username.unwrap_or_default(), login.password.unwrap_or_default()),
             };
-            // Given by a registry in exchange for the password, which is gone then.
+            // If the registry issued a token in exchange for the password, the password is no longer stored.
             let tokens = [(IDENTITY_TOKEN, login.identitytoken), (REGISTRY_TOKEN, login.registrytoken)];
             let token = tokens.into_iter().find_map(|(kind, token)| {
                 let token = token.filter(|token| !token.is_empty() && password.is_empty())?;
@@ -103,14 +106,14 @@ impl Credentials {
         Ok(all)
     }
 
-    /// The address that this is meant for, if that is where a repository of a registry is, as a kubelet judges: ports are the same, each part
-    /// of the host's name fits, and the path begins the repository's.
+    /// Returns the address of these credentials if it matches a repository by the kubelet's rules: the ports are equal,
+    /// each hostname label matches, and the path is a prefix of the repository.
     fn fits(&self, host: &str, repository: &str) -> Option<String> {
         let registry = self.registry.trim();
         let address =
             ["https://", "http://"].iter().find_map(|scheme| registry.strip_prefix(scheme)).unwrap_or(registry);
         let (own_host, path) = address.split_once('/').unwrap_or((address, ""));
-        // Versions of the protocol, as `docker login` writes them.
+        // Strip the API version that `docker login` writes.
         let path = match path.trim_end_matches('/').split_once('/') {
             _ if matches!(path.trim_end_matches('/'), "v1" | "v2") => "",
             Some(("v1" | "v2", rest)) => rest,
@@ -120,12 +123,13 @@ impl Credentials {
         let ((own_name, own_port), (name, port)) = (port_of(&own), port_of(&asked));
         let fits = own_port == port
             && own_name.split('.').count() == name.split('.').count()
-            && own_name.split('.').zip(name.split('.')).all(|(own, asked)| part_fits(own, asked))
+            && own_name.split('.').zip(name.split('.')).all(|(own, asked)| label_matches(own, asked))
             && repository.starts_with(path);
         fits.then(|| format!("{own}/{path}"))
     }
 
-    /// Those for a repository, in the order in which a kubelet tries them: the closest first, of the same address as they were given.
+    /// Returns the credentials for a repository in the order in which the kubelet tries them: the most specific first,
+    /// and in their given order for the same address.
     pub fn fitting<'a>(all: &'a [Self], host: &str, repository: &str) -> Vec<&'a Self> {
         let mut fitting: Vec<(String, &Self)> =
             all.iter().filter_map(|one| Some((one.fits(host, repository)?, one))).collect();
@@ -138,16 +142,16 @@ fn is_login(value: &Value) -> bool {
     ["auth", "username", "password", "identitytoken", "registrytoken"].iter().any(|field| value[*field].is_string())
 }
 
-/// User and password of `auth`.
+/// Decodes the username and password from `auth`.
 fn user_of(auth: &str) -> Option<(String, String)> {
     let auth: String = auth.split_whitespace().collect();
     let both = String::from_utf8(BASE64.decode(auth).ok()?).ok()?;
     let (username, password) = both.split_once(':')?;
-    // Some tools pad it.
+    // Some tools pad the password with NUL bytes.
     Some((username.to_owned(), password.trim_matches('\0').to_owned()))
 }
 
-/// Docker's own registry has many names. Capitals make no difference.
+/// Normalizes a hostname: converts it to lowercase and unifies the many names of Docker Hub.
 fn canonical(host: &str) -> String {
     match host.to_ascii_lowercase() {
         host if matches!(&*host, "index.docker.io" | "registry-1.docker.io" | "registry.hub.docker.com") => {
@@ -157,18 +161,18 @@ fn canonical(host: &str) -> String {
     }
 }
 
-/// Whether a part of a host's name is what a pattern says: `*`, `?`, `[a-z]`, `[^a-z]`, and `\` before what is meant as it stands (Go's
-/// `filepath.Match`, which a kubelet uses). One that is none fits nothing.
-fn part_fits(pattern: &str, name: &str) -> bool {
+/// Matches a hostname label against a pattern with `*`, `?`, `[a-z]`, `[^a-z]` and `\` escapes, like Go's
+/// `filepath.Match`, which the kubelet uses. An invalid pattern matches nothing.
+fn label_matches(pattern: &str, name: &str) -> bool {
     let (pattern, name): (Vec<char>, Vec<char>) = (pattern.chars().collect(), name.chars().collect());
     let (mut at, mut read) = (0, 0);
-    // Where the last star was, and up to where it reaches: of several only the last need ever reach further.
+    // The position of the last star and the end of its match. Backtracking only ever needs to extend the last star.
     let mut star = None;
     loop {
         if pattern.get(at) == Some(&'*') {
             star = Some((at, read));
             at += 1;
-        } else if let Some(length) = name.get(read).and_then(|c| one_fits(&pattern[at..], *c)) {
+        } else if let Some(length) = name.get(read).and_then(|c| char_matches(&pattern[at..], *c)) {
             (at, read) = (at + length, read + 1);
         } else if at == pattern.len() && read == name.len() {
             return true;
@@ -181,8 +185,8 @@ fn part_fits(pattern: &str, name: &str) -> bool {
     }
 }
 
-/// How much of a pattern stands for this character at its beginning.
-fn one_fits(pattern: &[char], c: char) -> Option<usize> {
+/// If the start of the pattern matches `c`, returns the number of pattern characters consumed.
+fn char_matches(pattern: &[char], c: char) -> Option<usize> {
     match pattern {
         ['?', ..] => Some(1),
         ['\\', meant, ..] => (*meant == c).then_some(2),
@@ -266,7 +270,7 @@ mod tests {
             (r#"{"auth": "bWU6cGFzczE"}"#, "me", "pass1"),
             (r#"{"auth": "bWU6cGFz\nczEy\n"}"#, "me", "pass12"),
             (r#"{"auth": "bWU6cGFzczE=", "username": "old", "password": "old"}"#, "me", "pass1"),
-            // `me:`, where a registry has given a token in exchange for the password.
+            // `me:`, after the registry issued a token in exchange for the password.
             (r#"{"auth": "bWU6", "identitytoken": "token"}"#, IDENTITY_TOKEN, "token"),
             (r#"{"identitytoken": "", "registrytoken": "token"}"#, REGISTRY_TOKEN, "token"),
             (r#"{"auth": "bWU6cGFzczE=", "identitytoken": "", "registrytoken": null}"#, "me", "pass1"),

@@ -1,10 +1,11 @@
-//! Which image the policy of this machine lets a runtime start that fetches and keeps images itself.
+//! Applies the node's image policy for a runtime that pulls and stores images itself.
 //!
 //! ```text
-//! what a name stands for ──▶ signatures and reports, by digest ──▶ the one digest that may run, to be fetched and started
+//! resolve the name ──▶ fetch signatures and reports by digest ──▶ the one digest that the runtime may pull and run
 //! ```
-//! What was found is kept in `vetted/` of the directory of images, so that a registry that is away holds up nobody. It is judged anew each time:
-//! the policy may have changed, or the reports. Must never let a mere name through where the policy wants more. Called by `containerd`.
+//! The results are cached in `vetted/` in the image directory, so that an unavailable registry does not block pods.
+//! They are evaluated again on every use, because the policy or the reports may have changed. If the policy requires
+//! more than a name, an image is never allowed by name alone. Called by `containerd`.
 use std::fs;
 use std::io;
 use std::path::PathBuf;
@@ -21,22 +22,22 @@ use super::scan::gate::Verdict;
 use super::service::blocking;
 use super::{ImageError, ImageService, ImageStore, PullPolicy, PullRequest, digest_of, full_name, reference};
 
-/// Images that are remembered; the first is forgotten for a new one.
+/// The maximum number of cached images. The oldest is evicted to make room for a new one.
 const VETTED_MAX: usize = 1_000;
 
-/// What may run.
+/// The policy's decision for an allowed image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Vetted {
-    /// This and no other. `None`: whatever has the name.
+    /// The only digest that may run. `None` allows any image with this name.
     pub digest: Option<Digest>,
-    /// What the policy has to say of it, although it may run: for an event.
+    /// A policy warning to report as an event. The image may still run.
     pub warning: Option<String>,
 }
 
-/// What is known of an image.
+/// The cached facts about an image.
 #[derive(Debug, Serialize, Deserialize)]
 struct Record {
-    /// Full.
+    /// The full name.
     name: String,
     digest: Digest,
     indexes: Vec<Digest>,
@@ -44,7 +45,7 @@ struct Record {
 }
 
 impl Record {
-    /// `None`: nobody has signed it who must have.
+    /// Evaluates the policy. Returns `None` if a required signature is missing.
     fn judge(&self, store: &ImageStore, needs: &Needs) -> Result<Option<Vetted>, ImageError> {
         let digests: Vec<&Digest> = self.indexes.iter().chain([&self.digest]).collect();
         if !needs.signers.is_empty() && !needs.signers.have_signed(&self.attached.signatures, &digests) {
@@ -70,7 +71,7 @@ impl Record {
         let path = Self::file(store, name)?;
         match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            // A damaged one is as good as none.
+            // Treat a corrupt record as missing.
             read => Ok(serde_json::from_slice(&read.map_err(ImageError::io(&path))?).ok()),
         }
     }
@@ -93,7 +94,8 @@ impl Record {
 }
 
 impl ImageService {
-    /// Judges an image that somebody else would run. `kept`: what he has by its name now.
+    /// Applies the policy to an image that another runtime will run. `kept` is the digest that this runtime currently
+    /// has under the name.
     ///
     /// # Errors
     /// See [`ImageError::reason`].
@@ -119,13 +121,11 @@ impl ImageService {
         if request.policy == PullPolicy::Never {
             return Err(match needs.signers.is_empty() {
                 true => ImageError::NeverPulled(name),
-                false => {
-                    unsigned(&name, "it is not known to have a signature of the policy, and its pull policy is Never")
-                }
+                false => unsigned(&name, "no signature by a trusted key is known for it, and its pull policy is Never"),
             });
         }
         let (credentials, runtime) = (request.credentials.clone(), Handle::current());
-        // On a thread of its own: what asks a registry stays on the thread that it began on.
+        // Use a dedicated thread, because the futures that query a registry are not `Send`.
         let vetted = blocking(move || {
             let record = runtime.block_on(anywhere(&store, &name, &credentials, async |remote| {
                 let (image, _) = remote.describe(&name).await?;
@@ -133,7 +133,7 @@ impl ImageService {
                 Ok(Record { name: name.clone(), digest: image.digest, indexes: image.indexes, attached })
             }))?;
             record.keep(&store)?;
-            record.judge(&store, &needs)?.ok_or_else(|| unsigned(&name, "it has no signature of the policy"))
+            record.judge(&store, &needs)?.ok_or_else(|| unsigned(&name, "it has no signature by a trusted key"))
         });
         vetted.await
     }
@@ -148,12 +148,12 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::fixture::{Scene, digest};
+    use crate::fixture::{Fixture, digest};
 
     #[tokio::test]
     async fn containerd_may_run_what_is_known_to_be_good_under_the_digest_that_it_has() {
-        let scene = Scene::new();
-        let service = scene.service();
+        let fixture = Fixture::new();
+        let service = fixture.service();
         let kept = digest(b"an index that containerd has");
         let never = PullRequest { image: "web:1".into(), policy: PullPolicy::Never, ..PullRequest::default() };
         let vet =
@@ -161,13 +161,13 @@ mod tests {
         assert_eq!(vet(None).await, Ok(Vetted::default()), "there is no policy");
         let policy =
             "rules: [{images: ['docker.io/*'], vulnerabilities: {refuse: high, warn: low, unscanned: refuse}}]";
-        fs::write(scene.store.root().join("policy.yaml"), policy).expect("writable");
+        fs::write(fixture.store.root().join("policy.yaml"), policy).expect("writable");
         assert!(vet(None).await.is_err_and(|why| why.contains("its pull policy is Never")));
         assert!(vet(Some(&kept)).await.is_err_and(|why| why.contains("it has no scan report")));
         for (severity, expected) in [("low", Ok("it has CVE-1 (low)")), ("high", Err("it has CVE-1 (high)"))] {
             let found = json!({"id": "CVE-1", "ratings": [{"severity": severity}]});
             let report = json!({"bomFormat": "CycloneDX", "vulnerabilities": [found]}).to_string();
-            scene.store.save_report(&kept, report.as_bytes()).expect("writable");
+            fixture.store.save_report(&kept, report.as_bytes()).expect("writable");
             match expected {
                 Ok(warning) => {
                     let vetted = Vetted { digest: Some(kept.clone()), warning: Some(warning.to_owned()) };

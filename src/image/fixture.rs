@@ -1,4 +1,4 @@
-//! A store and layouts to fill it from, for tests, which damage them at will.
+//! Test fixtures: a store, and layouts that tests can load into it or corrupt.
 
 use std::collections::HashMap;
 use std::fs;
@@ -14,8 +14,8 @@ use tempfile::TempDir;
 use super::load::{Loaded, load};
 use super::{ImageError, ImageStore, digest_of};
 
-/// A directory with a store in it, and with what a test puts there.
-pub(super) struct Scene {
+/// A temporary directory with a store and a test's own files.
+pub(super) struct Fixture {
     pub dir: TempDir,
     pub store: ImageStore,
 }
@@ -39,7 +39,7 @@ pub(super) fn digest(bytes: &[u8]) -> Digest {
     digest_of(bytes).expect("SHA-256")
 }
 
-impl Scene {
+impl Fixture {
     pub(super) fn new() -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let store = ImageStore::open(&dir.path().join("store")).expect("opens");
@@ -62,7 +62,7 @@ impl Scene {
         Descriptor::new(media_type, bytes.len() as u64, digest)
     }
 
-    /// An image of these layers, each given unpacked; the first is kept packed.
+    /// Writes an image from uncompressed layers. The first layer is stored compressed.
     pub(super) fn image(&self, layout: &str, layers: &[Vec<u8>]) -> Descriptor {
         let diff_ids: Vec<String> = layers.iter().map(|layer| digest(layer).to_string()).collect();
         let config = json!({"architecture": Arch::default().to_string(), "os": Os::default().to_string(),
@@ -107,7 +107,7 @@ impl Scene {
         load(&self.store, &self.path(name), None)
     }
 
-    /// What a directory of the store holds, by name.
+    /// Lists the file names in a directory of the store.
     pub(super) fn kept(&self, dir: &str) -> Vec<String> {
         let entries = fs::read_dir(self.store.root().join(dir)).expect("there");
         let mut names: Vec<String> =
@@ -117,8 +117,8 @@ impl Scene {
     }
 }
 
-/// Runs a test where only it sees what it mounts, on a file system in memory of this size. Nothing of that is left when it ends. `None`: this
-/// machine does not allow it.
+/// Runs a test on a tmpfs of this size, in a private mount namespace that disappears afterwards. Returns `None` if this
+/// machine does not allow that.
 pub(super) fn on_small_disk<T: Send>(bytes: usize, test: impl FnOnce(&Path) -> T + Send) -> Option<T> {
     use nix::mount::{MsFlags, mount};
     use nix::sched::{CloneFlags, unshare};
@@ -134,8 +134,8 @@ pub(super) fn on_small_disk<T: Send>(bytes: usize, test: impl FnOnce(&Path) -> T
             Ok(()) => Some(test(dir.path())),
             Err(error) => {
                 let required = std::env::var_os("PHALANX_REQUIRE_ALL").is_some_and(|all| all == "1");
-                assert!(!required, "nothing can be mounted: {error}");
-                eprintln!("skipped: nothing can be mounted: {error}");
+                assert!(!required, "cannot mount a tmpfs: {error}");
+                eprintln!("skipped: cannot mount a tmpfs: {error}");
                 None
             }
         });

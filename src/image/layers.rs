@@ -1,12 +1,13 @@
-//! Layers on disk, each unpacked once, whoever asks for it and however many images share it.
+//! Unpacked layers on disk. Each layer is unpacked once, however many callers and images need it.
 //!
 //! ```text
 //!  <root>/layers/<hex of diff id>/       a lower directory for overlayfs
-//!                <hex of diff id>.json   it is whole; written last and removed first
-//!                <hex of diff id>.lock   held by whoever unpacks or removes it
+//!                <hex of diff id>.json   marks the layer as complete; written last and removed first
+//!                <hex of diff id>.lock   held while the layer is unpacked or removed
 //! ```
-//! A layer is not waited for until it is on disk: what a power failure may have damaged is known by the boot that it was unpacked in, and is
-//! unpacked again. Must never change a layer that is whole: containers run on it. Called by `service` and the store.
+//! Callers do not wait for a layer to be synced to disk. Until it is, its marker records the boot ID, so a layer that a
+//! power failure may have damaged is detected and unpacked again. A complete layer is never modified, because
+//! containers run on it. Called by `service` and the store.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
@@ -20,18 +21,18 @@ use super::locks::{Hold, Lock};
 use super::unpack::{remove_tree, unpack};
 use super::{Image, ImageError, ImageStore};
 
-/// What is known of a layer that is whole.
+/// The marker of a complete layer.
 #[derive(Serialize, Deserialize)]
 struct Whole {
-    /// Of its files.
+    /// The total size of its files.
     bytes: u64,
-    /// The boot in which it was unpacked, until it is on disk for certain.
+    /// The ID of the boot in which it was unpacked. Cleared once the layer is synced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     boot: Option<String>,
 }
 
-/// The diff ids of an image's layers, the lowest first, as overlayfs takes them: each once. Of one that an image has twice only the upper
-/// counts, since it shows everything that the lower one does.
+/// Returns the diff IDs of an image's layers, lowest first and without duplicates, as overlayfs requires. Of two
+/// identical layers only the upper one is kept, since it covers everything in the lower one.
 pub(crate) fn stack(config: &ImageConfiguration) -> Result<Vec<Digest>, ImageError> {
     let mut seen = BTreeSet::new();
     let mut stack = vec![];
@@ -42,7 +43,7 @@ pub(crate) fn stack(config: &ImageConfiguration) -> Result<Vec<Digest>, ImageErr
     Ok(stack)
 }
 
-/// The boot that this is. Where nobody says so, a layer counts as being on disk at once.
+/// Returns the current boot ID. If there is none, layers count as synced immediately.
 fn boot() -> Option<String> {
     Some(phalanx_sys::boot_id()).filter(|id| !id.is_empty())
 }
@@ -55,38 +56,38 @@ impl ImageStore {
     fn layer(&self, diff_id: &Digest) -> Result<PathBuf, ImageError> {
         match diff_id.algorithm() {
             DigestAlgorithm::Sha256 => Ok(self.layers().join(diff_id.digest())),
-            other => Err(ImageError::Unsupported(format!("digests of {other} cannot be checked: {diff_id}"))),
+            other => Err(ImageError::Unsupported(format!("{other} digests cannot be verified: {diff_id}"))),
         }
     }
 
     pub(super) fn make_layers(&self) -> Result<(), ImageError> {
         let layers = self.layers();
         fs::create_dir_all(&layers).map_err(ImageError::io(&layers))?;
-        // Programs in layers may run as their owner, who is root: no other user of this machine may reach them.
+        // Layers may contain setuid-root programs, so other users of this machine must not reach them.
         fs::set_permissions(&layers, Permissions::from_mode(0o700)).map_err(ImageError::io(&layers))
     }
 
-    /// Bytes of the files in the layers of an image that are unpacked. `None`: not all are.
+    /// Returns the total size of an image's unpacked layers, or `None` if any layer is not unpacked.
     pub fn unpacked_bytes(&self, image: &Image) -> Option<u64> {
         let layers = stack(&image.config).ok()?;
         layers.iter().map(|diff_id| whole(&self.layer(diff_id).ok()?).map(|whole| whole.bytes)).sum()
     }
 
-    /// The directories of an image's layers, the lowest first, unpacked if they are not yet.
+    /// Returns the directories of an image's layers, lowest first, unpacking them if needed.
     ///
     /// # Errors
-    /// [`ImageError::Damaged`]: a layer is not what it should be, or tries what no layer may. [`ImageError::Io`].
+    /// [`ImageError::Damaged`] if a layer fails verification or has a forbidden entry, or [`ImageError::Io`].
     pub fn unpack(&self, image: &Image) -> Result<Vec<PathBuf>, ImageError> {
         stack(&image.config)?.iter().map(|diff_id| self.unpack_layer(image, diff_id)).collect()
     }
 
-    /// The directory of one layer. Waits for whoever unpacks it just now.
+    /// Returns the directory of one layer. Waits if another caller is unpacking it.
     pub(super) fn unpack_layer(&self, image: &Image, diff_id: &Digest) -> Result<PathBuf, ImageError> {
         let dir = self.layer(diff_id)?;
         if whole(&dir).is_some() {
             return Ok(dir);
         }
-        let lock = Lock::wait(&dir.with_extension("lock"), Hold::Alone)?;
+        let lock = Lock::wait(&dir.with_extension("lock"), Hold::Exclusive)?;
         if whole(&dir).is_some() {
             return Ok(dir);
         }
@@ -97,7 +98,7 @@ impl ImageStore {
             })?;
         let blob = self.blob(layer.digest())?;
         let blob = File::open(&blob).map_err(ImageError::io(&blob))?;
-        // Left behind by whoever was killed.
+        // Remove what a killed process left behind.
         clear(&dir)?;
         let unpacked = fs::create_dir(&dir)
             .and_then(|()| fs::set_permissions(&dir, Permissions::from_mode(0o755)))
@@ -105,14 +106,14 @@ impl ImageStore {
             .and_then(|()| unpack(blob, diff_id, &dir))
             .and_then(|bytes| write(&dir, &Whole { bytes, boot: boot() }));
         if unpacked.is_err() {
-            // What failed first counts.
+            // Report the original error.
             let _ = clear(&dir);
             let _ = lock.discard();
         }
         unpacked.map(|()| dir)
     }
 
-    /// Sees to it that all layers are on disk, so that none has to be unpacked again after a power failure.
+    /// Syncs all layers to disk, so that none has to be unpacked again after a power failure.
     ///
     /// # Errors
     /// [`ImageError::Io`].
@@ -127,7 +128,7 @@ impl ImageStore {
         let root = File::open(&layers).map_err(ImageError::io(&layers))?;
         rustix::fs::syncfs(&root).map_err(|error| ImageError::io(&layers)(error.into()))?;
         for dir in unsettled {
-            if let Some(_lock) = Lock::attempt(&dir.with_extension("lock"), Hold::Alone)?
+            if let Some(_lock) = Lock::attempt(&dir.with_extension("lock"), Hold::Exclusive)?
                 && let Some(found) = whole(&dir)
             {
                 write(&dir, &Whole { boot: None, ..found })?;
@@ -136,7 +137,7 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Removes all layers but these, and what is left of those that somebody was killed over. Gives how many bytes are free now.
+    /// Removes all layers except `used`, and the remains of interrupted unpacks. Returns the number of bytes freed.
     pub(super) fn sweep_layers(&self, used: &BTreeSet<String>) -> Result<u64, ImageError> {
         let layers = self.layers();
         let mut freed = 0;
@@ -145,8 +146,8 @@ impl ImageStore {
             if used.contains(&hex) && whole(&dir).is_some() {
                 continue;
             }
-            // Being unpacked just now.
-            let Some(lock) = Lock::attempt(&dir.with_extension("lock"), Hold::Alone)? else { continue };
+            // Skip a layer that is being unpacked.
+            let Some(lock) = Lock::attempt(&dir.with_extension("lock"), Hold::Exclusive)? else { continue };
             let found = whole(&dir);
             if used.contains(&hex) && found.is_some() {
                 continue;
@@ -158,7 +159,7 @@ impl ImageStore {
         Ok(freed)
     }
 
-    /// The names of all layers of which anything is there.
+    /// Lists all layers that have any file on disk.
     fn known_layers(&self) -> Result<BTreeSet<String>, ImageError> {
         let layers = self.layers();
         let mut known = BTreeSet::new();
@@ -170,21 +171,21 @@ impl ImageStore {
     }
 }
 
-/// What is known of a layer, if it is whole.
+/// Reads a layer's marker. Returns `None` if the layer is incomplete.
 fn whole(dir: &Path) -> Option<Whole> {
     let found: Whole = serde_json::from_slice(&fs::read(dir.with_extension("json")).ok()?).ok()?;
     let safe = found.boot.is_none() || found.boot == boot();
     (safe && dir.is_dir()).then_some(found)
 }
 
-/// A reader sees this or what was before.
+/// Atomically replaces a layer's marker.
 fn write(dir: &Path, whole: &Whole) -> Result<(), ImageError> {
     let (path, beside) = (dir.with_extension("json"), dir.with_extension("json.new"));
     let text = serde_json::to_vec(whole).map_err(|e| ImageError::damaged(path.display(), e))?;
     fs::write(&beside, text).and_then(|()| fs::rename(&beside, &path)).map_err(ImageError::io(&path))
 }
 
-/// Removes a layer, or what there is of it.
+/// Removes a complete or partial layer.
 fn clear(dir: &Path) -> Result<(), ImageError> {
     for file in ["json", "json.new"].map(|extension| dir.with_extension(extension)) {
         match fs::remove_file(&file) {

@@ -1,7 +1,7 @@
-//! A small image without any registry: an OCI layout around a static busybox, for tests, demos and machines without a network. The same
-//! input gives the same bytes, on any day and by any user.
+//! Builds a small OCI image layout from a static busybox, for tests, demos and offline machines. The build is
+//! reproducible: the output depends on neither the time nor the user.
 //!
-//! Must never write outside of the directory that it makes. Called by `cli::image` and by tests.
+//! Writes only inside the directory that it creates. Called by the `phalanx image` command and by tests.
 
 use std::fs;
 use std::io::{self, Write};
@@ -17,7 +17,7 @@ use tar::{EntryType, Header};
 
 use super::{ImageError, digest_of, full_name};
 
-/// What every small image has, with its mode.
+/// The standard directories of a minimal image, with their modes.
 const DIRS: [(&str, u32); 9] = [
     ("bin/", 0o755),
     ("dev/", 0o755),
@@ -35,22 +35,24 @@ const FILES: [(&str, &str); 2] = [
     ("etc/passwd", "root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/false\n"),
 ];
 
-/// Makes the layout in a directory that does not exist yet, and gives the digest of the image's manifest.
+/// Creates the layout in a new directory and returns the digest of the image's manifest.
 ///
 /// # Errors
-/// `out` exists; `busybox` cannot be read, is no static program, or does not say what it can do.
+/// `out` exists, or `busybox` cannot be read, is not statically linked or does not list its applets.
 pub fn build(out: &Path, busybox: &Path, name: &str) -> Result<Digest, ImageError> {
     let name = full_name(name)?;
     let program = fs::read(busybox).map_err(ImageError::io(busybox))?;
     if !is_static(&program) {
         let path = busybox.display();
-        return Err(ImageError::Unsupported(format!("{path} is no static program: take busybox of busybox-static")));
+        return Err(ImageError::Unsupported(format!(
+            "{path} is not a static program: use the one from busybox-static"
+        )));
     }
     let applets = applets(busybox)?;
     fs::create_dir(out).map_err(ImageError::io(out))?;
     let built = write(out, &program, &applets, &name);
     if built.is_err() {
-        // It was made here, and is of no use to anybody.
+        // This function created the directory, and it is useless now.
         let _ = fs::remove_dir_all(out);
     }
     built
@@ -59,7 +61,7 @@ pub fn build(out: &Path, busybox: &Path, name: &str) -> Result<Digest, ImageErro
 fn write(out: &Path, program: &[u8], applets: &[String], name: &str) -> Result<Digest, ImageError> {
     let unpacked = layer(program, applets).map_err(ImageError::io(out))?;
     let diff_id = digest_of(&unpacked)?;
-    // Neither a time nor a name. It goes no further than a disk: to pack it well takes longer than it saves.
+    // No timestamp or file name, for reproducibility. The layer stays on a local disk, so fast compression is enough.
     let mut packing = GzBuilder::new().mtime(0).write(vec![], Compression::fast());
     let packed = packing.write_all(&unpacked).and_then(|()| packing.finish()).map_err(ImageError::io(out))?;
     let blobs = out.join("blobs/sha256");
@@ -95,8 +97,8 @@ fn write(out: &Path, program: &[u8], applets: &[String], name: &str) -> Result<D
         .map_err(unbuilt)?;
     let mut manifest = put(MediaType::ImageManifest, manifest.to_string().map_err(unbuilt)?.as_bytes())?;
     let digest = manifest.digest().clone();
-    // Written by hand, for a map has no order, and the same image is to be the same bytes. Its two names: umoci and skopeo read the one,
-    // containerd the other.
+    // Written by hand, because a map has no stable order and the bytes must be reproducible. The name appears twice:
+    // containerd reads the first annotation, and umoci and skopeo read the second.
     let names = [("io.containerd.image.name", name), ("org.opencontainers.image.ref.name", name)];
     manifest.set_annotations(None);
     let index = ImageIndexBuilder::default()
@@ -117,7 +119,7 @@ fn write(out: &Path, program: &[u8], applets: &[String], name: &str) -> Result<D
     Ok(digest)
 }
 
-/// The one layer: busybox, a name for each of its applets, and what programs expect to find.
+/// Builds the only layer: busybox, a link for each applet, and the files that programs expect.
 fn layer(program: &[u8], applets: &[String]) -> io::Result<Vec<u8>> {
     let mut tar = tar::Builder::new(vec![]);
     for (path, mode) in DIRS {
@@ -144,7 +146,7 @@ fn header(kind: EntryType, mode: u32, bytes: usize) -> Header {
     header
 }
 
-/// What a busybox can do, by name, sorted.
+/// Returns the sorted applet names of a busybox.
 fn applets(busybox: &Path) -> Result<Vec<String>, ImageError> {
     let listed = Command::new(busybox).arg("--list").output().map_err(ImageError::io(busybox))?;
     let mut applets: Vec<String> = String::from_utf8_lossy(&listed.stdout)
@@ -162,7 +164,7 @@ fn applets(busybox: &Path) -> Result<Vec<String>, ImageError> {
     Ok(applets)
 }
 
-/// Whether an ELF program of 64 bits, little-endian, asks for no interpreter, which is not in the image.
+/// Whether a 64-bit little-endian ELF program needs no interpreter. The image contains none.
 fn is_static(program: &[u8]) -> bool {
     const PT_INTERP: u32 = 3;
     let number = |at: usize, bytes: usize| {
@@ -186,7 +188,7 @@ mod tests {
     use super::*;
     use crate::{ImageStore, load};
 
-    /// Writes a text and ends, on nothing but the kernel: a machine may have no library to link to.
+    /// A program that prints a text and exits using only system calls, since the machine may have no static C library.
     const PROGRAM: &str = r#"
 static long call(long number, long a, long b, long c) {
 #if defined(__x86_64__)
@@ -211,7 +213,7 @@ void _start(void) {
 }
 "#;
 
-    /// A static program that says what a busybox says: what builds this crate builds it.
+    /// Builds a static program that prints a busybox applet list, with the compiler that builds this crate.
     fn program(dir: &Path, says: &str) -> PathBuf {
         let (source, program) = (dir.join("box.c"), dir.join("box"));
         fs::write(&source, PROGRAM).expect("writable");
@@ -285,13 +287,13 @@ void _start(void) {
         };
         fails(&dir.path().join("nothing"), "busybox", "No such file");
         // This test itself.
-        fails(&std::env::current_exe().expect("known"), "busybox", "no static program");
+        fails(&std::env::current_exe().expect("known"), "busybox", "not a static program");
         let other = program(dir.path(), "hello");
         fails(&other, "busybox", "does not name `sh`");
-        fails(&other, "Not A Name", "is not the name of an image");
+        fails(&other, "Not A Name", "is not a valid image name");
         let text = dir.path().join("text");
         fs::write(&text, "\x7fELF\x02\x01 and no more").expect("writable");
-        fails(&text, "busybox", "no static program");
+        fails(&text, "busybox", "not a static program");
         fs::create_dir(&out).expect("writable");
         let busybox = program(dir.path(), "sh");
         assert!(build(&out, &busybox, "busybox").is_err_and(|error| error.to_string().contains("exists")));

@@ -1,16 +1,19 @@
-//! OCI images on this machine: kept by their content, known by names, brought in from files and registries, unpacked once a layer.
+//! The OCI image store of a machine: content-addressed storage, image names, loading from files, pulling from
+//! registries, and unpacking layers.
 //!
 //! ```text
-//! service           what the agent asks; `uses`: who needs what
-//! pull, remote      registries, with `access` (who is let in), `failure` (why not) and `referrers` (signatures, reports)
-//! load              layouts and archives
-//! layout            makes one around a static busybox
-//! store, layers     blobs by content, and each layer unpacked once (`unpack`)
-//! policy, vet       what may run, signed by whom; the same for images that containerd keeps
-//! scan              packages, what OSV knows of them, reports and the gate that they make
+//! service           the agent's interface; `uses` tracks which images are in use
+//! pull, remote      registries, with `access` (authentication), `failure` and `referrers` (signatures, reports)
+//! load              imports OCI layouts and archives
+//! layout            builds a layout from a static busybox
+//! store, layers     content-addressed blobs, and layers that are unpacked once (`unpack`)
+//! policy            which images may run and who must sign them
+//! external_policy   the same policy for images that containerd stores
+//! scan              packages, their OSV vulnerabilities, reports and the vulnerability gate
 //! ```
-//! Trusts nothing that it reads: every byte is held against its digest before anything refers to it, and no path of an archive is ever
-//! a path of this machine. Must never run anything, nor know of pods. Called by `node`, through [`ImageService`], and by `cli::image`.
+//! All input is untrusted. Every byte is verified against its digest before anything refers to it, and a path in an
+//! archive is never used as a host path. The crate never runs an image and knows nothing about pods. `node` calls it
+//! through [`ImageService`], and so does the `phalanx image` command.
 #![forbid(unsafe_code)]
 
 mod access;
@@ -62,91 +65,92 @@ pub use store::{Image, ImageStore};
 pub use unpack::{LAYER_BYTES_MAX, LAYER_ENTRIES_MAX};
 pub use uses::Use;
 
-/// Most bytes of an index, a manifest or a configuration; registries take 4 MiB (OCI distribution specification).
+/// The maximum size of an index, a manifest or a configuration. Registries accept 4 MiB (OCI distribution
+/// specification).
 pub const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
 
-/// Why an image cannot be loaded, found or removed. One line each, for people.
+/// An error in loading, finding or removing an image. Each message is one line and is meant for users.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    /// The disk, or what is on it.
+    /// A file system operation failed.
     #[error("{}: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// What the system says.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// Another user's, whom the system protects from this one.
+    /// A file belongs to another user and cannot be accessed.
     #[error("{0}")]
     Foreign(String),
-    /// It is not what its digest, or its place, says.
+    /// The content does not match its digest or its expected format.
     #[error("{what} is damaged: {}", in_one_line(&**why))]
     Damaged {
         /// The file or blob.
         what: String,
-        /// What does not hold.
+        /// The check that failed.
         #[source]
         why: Cause,
     },
-    /// Neither of the formats.
-    #[error("{} is neither an OCI layout nor an archive of `docker save`", .0.display())]
+    /// The file is in neither supported format.
+    #[error("{} is neither an OCI layout nor a `docker save` archive", .0.display())]
     Unknown(PathBuf),
-    /// Known, and not done here.
+    /// The input is recognized but not supported.
     #[error("{0}")]
     Unsupported(String),
-    /// It says no name, and none was given.
+    /// The file does not name its images, and no name was given.
     #[error("{} has {count} images without a full name: give one with --name", path.display())]
     Nameless {
         /// The file.
         path: PathBuf,
-        /// How many.
+        /// The number of unnamed images.
         count: usize,
     },
-    /// Nothing has this name.
+    /// No image has this name.
     #[error("no image {0}")]
     NotFound(String),
-    /// Removed it would be missing to somebody.
+    /// The image cannot be removed because a container needs it.
     #[error("image {0} is in use: delete the pods that need it first")]
     InUse(String),
-    /// It is not here, and must not be fetched.
+    /// The image is not present and must not be pulled.
     #[error("image {0} is not on this machine, and its pull policy is Never")]
     NeverPulled(String),
-    /// No registry could or would give it.
+    /// The pull failed at every registry.
     #[error("cannot pull {image}: {why}")]
     Pull {
-        /// Its full name.
+        /// The image's full name.
         image: String,
-        /// What each registry said.
+        /// The error from each registry.
         why: String,
     },
-    /// The policy of this machine.
-    #[error("the policy of this machine refuses {image}: {why}")]
+    /// The node's image policy rejects the image.
+    #[error("the image policy of this machine rejects {image}: {why}")]
     Refused {
-        /// Its full name.
+        /// The image's full name.
         image: String,
-        /// What is missing.
+        /// The requirement that is not met.
         why: String,
     },
-    /// The policy of this machine wants a signature.
-    #[error("the policy of this machine refuses {image}: {why}")]
+    /// The node's image policy requires a signature that the image lacks.
+    #[error("the image policy of this machine rejects {image}: {why}")]
     Unsigned {
-        /// Its full name.
+        /// The image's full name.
         image: String,
         /// What was found instead.
         why: String,
     },
-    /// Something that a person has written cannot be used.
+    /// A user-supplied setting is invalid.
     #[error("{what}: {why}")]
     Setting {
-        /// The file, or another place.
+        /// The file or other source of the setting.
         what: String,
         /// What is wrong with it.
         why: String,
     },
-    /// No name of an image.
-    #[error("`{}` is not the name of an image: {why}", name.escape_debug())]
+    /// An image name is invalid.
+    #[error("`{}` is not a valid image name: {why}", name.escape_debug())]
     Name {
-        /// What was given.
+        /// The name as given.
         name: String,
         /// What is wrong with it.
         #[source]
@@ -155,7 +159,7 @@ pub enum ImageError {
 }
 
 impl ImageError {
-    /// What Kubernetes calls it in the state of a container that waits for its image.
+    /// Returns the Kubernetes reason for the waiting state of a container whose image failed with this error.
     pub fn reason(&self) -> &'static str {
         match self {
             ImageError::Name { .. } => "InvalidImageName",
@@ -178,7 +182,8 @@ impl ImageError {
     }
 }
 
-/// The full name of an image, as containerd writes it: `busybox` is `docker.io/library/busybox:latest`. Beside a digest a tag says nothing.
+/// Returns the full name of an image as containerd writes it: `busybox` becomes `docker.io/library/busybox:latest`. A
+/// tag is dropped if the name has a digest.
 ///
 /// # Errors
 /// [`ImageError::Name`].
@@ -186,10 +191,10 @@ pub fn full_name(name: &str) -> Result<String, ImageError> {
     reference(name).map(|reference| reference.whole())
 }
 
-/// A name in its parts.
+/// Parses an image name into its parts.
 pub fn reference(name: &str) -> Result<Reference, ImageError> {
     let wrong = |why: Cause| ImageError::Name { name: name.into(), why };
-    // The distribution project's pattern knows no addresses of IPv6.
+    // The distribution project's pattern does not support IPv6 addresses.
     if let Some((host, rest)) = names::after_v6(name) {
         let of = reference(&format!("localhost/{rest}")).map_err(|error| match error {
             ImageError::Name { why, .. } => wrong(why),
@@ -200,7 +205,7 @@ pub fn reference(name: &str) -> Result<Reference, ImageError> {
     names::read(name).map_err(|why| wrong(why.into()))
 }
 
-/// What has the digest or the tag of another image in this repository.
+/// Returns a reference to this repository with the digest or tag of `of`.
 fn within(registry: &str, repository: &str, of: &Reference) -> Reference {
     let (registry, repository) = (registry.to_owned(), repository.to_owned());
     match (of.digest(), of.tag()) {
@@ -209,19 +214,19 @@ fn within(registry: &str, repository: &str, of: &Reference) -> Reference {
     }
 }
 
-/// The digest in a full name.
+/// Returns the digest in a full name, if it has one.
 pub fn pinned(full_name: &str) -> Option<Digest> {
     full_name.split_once('@')?.1.parse().ok()
 }
 
-/// The digest of bytes (SHA-256, the only one that registries use).
+/// Computes a SHA-256 digest, the only algorithm that registries use.
 pub(crate) fn digest_of(bytes: &[u8]) -> Result<Digest, ImageError> {
     let mut hash = Hash::new();
     hash.update(bytes);
     hash.finish()
 }
 
-/// A digest in the making.
+/// An incremental SHA-256 digest.
 pub(crate) struct Hash(ring::digest::Context);
 
 impl Hash {

@@ -1,8 +1,8 @@
-//! Images out of files: OCI layouts, as directories or in a tar archive, and archives of `docker save`; the archives also packed with gzip or
-//! zstd.
+//! Loads images from files: OCI layouts (directories or tar archives) and `docker save` archives. Archives may be
+//! compressed with gzip or zstd.
 //!
-//! Must never follow a path of an archive into this machine: an archive is read in place, by the names of its entries. All or nothing: an
-//! image that is not whole gets no name, and what was taken in of it is removed again. Called by `cli::image`.
+//! An archive is read in place by entry name, so its paths are never resolved on the host. Loading is atomic: an
+//! incomplete image gets no name, and its imported blobs are removed again. Called by the `phalanx image` command.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -17,7 +17,7 @@ use super::platform::{self, is_index};
 use super::store::{Locked, PIECE_BYTES};
 use super::{DOCUMENT_BYTES_MAX, Hash, ImageError, ImageStore, digest_of, full_name, packing};
 
-/// How many links of an archive lead to an entry at most.
+/// The maximum number of links to follow to an archive entry.
 const LINKS_MAX: usize = 8;
 
 /// An image that has been loaded.
@@ -27,20 +27,21 @@ pub struct Loaded {
     pub names: Vec<String>,
     /// The digest of its manifest.
     pub digest: Digest,
-    /// The digest of the index that it was chosen from, if it is for several machines.
+    /// The digest of the multi-platform index from which it was selected, if any.
     pub index: Option<Digest>,
 }
 
-/// Loads all images of a file or directory that are for this machine. `name` is the name of the only one.
+/// Loads all images for this machine's platform from a file or directory. If `name` is given, there must be exactly one
+/// image, and it gets that name.
 ///
 /// # Errors
-/// See [`ImageError`]; then no image of it is loaded.
+/// See [`ImageError`]. On an error, no image is loaded.
 pub fn load(store: &ImageStore, path: &Path, name: Option<&str>) -> Result<Vec<Loaded>, ImageError> {
     let name = name.map(full_name).transpose()?;
     let locked = store.lock()?;
     let loaded = Source::open(store, path).and_then(|source| source.load(&locked, name));
     if loaded.is_err() {
-        // What failed first counts.
+        // Report the original error.
         let _ = locked.sweep();
     }
     let loaded = loaded?;
@@ -50,7 +51,7 @@ pub fn load(store: &ImageStore, path: &Path, name: Option<&str>) -> Result<Vec<L
     Ok(loaded)
 }
 
-/// Where the files of a layout are.
+/// A directory or archive that contains images.
 struct Source {
     path: PathBuf,
     files: Files,
@@ -66,7 +67,7 @@ enum Entry {
     Link(String),
 }
 
-/// One image of `manifest.json` in an archive of `docker save`.
+/// One entry of `manifest.json` in a `docker save` archive.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Saved {
@@ -84,7 +85,7 @@ impl Source {
         }
         let mut file = File::open(path).map_err(ImageError::io(path))?;
         if type_of(&mut file).map_err(ImageError::io(path))? != MediaType::ImageLayer {
-            // Its entries are read in any order.
+            // Decompress to a temporary file, because entries are read in random order.
             let mut plain = tempfile::tempfile_in(store.incoming()).map_err(ImageError::io(path))?;
             packing::unpacked(file)
                 .and_then(|mut packed| io::copy(&mut packed, &mut plain))
@@ -99,7 +100,7 @@ impl Source {
         Ok(Self { path: path.to_owned(), files: Files::Tar { file, entries } })
     }
 
-    /// A file, and how long it is. `None`: there is none.
+    /// Opens a file and returns it with its length, or `None` if it does not exist.
     fn file(&self, name: &str) -> Result<Option<(File, u64)>, ImageError> {
         match &self.files {
             Files::Dir => {
@@ -120,14 +121,15 @@ impl Source {
                         None => return Ok(None),
                         Some(Entry::Link(to)) => name.clone_from(to),
                         Some(Entry::File { offset, bytes }) => {
-                            // One position for all of its copies: read to the end before the next is opened.
+                            // Cloned descriptors share one offset, so each entry must be read completely before the
+                            // next is opened.
                             let mut file = file.try_clone().map_err(ImageError::io(&self.path))?;
                             file.seek(SeekFrom::Start(*offset)).map_err(ImageError::io(&self.path))?;
                             return Ok(Some((file, *bytes)));
                         }
                     }
                 }
-                Err(ImageError::damaged(format!("{name} in {}", self.path.display()), "it is linked in circles"))
+                Err(ImageError::damaged(format!("{name} in {}", self.path.display()), "too many levels of links"))
             }
         }
     }
@@ -136,7 +138,7 @@ impl Source {
         self.file(name)?.ok_or_else(|| ImageError::damaged(self.path.display(), format!("{name} is missing")))
     }
 
-    /// All of a small file.
+    /// Reads a small file completely.
     fn document(&self, name: &str) -> Result<Option<Vec<u8>>, ImageError> {
         let Some((file, bytes)) = self.file(name)? else {
             return Ok(None);
@@ -172,9 +174,9 @@ impl Source {
         ImageError::damaged(format!("{name} in {}", self.path.display()), error)
     }
 
-    /// A name was given for the only image, and there are none or several.
+    /// The error for a name that was given although the file does not have exactly one image.
     fn not_one(&self, count: usize) -> ImageError {
-        ImageError::Unsupported(format!("{} has {count} images, and --name is the name of one", self.path.display()))
+        ImageError::Unsupported(format!("{} has {count} images, but --name needs exactly one", self.path.display()))
     }
 
     // ---- OCI layouts -----------------------------------------------------------------------------------------------------
@@ -183,7 +185,7 @@ impl Source {
         let index = self.document("index.json")?;
         let index = index.ok_or_else(|| ImageError::damaged(self.path.display(), "index.json is missing"))?;
         let index = serde_json::from_slice::<ImageIndex>(&index).map_err(|e| self.unreadable("index.json", e))?;
-        // Several names of one image are several entries.
+        // An image with several names has one entry per name.
         let mut named: Vec<(&Descriptor, Vec<String>)> = vec![];
         for manifest in index.manifests() {
             let name = name_of(manifest);
@@ -213,7 +215,7 @@ impl Source {
         self.present(&blob_name(digest))
     }
 
-    /// A document whose content is what its descriptor says.
+    /// Reads a document and verifies it against its descriptor.
     fn described(&self, of: &Descriptor) -> Result<Vec<u8>, ImageError> {
         let name = blob_name(of.digest());
         let missing = || ImageError::damaged(self.path.display(), format!("{name} is missing"));
@@ -225,7 +227,7 @@ impl Source {
         Ok(bytes)
     }
 
-    /// Takes in an image, or of several the one for this machine. Gives the digest of its manifest.
+    /// Imports an image, or the entry of an index that matches this machine. Returns the digest of its manifest.
     fn load_manifest(&self, store: &Locked<'_>, of: &Descriptor) -> Result<Digest, ImageError> {
         let bytes = self.described(of)?;
         if is_index(of.media_type()) {
@@ -248,7 +250,7 @@ impl Source {
         Ok(of.digest().clone())
     }
 
-    /// Whether this is an image, and for this machine by its configuration. What cannot be read is for none.
+    /// Whether this is an image whose configuration matches this machine. An unreadable one does not match.
     fn is_ours(&self, of: &Descriptor) -> bool {
         let manifest = self.described(of).ok().and_then(|bytes| serde_json::from_slice::<ImageManifest>(&bytes).ok());
         let is_image = |manifest: &ImageManifest| {
@@ -275,7 +277,7 @@ impl Source {
         saved.iter().map(|image| self.load_one_saved(store, image)).collect()
     }
 
-    /// It has no manifest; one is made for it.
+    /// Imports one image of a `docker save` archive. The archive has no OCI manifest, so one is generated.
     fn load_one_saved(&self, store: &Locked<'_>, saved: &Saved) -> Result<Loaded, ImageError> {
         let missing = || ImageError::damaged(self.path.display(), format!("{} is missing", saved.config));
         let config = self.document(&entry_name(&saved.config))?.ok_or_else(missing)?;
@@ -303,26 +305,26 @@ impl Source {
     }
 }
 
-/// Where a layout has a blob. The digest is parsed: neither of its parts can be a path.
+/// Returns a blob's path in a layout. The digest has been validated, so it cannot contain path components.
 fn blob_name(digest: &Digest) -> String {
     format!("blobs/{}/{}", digest.algorithm(), digest.digest())
 }
 
-/// What the configuration says of the layers holds: their number, and the digest of each unpacked.
+/// Verifies the number of layers and the digest of each uncompressed layer against the configuration.
 fn check_layers(store: &Locked<'_>, manifest: &ImageManifest, config: &[u8]) -> Result<(), ImageError> {
     let digest = manifest.config().digest();
     let config = platform::configuration(config).map_err(|e| ImageError::damaged(digest, e))?;
     let diff_ids = config.rootfs().diff_ids();
     let layers = manifest.layers();
     if diff_ids.len() != layers.len() {
-        let why = format!("it has {} layers and the manifest {}", diff_ids.len(), layers.len());
+        let why = format!("it has {} layers but the manifest has {}", diff_ids.len(), layers.len());
         return Err(ImageError::damaged(digest, why));
     }
     for (layer, diff_id) in layers.iter().zip(diff_ids) {
         let unpacked = packing::unpacked(store.blob(layer.digest())?).and_then(hash_of);
         let unpacked = unpacked.map_err(|e| ImageError::damaged(layer.digest(), e))??;
         if unpacked.as_ref() != diff_id {
-            let why = format!("unpacked it is {unpacked} and not {diff_id}");
+            let why = format!("its uncompressed digest is {unpacked}, expected {diff_id}");
             return Err(ImageError::damaged(layer.digest(), why));
         }
     }
@@ -339,7 +341,7 @@ fn hash_of(mut content: impl Read) -> io::Result<Result<Digest, ImageError>> {
     }
 }
 
-/// The name that an entry of an index says. One that is only a tag is none.
+/// Returns the image name of an index entry. A bare tag does not count as a name.
 fn name_of(manifest: &Descriptor) -> Option<String> {
     let annotations = manifest.annotations().as_ref()?;
     let named = annotations.get("io.containerd.image.name");
@@ -348,7 +350,7 @@ fn name_of(manifest: &Descriptor) -> Option<String> {
     full_name(named?).ok()
 }
 
-/// How the rest of a file is packed. It stays where it was.
+/// Detects the compression of the rest of a file, without changing the file position.
 fn type_of(file: &mut File) -> io::Result<MediaType> {
     let (at, mut begin) = (file.stream_position()?, vec![]);
     file.take(4).read_to_end(&mut begin)?;
@@ -356,8 +358,7 @@ fn type_of(file: &mut File) -> io::Result<MediaType> {
     Ok(packing::type_of(&begin))
 }
 
-/// How an entry of an archive is called here, whatever leads to it: `./a/b` and `a/b` are the same. One that leads out of the archive is
-/// called by what is left of it within.
+/// Normalizes an entry name, so that `./a/b` and `a/b` are equal. Components that would leave the archive are dropped.
 fn entry_name(name: &str) -> String {
     joined(Path::new(name))
 }
@@ -374,7 +375,7 @@ fn joined(path: &Path) -> String {
     parts.join("/")
 }
 
-/// Where in an archive its files are. Of two of a name the last one counts, as for tar itself.
+/// Indexes the files of an archive. As in tar itself, the last entry with a given name wins.
 fn entries(file: &File) -> io::Result<HashMap<String, Entry>> {
     let mut archive = tar::Archive::new(BufReader::new(file));
     let mut entries = HashMap::new();
@@ -387,7 +388,7 @@ fn entries(file: &File) -> io::Result<HashMap<String, Entry>> {
         } else if let Some(to) = entry.link_name()?
             && (kind.is_symlink() || kind.is_hard_link())
         {
-            // A symbolic link counts from where it is.
+            // A symbolic link is relative to its own directory.
             let from = path.parent().filter(|_| kind.is_symlink()).unwrap_or(Path::new(""));
             Entry::Link(joined(&from.join(to)))
         } else {
@@ -398,7 +399,7 @@ fn entries(file: &File) -> io::Result<HashMap<String, Entry>> {
     Ok(entries)
 }
 
-/// Whether a file begins as an archive does, whatever follows.
+/// Whether a file starts like a tar archive.
 fn is_archive(mut file: &File) -> bool {
     if file.rewind().is_err() {
         return false;

@@ -1,7 +1,8 @@
-//! Locks on what is in a store, each by a file. The kernel gives one back when its holder ends, however it ends, so that no lock outlives a
+//! File locks for the contents of a store. The kernel releases a lock when its holder exits, so no lock outlives a
 //! `kill -9`.
 //!
-//! Must never be waited for on an async thread. Used by the store, by whoever fills it and by whoever runs what is in it.
+//! Never wait for one of these locks on an async thread. Used by the store and by the code that pulls, loads and runs
+//! images.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -13,9 +14,9 @@ use super::ImageError;
 /// How a lock is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Hold {
-    /// Nobody else has it.
-    Alone,
-    /// Others may have it, too, but nobody alone.
+    /// An exclusive lock.
+    Exclusive,
+    /// A shared lock.
     Shared,
 }
 
@@ -30,16 +31,16 @@ impl Lock {
     /// Waits for the lock.
     pub(crate) fn wait(path: &Path, hold: Hold) -> Result<Self, ImageError> {
         Self::take(path, |file| match hold {
-            Hold::Alone => file.lock().map(|()| true),
+            Hold::Exclusive => file.lock().map(|()| true),
             Hold::Shared => file.lock_shared().map(|()| true),
         })?
         .ok_or_else(|| ImageError::io(path)(io::ErrorKind::WouldBlock.into()))
     }
 
-    /// The lock, if it is free.
+    /// Takes the lock if it is free.
     pub(crate) fn attempt(path: &Path, hold: Hold) -> Result<Option<Self>, ImageError> {
         let attempt = |file: &File| match hold {
-            Hold::Alone => file.try_lock(),
+            Hold::Exclusive => file.try_lock(),
             Hold::Shared => file.try_lock_shared(),
         };
         Self::take(path, |file| match attempt(file) {
@@ -56,7 +57,7 @@ impl Lock {
             if !lock(&file).map_err(ImageError::io(path))? {
                 return Ok(None);
             }
-            // Whoever had it before may have removed the file, and others lock a new one.
+            // The previous holder may have removed the file, and other processes would then lock a new one.
             if file.metadata().map_err(ImageError::io(path))?.nlink() > 0 {
                 return Ok(Some(Self { file, path: path.to_owned() }));
             }
@@ -68,7 +69,7 @@ impl Lock {
         &self.file
     }
 
-    /// Removes the file; only for whoever holds it alone.
+    /// Removes the lock file. The lock must be exclusive.
     pub(crate) fn discard(self) -> Result<(), ImageError> {
         std::fs::remove_file(&self.path).map_err(ImageError::io(&self.path))
     }

@@ -1,4 +1,5 @@
-//! A registry for tests: it speaks the distribution protocol and does, on demand, everything that a registry must not, or need not.
+//! A mock registry for tests. It implements the distribution protocol, and can omit optional features or misbehave on
+//! demand.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
@@ -21,57 +22,58 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::task::AbortHandle;
 
-use crate::fixture::Scene;
+use crate::fixture::Fixture;
 use crate::remote::INDEX;
 use crate::signature::signer::Signer;
 use crate::{ImageError, ImageService, PullPolicy, PullRequest, ReadyImage, Settings};
 
-/// A registry in front of a layout. It ends with the test.
+/// A registry that serves a layout until the test ends.
 pub(super) struct Registry {
     pub address: SocketAddr,
-    pub acts: Arc<Acts>,
+    pub behavior: Arc<Behavior>,
     task: AbortHandle,
 }
 
-/// What it has and how it behaves.
+/// The registry's content and behavior.
 #[derive(Default)]
-pub(super) struct Acts {
+pub(super) struct Behavior {
     pub blobs: PathBuf,
-    /// Digest by tag; repositories make no difference.
+    /// Maps tags to digests. The repository is ignored.
     pub tags: Mutex<HashMap<String, String>>,
-    /// What was asked, such as `GET blobs/sha256:... 100-`.
+    /// The request log, with entries such as `GET blobs/sha256:... 100-`.
     pub asked: Mutex<Vec<String>>,
-    /// `Authorization` of all that had it.
+    /// Every `Authorization` header received.
     pub shown: Mutex<Vec<String>>,
-    /// A blob breaks off after so many bytes; 0: it does not.
+    /// Closes the connection after this many bytes of a blob. 0 disables that.
     pub breaks_after: AtomicUsize,
-    /// User and password, asked for directly or through a token.
+    /// The required credentials, and whether they are exchanged for a token.
     pub login: Mutex<Option<(String, bool)>>,
     pub without_ranges: AtomicBool,
-    /// Given one by one, each on a page of its own.
+    /// Served one per page.
     pub referrers: Mutex<BTreeMap<String, Vec<serde_json::Value>>>,
     pub without_referrers: AtomicBool,
-    /// It does not say the digest of what it gives.
+    /// Omits the digest header.
     pub without_digests: AtomicBool,
-    /// Who has its blobs.
+    /// The server to which blob requests are redirected.
     pub blobs_at: Mutex<Option<SocketAddr>>,
-    /// Requests whose path contains the first text are redirected to the URL that is the second, followed by their path; once for each entry.
+    /// `(text, URL)`: a request whose path contains the text is redirected to the URL plus that path. Each entry
+    /// applies once.
     pub redirects: Mutex<Vec<(&'static str, String)>>,
-    /// Where tokens are had, if not here.
+    /// A separate token server, if any.
     pub tokens_at: Mutex<Option<SocketAddr>>,
-    /// What its token server answers; 0: what it should.
+    /// Overrides the token server's status code. 0 means normal behavior.
     pub tokens_answer: AtomicU16,
-    /// Everybody gets a token, and it opens nothing.
+    /// Issues a token to every client, but accepts none.
     pub tokens_for_nothing: AtomicBool,
-    /// What it calls its token server, if not by its whole address.
+    /// Overrides the realm, which is otherwise the token server's absolute URL.
     pub realm: Mutex<Option<String>>,
-    /// What the token server gives, if not what it should.
+    /// Overrides the token server's response body.
     pub granted: Mutex<Option<String>>,
-    /// After so many questions a token is too old; 0: it is good for ever.
+    /// A token expires after this many requests. 0 means never.
     pub questions_a_token: AtomicUsize,
-    /// Which tokens there have been.
+    /// The state of each token issued.
     pub tokens: Mutex<Vec<usize>>,
-    /// What it answers in place of the next manifests, and its `Retry-After`; the last first.
+    /// Status codes and `Retry-After` values to return instead of the next manifests, used from last to first.
     pub busy: Mutex<Vec<(u16, &'static str)>>,
 }
 
@@ -82,26 +84,26 @@ impl Drop for Registry {
 }
 
 impl Registry {
-    pub async fn over(scene: &Scene, layout: &str) -> Self {
-        let acts = Arc::new(Acts { blobs: scene.path(layout).join("blobs/sha256"), ..Acts::default() });
+    pub async fn over(fixture: &Fixture, layout: &str) -> Self {
+        let behavior = Arc::new(Behavior { blobs: fixture.path(layout).join("blobs/sha256"), ..Behavior::default() });
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound");
-        let router = Router::new().fallback(answer).with_state(acts.clone());
+        let router = Router::new().fallback(answer).with_state(behavior.clone());
         let task = tokio::spawn(async move { axum::serve(listener, router).await }).abort_handle();
-        Self { address, acts, task }
+        Self { address, behavior, task }
     }
 
     pub fn tag(&self, tag: &str, of: &Descriptor) {
-        self.acts.tags.lock().insert(tag.into(), of.digest().to_string());
+        self.behavior.tags.lock().insert(tag.into(), of.digest().to_string());
     }
 
     pub fn name(&self, image: &str) -> String {
         format!("{}/{image}", self.address)
     }
 
-    /// What was asked since the last time, of manifests and blobs.
+    /// Returns the manifest and blob requests since the last call.
     pub fn asked(&self) -> Vec<String> {
-        std::mem::take(&mut *self.acts.asked.lock())
+        std::mem::take(&mut *self.behavior.asked.lock())
     }
 }
 
@@ -114,17 +116,17 @@ fn said(request: &Request, name: header::HeaderName) -> Option<String> {
     Some(request.headers().get(name)?.to_str().ok()?.to_owned())
 }
 
-/// What whoever asks must be told first: where tokens are had, that he is not let in, or a token.
-async fn at_the_door(acts: &Acts, request: &mut Request) -> Option<Response<Body>> {
-    let (login, by_token) = acts.login.lock().clone()?;
+/// Handles authentication. Returns a challenge, a rejection or a token, or `None` if the request may proceed.
+async fn authenticate(behavior: &Behavior, request: &mut Request) -> Option<Response<Body>> {
+    let (login, by_token) = behavior.login.lock().clone()?;
     let (shown, host) = (said(request, header::AUTHORIZATION), said(request, header::HOST).expect("a host"));
     let basic = format!("Basic {}", BASE64_STANDARD.encode(&login));
     if request.uri().path() == "/token" {
-        let code = acts.tokens_answer.load(Ordering::Relaxed);
+        let code = behavior.tokens_answer.load(Ordering::Relaxed);
         if code != 0 {
             return Some(status(StatusCode::from_u16(code).expect("a code"), "UNAVAILABLE"));
         }
-        if acts.tokens_for_nothing.load(Ordering::Relaxed) {
+        if behavior.tokens_for_nothing.load(Ordering::Relaxed) {
             return Some(Response::new(json!({"access_token": "nothing"}).to_string().into()));
         }
         let by_post = request.method() == Method::POST;
@@ -140,12 +142,12 @@ async fn at_the_door(acts: &Acts, request: &mut Request) -> Option<Response<Body
             let refusal = if by_post { StatusCode::BAD_REQUEST } else { StatusCode::UNAUTHORIZED };
             return Some(status(refusal, "UNAUTHORIZED"));
         }
-        if let Some(granted) = acts.granted.lock().clone() {
+        if let Some(granted) = behavior.granted.lock().clone() {
             return Some(Response::new(granted.into()));
         }
-        let mut tokens = acts.tokens.lock();
+        let mut tokens = behavior.tokens.lock();
         tokens.push(0);
-        let token = if acts.questions_a_token.load(Ordering::Relaxed) == 0 {
+        let token = if behavior.questions_a_token.load(Ordering::Relaxed) == 0 {
             "granted".into()
         } else {
             tokens.len().to_string()
@@ -154,16 +156,16 @@ async fn at_the_door(acts: &Acts, request: &mut Request) -> Option<Response<Body
     }
     let (right, challenge) = match by_token {
         true => {
-            let tokens_at = acts.tokens_at.lock().map_or(host, |at| at.to_string());
-            let realm = acts.realm.lock().clone().unwrap_or_else(|| format!("http://{tokens_at}/token"));
+            let tokens_at = behavior.tokens_at.lock().map_or(host, |at| at.to_string());
+            let realm = behavior.realm.lock().clone().unwrap_or_else(|| format!("http://{tokens_at}/token"));
             ("Bearer granted".to_owned(), format!(r#"Bearer realm="{realm}",service="test""#))
         }
         false => (basic, r#"Basic realm="test""#.to_owned()),
     };
-    let most = acts.questions_a_token.load(Ordering::Relaxed);
+    let most = behavior.questions_a_token.load(Ordering::Relaxed);
     let is_young =
         shown.as_deref().and_then(|shown| shown.strip_prefix("Bearer ")?.parse::<usize>().ok()).is_some_and(|n| {
-            let mut tokens = acts.tokens.lock();
+            let mut tokens = behavior.tokens.lock();
             let questions = &mut tokens[n - 1];
             *questions += 1;
             *questions <= most
@@ -176,14 +178,14 @@ async fn at_the_door(acts: &Acts, request: &mut Request) -> Option<Response<Body
     None
 }
 
-async fn answer(State(acts): State<Arc<Acts>>, mut request: Request) -> Response<Body> {
-    acts.shown.lock().extend(said(&request, header::AUTHORIZATION));
-    let redirect = acts.redirects.lock().pop_if(|(part, _)| request.uri().path().contains(*part));
+async fn answer(State(behavior): State<Arc<Behavior>>, mut request: Request) -> Response<Body> {
+    behavior.shown.lock().extend(said(&request, header::AUTHORIZATION));
+    let redirect = behavior.redirects.lock().pop_if(|(part, _)| request.uri().path().contains(*part));
     if let Some((_, to)) = redirect {
         let answer = Response::builder().status(StatusCode::TEMPORARY_REDIRECT);
         return answer.header(header::LOCATION, format!("{to}{}", request.uri())).body(Body::empty()).expect("whole");
     }
-    if let Some(answer) = at_the_door(&acts, &mut request).await {
+    if let Some(answer) = authenticate(&behavior, &mut request).await {
         return answer;
     }
     let path = request.uri().path().to_owned();
@@ -194,22 +196,22 @@ async fn answer(State(acts): State<Arc<Acts>>, mut request: Request) -> Response
     let (asked, kind) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let range = request.headers().get(header::RANGE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let from = range.strip_prefix("bytes=").unwrap_or_default();
-    acts.asked.lock().push(format!("{} {kind}/{asked} {from}", request.method()).trim_end().to_owned());
+    behavior.asked.lock().push(format!("{} {kind}/{asked} {from}", request.method()).trim_end().to_owned());
     if kind == "manifests"
-        && let Some((code, after)) = acts.busy.lock().pop()
+        && let Some((code, after)) = behavior.busy.lock().pop()
     {
         let mut busy = status(StatusCode::from_u16(code).expect("a code"), "UNKNOWN");
         busy.headers_mut().insert(header::RETRY_AFTER, after.parse().expect("ASCII"));
         return busy;
     }
     if kind == "referrers" {
-        if acts.without_referrers.load(Ordering::Relaxed) {
+        if behavior.without_referrers.load(Ordering::Relaxed) {
             return status(StatusCode::NOT_FOUND, "UNSUPPORTED");
         }
-        let all = acts.referrers.lock().get(asked).cloned().unwrap_or_default();
+        let all = behavior.referrers.lock().get(asked).cloned().unwrap_or_default();
         let from: usize =
             request.uri().query().and_then(|query| query.strip_prefix("last=")?.parse().ok()).unwrap_or(0);
-        // An empty list as some write it.
+        // Some registries write an empty list as `null`.
         let page = all.get(from).map(|one| vec![one]);
         let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": page});
         let mut answer = Response::new(index.to_string().into());
@@ -219,33 +221,33 @@ async fn answer(State(acts): State<Arc<Acts>>, mut request: Request) -> Response
         }
         return answer;
     }
-    if let Some(at) = *acts.blobs_at.lock()
+    if let Some(at) = *behavior.blobs_at.lock()
         && kind == "blobs"
     {
         let answer = Response::builder().status(StatusCode::TEMPORARY_REDIRECT);
         return answer.header(header::LOCATION, format!("http://{at}{path}")).body(Body::empty()).expect("whole");
     }
-    let digest = acts.tags.lock().get(asked).cloned().unwrap_or_else(|| asked.to_owned());
-    let Ok(content) = fs::read(acts.blobs.join(digest.trim_start_matches("sha256:"))) else {
+    let digest = behavior.tags.lock().get(asked).cloned().unwrap_or_else(|| asked.to_owned());
+    let Ok(content) = fs::read(behavior.blobs.join(digest.trim_start_matches("sha256:"))) else {
         let code = if kind == "manifests" { "MANIFEST_UNKNOWN" } else { "BLOB_UNKNOWN" };
         return status(StatusCode::NOT_FOUND, code);
     };
     let mut answer = Response::builder();
-    if !acts.without_digests.load(Ordering::Relaxed) {
+    if !behavior.without_digests.load(Ordering::Relaxed) {
         answer = answer.header("Docker-Content-Digest", &digest);
     }
     if kind == "manifests" {
         let body = if request.method() == Method::HEAD { Body::empty() } else { content.into() };
         return answer.body(body).expect("whole");
     }
-    let ranges = !acts.without_ranges.load(Ordering::Relaxed);
+    let ranges = !behavior.without_ranges.load(Ordering::Relaxed);
     let begin = from.trim_end_matches('-').parse().ok().filter(|_| ranges);
     let rest = content[begin.unwrap_or(0)..].to_vec();
     let answer = answer.status(if begin.is_some() { 206 } else { 200 }).header(header::CONTENT_LENGTH, rest.len());
-    match acts.breaks_after.load(Ordering::Relaxed) {
+    match behavior.breaks_after.load(Ordering::Relaxed) {
         after if after > 0 && after < rest.len() => {
             let pieces = [Ok(rest[..after].to_vec()), Err(io::Error::other("cut"))];
-            // The bytes must be out before the end is seen.
+            // Send the bytes before the connection closes.
             let slow = stream::iter(pieces).then(async |piece| {
                 if piece.is_err() {
                     tokio::time::sleep(Duration::from_millis(20)).await;
@@ -258,25 +260,25 @@ async fn answer(State(acts): State<Arc<Acts>>, mut request: Request) -> Response
     }
 }
 
-pub(super) fn service(scene: &Scene) -> ImageService {
-    ImageService::open(scene.store.root(), Settings::default()).expect("opens")
+pub(super) fn service(fixture: &Fixture) -> ImageService {
+    ImageService::open(fixture.store.root(), Settings::default()).expect("opens")
 }
 
-pub(super) async fn pull(scene: &Scene, image: &str, policy: PullPolicy) -> Result<ReadyImage, ImageError> {
-    service(scene).ensure(PullRequest { image: image.into(), policy, ..PullRequest::default() }).await
+pub(super) async fn pull(fixture: &Fixture, image: &str, policy: PullPolicy) -> Result<ReadyImage, ImageError> {
+    service(fixture).ensure(PullRequest { image: image.into(), policy, ..PullRequest::default() }).await
 }
 
-/// It cannot be had, for this reason, in one line.
-pub(super) async fn refused(scene: &Scene, image: &str, why: &str) -> ImageError {
-    let error = pull(scene, image, PullPolicy::Always).await.expect_err("refused");
+/// Asserts that the pull fails with a one-line message that contains `why`.
+pub(super) async fn refused(fixture: &Fixture, image: &str, why: &str) -> ImageError {
+    let error = pull(fixture, image, PullPolicy::Always).await.expect_err("refused");
     let said = error.to_string();
     assert!(said.contains(why) && !said.contains('\n'), "{said}");
     error
 }
 
-/// Lets only images run that this one has signed.
-pub(super) fn wants_signature_of(scene: &Scene, signer: &Signer) {
+/// Writes a policy that allows only images signed by `signer`.
+pub(super) fn wants_signature_of(fixture: &Fixture, signer: &Signer) {
     let key = signer.pem().replace('\n', "\n        ");
     let policy = format!("rules:\n  - images: ['*']\n    signedBy:\n      - |\n        {key}\n");
-    fs::write(scene.store.root().join("policy.yaml"), policy).expect("writable");
+    fs::write(fixture.store.root().join("policy.yaml"), policy).expect("writable");
 }

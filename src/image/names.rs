@@ -1,19 +1,20 @@
-//! The names of images, read by hand, and in words for whoever wrote it what is wrong with something that is none.
+//! Parses image names, and explains to the user what is wrong with an invalid one.
 //!
-//! The rules are those of the distribution project's references, which docker, containerd and Kubernetes share. As a regular expression, which
-//! `oci_spec` has, they take a development build 0.4 s to compile: longer than an agent takes to start, and in each process that reads one name. Pure.
-//! Must never find fault with a name that they take. Called by the crate's root.
+//! The rules are the distribution project's reference grammar, which Docker, containerd and Kubernetes share. Every
+//! name that they accept must be accepted here. The parser is hand-written because the regular expression in `oci_spec`
+//! takes 0.4 s to compile in a debug build. That is longer than an agent's startup, and every process that parses a
+//! name would pay it. Does no I/O. Called by the crate root.
 
 use oci_spec::distribution::Reference;
 
-/// Where an image comes from that names no registry, and what that was called before.
+/// The default registry, and its legacy name.
 const HUB: [&str; 2] = ["docker.io", "index.docker.io"];
-/// Most characters of a repository.
+/// The maximum length of a repository name.
 const REPOSITORY_MAX: usize = 255;
-/// Most characters of a tag.
+/// The maximum length of a tag.
 const TAG_MAX: usize = 128;
 
-/// The host of a name that begins with an address of IPv6, `[::1]:5000`, and what follows it.
+/// Splits a name that starts with an IPv6 host, such as `[::1]:5000`, into the host and the rest.
 pub(super) fn after_v6(name: &str) -> Option<(&str, &str)> {
     let (host, rest) = name.split_once('/')?;
     let (address, port) = host.strip_prefix('[')?.split_once(']')?;
@@ -22,7 +23,7 @@ pub(super) fn after_v6(name: &str) -> Option<(&str, &str)> {
     (is_whole && address.parse::<std::net::Ipv6Addr>().is_ok()).then_some((host, rest))
 }
 
-/// A name in its parts, or what is wrong with it. Beside a digest a tag says nothing.
+/// Parses a name, or returns what is wrong with it. A tag is dropped if the name has a digest.
 pub(super) fn read(name: &str) -> Result<Reference, String> {
     if let Some(fault) = of_text(name) {
         return Err(fault);
@@ -31,7 +32,7 @@ pub(super) fn read(name: &str) -> Result<Reference, String> {
     if let Some(fault) = digest.and_then(of_digest) {
         return Err(fault);
     }
-    // What begins with a host has a dot or a port in its first part.
+    // The first component is a host if it has a dot or a port.
     let (host, path) = match name.split_once('/') {
         Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => (host, path),
         _ => (HUB[0], name),
@@ -57,31 +58,31 @@ fn of_text(name: &str) -> Option<String> {
         return Some("it is empty".into());
     }
     if name.contains(char::is_whitespace) {
-        return Some("it has a space or a line break in it".into());
+        return Some("it contains a space or a line break".into());
     }
     if let Some((scheme, rest)) = name.split_once("://") {
-        return Some(format!("a name has no scheme: leave `{scheme}://` out, as in `{rest}`"));
+        return Some(format!("a name has no scheme: remove `{scheme}://`, as in `{rest}`"));
     }
     let is_usual = |c: &char| c.is_ascii_alphanumeric() || "._-/:@+".contains(*c);
     if let Some(c) = name.chars().find(|c| !is_usual(c)) {
-        return Some(format!("no name has `{c}` in it"));
+        return Some(format!("it contains the invalid character `{c}`"));
     }
     let is_digest = name.len() == 64 && name.chars().all(is_hex);
-    is_digest.then(|| format!("it is a digest alone: write the repository before it, as in `busybox@sha256:{name}`"))
+    is_digest.then(|| format!("it is only a digest: put the repository before it, as in `busybox@sha256:{name}`"))
 }
 
 fn of_host(host: &str) -> Option<String> {
     let (machine, port) = host.split_once(':').map_or((host, None), |(machine, port)| (machine, Some(port)));
     if let Some(port) = port.filter(|port| port.is_empty() || !port.chars().all(|c| c.is_ascii_digit())) {
-        return Some(format!("`{port}` is no port of {machine}"));
+        return Some(format!("`{port}` is not a valid port for {machine}"));
     }
     let is_end = |c: char| c.is_ascii_alphanumeric();
     let is_label = |label: &str| {
         label.starts_with(is_end) && label.ends_with(is_end) && label.chars().all(|c| is_end(c) || c == '-')
     };
-    // Without a port it may also be what a repository may be: some machines have a `_` in their names.
+    // Without a port, also accept a valid repository component, because some hostnames contain `_`.
     let is_host = machine.split('.').all(is_label) || (port.is_none() && is_part(machine));
-    (!is_host).then(|| format!("`{machine}` is no name of a registry"))
+    (!is_host).then(|| format!("`{machine}` is not a valid registry name"))
 }
 
 fn of_repository(repository: &str) -> Option<String> {
@@ -89,17 +90,17 @@ fn of_repository(repository: &str) -> Option<String> {
         return Some(format!("repository name ({repository}) must be lowercase"));
     }
     if !repository.split('/').all(is_part) {
-        let rule = "each of its parts must begin and end with a letter or a digit, and have no more between them than one `.`, one or two `_`, or dashes";
-        return Some(format!("repository name ({}) is none: {rule}", repository.trim_start_matches("library/")));
+        let rule = "each component must begin and end with a letter or a digit, and the only separators allowed are one `.`, one or two `_`, or dashes";
+        return Some(format!("repository name ({}) is invalid: {rule}", repository.trim_start_matches("library/")));
     }
     let length = repository.len();
     let is_long = length > REPOSITORY_MAX;
     is_long.then(|| format!("repository name must not have more than {REPOSITORY_MAX} characters: it has {length}"))
 }
 
-/// Whether it can stand between two `/` of a repository.
+/// Whether this is a valid path component of a repository.
 fn is_part(part: &str) -> bool {
-    // What is between two letters that follow each other is empty.
+    // The separator between two adjacent letters is empty.
     let mut between = part.split(is_plain);
     part.starts_with(is_plain)
         && part.ends_with(is_plain)
@@ -121,7 +122,7 @@ fn of_tag(tag: &str) -> Option<String> {
         Some(_) if length > TAG_MAX => Some(format!("its tag has {length} characters, more than {TAG_MAX}")),
         Some('.' | '-') => Some(format!("its tag `{tag}` begins with `.` or `-`")),
         _ if tag.contains([':', '/', '+']) => {
-            Some(format!("its tag `{tag}` has more than letters, digits, `_`, `.` and `-`"))
+            Some(format!("its tag `{tag}` may contain only letters, digits, `_`, `.` and `-`"))
         }
         _ => None,
     }
@@ -135,11 +136,11 @@ fn of_digest(digest: &str) -> Option<String> {
         "sha256" => 64,
         "sha384" => 96,
         "sha512" => 128,
-        _ => return Some(format!("`{kind}` is no kind of digest that is known: sha256 is the usual one")),
+        _ => return Some(format!("`{kind}` is not a known digest algorithm: sha256 is the usual one")),
     };
     match digits.len() {
-        found if found != length => Some(format!("its digest has {found} digits, and one of {kind} has {length}")),
-        _ if !digits.chars().all(is_hex) => Some("its digest has more in it than the digits 0 to 9 and a to f".into()),
+        found if found != length => Some(format!("its digest has {found} digits, but {kind} needs {length}")),
+        _ if !digits.chars().all(is_hex) => Some("its digest may contain only the digits 0 to 9 and a to f".into()),
         _ => None,
     }
 }
@@ -162,8 +163,8 @@ mod tests {
             ("", "it is empty"),
             ("busybox ", "a space"),
             ("busybox\n", "a line break"),
-            ("https://r.example/web:1", "leave `https://` out, as in `r.example/web:1`"),
-            ("docker://busybox", "leave `docker://` out"),
+            ("https://r.example/web:1", "remove `https://`, as in `r.example/web:1`"),
+            ("docker://busybox", "remove `docker://`"),
             ("${IMAGE}", "`$`"),
             ("büsybox", "`ü`"),
             ("busybox:", "its tag is empty"),
@@ -171,22 +172,22 @@ mod tests {
             ("busybox:-1", "begins with `.` or `-`"),
             ("busybox:1:2", "its tag `1:2`"),
             ("r.example/busybox:1/2", "its tag `1/2`"),
-            ("r.example:port/web", "`port` is no port of r.example"),
-            ("r.example:/web", "is no port"),
-            ("r..example/web", "`r..example` is no name of a registry"),
-            ("r_example:5000/web", "`r_example` is no name of a registry"),
-            ("/web", "(/web) is none"),
-            ("web/", "(web/) is none"),
-            ("r.example//web", "(/web) is none"),
-            ("web-", "(web-) is none"),
-            ("a___b", "(a___b) is none"),
-            ("a.-b", "(a.-b) is none"),
-            ("a+b", "(a+b) is none"),
+            ("r.example:port/web", "`port` is not a valid port for r.example"),
+            ("r.example:/web", "is not a valid port"),
+            ("r..example/web", "`r..example` is not a valid registry name"),
+            ("r_example:5000/web", "`r_example` is not a valid registry name"),
+            ("/web", "(/web) is invalid"),
+            ("web/", "(web/) is invalid"),
+            ("r.example//web", "(/web) is invalid"),
+            ("web-", "(web-) is invalid"),
+            ("a___b", "(a___b) is invalid"),
+            ("a.-b", "(a.-b) is invalid"),
+            ("a+b", "(a+b) is invalid"),
             ("busybox@sha256", "`sha256:` and 64 digits"),
-            ("busybox@sha256:abc", "its digest has 3 digits, and one of sha256 has 64"),
+            ("busybox@sha256:abc", "its digest has 3 digits, but sha256 needs 64"),
             (&*format!("busybox@sha256:{}", digits.to_uppercase()), "0 to 9 and a to f"),
-            (&*format!("busybox@md5:{}", &digits[..32]), "`md5` is no kind of digest"),
-            (&*digits, "it is a digest alone"),
+            (&*format!("busybox@md5:{}", &digits[..32]), "`md5` is not a known digest algorithm"),
+            (&*digits, "it is only a digest"),
             (&*format!("{}a", "a/".repeat(200)), "255 characters"),
             ("[::1]:5000/Web", "repository name (Web) must be lowercase"),
             ("[::1]:port/web", "`[`"),

@@ -1,6 +1,7 @@
-//! How a layer is packed: not at all, with gzip or with zstd, each perhaps in several pieces, as layers that can be read in parts are.
+//! Layer compression: none, gzip or zstd. A compressed layer may consist of several frames, as seekable layers do.
 //!
-//! Found by what a layer begins with, since the media types of older registries are not always true. Called by `load` and `unpack`.
+//! The format is detected from the first bytes, because older registries sometimes report the wrong media type. Called
+//! by `load` and `unpack`.
 
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -14,7 +15,8 @@ use super::ImageError;
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
-/// Refuses what is no layer that can be read; Docker's own types are, too. Those that may not be passed on are where the others are, as a rule.
+/// Rejects media types that are not readable layers. Docker's types are accepted, and so are non-distributable layers,
+/// which registries usually serve like any other.
 pub(crate) fn check_type(media_type: &MediaType) -> Result<(), ImageError> {
     let is_layer = match media_type {
         MediaType::ImageLayer | MediaType::ImageLayerGzip | MediaType::ImageLayerZstd => true,
@@ -28,11 +30,11 @@ pub(crate) fn check_type(media_type: &MediaType) -> Result<(), ImageError> {
     };
     match is_layer {
         true => Ok(()),
-        false => Err(ImageError::Unsupported(format!("it is no image of a container: it holds {media_type}"))),
+        false => Err(ImageError::Unsupported(format!("it is not a container image: it contains {media_type}"))),
     }
 }
 
-/// What something is by how it begins, of layers and archives.
+/// Detects the media type of a layer or archive from its first bytes.
 pub(crate) fn type_of(begin: &[u8]) -> MediaType {
     if begin.starts_with(&GZIP) {
         MediaType::ImageLayerGzip
@@ -43,7 +45,7 @@ pub(crate) fn type_of(begin: &[u8]) -> MediaType {
     }
 }
 
-/// The archive in a layer, or in whatever else is packed like one.
+/// Returns a reader for the decompressed content of a layer or archive.
 pub(crate) fn unpacked(layer: impl Read + Send + 'static) -> io::Result<Box<dyn Read + Send>> {
     let mut layer = BufReader::with_capacity(super::store::PIECE_BYTES, layer);
     Ok(match type_of(layer.fill_buf()?) {
@@ -53,11 +55,11 @@ pub(crate) fn unpacked(layer: impl Read + Send + 'static) -> io::Result<Box<dyn 
     })
 }
 
-/// All frames of a file; those that hold no content are skipped (RFC 8878, 3.1.2).
+/// Decodes all frames of a zstd stream, ignoring skippable frames (RFC 8878, 3.1.2).
 struct Zstd<R> {
     from: R,
     frame: FrameDecoder,
-    /// A frame has begun and not ended.
+    /// Whether the decoder is in the middle of a frame.
     within: bool,
 }
 
@@ -124,7 +126,7 @@ mod tests {
         assert_eq!(read(pieces.each_ref().map(gzip).concat()).expect("gzip"), all);
         let mut zstd: Vec<u8> =
             pieces.iter().flat_map(|piece| compress_to_vec(&piece[..], CompressionLevel::Fastest)).collect();
-        // As layers end that list their files.
+        // Layers with a table of contents end with a skippable frame.
         zstd.extend([0x50, 0x2a, 0x4d, 0x18, 3, 0, 0, 0, 1, 2, 3]);
         assert_eq!(read(zstd.clone()).expect("zstd"), all);
         zstd.pop();

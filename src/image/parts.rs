@@ -1,10 +1,10 @@
-//! Blobs on their way: what has come of one stays on disk, so that whoever fetches it again goes on where the last one ended.
+//! Partially downloaded blobs. They stay on disk so that a later download can resume.
 //!
 //! ```text
-//!  <root>/partial/<hex>       its first bytes
-//!                 <hex>.lock  held by whoever fetches it
+//!  <root>/partial/<hex>       the bytes received so far
+//!                 <hex>.lock  held during the download
 //! ```
-//! Must never become a blob of the store before every byte is held against the digest. Called by `pull`.
+//! A partial blob enters the store only after its digest has been verified. Called by `pull`.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
@@ -18,7 +18,7 @@ use super::locks::{Hold, Lock};
 use super::store::{PIECE_BYTES, sync_dir};
 use super::{Hash, ImageError, ImageStore};
 
-/// The beginning of a blob.
+/// A partially downloaded blob.
 pub(super) struct Part {
     of: Descriptor,
     path: PathBuf,
@@ -34,7 +34,8 @@ impl ImageStore {
         self.root().join("partial")
     }
 
-    /// Goes on with a blob, when nobody else fetches it. `None`: it is all there.
+    /// Starts or resumes a blob, after waiting for any other download of it. Returns `None` if the blob is already
+    /// complete.
     pub(super) fn begin_part(&self, of: &Descriptor) -> Result<Option<Part>, ImageError> {
         let blob = self.blob(of.digest())?;
         let whole = || fs::metadata(&blob).is_ok_and(|known| known.len() == of.size());
@@ -44,7 +45,7 @@ impl ImageStore {
         let partial = self.partial();
         fs::create_dir_all(&partial).map_err(ImageError::io(&partial))?;
         let path = partial.join(of.digest().digest());
-        let lock = Lock::wait(&path.with_extension("lock"), Hold::Alone)?;
+        let lock = Lock::wait(&path.with_extension("lock"), Hold::Exclusive)?;
         if whole() {
             lock.discard()?;
             return Ok(None);
@@ -59,11 +60,11 @@ impl ImageStore {
         Ok(Some(part))
     }
 
-    /// Removes all that has begun of other blobs than these and that nobody goes on with.
+    /// Removes the partial blobs that are neither in `used` nor being downloaded.
     pub(super) fn sweep_parts(&self, used: &BTreeSet<String>) -> Result<u64, ImageError> {
         let partial = self.partial();
         let mut freed = 0;
-        // There is no directory until something is fetched.
+        // The directory does not exist before the first download.
         for entry in fs::read_dir(&partial).into_iter().flatten() {
             let path = entry.map_err(ImageError::io(&partial))?.path();
             let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
@@ -71,7 +72,7 @@ impl ImageStore {
                 continue;
             }
             let part = partial.join(name);
-            if let Some(lock) = Lock::attempt(&part.with_extension("lock"), Hold::Alone)? {
+            if let Some(lock) = Lock::attempt(&part.with_extension("lock"), Hold::Exclusive)? {
                 freed += fs::metadata(&part).map_or(0, |metadata| metadata.len());
                 match fs::remove_file(&part) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(ImageError::io(&part)(error)),
@@ -84,12 +85,12 @@ impl ImageStore {
 }
 
 impl Part {
-    /// How many bytes are there.
+    /// Returns the number of bytes received.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Whether all bytes are there.
+    /// Whether all bytes have been received.
     pub(super) fn is_long_enough(&self) -> bool {
         self.bytes >= self.of.size()
     }
@@ -107,7 +108,7 @@ impl Part {
         }
     }
 
-    /// The next bytes.
+    /// Appends bytes.
     pub(super) fn write(&mut self, piece: &[u8]) -> Result<(), ImageError> {
         self.bytes += piece.len() as u64;
         if self.bytes > self.of.size() {
@@ -119,13 +120,14 @@ impl Part {
         self.file.write_all(piece).map_err(ImageError::io(&self.path))
     }
 
-    /// Begins from nothing.
+    /// Discards the bytes received so far.
     pub(super) fn restart(&mut self) -> Result<(), ImageError> {
         (self.hash, self.bytes) = (Hash::new(), 0);
         self.file.set_len(0).and_then(|()| self.file.rewind()).map_err(ImageError::io(&self.path))
     }
 
-    /// Makes it a blob of the store, which nobody removes who knows the manifest. What is not what it should be is gone.
+    /// Verifies the blob and moves it into the store, where it is kept as long as its manifest is in use. Deletes it if
+    /// verification fails.
     pub(super) fn finish(self) -> Result<(), ImageError> {
         let found = self.hash.finish()?;
         if found != *self.of.digest() {

@@ -1,6 +1,6 @@
-//! Which image of several is for this machine, and configurations that leave out what most have.
+//! Selects this machine's image from a multi-platform index, and parses configurations that omit the usual fields.
 //!
-//! Pure. Called by `load`, `remote` and the store.
+//! Does no I/O. Called by `load`, `remote` and the store.
 
 use oci_spec::image::{Arch, Descriptor, Digest, ImageConfiguration, ImageIndex, MediaType, Os};
 use phalanx_sys::errors::Cause;
@@ -8,11 +8,11 @@ use serde_json::{Map, Value, json};
 
 use super::ImageError;
 
-/// Entries without a platform that are looked into.
-const UNSAID_MAX: usize = 16;
+/// The maximum number of entries without a platform to inspect.
+const NO_PLATFORM_MAX: usize = 16;
 
-/// The entries of an index that may be for this machine, the likeliest first. One without a platform is for what its configuration says, as for
-/// containerd.
+/// Returns the entries of an index that may match this machine, best first. As in containerd, the configuration decides
+/// for an entry without a platform.
 pub(super) fn candidates(index: &ImageIndex) -> impl Iterator<Item = &Descriptor> {
     let single = || index.manifests().iter().filter(|one| !is_index(one.media_type()));
     let rank = |one: &&Descriptor| {
@@ -20,11 +20,12 @@ pub(super) fn candidates(index: &ImageIndex) -> impl Iterator<Item = &Descriptor
         rank(&Arch::default().to_string(), &of.architecture().to_string(), of.variant().as_deref())
     };
     let ours = single().filter_map(|one| Some((rank(&one)?, one))).min_by_key(|(rank, _)| *rank).map(|(_, one)| one);
-    ours.into_iter().chain(single().filter(|one| one.platform().is_none()).take(UNSAID_MAX))
+    ours.into_iter().chain(single().filter(|one| one.platform().is_none()).take(NO_PLATFORM_MAX))
 }
 
-/// How well a machine runs what is for an architecture and a variant of it, 0 the best, as containerd has it: 32-bit programs on 64 bits, too,
-/// and never what may need more than each machine of its kind has. `None`: not at all.
+/// Ranks an architecture and variant for a machine as containerd does, with 0 as the best. 32-bit images match 64-bit
+/// machines. A variant that needs more than the architecture's baseline never matches. Returns `None` if there is no
+/// match.
 fn rank(machine: &str, architecture: &str, variant: Option<&str>) -> Option<usize> {
     let (architecture, usual) = match architecture {
         "x86_64" | "x86-64" => ("amd64", "v1"),
@@ -47,13 +48,13 @@ fn rank(machine: &str, architecture: &str, variant: Option<&str>) -> Option<usiz
     known.iter().position(|one| *one == (architecture, variant))
 }
 
-/// Whether a configuration is of an image for this machine.
+/// Whether an image configuration matches this machine.
 pub(super) fn is_ours(config: &ImageConfiguration) -> bool {
     let (machine, architecture) = (Arch::default().to_string(), config.architecture().to_string());
     *config.os() == Os::default() && rank(&machine, &architecture, config.variant().as_deref()).is_some()
 }
 
-/// There is none for this machine in an index.
+/// The error for an index that has no image for this machine.
 pub(super) fn not_ours(index: &ImageIndex, digest: &Digest) -> ImageError {
     let platforms = index.manifests().iter().filter_map(|manifest| manifest.platform().as_ref());
     let mut there: Vec<String> = platforms
@@ -61,11 +62,11 @@ pub(super) fn not_ours(index: &ImageIndex, digest: &Digest) -> ImageError {
             let variant = of.variant().as_ref().map(|variant| format!("/{variant}")).unwrap_or_default();
             format!("{}/{}{variant}", of.os(), of.architecture())
         })
-        // Notes on how the others were built.
+        // Skip build attestations.
         .filter(|of| of != "unknown/unknown")
         .collect();
     there.dedup();
-    let there = if there.is_empty() { "nothing that it names".to_owned() } else { there.join(", ") };
+    let there = if there.is_empty() { "unnamed platforms".to_owned() } else { there.join(", ") };
     let (os, arch) = (Os::default(), Arch::default());
     ImageError::Unsupported(format!("{digest} is not for {os}/{arch} but for {there}"))
 }
@@ -78,7 +79,8 @@ pub(super) fn is_index(media_type: &MediaType) -> bool {
     }
 }
 
-/// A configuration as it is written. What is `null` is not there, and one that names no system is for this one: some tools write such.
+/// Parses a configuration leniently, as some tools require: `null` counts as absent, and a missing platform means this
+/// machine's.
 pub(super) fn configuration(written: &[u8]) -> Result<ImageConfiguration, Cause> {
     let mut all: Map<String, Value> = serde_json::from_slice(written)?;
     all.values_mut().for_each(without_nulls);

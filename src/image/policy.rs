@@ -1,19 +1,21 @@
-//! Which images may run on this machine: `policy.yaml` in the directory of images. Without the file all may.
+//! The image policy, `policy.yaml` in the image directory. It decides which images may run on this machine. Without the
+//! file, all images may run.
 //!
 //! ```yaml
-//! rules:                                 # the first that fits an image counts; one that none fits is refused
-//!   - images: [registry.example/team/*]  # registry and repository; `*` stands for a part or, at the end, for all that follows
-//!     digest: true                       # only by digest, not by a tag that may move
-//!     signedBy:                          # cosign's signature, by one of these keys
+//! rules:                                 # the first matching rule applies; an image that matches none is rejected
+//!   - images: [registry.example/team/*]  # registry and repository; `*` is one component, or at the end any suffix
+//!     digest: true                       # must be referenced by digest, not by a mutable tag
+//!     signedBy:                          # must have a cosign signature by one of these keys
 //!       - |
 //!         -----BEGIN PUBLIC KEY-----
 //!         ...
 //!     vulnerabilities: {refuse: high}    # see `scan::gate`
 //!   - images: [docker.io/library/*]
 //!   - images: ["*"]
-//!     refuse: ask the platform team      # the reason that the pod is given
+//!     refuse: ask the platform team      # the reason reported on the pod
 //! ```
-//! Pure but for reading the file, which is read for each image, so that a change counts at once. Called by `service` and `pull`.
+//! The file is read again for each image, so changes apply immediately. There is no other I/O. Called by `service` and
+//! `pull`.
 
 use std::io;
 use std::path::Path;
@@ -48,7 +50,7 @@ struct Written {
     refuse: Option<String>,
 }
 
-/// With nothing behind its name a list is a mistake here: as an empty one it would let in what somebody has meant to keep out.
+/// Rejects a key without a value. Treating it as an empty list would allow images that the author meant to exclude.
 fn listed<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
     Option::deserialize(from)?.ok_or_else(|| de::Error::invalid_type(Unexpected::Unit, &"a list"))
 }
@@ -61,26 +63,26 @@ struct Rule {
     refuse: Option<String>,
 }
 
-/// What the file says; `None`: there is none.
+/// The policy's rules, or `None` if there is no policy file.
 #[derive(Debug, Default)]
 pub(super) struct Policy(Option<Vec<Rule>>);
 
-/// What an image needs beside its name.
+/// The requirements that an image must meet in addition to its name.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Needs {
     pub signers: Signers,
     pub gate: Option<Gate>,
 }
 
-/// What others have attached to an image in its registry.
+/// The signatures and reports that are attached to an image in its registry.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Attached {
     pub signatures: Vec<Signature>,
-    /// Of scanners, as they are written.
+    /// Scanner reports, unparsed.
     pub reports: Vec<String>,
 }
 
-/// The keys of which one must have signed an image; none: nobody need.
+/// The trusted keys, one of which must have signed the image. If empty, no signature is required.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Signers(Vec<PublicKey>);
 
@@ -107,10 +109,10 @@ impl Policy {
         rules.collect::<Result<_, _>>().map(|rules| Self(Some(rules))).map_err(wrong)
     }
 
-    /// What an image needs beside its name.
+    /// Finds the rule for an image and returns its further requirements.
     ///
     /// # Errors
-    /// [`ImageError::Refused`]: it may not run.
+    /// [`ImageError::Refused`] if the image may not run.
     pub(super) fn judge(&self, image: &Reference) -> Result<Needs, ImageError> {
         let Some(rules) = &self.0 else { return Ok(Needs::default()) };
         let name = format!("{}/{}", image.registry(), image.repository());
@@ -127,36 +129,36 @@ impl Policy {
 }
 
 impl Signers {
-    /// Whether nobody need sign.
+    /// Whether no signature is required.
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether one has signed an image, which may be known by several digests.
+    /// Whether one of the keys has signed any of an image's digests.
     pub(super) fn have_signed(&self, signatures: &[Signature], digests: &[&Digest]) -> bool {
         self.0.iter().any(|key| signatures.iter().any(|signature| key.has_signed(signature, digests)))
     }
 }
 
-/// Whether a pattern is for a repository, part by part: `*` never reaches into another host.
+/// Matches a pattern against a repository, component by component, so that `*` cannot match a different host.
 fn fits(pattern: &str, name: &str) -> bool {
     let (mut parts, mut names) = (pattern.split('/').peekable(), name.split('/'));
     loop {
         match (parts.next(), names.next()) {
             (None, None) => return true,
             (Some("*"), Some(_)) if parts.peek().is_none() => return true,
-            (Some(part), Some(name)) if part_fits(part, name) => {}
+            (Some(part), Some(name)) if label_matches(part, name) => {}
             _ => return false,
         }
     }
 }
 
-fn part_fits(pattern: &str, name: &str) -> bool {
+fn label_matches(pattern: &str, name: &str) -> bool {
     match pattern.split_once('*') {
         None => pattern == name,
         Some((begin, rest)) => name.strip_prefix(begin).is_some_and(|name| {
             let ends = name.char_indices().map(|(at, _)| at).chain([name.len()]);
-            ends.into_iter().any(|at| part_fits(rest, &name[at..]))
+            ends.into_iter().any(|at| label_matches(rest, &name[at..]))
         }),
     }
 }

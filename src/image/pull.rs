@@ -1,7 +1,8 @@
-//! Images out of registries: what a name stands for, then all that is missing here, several layers at once, each held against its digest.
+//! Pulls an image from a registry: resolves the name, then downloads the missing layers in parallel and verifies their
+//! digests.
 //!
-//! A connection that breaks costs what was on the wire: a layer goes on where it ended, also after this process was killed, and also with
-//! another mirror. Must never send credentials to a registry that they are not for. Called by `service`.
+//! A broken connection loses only the bytes in flight. A layer download resumes where it stopped, even after the
+//! process was killed or with another mirror. Credentials are sent only to their own registry. Called by `service`.
 
 use std::sync::Arc;
 
@@ -16,23 +17,23 @@ use super::remote::Remote;
 use super::service::blocking;
 use super::{Credentials, Image, ImageError, ImageStore, Use, reference};
 
-/// Layers of an image that are fetched at once; the others wait.
+/// The maximum number of an image's layers that are downloaded concurrently.
 const LAYERS_AT_ONCE: usize = 3;
 
-/// How far a pull is.
+/// The progress of a pull.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Bytes of layers that are here, as they are packed.
+    /// The compressed layer bytes that are present.
     pub bytes: u64,
-    /// Bytes of all layers; 0 until the registry has said so.
+    /// The compressed size of all layers, or 0 until the manifest has arrived.
     pub bytes_total: u64,
-    /// Layers that are unpacked.
+    /// The number of unpacked layers.
     pub layers: usize,
-    /// All layers.
+    /// The total number of layers.
     pub layers_total: usize,
 }
 
-/// Whom to tell how far a pull is: often, from any thread, and quickly done.
+/// A progress callback for a pull. It is called often and from any thread, so it must return quickly.
 #[derive(Clone, Default)]
 pub struct Meter {
     now: Arc<Mutex<Progress>>,
@@ -40,7 +41,7 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// Tells a function.
+    /// Creates a meter that calls the given function.
     pub fn new(tell: impl Fn(Progress) + Send + Sync + 'static) -> Self {
         Self { tell: Some(Arc::new(tell)), ..Self::default() }
     }
@@ -63,27 +64,27 @@ impl std::fmt::Debug for Meter {
     }
 }
 
-/// An image that is wanted from whatever registry has it.
+/// A pull of one image from any registry that has it.
 pub(super) struct Pull<'a> {
     pub store: &'a ImageStore,
-    /// Full.
+    /// The full name.
     pub name: &'a str,
     pub credentials: &'a [Credentials],
     pub needs: &'a Needs,
-    /// What has the name now.
+    /// The local image that currently has the name.
     pub known: Option<Image>,
     pub meter: &'a Meter,
 }
 
 impl Pull<'_> {
-    /// Fetches the image, unpacks it and gives it its name.
+    /// Downloads, unpacks and names the image.
     pub(super) async fn run(&self) -> Result<(Image, Use), ImageError> {
         anywhere(self.store, self.name, self.credentials, async |remote| self.from(&remote).await).await
     }
 
     async fn from(&self, remote: &Remote) -> Result<(Image, Use), Failure> {
         if let Some(known) = &self.known
-            && remote.still_means(known).await?
+            && remote.still_resolves_to(known).await?
             && let Some(used) = self.confirm(remote, known).await?
         {
             return Ok((known.clone(), used));
@@ -94,7 +95,7 @@ impl Pull<'_> {
         let layers_total = image.manifest.layers().len();
         self.meter.change(|now| *now = Progress { bytes_total: total, layers_total, ..Progress::default() });
         let (store, digest) = (self.store.clone(), image.digest.clone());
-        // From here on nobody removes what has come.
+        // From here on, garbage collection keeps the downloaded blobs.
         let used = blocking(move || {
             let locked = store.lock()?;
             for (of, bytes) in &documents {
@@ -130,7 +131,7 @@ impl Pull<'_> {
         Ok((image, used))
     }
 
-    /// Begins to use what is here and is still what the name stands for.
+    /// Marks the local image as in use if the name still resolves to it.
     async fn confirm(&self, remote: &Remote, known: &Image) -> Result<Option<Use>, Failure> {
         let attached = check(remote, known, self.name, self.needs).await?;
         let (store, name, digest) = (self.store.clone(), self.name.to_owned(), known.digest.clone());
@@ -146,7 +147,7 @@ impl Pull<'_> {
     }
 }
 
-/// Does something with the first registry, as the first user, where it can be done.
+/// Runs `work` with each endpoint and each matching set of credentials until one succeeds.
 pub(super) async fn anywhere<T>(
     store: &ImageStore,
     name: &str,
@@ -157,7 +158,7 @@ pub(super) async fn anywhere<T>(
     let (here, wanted) = (store.clone(), image.clone());
     let (endpoints, unused) = blocking(move || {
         let registries = Registries::read(here.root())?;
-        if let Some(news) = registries.news(&here.told) {
+        if let Some(news) = registries.news(&here.last_warned) {
             tracing::warn!("{news}");
         }
         Ok((registries.endpoints(wanted.registry(), wanted.repository())?, registries.unused()))
@@ -179,8 +180,8 @@ pub(super) async fn anywhere<T>(
             };
             match tried {
                 Ok(done) => return Ok(done),
-                Err(Failure::Here(error)) => return Err(error),
-                Err(Failure::There { why, .. }) => {
+                Err(Failure::Local(error)) => return Err(error),
+                Err(Failure::Registry { why, .. }) => {
                     let why = format!("{}: {why}", endpoint.host);
                     if !failures.contains(&why) {
                         failures.push(why);
@@ -189,19 +190,19 @@ pub(super) async fn anywhere<T>(
             }
         }
     }
-    // It may be what is missing.
+    // An ignored setting may be the cause.
     failures.extend(unused);
     Err(ImageError::Pull { image: name.to_owned(), why: failures.join("; ") })
 }
 
-/// What is attached to an image, by which it is judged from now on. The signatures are judged at once.
+/// Fetches an image's signatures and reports for later policy checks, and verifies the signatures immediately.
 pub(super) async fn check(remote: &Remote, image: &Image, name: &str, needs: &Needs) -> Result<Attached, Failure> {
     let digests: Vec<&Digest> = image.indexes.iter().chain([&image.digest]).collect();
     let attached = remote.attached(&digests, needs).await?;
     if !needs.signers.is_empty() && !needs.signers.have_signed(&attached.signatures, &digests) {
         let why = match attached.signatures.len() {
             0 => "it has no signature".to_owned(),
-            count => format!("none of its {count} signatures is by a key of the policy"),
+            count => format!("none of its {count} signatures is by a trusted key"),
         };
         return Err(ImageError::Unsigned { image: name.to_owned(), why }.into());
     }

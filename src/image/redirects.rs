@@ -9,18 +9,18 @@ use reqwest::{Method, RequestBuilder, Response, Url};
 /// As many as Go's client follows.
 const REDIRECTS_MAX: usize = 10;
 
-/// Why a request has no final response.
+/// The reason why a request has no final response.
 #[derive(Debug, thiserror::Error)]
 pub enum SendError {
     #[error(transparent)]
     Http(#[from] reqwest::Error),
-    /// A redirect is not followed, for this reason.
+    /// A redirect was rejected for this reason.
     #[error("{0}")]
     Redirect(String),
 }
 
-/// Sends a request and follows its redirects. `Authorization` is dropped for good once a redirect changes the scheme, the host or the port.
-/// `allow` is given the first URL and the next one, and may reject the redirect.
+/// Sends a request and follows its redirects. `Authorization` is dropped permanently once a redirect changes the
+/// scheme, the host or the port. `allow` receives the first URL and the next one, and may reject the redirect.
 ///
 /// # Errors
 /// A request fails, `allow` rejects a redirect, or there are too many.
@@ -56,7 +56,7 @@ pub fn anywhere(_first: &Url, _next: &Url) -> Result<(), String> {
     Ok(())
 }
 
-/// Where a response redirects to, if it does.
+/// Returns the target of a redirect response.
 fn location(response: &Response) -> Option<Url> {
     let is_redirect = matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308);
     let location = response.headers().get(LOCATION).filter(|_| is_redirect)?;

@@ -1,11 +1,12 @@
-//! What others have attached to an image in its registry: signatures and scan reports, for the policy to judge.
+//! Fetches the signatures and scan reports that are attached to an image in its registry, for the policy to evaluate.
 //!
 //! ```text
-//! referrers of the image, page by page ─┬─▶ signatures of cosign, from version 3 in bundles
-//!   or, without that API, a tag         ├─▶ reports of scanners
-//! the tag `sha256-<hex>.sig` ───────────┘   (signatures of cosign before version 3)
+//! the image's referrers, page by page ─┬─▶ cosign signatures (in bundles since version 3)
+//!   or, without that API, a tag        ├─▶ scanner reports
+//! the tag `sha256-<hex>.sig` ──────────┘   (cosign signatures before version 3)
 //! ```
-//! Must never judge anything, nor pass over what a registry that is out of order may have. Called by `pull` and `vet`.
+//! This module makes no policy decisions. A server error is never treated as an absent attachment. Called by `pull` and
+//! `external_policy`.
 
 use std::collections::BTreeMap;
 
@@ -16,32 +17,33 @@ use reqwest::header::LINK;
 use serde::Deserialize;
 
 use super::DOCUMENT_BYTES_MAX;
-use super::access::Question;
+use super::access::RegistryRequest;
 use super::failure::{Failure, body, if_any};
 use super::policy::{Attached, Needs};
 use super::remote::{DOCUMENT_TRIES_MAX, INDEX, Remote};
 use super::signature::{Bundle, SIGNED, Signature};
 
-/// Signatures and reports of an image that are looked at, each.
+/// The maximum number of signatures, and of reports, to examine per image.
 const ATTACHED_MAX: usize = 32;
-/// Pages of a list that are read.
+/// The maximum number of referrer pages to read.
 const PAGES_MAX: usize = 64;
-/// Most bytes of a scan report.
+/// The maximum size of a scan report.
 const REPORT_BYTES_MAX: u64 = 32 << 20;
 
-/// Where cosign keeps a signature before version 3: in a layer of this type, with this annotation; found by a tag or as a referrer of this type.
+/// Before version 3, cosign stores a signature in an annotation of a layer with this media type. It is found through a
+/// tag or as a referrer.
 pub(super) const SIGNED_TEXT: &str = "application/vnd.dev.cosign.simplesigning.v1+json";
 pub(super) const SIGNATURE: &str = "dev.cosignproject.cosign/signature";
 pub(super) const SIGNATURE_ARTIFACT: &str = "application/vnd.dev.cosign.artifact.sig.v1+json";
-/// How the type of a bundle begins, both as an artifact and as its only layer; its version follows (cosign's bundle specification).
+/// The prefix of a bundle's artifact type and layer media type. A version follows it (cosign's bundle specification).
 pub(super) const BUNDLE: &str = "application/vnd.dev.sigstore.bundle";
-/// What a bundle's entry may say of it: what kind it is, and of what statement.
+/// Optional annotations of a bundle's entry: its content kind and its predicate type.
 const BUNDLE_CONTENT: &str = "dev.sigstore.bundle.content";
 pub(super) const BUNDLE_PREDICATE: &str = "dev.sigstore.bundle.predicateType";
-/// What scanners call their reports, both as an artifact and as its only layer.
+/// The artifact types and layer media types of scanner reports.
 const REPORTS: [&str; 2] = ["application/vnd.cyclonedx+json", "application/sarif+json"];
 
-/// A list of referrers. An empty one is `null` to some.
+/// A page of referrers. Some registries write an empty list as `null`.
 #[derive(Deserialize)]
 struct Page {
     manifests: Option<Vec<Referrer>>,
@@ -59,10 +61,10 @@ impl Referrer {
     fn is_needed(&self, needs: &Needs) -> bool {
         let kind = self.artifact_type.as_deref().unwrap_or_default();
         let note = |name: &str| self.annotations.as_ref().and_then(|all| all.get(name));
-        // Some versions of cosign give no type of their own: the annotation tells.
+        // Some cosign versions set no specific artifact type, so check the annotation too.
         let is_bundle = kind.starts_with(BUNDLE) || note(BUNDLE_CONTENT).is_some();
         let is_signature = match is_bundle {
-            // All others are statements about the image, such as where it was built.
+            // Other predicates are attestations, such as build provenance.
             true => note(BUNDLE_PREDICATE).is_none_or(|predicate| predicate == SIGNED),
             false => kind == SIGNATURE_ARTIFACT,
         };
@@ -71,7 +73,7 @@ impl Referrer {
 }
 
 impl Remote {
-    /// What the policy needs of all that others have attached to these digests.
+    /// Fetches the attachments of these digests that the policy needs.
     pub(super) async fn attached(&self, digests: &[&Digest], needs: &Needs) -> Result<Attached, Failure> {
         let mut attached = Attached::default();
         if needs.signers.is_empty() && needs.gate.is_none() {
@@ -85,7 +87,7 @@ impl Remote {
             }
             let referrers = self.referrers(digest).await?;
             for referrer in referrers.into_iter().filter(|one| one.is_needed(needs)).take(2 * ATTACHED_MAX) {
-                // A list may name what has been deleted since.
+                // The list may name a manifest that has since been deleted.
                 if let Some((manifest, _)) =
                     if_any(self.manifest(&self.image.clone_with_digest(referrer.digest)).await)?
                 {
@@ -96,7 +98,7 @@ impl Remote {
         Ok(attached)
     }
 
-    /// The tag that stands for a digest.
+    /// Returns the fallback tag for a digest.
     fn tagged(&self, digest: &Digest, suffix: &str) -> Reference {
         let (registry, repository) = (self.image.registry().to_owned(), self.image.repository().to_owned());
         let tag = format!("{}-{}{suffix}", digest.algorithm(), digest.digest());
@@ -107,15 +109,15 @@ impl Remote {
         tagged
     }
 
-    /// All that refers to a digest (OCI distribution specification, listing referrers).
+    /// Lists the referrers of a digest (OCI distribution specification, "Listing Referrers").
     async fn referrers(&self, digest: &Digest) -> Result<Vec<Referrer>, Failure> {
         let mut next = Some(self.path("referrers", digest));
         let mut all = vec![];
         for _ in 0..PAGES_MAX {
             let Some(path) = next else { break };
-            let Some((page, after)) = self.repeatedly(DOCUMENT_TRIES_MAX, async || self.page(&path).await).await?
+            let Some((page, after)) = self.with_retries(DOCUMENT_TRIES_MAX, async || self.page(&path).await).await?
             else {
-                // Without the API, whoever attaches something keeps the list under a tag.
+                // Without the referrers API, clients maintain the list under a tag.
                 let list = if_any(self.manifest(&self.tagged(digest, "")).await)?;
                 let list = list.and_then(|(list, _)| serde_json::from_slice::<Page>(&list).ok());
                 all.extend(list.and_then(|page| page.manifests).unwrap_or_default());
@@ -127,19 +129,19 @@ impl Remote {
         Ok(all)
     }
 
-    /// A part of the list, and where the next is. `None`: the registry does not know of such lists.
+    /// Fetches one page and the path of the next. Returns `None` if the registry lacks the referrers API.
     async fn page(&self, path: &str) -> Result<Option<(Page, Option<String>)>, Failure> {
-        let question = Question { method: Method::GET, path, accept: INDEX, from: None };
+        let question = RegistryRequest { method: Method::GET, path, accept: INDEX, from: None };
         let answer = self.access.ask(&question).await?;
         match answer.status().as_u16() {
             200 => {}
-            // It knows no such question.
+            // Not implemented.
             501 => return Ok(None),
-            401 | 403 | 408 | 429 | 500.. => return Err(self.access.why_not(answer).await),
+            401 | 403 | 408 | 429 | 500.. => return Err(self.access.failure_of(answer).await),
             _ => return Ok(None),
         }
         let mut links = answer.headers().get_all(LINK).iter().filter_map(|link| link.to_str().ok());
-        // With the path alone: what a registry calls itself behind a proxy is not always where it can be asked.
+        // Use only the path: behind a proxy, the host in the link may be unreachable.
         let next = links.find_map(next_of).and_then(|link| answer.url().join(link).ok());
         // Appended to the registry's address, the path of `x:@other.example` would name another host.
         let next = next.filter(|url| url.path().starts_with('/'));
@@ -147,11 +149,11 @@ impl Remote {
             Some(query) => format!("{}?{query}", url.path()),
             None => url.path().to_owned(),
         });
-        // Some answer everything with a page for people.
+        // Some servers answer every request with an HTML page.
         Ok(serde_json::from_slice(&body(answer, DOCUMENT_BYTES_MAX).await?).ok().map(|page| (page, next)))
     }
 
-    /// Adds the signatures and reports of an artifact that is attached to this digest. Whatever else may be in it is neither.
+    /// Adds the signatures and reports of an artifact that is attached to the digest `to`. Other layers are ignored.
     async fn add(&self, manifest: &[u8], to: &Digest, attached: &mut Attached) -> Result<(), Failure> {
         let Ok(manifest) = serde_json::from_slice::<ImageManifest>(manifest) else { return Ok(()) };
         for layer in manifest.layers() {

@@ -1,10 +1,10 @@
-//! Where images of a registry are fetched from: `registries.yaml` in the directory of images, in the form that k3s has made known.
+//! Registry mirrors, credentials and TLS settings: `registries.yaml` in the image directory, in the format of k3s.
 //!
 //! ```yaml
 //! mirrors:                            # tried in this order, then the registry itself
 //!   docker.io:
 //!     endpoint: ["https://mirror.example:5000", "http://10.0.0.1:5000"]
-//!     rewrite: {"^library/(.*)": "hub/$1"}     # what repositories are called there
+//!     rewrite: {"^library/(.*)": "hub/$1"}     # repository names on the mirror
 //!   "*":                              # every registry that has no entry of its own
 //!     endpoint: ["https://cache.example"]
 //! configs:                            # by host and port
@@ -12,8 +12,9 @@
 //!     auth: {username: me, password: secret}
 //!     tls: {ca_file: /etc/ssl/own.pem, insecure_skip_verify: false}
 //! ```
-//! A registry on this machine (`localhost`, `127.0.0.1`) is spoken to without TLS, unless an endpoint says otherwise. What k3s knows and nobody here
-//! does is passed over with a warning, once for each state of the file, and all else refused. Called by `pull`.
+//! A registry on this machine (`localhost`, `127.0.0.1`) is accessed without TLS, unless an endpoint specifies
+//! otherwise. Settings that only k3s supports are ignored, with one warning per version of the file. Any other unknown
+//! setting is an error. Called by `pull`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -30,14 +31,14 @@ use super::{Credentials, ImageError};
 
 const FILE: &str = "registries.yaml";
 
-/// All of the file.
+/// The parsed file.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Registries {
-    /// Its name, for people.
+    /// The file name, for messages.
     #[serde(skip)]
     file: String,
-    /// By which its text is known again.
+    /// A hash of the file's text, to detect changes.
     #[serde(skip)]
     hash: u64,
     #[serde(default)]
@@ -52,7 +53,8 @@ pub(super) struct Registries {
 struct Mirror {
     #[serde(default)]
     endpoint: Vec<String>,
-    /// Regular expressions, and what takes the place of what they find. One that changes nothing leaves that to the next; k3s has them in no order.
+    /// Regular expressions and their replacements. The first one that changes the name applies. k3s does not define
+    /// their order.
     #[serde(default)]
     rewrite: BTreeMap<String, String>,
 }
@@ -95,24 +97,24 @@ struct Tls {
 /// A server that may have an image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Endpoint {
-    /// With its port, if it is not the usual one.
+    /// The host, with the port unless that is the default.
     pub host: String,
     /// Without TLS.
     pub plain: bool,
-    /// It speaks for another registry.
+    /// Whether this is a mirror of another registry.
     pub mirror: bool,
-    /// What it calls the repository, if that is something else.
+    /// The rewritten repository name, if it differs.
     pub repository: Option<String>,
-    /// Certificates that it may be signed by, beside those that this machine trusts; PEM.
+    /// CA certificates in PEM, trusted in addition to the machine's.
     pub authorities: Option<Vec<u8>>,
-    /// Whoever answers is believed to be it.
+    /// Skips verification of the server's certificate.
     pub unverified: bool,
-    /// What the file says; pull secrets come first.
+    /// Credentials from the file. Pull secrets are tried first.
     pub credentials: Option<Credentials>,
 }
 
 impl Registries {
-    /// What the file in a directory says; nothing if there is none.
+    /// Reads the file in a directory. A missing file yields an empty configuration.
     pub(super) fn read(dir: &Path) -> Result<Self, ImageError> {
         let path = dir.join(FILE);
         match phalanx_yaml::file(&path) {
@@ -131,7 +133,7 @@ impl Registries {
         Ok(Self { file: file.into(), hash, ..parsed })
     }
 
-    /// What of the file means nothing here, though k3s knows it.
+    /// Returns a warning about the k3s settings that are ignored, if there are any.
     pub(super) fn unused(&self) -> Option<String> {
         let mut names: Vec<String> = self.auths.iter().map(|_| "auths".to_owned()).collect();
         for (host, Config { auth, tls }) in &self.configs {
@@ -145,16 +147,17 @@ impl Registries {
             ];
             names.extend(fields.iter().filter(|of| of.1.is_some()).map(|of| format!("configs.{host}{}", of.0)));
         }
-        let told = || format!("{}: passed over, since only k3s knows it: {}", self.file, names.join(", "));
-        (!names.is_empty()).then(told)
+        let warning = || format!("{}: ignoring settings that only k3s supports: {}", self.file, names.join(", "));
+        (!names.is_empty()).then(warning)
     }
 
-    /// The same for the log, unless that was told already of a file with this text. `told` is the one that it was told of last.
-    pub(super) fn news(&self, told: &AtomicU64) -> Option<String> {
-        (told.swap(self.hash, Ordering::Relaxed) != self.hash).then(|| self.unused()).flatten()
+    /// Like [`Self::unused`], but returns `None` if the warning was already logged for this text. `last_warned` holds the hash
+    /// of the last text logged.
+    pub(super) fn news(&self, last_warned: &AtomicU64) -> Option<String> {
+        (last_warned.swap(self.hash, Ordering::Relaxed) != self.hash).then(|| self.unused()).flatten()
     }
 
-    /// Where a repository of a registry may be had, in the order to ask. Reads files.
+    /// Returns the endpoints for a repository, in the order to try them. Reads files.
     pub(super) fn endpoints(&self, registry: &str, repository: &str) -> Result<Vec<Endpoint>, ImageError> {
         let mirror = self.mirrors.get(registry).or_else(|| self.mirrors.get("*"));
         let mut asked: Vec<(String, bool)> =
@@ -198,14 +201,14 @@ impl Registries {
 }
 
 impl Mirror {
-    /// What a repository is called there, if that is something else.
+    /// Returns the rewritten repository name, if it differs.
     fn rewritten(&self, repository: &str) -> Result<Option<String>, String> {
         for (pattern, by) in &self.rewrite {
             let pattern = Regex::new(pattern).map_err(|error| {
-                // The lines before the last show where in the expression.
+                // Keep only the last line. The earlier ones point at the position in the expression.
                 let why = error.to_string();
                 let why = why.lines().next_back().unwrap_or_default().trim_start_matches("error: ");
-                format!("rewrite: `{pattern}` is no regular expression: {why}")
+                format!("rewrite: `{pattern}` is not a valid regular expression: {why}")
             })?;
             let there = pattern.replace_all(repository, by);
             if there != repository {
@@ -216,10 +219,11 @@ impl Mirror {
     }
 }
 
-/// Host and port of a URL, and whether it is without TLS. Where it does not say so, only a port of this machine is, as for containerd.
+/// Returns the host and port of a URL, and whether it is plain HTTP. As in containerd, a URL without a scheme is plain
+/// HTTP only for a local port.
 fn address(url: &str) -> Result<(String, bool), String> {
     let (scheme, rest) = url.split_once("://").map_or((None, url), |(scheme, rest)| (Some(scheme), rest));
-    // Every registry's protocol begins there.
+    // Accept the API root, which is the same for every registry.
     let host = rest.trim_end_matches('/');
     let host = host.strip_suffix("/v2").unwrap_or(host);
     let plain = match scheme {
@@ -229,7 +233,7 @@ fn address(url: &str) -> Result<(String, bool), String> {
         Some(_) => return Err(format!("`{url}` does not begin with https:// or http://")),
     };
     match host.is_empty() || host.contains(['/', '?', '#', '@']) || host.contains(char::is_whitespace) {
-        true => Err(format!("`{url}` is more than a host and a port")),
+        true => Err(format!("`{url}` must contain only a host and a port")),
         false => Ok((host.to_owned(), plain)),
     }
 }
@@ -240,7 +244,7 @@ fn is_local(registry: &str) -> bool {
         || host.parse().is_ok_and(|address: std::net::IpAddr| address.to_canonical().is_loopback())
 }
 
-/// A host without its port, and without the brackets of an address of IPv6.
+/// Splits off the port, and removes the brackets of an IPv6 address.
 pub(super) fn port_of(host: &str) -> (&str, Option<&str>) {
     match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((address, port)) => (address, port.strip_prefix(':')),
@@ -308,25 +312,25 @@ configs:
         assert_eq!(hosts(&some, "docker.io"), [&[plain][..], &others, &["docker.io".to_owned()]].concat());
         let fields = "configs.*, configs.cache.example:5000.auth.auth, configs.cache.example:5000.tls.cert_file, \
                       configs.cache.example:5000.tls.key_file";
-        assert_eq!(some.unused(), Some(format!("f: passed over, since only k3s knows it: {fields}")));
+        assert_eq!(some.unused(), Some(format!("f: ignoring settings that only k3s supports: {fields}")));
         assert_eq!(Registries::default().unused(), None);
 
         let missing = some.endpoints("r.example", "library/web").expect_err("no such file").to_string();
         assert!(missing.starts_with("f: configs.r.example.tls.ca_file: /does/not/exist: "), "{missing}");
         let wrong = Registries::parse("f", "mirrors: {'*': {rewrite: {'^(': x}}}").expect("YAML");
         let wrong = wrong.endpoints("docker.io", "library/web").expect_err("what does it mean?").to_string();
-        assert_eq!(wrong, "f: rewrite: `^(` is no regular expression: unclosed group");
+        assert_eq!(wrong, "f: rewrite: `^(` is not a valid regular expression: unclosed group");
     }
 
     #[test]
     fn the_log_is_told_once_for_each_state_of_the_file() {
-        let told = AtomicU64::default();
-        let is_news = |text| Registries::parse("f", text).expect("whole").news(&told).is_some();
+        let last_warned = AtomicU64::default();
+        let is_news = |text| Registries::parse("f", text).expect("whole").news(&last_warned).is_some();
         let states = ["auths: {}", "auths: {}", "auths: {a: {}}", "mirrors: {}", "mirrors: {}", "auths: {}"];
         assert_eq!(states.map(is_news), [true, false, true, false, false, true]);
     }
 
-    /// A registry without endpoints is one whose images the nodes of k3s share.
+    /// In k3s, a registry without endpoints is one whose images the nodes share with each other.
     #[test]
     fn a_file_of_k3s_with_empty_sections_is_read_from_any_program() {
         let dir = tempfile::tempdir().expect("a directory");
@@ -349,7 +353,7 @@ configs:
     fn what_is_not_understood_is_refused_in_one_line() {
         for (text, why) in [
             ("mirrors: {a: {endpoint: ['ftp://b']}}", "https://"),
-            ("mirrors: {a: {endpoint: ['https://b/path']}}", "more than a host"),
+            ("mirrors: {a: {endpoint: ['https://b/path']}}", "only a host and a port"),
             ("mirrors: {a: {endpoint: ['https://b'], rewrites: {}}}", "rewrites"),
             ("configs: {a: {tls: {certfile: x}}}", "certfile"),
             ("mirrors: [", ""),

@@ -1,7 +1,9 @@
-//! What the code that runs containers asks of images: the layers of one, ready to be mounted, and kept for as long as they are needed.
+//! The image service for container runtimes. It provides an image's layers ready for mounting, and keeps them for as
+//! long as they are needed.
 //!
-//! Several services, in one process or many, may share a directory: each layer is unpacked once, and nothing is removed that any of them
-//! needs. Must never read or write a file on an async thread. Called by `node` and by `cli::image`.
+//! Several services, in one or more processes, may share a directory. Each layer is unpacked once, and nothing that any
+//! of them needs is removed. File I/O never runs on an async thread. Called by `node` and by the `phalanx image`
+//! command.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -18,103 +20,105 @@ use super::pull::Pull;
 use super::scan::gate::Verdict;
 use super::{Credentials, Image, ImageError, ImageStore, Meter, Use, full_name, reference};
 
-/// Images that are fetched at once, as many as a slow registry cannot hold up.
+/// The maximum number of concurrent pulls. It is high enough that one slow registry does not block all of them.
 const PULLS_AT_ONCE: usize = 4;
 
-/// When an image is fetched although one of its name is here (Kubernetes' `imagePullPolicy`).
+/// When to pull an image (Kubernetes' `imagePullPolicy`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PullPolicy {
-    /// The registry is asked what the name stands for now; only what is not here is fetched.
+    /// Always resolves the name at the registry, and downloads only the missing blobs.
     Always,
-    /// Only if there is none.
+    /// Pulls only if no local image has the name.
     #[default]
     IfNotPresent,
-    /// Not at all.
+    /// Never pulls.
     Never,
 }
 
-/// An image that is wanted.
+/// A request for an image.
 #[derive(Clone, Debug, Default)]
 pub struct PullRequest {
-    /// Its name, as a pod says it.
+    /// The image name from the pod spec.
     pub image: String,
-    /// When to fetch it.
+    /// When to pull the image.
     pub policy: PullPolicy,
-    /// From `imagePullSecrets`, and whatever else the node has. Each is shown only to the registry that it is for.
+    /// Credentials from `imagePullSecrets` and the node. Each is sent only to its own registry.
     pub credentials: Vec<Credentials>,
-    /// Told how far it is, of nothing when it has to wait for its turn and when it begins; never of an image that is here.
+    /// Receives progress. It gets an empty report when the pull is queued and when it starts, and none if the image is
+    /// already present.
     pub meter: Meter,
 }
 
-/// An image whose layers can be mounted. It is not removed while this lives.
+/// An image whose layers can be mounted. The image is not removed while this value exists.
 #[derive(Debug)]
 pub struct ReadyImage {
-    /// Its full name, as it was asked for.
+    /// The full form of the requested name.
     pub name: String,
     /// The digest of its manifest.
     pub digest: String,
-    /// `imageID` of a container's status: repository and digest, by which exactly this image can be had again.
+    /// The `imageID` for a container's status: the repository and digest that identify exactly this image.
     pub id: String,
     /// Directories for overlayfs, the lowest first.
     pub layers: Vec<PathBuf>,
-    /// Of its configuration and layers, packed.
+    /// The size of the configuration and the compressed layers.
     pub bytes: u64,
-    /// What to run, as whom, where.
+    /// The image configuration, with the command, user and working directory.
     pub config: ImageConfiguration,
-    /// What the policy has to say of it, although it may run: for an event.
+    /// A policy warning to report as an event. The image may still run.
     pub warning: Option<String>,
     used: Option<Use>,
 }
 
 impl ReadyImage {
-    /// One that somebody else keeps, and unpacks.
+    /// Describes an image that another runtime stores and unpacks.
     pub fn kept_elsewhere(name: String, digest: String, id: String, bytes: u64, config: ImageConfiguration) -> Self {
         Self { name, digest, id, bytes, layers: Vec::new(), config, warning: None, used: None }
     }
 
-    /// Keeps the image for as long as a directory exists, also when this process has ended: that of the container that runs on it.
+    /// Keeps the image for as long as `dir` exists, even after this process exits. `dir` is the directory of the
+    /// container that runs the image. Does blocking file I/O.
     ///
     /// # Errors
-    /// [`ImageError::Io`], also when there is no such directory. Reads and writes files.
+    /// [`ImageError::Io`], including if the directory does not exist.
     pub fn keep_for(&self, dir: &Path) -> Result<(), ImageError> {
         self.used.as_ref().map_or(Ok(()), |used| used.keep_for(dir))
     }
 }
 
-/// How images are kept.
+/// Image garbage collection settings.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Images are removed when more of the disk than this is full, in percent.
+    /// Collection starts when disk usage exceeds this percentage.
     pub high_percent: u8,
-    /// Then, until no more than this is full.
+    /// Collection stops when disk usage falls to this percentage.
     pub low_percent: u8,
-    /// An image that was used more recently stays.
+    /// An image that was used within this time is kept.
     pub idle_min: Duration,
 }
 
 impl Default for Settings {
-    /// Kubernetes' own: `imageGCHighThresholdPercent`, `imageGCLowThresholdPercent`, `imageMinimumGCAge`.
+    /// The Kubernetes defaults for `imageGCHighThresholdPercent`, `imageGCLowThresholdPercent` and `imageMinimumGCAge`.
     fn default() -> Self {
         Self { high_percent: 85, low_percent: 80, idle_min: Duration::from_secs(120) }
     }
 }
 
 impl Settings {
-    /// Of a disk that is always too full.
+    /// Returns settings that treat the disk as always too full.
     #[must_use]
     pub fn for_all(self) -> Self {
         Self { high_percent: 0, low_percent: 0, ..self }
     }
 }
 
-/// What a collection has removed.
+/// The result of a garbage collection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Collected {
-    /// The names of images that are gone.
+    /// The names of the removed images.
     pub removed: Vec<String>,
-    /// Bytes that are free now and were not before.
+    /// The number of bytes freed.
     pub freed_bytes: u64,
-    /// Bytes that should have been freed, too, but all that is left is in use.
+    /// The number of bytes that could not be freed because the remaining images are in use.
     pub missing_bytes: u64,
 }
 
@@ -126,13 +130,13 @@ pub struct ImageService(Arc<Inner>);
 struct Inner {
     store: ImageStore,
     settings: Settings,
-    /// By full name: whoever fetches an image, or waits until another has.
+    /// A lock per full image name, so that concurrent requests share one pull.
     turns: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
-    /// Of [`PULLS_AT_ONCE`]; whoever finds none left waits.
+    /// Limits concurrent pulls to [`PULLS_AT_ONCE`].
     pulls: Semaphore,
 }
 
-/// Does what would hold up others, elsewhere.
+/// Runs blocking work off the async threads.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ImageError> + Send + 'static,
 ) -> Result<T, ImageError> {
@@ -140,14 +144,14 @@ pub(super) async fn blocking<T: Send + 'static>(
         Ok(done) => done,
         Err(error) => match error.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),
-            // Only as everything ends.
-            Err(_) => Err(ImageError::Unsupported("the images are being closed".into())),
+            // This happens only during runtime shutdown.
+            Err(_) => Err(ImageError::Unsupported("the image service is shutting down".into())),
         },
     }
 }
 
 impl ImageService {
-    /// The images in a directory, which is made if it is missing.
+    /// Opens the image directory, creating it if needed.
     ///
     /// # Errors
     /// [`ImageError::Io`].
@@ -157,12 +161,12 @@ impl ImageService {
         Ok(Self(Arc::new(Inner { store, settings, turns: Mutex::default(), pulls })))
     }
 
-    /// What it is kept in.
+    /// Returns the underlying store.
     pub fn store(&self) -> &ImageStore {
         &self.0.store
     }
 
-    /// The image that a pod asks for, fetched if its policy says so, with all layers unpacked.
+    /// Returns the requested image with all layers unpacked, pulling it if the pull policy requires that.
     ///
     /// # Errors
     /// See [`ImageError::reason`].
@@ -181,7 +185,7 @@ impl ImageService {
                 true => ImageError::NeverPulled(name),
                 false => ImageError::Unsigned {
                     image: name,
-                    why: "it is not here with a signature of the policy, and its pull policy is Never".into(),
+                    why: "it is not present with a signature by a trusted key, and its pull policy is Never".into(),
                 },
             });
         }
@@ -191,10 +195,10 @@ impl ImageService {
         if request.policy != PullPolicy::Always
             && let Some(ready) = self.present(&name, &needs).await?
         {
-            // Whoever had the turn before wanted the same.
+            // The previous lock holder pulled the same image.
             return Ok(ready);
         }
-        // Never closed.
+        // The semaphore is never closed.
         let _pull = self.0.pulls.acquire().await;
         request.meter.change(|_| {});
         let (store, known) = (self.0.store.clone(), name.clone());
@@ -213,7 +217,7 @@ impl ImageService {
         turns.entry(name.to_owned()).or_default().clone()
     }
 
-    /// The image with a full name, if it is here and one of these has signed it.
+    /// Returns the image with this full name if it is present and has any signature that `needs` requires.
     async fn present(&self, name: &str, needs: &Needs) -> Result<Option<ReadyImage>, ImageError> {
         let (store, name, needs) = (self.0.store.clone(), name.to_owned(), needs.clone());
         blocking(move || {
@@ -224,7 +228,7 @@ impl ImageService {
                     return Ok(None);
                 }
                 let used = store.begin_use(&image.digest)?;
-                // Removed meanwhile, or another by now.
+                // The image may have been removed or replaced meanwhile.
                 if store.named(&name)?.is_some_and(|now| now.digest == image.digest) {
                     return ready(&store, name, &image, used, &needs).map(Some);
                 }
@@ -234,17 +238,17 @@ impl ImageService {
         .await
     }
 
-    /// How they are kept.
+    /// Returns the garbage collection settings.
     pub fn settings(&self) -> &Settings {
         &self.0.settings
     }
 
-    /// Where they are kept.
+    /// Returns the image directory.
     pub fn dir(&self) -> &Path {
         self.0.store.root()
     }
 
-    /// Removes every image that nobody needs, but none that was used a moment ago: the machine is short of room.
+    /// Removes every unused image except recently used ones. Call this when the machine is low on disk space.
     ///
     /// # Errors
     /// As [`ImageService::collect`].
@@ -254,7 +258,8 @@ impl ImageService {
         blocking(move || collect(&store, &settings, Disk::of(store.root())?)).await
     }
 
-    /// Removes what nobody needs: always what has no name any more, and images by name when the disk is too full, the longest unused first.
+    /// Collects garbage. Unused data without a name is always removed. If the disk is too full, unused named images are
+    /// removed too, least recently used first.
     ///
     /// # Errors
     /// [`ImageError::Io`]; [`ImageError::Damaged`].
@@ -289,7 +294,7 @@ fn ready(store: &ImageStore, name: String, image: &Image, used: Use, needs: &Nee
     })
 }
 
-/// A disk, in bytes.
+/// The size and usage of a disk, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Disk {
     total: u64,
@@ -306,7 +311,8 @@ impl Disk {
         self.available
     }
 
-    /// How many bytes have to go, as a kubelet counts: none up to the high threshold, and beyond it all down to the low one.
+    /// Returns how many bytes to free, as the kubelet computes it: none up to the high threshold, and above it enough
+    /// to reach the low threshold.
     pub fn excess(self, settings: &Settings) -> u64 {
         let percent = |percent: u8| self.total / 100 * u64::from(100 - percent.min(100));
         match self.available < percent(settings.high_percent) {
@@ -343,7 +349,7 @@ fn collect(store: &ImageStore, settings: &Settings, disk: Disk) -> Result<Collec
                 collected.removed.extend(names);
                 freed += bytes;
             }
-            // Since a moment ago.
+            // The image has just come into use.
             Err(ImageError::InUse(_)) => {}
             Err(error) => return Err(error),
         }

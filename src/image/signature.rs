@@ -1,11 +1,11 @@
-//! Signatures of images in cosign's forms: a small JSON text says which digest is meant, and a key signs the text.
+//! Verifies cosign image signatures. A small JSON payload names the digest, and a key signs the payload.
 //!
 //! ```text
-//! up to version 2   "simple signing": the signature is of the text itself
-//! from version 3    a bundle of Sigstore: the text is a statement of in-toto, signed together with its type (DSSE), or the manifest itself
+//! up to version 2   "simple signing": the signature covers the payload itself
+//! from version 3    a Sigstore bundle: an in-toto statement signed with its type (DSSE), or the signed manifest
 //! ```
-//! Pure: no file, no network. Must never trust a word of a text before its signature holds. Called by `policy`; `pull` fetches what is
-//! checked here.
+//! Does no I/O. Nothing in a payload is trusted before its signature is verified. Called by `policy`, on data that
+//! `pull` fetches.
 
 use std::collections::BTreeMap;
 
@@ -29,40 +29,41 @@ const P256: &str = "1.2.840.10045.3.1.7";
 const P384: &str = "1.3.132.0.34";
 const RSA: &str = "1.2.840.113549.1.1.1";
 const ED: &str = "1.3.101.112";
-/// What the text must say that it is.
+/// The required type of a simple signing payload.
 const TYPE: &str = "cosign container image signature";
-/// What a signed statement is called, and which of them says that an image is signed. Others say how it was built, or what is in it.
+/// The payload type of a statement, and the predicate type that marks an image as signed. Other predicates describe how
+/// it was built or what it contains.
 const STATEMENT: &str = "application/vnd.in-toto+json";
 pub(super) const SIGNED: &str = "https://sigstore.dev/cosign/sign/v1";
 
-/// A key that images may be signed by, with each way in which cosign signs with one of its kind.
+/// A trusted public key, with every algorithm that cosign uses for its key type.
 #[derive(Clone, Debug)]
 pub(super) struct PublicKey(Vec<UnparsedPublicKey<Vec<u8>>>);
 
-/// A text and its signature.
+/// A payload and its signature.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Signature {
-    /// As it was signed, byte by byte.
+    /// The payload, exactly as it was signed.
     pub text: String,
     /// In base64.
     pub signature: String,
-    /// The type of the text, if that is signed with it.
+    /// The payload type, if it is part of the signed message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub payload: Option<String>,
 }
 
-/// What a bundle has for a key to check.
+/// The verifiable content of a bundle.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Bundle {
-    /// Signed texts that say what they are about.
+    /// Signed statements, which name their own subjects.
     Statements(Vec<Signature>),
-    /// A signature, in base64, of whatever the bundle is attached to, byte by byte.
+    /// A base64 signature over the exact bytes of the manifest that the bundle is attached to.
     OfSubject(String),
     /// Neither.
     Other,
 }
 
-/// As much of a bundle as a key needs (Sigstore's `sigstore_bundle.proto`): it has one of these.
+/// The fields of a bundle that verification needs (Sigstore's `sigstore_bundle.proto`). One of them is set.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Written {
@@ -70,7 +71,7 @@ struct Written {
     message_signature: Option<MessageSignature>,
 }
 
-/// The digest beside it is a hint, by which nothing can be trusted.
+/// The digest next to the signature is ignored, because it is only an untrusted hint.
 #[derive(Deserialize)]
 struct MessageSignature {
     signature: String,
@@ -99,7 +100,7 @@ struct Statement {
 
 #[derive(Deserialize)]
 struct Subject {
-    /// By the name of the algorithm.
+    /// Digests by algorithm name.
     digest: BTreeMap<String, String>,
 }
 
@@ -122,7 +123,7 @@ impl Bundle {
 }
 
 impl Signature {
-    /// What was signed.
+    /// Returns the signed message.
     fn message(&self) -> Vec<u8> {
         match &self.payload {
             None => self.text.as_bytes().to_vec(),
@@ -131,7 +132,7 @@ impl Signature {
         }
     }
 
-    /// Whether the text says that one of these digests is signed.
+    /// Whether the payload declares one of these digests as signed.
     fn means(&self, digests: &[&Digest]) -> bool {
         match self.payload.as_deref() {
             None => match serde_json::from_str(&self.text) {
@@ -153,7 +154,7 @@ impl Signature {
     }
 }
 
-/// It has nothing else: a manifest that was signed could else speak for other images.
+/// Unknown fields are rejected. Otherwise a signed manifest could double as a payload for another image.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Text {
@@ -175,16 +176,16 @@ struct Meant {
 }
 
 impl PublicKey {
-    /// A key in PEM, as `cosign generate-key-pair` writes it to `cosign.pub`.
+    /// Parses a PEM key, as `cosign generate-key-pair` writes it to `cosign.pub`.
     pub(super) fn parse(pem: &str) -> Result<Self, String> {
-        let wrong = || "a key must be a `PUBLIC KEY` in PEM, of ECDSA P-256 or P-384, RSA or Ed25519".to_owned();
+        let wrong = || "a key must be a PEM `PUBLIC KEY` of type ECDSA P-256 or P-384, RSA or Ed25519".to_owned();
         let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).map_err(|_| wrong())?;
         let (_, info) = SubjectPublicKeyInfo::from_der(&pem.contents).map_err(|_| wrong())?;
         let curve = info.algorithm.parameters.as_ref().and_then(|any| any.as_oid().ok()).map(|oid| oid.to_id_string());
         let algorithms: &[&'static dyn VerificationAlgorithm] =
             match (info.algorithm.algorithm.to_id_string().as_str(), curve.as_deref()) {
                 (EC, Some(P256)) => &[&ECDSA_P256_SHA256_ASN1],
-                // The second from version 3 on.
+                // cosign uses SHA-384 since version 3.
                 (EC, Some(P384)) => &[&ECDSA_P384_SHA256_ASN1, &ECDSA_P384_SHA384_ASN1],
                 (RSA, _) => &[&RSA_PKCS1_2048_8192_SHA256],
                 (ED, None) => &[&ED25519],
@@ -202,7 +203,7 @@ impl PublicKey {
     }
 }
 
-/// A key pair and what is signed with it, for tests.
+/// Key pairs and signatures for tests.
 #[cfg(test)]
 pub(super) mod signer {
     use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair};
@@ -227,7 +228,7 @@ pub(super) mod signer {
             Self::Ed25519(Ed25519KeyPair::from_pkcs8(key.as_ref()).expect("a key"))
         }
 
-        /// The public key as cosign writes it. What stands before the key itself is the same for all of a kind.
+        /// Returns the public key as cosign writes it. The DER prefix is the same for all keys of a type.
         pub(in super::super) fn pem(&self) -> String {
             let (begin, key): (&[u8], &[u8]) = match self {
                 Self::P256(key) => (
@@ -284,7 +285,7 @@ pub(super) mod signer {
             .to_string()
         }
 
-        /// A bundle with a signature of what it is attached to.
+        /// A bundle that signs the manifest to which it is attached.
         pub(in super::super) fn bundle_of_subject(&self, subject: &[u8]) -> String {
             let digest = BASE64_STANDARD.encode(ring::digest::digest(&ring::digest::SHA256, subject));
             json!({"mediaType": "application/vnd.dev.sigstore.bundle.v0.3+json",
@@ -305,12 +306,12 @@ mod tests {
     #[test]
     fn a_signature_holds_for_its_digest_and_key_alone() {
         let (ours, other) = (digest_of(b"ours").expect("SHA-256"), digest_of(b"other").expect("SHA-256"));
-        for (signer, stranger) in [(Signer::p256(), Signer::ed25519()), (Signer::ed25519(), Signer::p256())] {
+        for (signer, untrusted) in [(Signer::p256(), Signer::ed25519()), (Signer::ed25519(), Signer::p256())] {
             let key = PublicKey::parse(&signer.pem()).expect("a key");
             let signature = signer.sign(ours.as_ref());
             assert!(key.has_signed(&signature, &[&other, &ours]));
             assert!(!key.has_signed(&signature, &[&other]));
-            assert!(!key.has_signed(&stranger.sign(ours.as_ref()), &[&ours]));
+            assert!(!key.has_signed(&untrusted.sign(ours.as_ref()), &[&ours]));
             let forged = Signature { text: signature.text.replace(ours.digest(), other.digest()), ..signature.clone() };
             assert!(!key.has_signed(&forged, &[&other]));
             assert!(!key.has_signed(&Signature { signature: "?".into(), ..signature.clone() }, &[&ours]));
@@ -327,19 +328,19 @@ mod tests {
             Bundle::Statements(mut signatures) => signatures.remove(0),
             other => panic!("{other:?}"),
         };
-        for (signer, stranger) in [(Signer::p256(), Signer::ed25519()), (Signer::ed25519(), Signer::p256())] {
+        for (signer, untrusted) in [(Signer::p256(), Signer::ed25519()), (Signer::ed25519(), Signer::p256())] {
             let key = PublicKey::parse(&signer.pem()).expect("a key");
             let signature = one(signer.bundle(&ours, SIGNED));
             assert!(key.has_signed(&signature, &[&other, &ours]));
             assert!(!key.has_signed(&signature, &[&other]));
-            assert!(!key.has_signed(&one(stranger.bundle(&ours, SIGNED)), &[&ours]));
-            // The same key says where it was built.
+            assert!(!key.has_signed(&one(untrusted.bundle(&ours, SIGNED)), &[&ours]));
+            // A provenance attestation by the same key is not a signature.
             assert!(!key.has_signed(&one(signer.bundle(&ours, "https://slsa.dev/provenance/v1")), &[&ours]));
             let forged = Signature { text: signature.text.replace(ours.digest(), other.digest()), ..signature.clone() };
             assert!(!key.has_signed(&forged, &[&other]));
-            // The text is no text of the older form.
+            // A statement is not a valid simple signing payload.
             assert!(!key.has_signed(&Signature { payload: None, ..signature.clone() }, &[&ours]));
-            // It is kept, and read again; so is what was kept before there were bundles.
+            // It survives serialization, and records from before bundles still parse.
             let kept = serde_json::to_string(&signature).expect("JSON");
             assert_eq!(serde_json::from_str::<Signature>(&kept).ok(), Some(signature));
             let older = r#"{"text": "t", "signature": "s"}"#;
@@ -359,7 +360,7 @@ mod tests {
     #[test]
     fn a_bundle_may_sign_the_manifest_itself_which_speaks_for_no_other_image() {
         let other = digest_of(b"other").expect("SHA-256");
-        // It says what a signature of the older form says, of another image.
+        // A manifest that also looks like a simple signing payload for another image.
         let text = Signer::p256().sign(other.as_ref()).text.replacen('{', r#"{"schemaVersion": 2, "layers": [], "#, 1);
         let ours = digest_of(text.as_bytes()).expect("SHA-256");
         for signer in [Signer::p256(), Signer::ed25519()] {
@@ -405,7 +406,7 @@ lwIDAQAB
         let random = ring::rand::SystemRandom::new();
         let pair = EcdsaKeyPair::generate_pkcs8(&ECDSA_P384_SHA384_ASN1_SIGNING, &random).expect("random");
         let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P384_SHA384_ASN1_SIGNING, pair.as_ref(), &random).expect("a key");
-        // What stands before the key itself is the same for all of a kind.
+        // The DER prefix is the same for all keys of a type.
         let begin = [
             0x30, 0x76, 0x30, 0x10, 6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1, 6, 5, 0x2b, 0x81, 4, 0, 0x22, 3, 0x62, 0,
         ];

@@ -1,12 +1,13 @@
-//! Files with holes, as archives have them: only what is between the holes is written down, and a map of where it belongs.
+//! Sparse files in tar archives. An archive stores only the data between the holes, and a map of its offsets.
 //!
 //! ```text
 //! GNU's own header     the map in the header, and in blocks that follow it
 //! pax, GNU 0.0, 0.1    the map in extended headers
 //! pax, GNU 1.0         the map before the content, in whole blocks
 //! ```
-//! (GNU tar, "Storing Sparse Files"; Go's `archive/tar` reads the same.) Trusts no map: it must be in order, and of as much as there is.
-//! Called by `archive` and `unpack`.
+//! The formats are described in the GNU tar manual ("Storing Sparse Files"), and Go's `archive/tar` reads the same
+//! ones. A map is untrusted: it must be ordered and must match the size of the content. Called by `archive` and
+//! `unpack`.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -15,35 +16,35 @@ use tar::{GnuExtSparseHeader, GnuSparseHeader, Header};
 
 use super::archive::{invalid, number};
 
-/// Most pieces of one file.
+/// The maximum number of data segments in one file.
 const PIECES_MAX: usize = 1 << 16;
-/// A map before the content ends with its block.
+/// A map before the content is padded to this block size.
 const BLOCK_BYTES: usize = 512;
-/// A number of such a map has no more digits, with the end of its line.
+/// The maximum length of a number in such a map, including its newline.
 const LINE_BYTES_MAX: usize = 21;
 
-/// Where the content of a file belongs.
+/// The data segments of a sparse file.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Map {
-    /// Where each piece begins, and how long it is.
+    /// The offset and length of each segment.
     pieces: Vec<(u64, u64)>,
-    /// Of the file with its holes.
+    /// The file size, including holes.
     bytes: u64,
 }
 
-/// What extended headers say of holes.
+/// The sparse file records of the extended headers.
 #[derive(Debug, Default)]
 pub(super) struct Records {
-    /// Offsets and lengths by turns.
+    /// Alternating offsets and lengths.
     numbers: Vec<u64>,
     bytes: Option<u64>,
     major: u64,
-    /// What the file is called; its path is only for programs that know nothing of holes.
+    /// The real file name. The entry's path is only for readers that do not support sparse files.
     pub(super) name: Option<Vec<u8>>,
 }
 
 impl Records {
-    /// A record called `GNU.sparse.` and this.
+    /// Reads the record `GNU.sparse.<key>`.
     pub(super) fn read(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         match key {
             b"name" => self.name = Some(value.to_vec()),
@@ -59,7 +60,7 @@ impl Records {
         Ok(())
     }
 
-    /// The map of a file, of which this is the content. `None`: it has no holes.
+    /// Returns the file's map, reading it from `content` if needed, or `None` if the file is not sparse.
     pub(super) fn map(&self, content: &mut impl Read) -> io::Result<Option<Map>> {
         let Some(bytes) = self.bytes else { return Ok(None) };
         let numbers = if self.major == 0 { self.numbers.clone() } else { before(content)? };
@@ -68,7 +69,7 @@ impl Records {
     }
 }
 
-/// The numbers that stand before a content: how many pieces there are, then each; a line for each number.
+/// Reads the map that precedes the content: the segment count and then the segments, one number per line.
 fn before(content: &mut impl Read) -> io::Result<Vec<u64>> {
     let mut block = [0; BLOCK_BYTES];
     let mut unread: Vec<u8> = vec![];
@@ -79,7 +80,7 @@ fn before(content: &mut impl Read) -> io::Result<Vec<u64>> {
             return read;
         }
         if unread.len() > LINE_BYTES_MAX {
-            return Err(invalid("the map of a sparse file has no end"));
+            return Err(invalid("the map of a sparse file is unterminated"));
         }
         content.read_exact(&mut block)?;
         unread.extend(block);
@@ -92,11 +93,11 @@ fn before(content: &mut impl Read) -> io::Result<Vec<u64>> {
 }
 
 fn too_many() -> io::Error {
-    invalid(format!("a sparse file has more than {PIECES_MAX} pieces"))
+    invalid(format!("a sparse file has more than {PIECES_MAX} segments"))
 }
 
 impl Map {
-    /// The map of GNU's own header, with the blocks that follow it.
+    /// Reads the map from a GNU header and the extension blocks that follow it.
     pub(super) fn of_gnu(header: &Header, from: &mut impl Read) -> io::Result<Self> {
         let gnu = header.as_gnu().ok_or_else(|| invalid("a sparse file has no map"))?;
         let (mut pieces, mut more) = (vec![], gnu.is_extended());
@@ -116,7 +117,7 @@ impl Map {
         Ok(Self { pieces, bytes: gnu.real_size()? })
     }
 
-    /// Refuses a map that is out of order, or not of a content of so many bytes.
+    /// Rejects a map that is out of order or whose segments do not add up to `content` bytes.
     pub(super) fn check(&self, content: u64) -> io::Result<()> {
         let (mut end, mut sum) = (0, 0u64);
         for (from, bytes) in &self.pieces {
@@ -126,11 +127,13 @@ impl Map {
         }
         match sum == content {
             true => Ok(()),
-            false => Err(invalid(format!("the map of a sparse file is of {sum} bytes, and there are {content}"))),
+            false => {
+                Err(invalid(format!("the map of a sparse file covers {sum} bytes, but the content has {content}")))
+            }
         }
     }
 
-    /// Writes the content where it belongs, and gives how many bytes it has.
+    /// Writes each segment at its offset and returns the number of bytes written.
     pub(super) fn write(&self, content: &mut impl Read, file: &mut File) -> io::Result<u64> {
         let mut written = 0;
         for (from, bytes) in &self.pieces {
@@ -177,6 +180,6 @@ mod tests {
         for broken in ["", "3\n0\n1\n", "x\n", "99999999999\n", "1\n0\n-1\n"] {
             assert!(map(&text(broken)).is_err(), "{broken}");
         }
-        assert!(map(&vec![b'1'; 4096]).is_err_and(|error| error.to_string().contains("no end")));
+        assert!(map(&vec![b'1'; 4096]).is_err_and(|error| error.to_string().contains("unterminated")));
     }
 }

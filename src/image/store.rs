@@ -1,18 +1,18 @@
-//! Images on disk, by content: a blob is kept once, however many images share it.
+//! The content-addressed image store on disk. A blob is stored once, however many images share it.
 //!
 //! ```text
-//!  <root>/blobs/sha256/<hex>   verified before it got its name, read-only
-//!         layers/              the same unpacked: see `layers`
-//!         names.json           full name of an image ──▶ its manifest; replaced as a whole
-//!         uses/                who needs which image: see `uses`
-//!         partial/             blobs on their way: see `parts`
-//!         attached/            signatures and reports that registries had of an image, by its manifest
-//!         vetted/              what is known of images that somebody else keeps: see `vet`
-//!         incoming/            what is being written; emptied when the store is opened by its only user
-//!         lock                 one process at a time changes names, or removes anything
+//!  <root>/blobs/sha256/<hex>   read-only, and verified before it gets this name
+//!         layers/              unpacked layers: see `layers`
+//!         names.json           full image name ──▶ manifest; replaced atomically
+//!         uses/                which images are in use: see `uses`
+//!         partial/             partial downloads: see `parts`
+//!         attached/            signatures and reports from registries, by manifest digest
+//!         vetted/              policy data for images that another runtime stores: see `external_policy`
+//!         incoming/            temporary files; emptied on open unless another process holds the lock
+//!         lock                 held to change names or to remove anything
 //! ```
-//! Many processes share a store: every node of this machine, and the command line. Must never let a name refer to what is not all there. Used
-//! by `load`, `pull` and `service`.
+//! Many processes share a store: every node on this machine, and the CLI. A name never refers to an incomplete image.
+//! Used by `load`, `pull` and `service`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
@@ -32,18 +32,18 @@ use super::policy::Attached;
 use super::scan::gate::REPORTS;
 use super::{DOCUMENT_BYTES_MAX, Hash, ImageError, full_name, pinned, reference};
 
-/// What is copied at once.
+/// The copy buffer size.
 pub(crate) const PIECE_BYTES: usize = 64 << 10;
 
 /// Images on disk.
 #[derive(Clone, Debug)]
 pub struct ImageStore {
     root: PathBuf,
-    /// Of which `registries.yaml` the log was told last: see `registries`.
-    pub(super) told: Arc<AtomicU64>,
+    /// The hash of the last `registries.yaml` that was checked for warnings; see `registries`.
+    pub(super) last_warned: Arc<AtomicU64>,
 }
 
-/// The store, while nobody else changes it.
+/// The store with its exclusive lock held.
 pub struct Locked<'a> {
     store: &'a ImageStore,
     /// Released when it is closed.
@@ -55,9 +55,9 @@ pub struct Locked<'a> {
 pub struct Image {
     /// Its full names, sorted.
     pub names: Vec<String>,
-    /// Digest of its manifest, which is what identifies it.
+    /// The digest of its manifest, which identifies it.
     pub digest: Digest,
-    /// Digests of indexes for several machines that it was chosen from: it is known by them, too.
+    /// The digests of the multi-platform indexes from which it was selected. They identify it too.
     pub indexes: Vec<Digest>,
     /// Its manifest.
     pub manifest: ImageManifest,
@@ -66,21 +66,21 @@ pub struct Image {
 }
 
 impl Image {
-    /// Repository and digest, by which exactly this image can be had again; for each of its repositories.
+    /// Returns `repository@digest` for each of the image's repositories. These references identify exactly this image.
     pub fn ids(&self) -> Vec<String> {
         let mut ids: Vec<String> = self.names.iter().filter_map(|name| self.id(name).ok()).collect();
         ids.dedup();
         ids
     }
 
-    /// The same for the repository in one of its names.
+    /// Like [`Image::ids`], for the repository of one name.
     pub(crate) fn id(&self, name: &str) -> Result<String, ImageError> {
         let from = reference(name)?;
         let known_by = self.indexes.first().unwrap_or(&self.digest);
         Ok(format!("{}/{}@{known_by}", from.registry(), from.repository()))
     }
 
-    /// Bytes of its configuration and layers, as they are kept.
+    /// Returns the stored size of the configuration and layers.
     pub fn bytes(&self) -> u64 {
         self.manifest.layers().iter().map(Descriptor::size).sum::<u64>() + self.manifest.config().size()
     }
@@ -96,17 +96,17 @@ struct Named {
 }
 
 impl ImageStore {
-    /// The store in a directory, which is made if it is missing.
+    /// Opens the store in a directory, creating it if needed.
     ///
     /// # Errors
     /// [`ImageError::Io`].
     pub fn open(root: &Path) -> Result<Self, ImageError> {
-        let store = Self { root: root.to_owned(), told: Arc::default() };
+        let store = Self { root: root.to_owned(), last_warned: Arc::default() };
         for dir in [store.blobs(), store.incoming(), store.uses(), store.attachments()] {
             fs::create_dir_all(&dir).map_err(ImageError::io(&dir))?;
         }
         store.make_layers()?;
-        // Left behind by whoever was killed; whoever writes just now has the lock.
+        // Remove files left by killed processes. An active writer would hold the lock.
         let file = store.lock_file()?;
         if file.try_lock().is_ok() {
             let incoming = store.incoming();
@@ -117,7 +117,7 @@ impl ImageStore {
         Ok(store)
     }
 
-    /// Waits until nobody else changes the store.
+    /// Waits for the store's exclusive lock.
     ///
     /// # Errors
     /// [`ImageError::Io`].
@@ -144,13 +144,13 @@ impl ImageStore {
         self.root.join("attached")
     }
 
-    /// What a registry had attached to an image when it was asked last. What that is worth is for `policy` to say, each time.
+    /// Returns the attachments that were last fetched for an image. `policy` evaluates them again on each use.
     pub(super) fn attached(&self, manifest: &Digest) -> Attached {
         let text = fs::read(self.attachments().join(manifest.digest())).unwrap_or_default();
         serde_json::from_slice(&text).unwrap_or_default()
     }
 
-    /// Keeps a scan report of an image, where the policy looks for it.
+    /// Saves a scan report for an image where the policy will find it.
     ///
     /// # Errors
     /// [`ImageError::Io`].
@@ -161,7 +161,7 @@ impl ImageStore {
         self.replace(&dir.join(format!("sha256-{}.json", manifest.digest())), report)
     }
 
-    /// Whoever reads a file sees what was in it or this. Only under the lock: others empty `incoming` when nobody has it.
+    /// Atomically replaces a file. The caller must hold the lock, or another process could empty `incoming` meanwhile.
     pub(super) fn replace(&self, path: &Path, text: &[u8]) -> Result<(), ImageError> {
         let mut file = NamedTempFile::new_in(self.incoming()).map_err(ImageError::io(path))?;
         file.write_all(text).and_then(|()| file.as_file().sync_all()).map_err(ImageError::io(path))?;
@@ -169,20 +169,20 @@ impl ImageStore {
         sync_dir(path)
     }
 
-    /// Where files are written before they have a name.
+    /// Returns the directory for temporary files.
     pub(crate) fn incoming(&self) -> PathBuf {
         self.root.join("incoming")
     }
 
-    /// Where a blob is, or would be.
+    /// Returns the path of a blob, which need not exist.
     ///
     /// # Errors
-    /// A digest that is none of SHA-256.
+    /// The digest is not SHA-256.
     pub fn blob(&self, digest: &Digest) -> Result<PathBuf, ImageError> {
         match digest.algorithm() {
-            // Parsed, so that it is 64 hexadecimal digits and no path.
+            // A parsed digest is 64 hexadecimal digits, so it cannot contain path components.
             DigestAlgorithm::Sha256 => Ok(self.blobs().join(digest.digest())),
-            other => Err(ImageError::Unsupported(format!("digests of {other} cannot be checked: {digest}"))),
+            other => Err(ImageError::Unsupported(format!("{other} digests cannot be verified: {digest}"))),
         }
     }
 
@@ -212,7 +212,7 @@ impl ImageStore {
         Ok(Image { names, digest: digest.clone(), indexes, manifest, config })
     }
 
-    /// All images, by their first name.
+    /// Lists all images, ordered by their first name.
     ///
     /// # Errors
     /// [`ImageError::Io`]; [`ImageError::Damaged`].
@@ -233,7 +233,8 @@ impl ImageStore {
         Ok(images)
     }
 
-    /// The image with a full name. One with a digest is found by that: its content is the same, whatever it is called here.
+    /// Finds an image by its full name. A name with a digest matches by digest alone, whatever the image is called
+    /// locally.
     ///
     /// # Errors
     /// [`ImageError::Io`]; [`ImageError::Damaged`].
@@ -254,10 +255,10 @@ impl ImageStore {
         self.image(&found.manifest, same().map(|(name, _)| name.clone()).collect(), indexes).map(Some)
     }
 
-    /// The image with a name, full or short, or with a digest or the beginning of one (at least six digits).
+    /// Finds an image by full name, short name, digest or digest prefix (at least six digits).
     ///
     /// # Errors
-    /// [`ImageError::NotFound`], also when several digests begin so.
+    /// [`ImageError::NotFound`], including if the prefix is ambiguous.
     pub fn find(&self, name: &str) -> Result<Image, ImageError> {
         if let Ok(full) = full_name(name)
             && let Some(image) = self.named(&full)?
@@ -276,10 +277,10 @@ impl ImageStore {
 }
 
 impl Locked<'_> {
-    /// Takes in a blob whose digest is known. What is there already is not read.
+    /// Imports a blob with a known digest. If the blob already exists, `content` is not read.
     ///
     /// # Errors
-    /// [`ImageError::Damaged`]: it is not what its digest and its size say.
+    /// [`ImageError::Damaged`] if the content does not match the digest or size.
     pub fn put(&self, expected: &Descriptor, content: impl Read) -> Result<(), ImageError> {
         let path = self.store.blob(expected.digest())?;
         if fs::metadata(&path).is_ok_and(|known| known.len() == expected.size()) {
@@ -296,7 +297,7 @@ impl Locked<'_> {
         self.keep(file, &path)
     }
 
-    /// Takes in a blob and gives its digest and size.
+    /// Imports a blob and returns its digest and size.
     ///
     /// # Errors
     /// [`ImageError::Io`].
@@ -331,7 +332,7 @@ impl Locked<'_> {
         sync_dir(path)
     }
 
-    /// A blob that has been taken in.
+    /// Opens an imported blob.
     ///
     /// # Errors
     /// [`ImageError::Io`].
@@ -340,8 +341,8 @@ impl Locked<'_> {
         File::open(&path).map_err(ImageError::io(&path))
     }
 
-    /// Gives an image names; another image that had one of them has it no more. All that it consists of has been taken in. `index` is what it
-    /// was chosen from.
+    /// Assigns names to an image, taking them from any other image that has them. All its blobs must have been
+    /// imported. `index` is the index from which it was selected.
     ///
     /// # Errors
     /// [`ImageError::Io`].
@@ -351,7 +352,7 @@ impl Locked<'_> {
         index: Option<&Digest>,
         names: impl IntoIterator<Item = String>,
     ) -> Result<(), ImageError> {
-        // Whoever removes images that are not used begins with the oldest.
+        // Record a use, because garbage collection removes the least recently used images first.
         self.store.begin_use(manifest)?;
         let mut all = self.store.names()?;
         let named = Named { manifest: manifest.clone(), index: index.cloned() };
@@ -365,11 +366,11 @@ impl Locked<'_> {
         self.store.replace(&path, &text)
     }
 
-    /// Takes a name away, and with an image's last name the image. Named by digest, it loses all of its names. Gives the names and how many
-    /// bytes are free now.
+    /// Removes a name, and the image if that was its last name. A digest removes all names. Returns the removed names
+    /// and the number of bytes freed.
     ///
     /// # Errors
-    /// [`ImageError::NotFound`]; [`ImageError::InUse`]: a container needs it, and this would be the last name.
+    /// [`ImageError::NotFound`], or [`ImageError::InUse`] if this is the last name of an image that a container needs.
     pub fn remove(&self, name: &str) -> Result<(Vec<String>, u64), ImageError> {
         let image = self.store.find(name)?;
         let full = full_name(name).ok().filter(|full| image.names.contains(full));
@@ -391,21 +392,22 @@ impl Locked<'_> {
         self.store.replace(&path, &text)
     }
 
-    /// The digits of the manifests of all images that somebody needs.
+    /// Returns the hex manifest digests of all images in use.
     pub(super) fn used(&self) -> Result<BTreeSet<String>, ImageError> {
         let named = self.store.names()?.into_values().map(|named| named.manifest.digest().to_owned()).collect();
         self.store.used(&named)
     }
 
-    /// Removes all blobs and layers that no image consists of which has a name or is needed. Gives how many bytes are free now.
+    /// Removes all blobs and layers that belong to no named or in-use image. Returns the number of bytes freed.
     ///
     /// # Errors
-    /// [`ImageError::Io`]; [`ImageError::Damaged`]: an image cannot be read, so nobody knows what it consists of, and nothing is removed.
+    /// [`ImageError::Io`], or [`ImageError::Damaged`] if an image cannot be read. Its blobs are then unknown, so
+    /// nothing is removed.
     pub fn sweep(&self) -> Result<u64, ImageError> {
         let mut images = self.store.list()?;
         for digits in self.used()? {
             let digest: Digest = format!("sha256:{digits}").parse().map_err(|e| ImageError::damaged(&digits, e))?;
-            // Somebody may just find out that it is gone.
+            // A user of the image may be just about to discover that it has been removed.
             if !images.iter().any(|image| image.digest == digest) && self.store.blob(&digest)?.exists() {
                 images.push(self.store.image(&digest, vec![], vec![])?);
             }
@@ -432,7 +434,7 @@ impl Locked<'_> {
     }
 }
 
-/// A name in a directory is on disk when the directory is.
+/// Syncs a directory, which makes its entries durable.
 pub(super) fn sync_dir(path: &Path) -> Result<(), ImageError> {
     let dir = path.parent().unwrap_or(path);
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(ImageError::io(dir))

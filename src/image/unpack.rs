@@ -1,12 +1,12 @@
-//! A layer of an image as a directory that overlayfs takes for a lower one.
+//! Unpacks an image layer into a directory that overlayfs can use as a lower layer.
 //!
 //! ```text
 //!  .wh.NAME       ──▶ a character device 0:0 called NAME
 //!  .wh..wh..opq   ──▶ `trusted.overlay.opaque` and `user.overlay.opaque` of its directory
 //! ```
-//! A layer is written by strangers. Each of its names is resolved by the kernel, below the layer's own directory and over no symbolic link
-//! (`openat2`), so that nothing in it can reach out of it; attributes that steer overlayfs itself are left out; what it may take of the disk
-//! is bounded. Whoever calls this gives it a directory that nobody else knows yet, and removes it on an error. Called by `layers`.
+//! Layers are untrusted. The kernel resolves each name beneath the layer's directory without following symbolic links
+//! (`openat2`), so no entry can escape it. Extended attributes that control overlayfs are dropped, and disk usage is
+//! limited. The caller passes a directory that nothing else uses yet, and removes it on error. Called by `layers`.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -26,31 +26,32 @@ use tar::EntryType;
 use super::archive::{Entries, Entry, invalid as refused};
 use super::{Hash, ImageError, packing};
 
-/// Most bytes of a layer when it is unpacked: a few kilobytes can be packed to say more than any disk holds.
+/// The maximum uncompressed size of a layer. A few compressed kilobytes can expand to more than any disk holds.
 pub const LAYER_BYTES_MAX: u64 = 64 << 30;
-/// Most files of a layer, for the same reason.
+/// The maximum number of files in a layer, for the same reason.
 pub const LAYER_ENTRIES_MAX: u64 = 4_000_000;
 
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
-/// What begins like this is a note of the tool that wrote the layer.
+/// Entries with this prefix are metadata of the tool that wrote the layer.
 const NOTE: &[u8] = b".wh..wh.";
-/// overlayfs reads the one when root mounts it, the other in a user namespace (`userxattr`).
+/// overlayfs reads the first when root mounts it, and the second in a user namespace (`userxattr`).
 const OPAQUE_XATTRS: [&str; 2] = ["trusted.overlay.opaque", "user.overlay.opaque"];
 /// The character devices that every container may open (OCI runtime specification, default devices): null, zero, full, random, urandom, tty,
 /// console, ptmx.
 const DEVICES: [(u32, u32); 8] = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 1), (5, 2)];
 
-/// Unpacks a layer into an empty directory, and gives how many bytes its files have.
+/// Unpacks a layer into an empty directory and returns the total size of its files.
 ///
 /// # Errors
-/// [`ImageError::Damaged`]: it is not what its diff id says, or tries what no layer may. [`ImageError::Io`]: the disk, such as a full one.
+/// [`ImageError::Damaged`] if the layer does not match its diff ID or has a forbidden entry. [`ImageError::Io`] for
+/// disk errors, such as a full disk.
 pub(super) fn unpack(layer: File, diff_id: &Digest, into: &Path) -> Result<u64, ImageError> {
     unpack_within(layer, diff_id, into, LAYER_BYTES_MAX)
 }
 
 fn unpack_within(layer: File, diff_id: &Digest, into: &Path, most: u64) -> Result<u64, ImageError> {
-    // What the system says is of the disk, all else of the layer.
+    // OS errors are attributed to the disk, and all others to the layer.
     let blame = |error: io::Error| match error.raw_os_error() {
         Some(_) => ImageError::io(into)(error),
         None => ImageError::damaged(format!("layer {diff_id}"), error),
@@ -59,16 +60,16 @@ fn unpack_within(layer: File, diff_id: &Digest, into: &Path, most: u64) -> Resul
     let mut archive = Verified { from: archive, hash: Hash::new(), left: most, most };
     let mut tree = Tree::new(into).map_err(blame)?;
     tree.fill(&mut Entries::new(&mut archive)).map_err(blame)?;
-    // What follows the last entry counts for the digest, too.
+    // The digest also covers the bytes after the last entry.
     io::copy(&mut archive, &mut io::sink()).map_err(blame)?;
     let found = archive.hash.finish()?;
     if found != *diff_id {
-        return Err(ImageError::damaged(format!("layer {diff_id}"), format!("unpacked it is {found}")));
+        return Err(ImageError::damaged(format!("layer {diff_id}"), format!("its uncompressed digest is {found}")));
     }
     Ok(tree.bytes)
 }
 
-/// Everything that is read through it, counted and hashed.
+/// A reader that counts and hashes its bytes.
 struct Verified<R> {
     from: R,
     hash: Hash,
@@ -81,26 +82,26 @@ impl<R: Read> Read for Verified<R> {
         let read = self.from.read(into)?;
         self.hash.update(&into[..read]);
         let left = self.left.checked_sub(read as u64);
-        self.left = left.ok_or_else(|| refused(format!("unpacked it has more than {} bytes", self.most)))?;
+        self.left = left.ok_or_else(|| refused(format!("it unpacks to more than {} bytes", self.most)))?;
         Ok(read)
     }
 }
 
-/// What a directory is given when nothing more is written into it.
+/// The metadata that is applied to a directory after all its entries are written.
 struct Finish {
     mode: Mode,
     times: Timestamps,
 }
 
-/// The directory that a layer becomes.
+/// The destination directory of a layer.
 struct Tree<'a> {
     root: OwnedFd,
-    /// The same, for calls that take no directory: nobody else changes what is below it.
+    /// Its path, for calls that take no directory descriptor. Nothing else modifies the tree.
     at: &'a Path,
-    /// Only root can give files away, where there is anybody else; all others keep them.
+    /// Whether to set file owners. That needs root and more than one mapped user.
     owners: bool,
     bytes: u64,
-    /// The directory of the last entry: most entries are beside the one before.
+    /// The parent directory of the previous entry, cached because most entries share it.
     last: Option<(PathBuf, OwnedFd)>,
     directories: BTreeMap<PathBuf, Finish>,
 }
@@ -126,7 +127,7 @@ impl<'a> Tree<'a> {
                 _ => refused(format!("{path:?}: {error}")),
             })?;
         }
-        // The deepest first: a mode may keep its owner out.
+        // Deepest first, because a directory's mode may lock out its owner.
         self.last = None;
         for (path, finish) in std::mem::take(&mut self.directories).into_iter().rev() {
             match self.open(&path) {
@@ -134,7 +135,7 @@ impl<'a> Tree<'a> {
                     fs::futimens(&dir, &finish.times)?;
                     fs::fchmod(&dir, finish.mode)?;
                 }
-                // Something else has taken its place since.
+                // A later entry has replaced the directory.
                 Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -146,7 +147,7 @@ impl<'a> Tree<'a> {
         let Some(name) = path.file_name() else {
             return match entry.kind {
                 EntryType::Directory => self.directory(path, self.root.try_clone()?, entry),
-                _ => Err(refused("it takes the place of the root")),
+                _ => Err(refused("it replaces the root directory")),
             };
         };
         let parent = self.parent(path.parent().unwrap_or(Path::new("")))?;
@@ -178,7 +179,8 @@ impl<'a> Tree<'a> {
                     Some(map) => map.write(content, &mut file)?,
                     None => io::copy(content, &mut file)?,
                 };
-                // In this order: a new owner takes capabilities and the bits of setuid and setgid away, and a mode may forbid attributes.
+                // The order matters: chown clears capabilities and the setuid and setgid bits, and the mode may forbid
+                // setting attributes.
                 self.own(&parent, name, entry)?;
                 set_xattrs(&file, entry)?;
                 fs::fchmod(&file, mode)?;
@@ -190,24 +192,24 @@ impl<'a> Tree<'a> {
             EntryType::Fifo => self.node(&parent, name, FileType::Fifo, mode, entry)?,
             EntryType::Char if DEVICES.contains(&entry.device) => {
                 match self.node(&parent, name, FileType::CharacterDevice, mode, entry) {
-                    // Nobody but root makes devices; a container gets its own from the runtime.
+                    // Only root can create devices. A container gets its devices from the runtime anyway.
                     Err(error) if error.raw_os_error() == Some(Errno::PERM.raw_os_error()) => return Ok(()),
                     made => made?,
                 }
             }
             EntryType::Char | EntryType::Block => {
                 let (major, minor) = entry.device;
-                tracing::warn!(?path, major, minor, "a device that no container may open is left out of a layer");
+                tracing::warn!(?path, major, minor, "skipping a device in a layer, because containers may not open it");
                 return Ok(());
             }
-            kind => return Err(refused(format!("layers have no entries of type {kind:?}"))),
+            kind => return Err(refused(format!("the entry type {kind:?} is not allowed in a layer"))),
         }
         Ok(fs::utimensat(&parent, name, &times(entry), AtFlags::SYMLINK_NOFOLLOW)?)
     }
 
-    /// A second name of a file of this layer.
+    /// Creates a hard link to a file in this layer.
     fn hard_link(&mut self, path: &Path, name: &OsStr, parent: &OwnedFd, to: &Path) -> io::Result<()> {
-        let missing = || refused(format!("it is a hard link to {to:?}, which is no file of this layer"));
+        let missing = || refused(format!("it is a hard link to {to:?}, which is not a file in this layer"));
         let target = to.file_name().ok_or_else(missing)?;
         let dir = self.open(to.parent().unwrap_or(Path::new(""))).map_err(|_| missing())?;
         match kind_of(&dir, target)? {
@@ -216,15 +218,15 @@ impl<'a> Tree<'a> {
             _ => return Err(missing()),
         }
         self.clear(parent, path, name)?;
-        // A link to a symbolic link is one to the link itself, not to what it leads to.
+        // A hard link to a symbolic link refers to the link itself, not to its target.
         fs::linkat(&dir, target, parent, name, AtFlags::empty()).map_err(|error| match error {
-            // It was below what has been cleared.
+            // The target was inside the directory that this entry replaced.
             Errno::NOENT => missing(),
             error => error.into(),
         })
     }
 
-    /// The directory that an entry is in. Archives may leave out directories that are as usual.
+    /// Opens the parent directory of an entry. Archives may omit directories that have default metadata.
     fn parent(&mut self, path: &Path) -> io::Result<OwnedFd> {
         if let Some((last, dir)) = &self.last
             && last == path
@@ -232,7 +234,7 @@ impl<'a> Tree<'a> {
             return dir.try_clone();
         }
         let dir = match self.open(path) {
-            // Missing, or hidden by this very layer until now.
+            // The directory is missing, or this layer has a whiteout for it.
             Err(Errno::NOENT | Errno::NOTDIR) => {
                 let mut dir = self.root.try_clone()?;
                 for name in path {
@@ -247,14 +249,14 @@ impl<'a> Tree<'a> {
         Ok(dir)
     }
 
-    /// A directory of the layer, by a path that leads over no link.
+    /// Opens a directory of the layer without following links.
     fn open(&self, path: &Path) -> rustix::io::Result<OwnedFd> {
         let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
         let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
         fs::openat2(&self.root, path, DIRECTORY, Mode::empty(), within)
     }
 
-    /// Gives a directory what its entry says; its mode and times when all is in it.
+    /// Applies an entry's metadata to a directory. The mode and times are deferred until all entries are written.
     fn directory(&mut self, path: &Path, dir: OwnedFd, entry: &Entry) -> io::Result<()> {
         if self.owners {
             let (uid, gid) = owner(entry)?;
@@ -282,7 +284,7 @@ impl<'a> Tree<'a> {
         Ok(())
     }
 
-    /// Makes room for an entry: of two with a name the last one counts.
+    /// Removes any existing file with this name, because the last entry with a name wins.
     fn clear(&mut self, parent: &OwnedFd, path: &Path, name: &OsStr) -> io::Result<()> {
         match kind_of(parent, name)? {
             None => Ok(()),
@@ -295,7 +297,7 @@ impl<'a> Tree<'a> {
     }
 }
 
-/// Errors of the system that a layer can bring about with what it says alone; all others are the disk's.
+/// OS errors that a layer's content alone can cause. All others are attributed to the disk.
 const BY_LAYER: [Errno; 8] = [
     Errno::NAMETOOLONG,
     Errno::LOOP,
@@ -304,27 +306,27 @@ const BY_LAYER: [Errno; 8] = [
     Errno::EXIST,
     Errno::NOENT,
     Errno::MLINK,
-    // A hole that is larger than any file.
+    // A sparse file that exceeds the maximum file size.
     Errno::FBIG,
 ];
 
-const BEYOND: &str = "it lies beyond a link or a file";
+const BEYOND: &str = "its path goes through a link or a file";
 
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// A path of an archive as one within it. Absolute ones are meant so by those who write them.
+/// Converts an archive path to a relative path. An absolute path is relative to the layer's root.
 fn relative(path: &[u8]) -> io::Result<PathBuf> {
     let mut relative = PathBuf::new();
     for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".") {
         if name == b".." || name.contains(&0) {
-            return Err(refused(format!("{:?} leads out of it", OsStr::from_bytes(path))));
+            return Err(refused(format!("{:?} points outside the layer", OsStr::from_bytes(path))));
         }
         relative.push(OsStr::from_bytes(name));
     }
     Ok(relative)
 }
 
-/// What has a name.
+/// The type of an existing directory entry.
 enum Kind {
     Directory,
     Whiteout,
@@ -343,7 +345,8 @@ fn kind_of(dir: &OwnedFd, name: &OsStr) -> io::Result<Option<Kind>> {
     }))
 }
 
-/// The directory with a name, made if it is missing. Where a whiteout was, what the lower layers have in it stays hidden.
+/// Opens a directory, creating it if needed. If it replaces a whiteout, it is marked opaque so that the lower layers
+/// stay hidden.
 fn directory_in(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     let found = kind_of(parent, name)?;
     match found {
@@ -354,7 +357,7 @@ fn directory_in(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     }
     fs::mkdirat(parent, name, Mode::RWXU)?;
     let dir = fs::openat(parent, name, DIRECTORY, Mode::empty())?;
-    // Whatever the umask is.
+    // Set the mode regardless of the umask.
     fs::fchmod(&dir, Mode::from_raw_mode(0o755))?;
     if found.is_some() {
         set_opaque(&dir)?;
@@ -362,10 +365,10 @@ fn directory_in(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     Ok(dir)
 }
 
-/// Hides what lower layers have of this name. What this layer has itself stays (OCI image specification, whiteouts).
+/// Hides this name in lower layers. This layer's own entry is kept (OCI image specification, "Whiteouts").
 fn whiteout(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
     if name.is_empty() || name == "." || name == ".." {
-        return Err(refused("it hides no name"));
+        return Err(refused("it is a whiteout without a valid name"));
     }
     match kind_of(parent, name)? {
         Some(Kind::Directory) => set_opaque(&fs::openat(parent, name, DIRECTORY, Mode::empty())?),
@@ -374,22 +377,22 @@ fn whiteout(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
     }
 }
 
-/// Hides what lower layers have in a directory.
+/// Marks a directory as opaque, which hides its content in lower layers.
 fn set_opaque(dir: &OwnedFd) -> io::Result<()> {
     match OPAQUE_XATTRS.map(|name| fs::fsetxattr(dir, name, b"y", XattrFlags::empty())) {
-        // Only root sets the first, and some file systems keep none of the second.
+        // Only root can set the first attribute, and some file systems do not support the second.
         [Err(error), Err(_)] => Err(error.into()),
         _ => Ok(()),
     }
 }
 
-/// Whether a directory hides what lower layers have in it.
+/// Whether a directory is marked as opaque.
 pub(super) fn is_opaque(dir: &Path) -> bool {
     OPAQUE_XATTRS.iter().any(|name| fs::getxattr(dir, *name, &mut [0; 1][..]).is_ok_and(|length| length > 0))
 }
 
-/// Attributes for programs, capabilities and access lists. Left out are those of overlayfs, which would let a layer show files from
-/// elsewhere, and labels of other machines.
+/// Sets user attributes, capabilities and ACLs. Skips overlayfs attributes, which could expose files from elsewhere,
+/// and security labels of other machines.
 fn set_xattrs(file: impl AsFd, entry: &Entry) -> io::Result<()> {
     for (name, value) in &entry.xattrs {
         let kept = match &name[..] {
@@ -400,11 +403,11 @@ fn set_xattrs(file: impl AsFd, entry: &Entry) -> io::Result<()> {
             continue;
         }
         match fs::fsetxattr(&file, &name[..], value, XattrFlags::empty()) {
-            // Without root no file has capabilities; not every file system has attributes.
+            // Only root can set file capabilities, and not every file system supports attributes.
             Err(Errno::PERM | Errno::OPNOTSUPP) => {}
-            // Whether a name or a value may be is for the kernel to say.
+            // The kernel decides whether a name or value is valid.
             Err(Errno::INVAL | Errno::RANGE | Errno::TOOBIG) => {
-                return Err(refused(format!("the attribute {:?} is none", OsStr::from_bytes(name))));
+                return Err(refused(format!("the attribute {:?} is invalid", OsStr::from_bytes(name))));
             }
             set => set?,
         }
@@ -413,15 +416,15 @@ fn set_xattrs(file: impl AsFd, entry: &Entry) -> io::Result<()> {
 }
 
 fn owner(entry: &Entry) -> io::Result<(Uid, Gid)> {
-    // The highest means "no change" to the system.
+    // To chown, the highest ID means "no change".
     let id = |id: u64| u32::try_from(id).ok().filter(|id| *id != u32::MAX);
     match (id(entry.uid), id(entry.gid)) {
         (Some(uid), Some(gid)) => Ok((Uid::from_raw(uid), Gid::from_raw(gid))),
-        _ => Err(refused(format!("its owner is {}:{}, which no system has", entry.uid, entry.gid))),
+        _ => Err(refused(format!("its owner {}:{} is out of range", entry.uid, entry.gid))),
     }
 }
 
-/// In a user namespace only some owners exist.
+/// Explains a chown failure. In a user namespace, only the mapped IDs exist.
 fn unmapped(error: Errno, entry: &Entry) -> io::Error {
     match error {
         Errno::INVAL => refused(format!("its owner {}:{} does not exist in this user namespace", entry.uid, entry.gid)),
@@ -435,7 +438,7 @@ fn times(entry: &Entry) -> Timestamps {
     Timestamps { last_access: time, last_modification: time }
 }
 
-/// Removes a directory with all that is in it, whatever its modes say; also one that is not there.
+/// Removes a directory tree regardless of its modes. Succeeds if it does not exist.
 pub(super) fn remove_tree(path: &Path) -> io::Result<()> {
     let removed = match std::fs::remove_dir_all(path) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -450,7 +453,7 @@ pub(super) fn remove_tree(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Lets the owner into all directories below.
+/// Gives the owner access to every directory in a tree.
 fn open_up(path: &Path) -> io::Result<()> {
     fs::chmodat(CWD, path, Mode::RWXU, AtFlags::empty())?;
     for entry in std::fs::read_dir(path)? {

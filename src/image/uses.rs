@@ -1,12 +1,12 @@
-//! Who needs an image, so that it is not removed, and when it was needed last.
+//! Tracks which images are in use, so that they are not removed, and when each was last used.
 //!
 //! ```text
-//!  <root>/uses/<hex of manifest>           locked, shared, by every process that uses the image just now; its time is that of the last use
-//!              <hex of manifest>.<number>  a link to a directory: the image is needed for as long as that exists
-//!              <hex of manifest>.pull      it is being pulled, or was when that failed: whoever tries again soon finds what has come
+//!  <root>/uses/<hex of manifest>           share-locked by each process that uses the image; mtime is the last use
+//!              <hex of manifest>.<number>  a link to a directory; the image is in use while that exists
+//!              <hex of manifest>.pull      a running or failed pull, whose blobs are kept for a retry
 //! ```
-//! A container outlives the agent that started it. Its directory does, too, and is removed when it has ended for good, so that an image is
-//! kept through every death of an agent, and no death of an agent keeps an image for ever. Called by `service` and the store.
+//! A container and its directory outlive the agent, and the directory is removed when the container is finally gone. An
+//! image therefore survives any agent crash, and no crash pins an image forever. Called by `service` and the store.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,23 +19,23 @@ use oci_spec::image::Digest;
 use super::locks::{Hold, Lock};
 use super::{ImageError, ImageStore, digest_of};
 
-/// How long is kept what has come of an image whose pull has failed. Whoever tries again does so every few minutes.
+/// How long to keep the blobs of a failed pull. Retries come every few minutes.
 const PULL_KEPT: Duration = Duration::from_secs(3_600);
 
-/// An image that stays for as long as this lives.
+/// A guard that keeps an image from being removed.
 #[derive(Debug)]
 pub struct Use {
     manifest: Digest,
     uses: PathBuf,
-    /// Given back when it is closed.
+    /// Released on drop.
     _lock: Lock,
 }
 
 impl Use {
-    /// Keeps the image for as long as a directory exists, also when this process is gone.
+    /// Keeps the image for as long as `dir` exists, even after this process exits.
     ///
     /// # Errors
-    /// [`ImageError::Io`], also when there is no such directory.
+    /// [`ImageError::Io`], including if the directory does not exist.
     pub fn keep_for(&self, dir: &Path) -> Result<(), ImageError> {
         use std::os::unix::ffi::OsStrExt;
         let dir = dir.canonicalize().map_err(ImageError::io(dir))?;
@@ -48,7 +48,7 @@ impl Use {
     }
 }
 
-/// Of a link that leads nowhere any more nothing is recent.
+/// Whether a file was modified recently. A dangling link never counts as recent.
 fn is_recent(path: &Path) -> bool {
     let written = fs::metadata(path).and_then(|metadata| metadata.modified());
     written.is_ok_and(|at| SystemTime::now().duration_since(at).is_ok_and(|age| age < PULL_KEPT))
@@ -59,7 +59,7 @@ impl ImageStore {
         self.root().join("uses")
     }
 
-    /// Begins a use of an image. Whoever begins one has to look afterwards whether the image is still there.
+    /// Marks an image as in use. The caller must then check that the image still exists.
     pub(super) fn begin_use(&self, manifest: &Digest) -> Result<Use, ImageError> {
         let path = self.uses().join(manifest.digest());
         let lock = Lock::wait(&path, Hold::Shared)?;
@@ -71,13 +71,13 @@ impl ImageStore {
         self.uses().join(format!("{}.pull", manifest.digest()))
     }
 
-    /// Keeps what comes of an image, whatever becomes of the pull.
+    /// Keeps the blobs that a pull downloads, even if the pull fails.
     pub(super) fn begin_pull(&self, manifest: &Digest) -> Result<(), ImageError> {
         let path = self.pulled(manifest);
         fs::write(&path, "").map_err(ImageError::io(&path))
     }
 
-    /// From now on the image is kept by its name.
+    /// Ends a pull. From now on the image's name keeps it.
     pub(super) fn end_pull(&self, manifest: &Digest) -> Result<(), ImageError> {
         let path = self.pulled(manifest);
         match fs::remove_file(&path) {
@@ -86,13 +86,14 @@ impl ImageStore {
         }
     }
 
-    /// When an image was used last, or else loaded.
+    /// Returns when an image was last used, or when it was loaded if it was never used.
     pub fn last_use(&self, manifest: &Digest) -> SystemTime {
         let used = fs::metadata(self.uses().join(manifest.digest())).and_then(|metadata| metadata.modified());
         used.unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
-    /// The digits of the manifests of all images that somebody needs. Forgets what was needed once and is not in `named`.
+    /// Returns the hex manifest digests of all images in use. Deletes the records of unused images that are not in
+    /// `named`.
     pub(super) fn used(&self, named: &BTreeSet<String>) -> Result<BTreeSet<String>, ImageError> {
         let uses = self.uses();
         let (mut used, mut idle) = (BTreeSet::new(), vec![]);
@@ -103,7 +104,7 @@ impl ImageStore {
                 // Follows the link.
                 Some((manifest, _)) if path.is_dir() || is_recent(&path) => drop(used.insert(manifest.to_owned())),
                 Some(_) => fs::remove_file(&path).map_err(ImageError::io(&path))?,
-                None => match Lock::attempt(&path, Hold::Alone)? {
+                None => match Lock::attempt(&path, Hold::Exclusive)? {
                     None => drop(used.insert(name)),
                     Some(lock) => idle.push((name, lock)),
                 },

@@ -1,21 +1,24 @@
-//! Rootless nodes: an ordinary user is root in a user namespace, where the pods have a machine's network for themselves.
+//! Rootless nodes: an unprivileged user becomes root in a user namespace, with a network namespace that acts as the
+//! pods' host network.
 //!
 //! ```text
-//! phalanx up, server, agent ──enter──▶ the user namespace, and still in the machine's network, like every program of this user
-//!                                       └── a network namespace: interfaces of pods, their routes, services, policies
-//! both are held by one small process ("pod-host"), which ends when no node and no pod needs them
+//! phalanx up, server, agent ──enter──▶ the user namespace, while staying in the machine's network namespace
+//!                                       └── a network namespace: pod interfaces, routes, services, policies
+//! one small holder process ("pod-host") keeps both alive, and exits when no node and no pod needs them
 //!
-//! <dir>/start    held (flock) by the process that looks for the holder, or starts it
-//!       users    held, shared, by nodes and pods; the holder waits until it is free
-//!       holder   held by the living holder, and which process that is
-//!       refused  why there is none
+//! <dir>/start    locked (flock) by the process that is finding or starting the holder
+//!       users    share-locked by nodes and pods; the holder waits until it is free
+//!       holder   locked by the running holder, and contains its PID
+//!       refused  the reason why there is no holder
 //! ```
-//! So whatever dies first, the others keep what they share, and nothing is left of it when the last one is gone.
+//! Whichever node or pod dies first, the others keep the shared namespaces, and nothing is left once the last one is
+//! gone.
 //!
-//! All code for root's pods serves an ordinary user's, too. The machine that this code sees is that network namespace, which all nodes of one `up`
-//! share; sockets that belong there are opened by threads that enter it.
+//! The code for root's pods also serves rootless pods. It treats that network namespace as the host, and all nodes of
+//! one `phalanx up` share it. Sockets that belong there are opened by threads that enter it.
 //!
-//! Must never change anything where the user is root on this machine. `enter` is called before a program has threads: the kernel demands that.
+//! For real root, this crate changes nothing. The kernel requires that `enter` is called before the program starts any
+//! thread.
 #![forbid(unsafe_code)]
 
 use std::ffi::{OsStr, OsString};
@@ -36,7 +39,7 @@ pub use phalanx_sys::{ids, is_rootless};
 
 /// The subcommand of the holder.
 const HOLDER_COMMAND: &str = "pod-host";
-/// What the holder's own start, which leaves it to itself, tells it apart by.
+/// The argument that marks the second, detached start of the holder.
 const DETACHED: &str = "detached";
 const EXECUTABLE: &str = "/proc/self/exe";
 const START_FILE: &str = "start";
@@ -46,7 +49,7 @@ const REFUSED_FILE: &str = "refused";
 /// The interface `lo` of a new network namespace.
 const LOOPBACK: u32 = 1;
 
-/// What the nodes of one user and directory share.
+/// The namespaces that the nodes of one user and directory share.
 #[derive(Clone, Debug)]
 pub struct PodHost {
     holder: i32,
@@ -54,16 +57,16 @@ pub struct PodHost {
 }
 
 impl PodHost {
-    /// Finds what this process has entered from `dir`.
+    /// Finds the namespaces that this process entered with [`enter`] for `dir`.
     ///
     /// # Errors
-    /// Why there is nothing, in words for people.
+    /// A message for the user that explains why there are none.
     pub fn find(dir: &Path) -> Result<Self, String> {
         let none = || {
             let why = fs::read_to_string(dir.join(REFUSED_FILE)).unwrap_or_default();
             if why.is_empty() { "this process has no user namespace".to_owned() } else { why }
         };
-        let holder = living(dir).ok_or_else(none)?;
+        let holder = running_holder(dir).ok_or_else(none)?;
         let of = |process: &str| fs::read_link(format!("/proc/{process}/ns/user")).ok();
         match (of("self"), of(&holder.to_string())) {
             (Some(own), Some(theirs)) if own == theirs => Ok(Self { holder, dir: dir.to_owned() }),
@@ -71,19 +74,19 @@ impl PodHost {
         }
     }
 
-    /// The network namespace that is the machine of its pods.
+    /// Opens the network namespace that acts as the pods' host network.
     pub fn network(&self) -> io::Result<File> {
         File::open(format!("/proc/{}/ns/net", self.holder))
     }
 
-    /// Who holds a shared lock on this file keeps all of it.
+    /// Returns the lock file. A shared lock on it keeps the namespaces alive.
     pub fn users_file(&self) -> PathBuf {
         self.dir.join(USERS_FILE)
     }
 }
 
-/// The holder, if it lives: only it has this lock for longer than a look takes.
-fn living(dir: &Path) -> Option<i32> {
+/// Returns the holder's PID if it is running. Only the holder keeps this lock for longer than a brief check.
+fn running_holder(dir: &Path) -> Option<i32> {
     let file = File::open(dir.join(HOLDER_FILE)).ok()?;
     if file.try_lock_shared().is_ok() {
         return None;
@@ -91,30 +94,31 @@ fn living(dir: &Path) -> Option<i32> {
     io::read_to_string(file).ok()?.trim().parse().ok()
 }
 
-/// Makes an ordinary user's process root where the other nodes of `dir` are, for as long as it lives. With `make` also as the first one.
-/// For who is root already only what he shares with them is kept.
+/// Makes an unprivileged process root in the user namespace of the nodes of `dir`, for the rest of its life. With
+/// `make`, creates the namespace if it does not exist. If the process is already root, this only keeps existing
+/// namespaces alive.
 ///
 /// # Errors
-/// Nothing has changed, and the line says what this machine does not allow.
+/// A one-line message that states what this machine does not allow. The process is unchanged.
 pub fn enter(dir: &Path, make: bool) -> Result<(), String> {
     let is_root = geteuid().is_root();
     if (is_root || !make) && !dir.exists() {
         return Ok(());
     }
-    let told = |error: io::Error| format!("cannot use {}: {error}", dir.display());
-    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(told)?;
-    // First of all: from here on a living holder stays.
-    let users = File::create(dir.join(USERS_FILE)).map_err(told)?;
-    users.lock_shared().map_err(told)?;
+    let to_error = |error: io::Error| format!("cannot use {}: {error}", dir.display());
+    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(to_error)?;
+    // Take this lock first: from here on, a running holder does not exit.
+    let users = File::create(dir.join(USERS_FILE)).map_err(to_error)?;
+    users.lock_shared().map_err(to_error)?;
     if is_root {
-        if living(dir).is_some() {
+        if running_holder(dir).is_some() {
             let _ = users.into_raw_fd();
         }
         return Ok(());
     }
-    let start = File::create(dir.join(START_FILE)).map_err(told)?;
-    start.lock().map_err(told)?;
-    let entered = match living(dir) {
+    let start = File::create(dir.join(START_FILE)).map_err(to_error)?;
+    start.lock().map_err(to_error)?;
+    let entered = match running_holder(dir) {
         Some(holder) => Ok(holder),
         None if !make => return Ok(()),
         None => start_holder(dir),
@@ -122,49 +126,50 @@ pub fn enter(dir: &Path, make: bool) -> Result<(), String> {
     .and_then(|holder| {
         let namespace = File::open(format!("/proc/{holder}/ns/user")).map_err(|error| error.to_string())?;
         setns(namespace, CloneFlags::CLONE_NEWUSER)
-            .map_err(|error| format!("he cannot enter that of his nodes: {}", error.desc()))
+            .map_err(|error| format!("that user cannot enter the nodes' user namespace: {}", error.desc()))
     });
     match &entered {
-        // Closed by the kernel when this process ends.
+        // Keep the lock until this process exits.
         Ok(()) => {
             let _ = users.into_raw_fd();
         }
-        Err(why) => fs::write(dir.join(REFUSED_FILE), why).map_err(told)?,
+        Err(why) => fs::write(dir.join(REFUSED_FILE), why).map_err(to_error)?,
     }
     entered
 }
 
-/// Starts the holder and gives it its users, as only somebody outside of its namespace can.
+/// Starts the holder and writes its ID maps, which only a process outside its namespace can do.
 fn start_holder(dir: &Path) -> Result<i32, String> {
-    let told = |error: io::Error| format!("the process that makes a user namespace cannot start: {error}");
+    let to_error = |error: io::Error| format!("the user namespace helper cannot start: {error}");
     let mut command = Command::new(EXECUTABLE);
     command.arg(HOLDER_COMMAND).arg(dir).env_clear().current_dir("/");
-    let mut first = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().map_err(told)?;
+    let mut first =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().map_err(to_error)?;
     let (ask, answers) = (first.stdin.take(), first.stdout.take());
-    first.wait().map_err(told)?;
+    first.wait().map_err(to_error)?;
     let (Some(mut ask), Some(answers)) = (ask, answers) else {
-        return Err("the process that makes a user namespace cannot be reached".to_owned());
+        return Err("the user namespace helper cannot be reached".to_owned());
     };
     let mut answers = BufReader::new(answers).lines();
     let mut answer = || match answers.next() {
         Some(Ok(line)) => line.strip_prefix("ok ").map(str::to_owned).ok_or(line),
-        _ => Err("the process that makes a user namespace has ended".to_owned()),
+        _ => Err("the user namespace helper exited".to_owned()),
     };
     let holder = answer()?;
     if let Err(why) = give_ids(&holder) {
-        tracing::info!(why, "containers have no user but 0");
+        tracing::info!(why, "containers can only run as user 0");
     }
-    ask.write_all(b"go on\n").map_err(told)?;
-    answer()?.parse().map_err(|_| "the process that makes a user namespace talks nonsense".to_owned())
+    ask.write_all(b"go on\n").map_err(to_error)?;
+    answer()?.parse().map_err(|_| "the user namespace helper sent an invalid answer".to_owned())
 }
 
-/// Gives a process that has just made its user namespace the ids that this user has beside his own (subuid(5)).
+/// Maps this user's subordinate IDs (subuid(5)) into the new user namespace of `process`.
 fn give_ids(process: &str) -> Result<(), String> {
     let (uid, gid) = (geteuid(), getegid());
     let name = User::from_uid(uid).ok().flatten().map(|user| user.name);
     let range = |file: &str| {
         let text = fs::read_to_string(file).unwrap_or_default();
-        range_of(&text, name.as_deref(), uid).ok_or_else(|| format!("{file} has no ids for this user"))
+        range_of(&text, name.as_deref(), uid).ok_or_else(|| format!("{file} has no IDs for this user"))
     };
     let maps = [("newuidmap", uid.as_raw(), range("/etc/subuid")?), ("newgidmap", gid.as_raw(), range("/etc/subgid")?)];
     for (program, own, (first, count)) in maps {
@@ -178,7 +183,7 @@ fn give_ids(process: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The first range of a user in a file of lines `user:first:count`.
+/// Returns a user's first range from a file of `user:first:count` lines.
 fn range_of(text: &str, name: Option<&str>, uid: Uid) -> Option<(u32, u32)> {
     let uid = uid.to_string();
     text.lines().find_map(|line| {
@@ -189,7 +194,8 @@ fn range_of(text: &str, name: Option<&str>, uid: Uid) -> Option<(u32, u32)> {
     })
 }
 
-/// Becomes the holder, and does not return, if this process was started as one. Called by the program's first function, with the shims of containers.
+/// If this process was started as the holder, runs it and does not return. Called at the start of `main`, together with
+/// the shim dispatch.
 pub fn run_if_invoked(role: &OsStr, mut args: impl Iterator<Item = OsString>) {
     if role != HOLDER_COMMAND {
         return;
@@ -197,7 +203,7 @@ pub fn run_if_invoked(role: &OsStr, mut args: impl Iterator<Item = OsString>) {
     let dir = args.next().unwrap_or_default();
     let done = match args.next() {
         Some(_) => hold(Path::new(&dir)),
-        // Left to itself, so that nobody who is killed with all that descends from him takes the holder along.
+        // Start a detached copy, so that killing a node's whole process tree does not kill the holder.
         None => {
             let again = Command::new(EXECUTABLE).arg(HOLDER_COMMAND).arg(&dir).arg(DETACHED).spawn();
             again.map(drop).map_err(|error| error.to_string())
@@ -209,59 +215,59 @@ pub fn run_if_invoked(role: &OsStr, mut args: impl Iterator<Item = OsString>) {
     std::process::exit(i32::from(done.is_err()));
 }
 
-/// Why there can be no user namespace, or none that is worth anything, and what to do about it.
-fn refusal(errno: Errno) -> String {
+/// Explains why a usable user namespace cannot be created, and which setting to change.
+fn explain_refusal(errno: Errno) -> String {
     let why = match errno {
-        Errno::ENOSPC => "the machine allows no more of them (sysctl user.max_user_namespaces)",
+        Errno::ENOSPC => "the machine's limit is reached (sysctl user.max_user_namespaces)",
         Errno::EPERM | Errno::EACCES => {
             "the machine forbids it (on Ubuntu and Debian the sysctls kernel.apparmor_restrict_unprivileged_userns and \
              kernel.unprivileged_userns_clone)"
         }
         other => other.desc(),
     };
-    format!("he cannot make user namespaces: {why}")
+    format!("that user cannot create user namespaces: {why}")
 }
 
 fn hold(dir: &Path) -> Result<(), String> {
-    let told = |what: &str| {
+    let to_error = |what: &str| {
         let what = what.to_owned();
         move |error: io::Error| format!("cannot {what}: {error}")
     };
-    let say = || {
+    let report = || {
         let mut out = io::stdout();
-        writeln!(out, "ok {}", std::process::id()).and_then(|()| out.flush()).map_err(told("answer"))
+        writeln!(out, "ok {}", std::process::id()).and_then(|()| out.flush()).map_err(to_error("answer"))
     };
     let _ = setsid(); // fails only for a session leader, which is what we want to be
     let (uid, gid) = (geteuid(), getegid());
-    unshare(CloneFlags::CLONE_NEWUSER).map_err(refusal)?;
-    say()?;
-    if io::stdin().read_line(&mut String::new()).map_err(told("listen"))? == 0 {
-        return Err("nobody needs it any more".to_owned());
+    unshare(CloneFlags::CLONE_NEWUSER).map_err(explain_refusal)?;
+    report()?;
+    if io::stdin().read_line(&mut String::new()).map_err(to_error("listen"))? == 0 {
+        return Err("the process that started the holder has exited".to_owned());
     }
     for (map, own) in [("uid_map", uid.as_raw()), ("gid_map", gid.as_raw())] {
         let map = Path::new("/proc/self").join(map);
         if fs::read_to_string(&map).is_ok_and(|text| text.is_empty()) {
             if map.ends_with("gid_map") {
-                fs::write("/proc/self/setgroups", "deny").map_err(told("do without other groups"))?;
+                fs::write("/proc/self/setgroups", "deny").map_err(to_error("disable setgroups"))?;
             }
-            fs::write(&map, format!("0 {own} 1")).map_err(told("become root in a user namespace"))?;
+            fs::write(&map, format!("0 {own} 1")).map_err(to_error("become root in a user namespace"))?;
         }
     }
-    unshare(CloneFlags::CLONE_NEWNET).map_err(refusal)?;
+    unshare(CloneFlags::CLONE_NEWNET).map_err(explain_refusal)?;
     let up = LinkClient::new(create_network_client()).and_then(|mut links| links.set_up(LOOPBACK));
     up.map_err(|error| format!("cannot bring up the loopback interface of the pods' network: {error}"))?;
 
-    let users = File::open(dir.join(USERS_FILE)).map_err(told("find its users"))?;
-    let mut holder = File::create(dir.join(HOLDER_FILE)).map_err(told("say who it is"))?;
-    holder.lock().map_err(told("say who it is"))?;
-    holder.write_all(std::process::id().to_string().as_bytes()).map_err(told("say who it is"))?;
+    let users = File::open(dir.join(USERS_FILE)).map_err(to_error("open the users lock"))?;
+    let mut holder = File::create(dir.join(HOLDER_FILE)).map_err(to_error("create the holder file"))?;
+    holder.lock().map_err(to_error("lock the holder file"))?;
+    holder.write_all(std::process::id().to_string().as_bytes()).map_err(to_error("write the holder file"))?;
     let _ = fs::remove_file(dir.join(REFUSED_FILE));
-    say()?;
+    report()?;
     if let Ok(null) = File::options().read(true).write(true).open("/dev/null") {
         let _ = nix::unistd::dup2_stdin(&null).and_then(|()| nix::unistd::dup2_stdout(&null));
     }
-    users.lock().map_err(told("wait for its users"))?;
-    // Before the other: who is let in next must not find this process.
+    users.lock().map_err(to_error("wait for the users lock"))?;
+    // Release this before the users lock, so that the next node does not find this exiting process.
     drop(holder);
     Ok(())
 }

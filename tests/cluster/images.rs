@@ -131,7 +131,7 @@ async fn an_image_comes_from_debians_registry() {
     let missing = run(&store, &["pull", &format!("{address}/team/none")]);
     let said = String::from_utf8_lossy(&missing.stderr).into_owned();
     assert_eq!(missing.status.code(), Some(1));
-    assert!(said.contains("it has no such image") && said.lines().count() == 1, "{said}");
+    assert!(said.contains("no such image") && said.lines().count() == 1, "{said}");
     must(&store, &["rm", &found["digest"].as_str().expect("text")[..20]]);
     assert_eq!(entries(&store.join("layers")), 0);
 }

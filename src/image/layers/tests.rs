@@ -1,4 +1,4 @@
-//! Layers on disk: each is unpacked once, stays while it is needed, and is right after every kind of end.
+//! Layers on disk: each is unpacked once, is kept while it is needed, and is intact after any kind of crash.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -6,10 +6,10 @@ use oci_spec::image::{Arch, MediaType, Os};
 use serde_json::json;
 
 use super::*;
-use crate::fixture::{Scene, digest, layer_with, on_small_disk};
+use crate::fixture::{Fixture, digest, layer_with, on_small_disk};
 use crate::load;
 
-impl Scene {
+impl Fixture {
     fn web(&self) -> Image {
         self.layout("web");
         self.load("web").expect("whole");
@@ -23,12 +23,12 @@ fn read(layers: &[PathBuf], path: &str) -> Option<String> {
 
 #[test]
 fn a_layer_is_unpacked_once_however_many_ask_for_it() {
-    let scene = Scene::new();
-    let image = scene.web();
-    assert_eq!(scene.store.unpacked_bytes(&image), None);
-    // Each opens the store for itself, as processes do.
+    let fixture = Fixture::new();
+    let image = fixture.web();
+    assert_eq!(fixture.store.unpacked_bytes(&image), None);
+    // Each caller opens its own store, as separate processes would.
     let ask = || {
-        let store = ImageStore::open(scene.store.root()).expect("opens");
+        let store = ImageStore::open(fixture.store.root()).expect("opens");
         let layers = store.unpack(&image).expect("whole");
         assert_eq!(
             (read(&layers, "etc/a").as_deref(), read(&layers, "etc/b").as_deref()),
@@ -41,35 +41,35 @@ fn a_layer_is_unpacked_once_however_many_ask_for_it() {
         all.into_iter().map(|one| one.join().expect("no panic")).collect()
     });
     assert!(found.iter().all(|inodes| inodes.len() == 2 && *inodes == found[0]), "{found:?}");
-    assert_eq!(scene.store.unpacked_bytes(&image), Some(11));
+    assert_eq!(fixture.store.unpacked_bytes(&image), Some(11));
 }
 
 #[test]
 fn what_somebody_was_killed_over_is_unpacked_anew_or_collected() {
-    let scene = Scene::new();
-    let image = scene.web();
-    let layers = scene.store.unpack(&image).expect("whole");
-    // Killed before it was whole, and while that was written down.
+    let fixture = Fixture::new();
+    let image = fixture.web();
+    let layers = fixture.store.unpack(&image).expect("whole");
+    // Simulate a kill before the layer was complete, and one while its marker was written.
     fs::remove_file(layers[0].with_extension("json")).expect("there");
     fs::remove_file(layers[0].join("etc/a")).expect("there");
     fs::write(layers[0].join("half"), "").expect("writable");
     fs::write(layers[1].with_extension("json"), r#"{"bytes":"#).expect("writable");
-    assert_eq!(scene.store.unpacked_bytes(&image), None);
-    // Nobody asks again.
-    scene.store.lock().expect("free").sweep().expect("readable");
-    assert_eq!(scene.kept("layers"), Vec::<String>::new());
+    assert_eq!(fixture.store.unpacked_bytes(&image), None);
+    // If the layer is not requested again, it is collected.
+    fixture.store.lock().expect("free").sweep().expect("readable");
+    assert_eq!(fixture.kept("layers"), Vec::<String>::new());
     fs::create_dir(&layers[0]).expect("writable");
     fs::write(layers[0].join("half"), "").expect("writable");
-    // Somebody does.
-    let again = scene.store.unpack(&image).expect("whole");
+    // If it is requested again, it is unpacked again.
+    let again = fixture.store.unpack(&image).expect("whole");
     assert_eq!((read(&again, "etc/a").as_deref(), read(&again, "half")), (Some("first"), None));
 }
 
 #[test]
 fn after_a_power_failure_only_what_is_on_disk_for_certain_counts() {
-    let scene = Scene::new();
-    let image = scene.web();
-    let layers = scene.store.unpack(&image).expect("whole");
+    let fixture = Fixture::new();
+    let image = fixture.web();
+    let layers = fixture.store.unpack(&image).expect("whole");
     let marks = || layers.iter().map(|layer| layer.with_extension("json"));
     let earlier = || {
         for mark in marks() {
@@ -79,28 +79,28 @@ fn after_a_power_failure_only_what_is_on_disk_for_certain_counts() {
     };
     earlier();
     fs::write(layers[0].join("etc/a"), "").expect("writable");
-    assert_eq!(scene.store.unpacked_bytes(&image), None);
-    assert_eq!(read(&scene.store.unpack(&image).expect("whole"), "etc/a").as_deref(), Some("first"));
-    scene.store.settle().expect("a disk");
+    assert_eq!(fixture.store.unpacked_bytes(&image), None);
+    assert_eq!(read(&fixture.store.unpack(&image).expect("whole"), "etc/a").as_deref(), Some("first"));
+    fixture.store.settle().expect("a disk");
     earlier();
-    assert_eq!(scene.store.unpacked_bytes(&image), Some(11));
+    assert_eq!(fixture.store.unpacked_bytes(&image), Some(11));
 }
 
 #[test]
 fn an_image_stays_for_as_long_as_it_is_used_or_a_container_of_it_exists() {
-    let scene = Scene::new();
-    let image = scene.web();
-    let used = scene.store.begin_use(&image.digest).expect("there");
-    scene.store.unpack(&image).expect("whole");
-    let locked = scene.store.lock().expect("free");
+    let fixture = Fixture::new();
+    let image = fixture.web();
+    let used = fixture.store.begin_use(&image.digest).expect("there");
+    fixture.store.unpack(&image).expect("whole");
+    let locked = fixture.store.lock().expect("free");
     let refused = |name: &str| locked.remove(name).expect_err("in use").to_string();
     assert!(refused("web:1").contains("web:1 is in use"));
-    // The name moves on; what runs does not.
-    scene.layout("other");
-    let other = scene.image("other", &[layer_with("c", "third")]);
+    // The name moves to another image, but the running image is kept.
+    fixture.layout("other");
+    let other = fixture.image("other", &[layer_with("c", "third")]);
     locked.name(&image.digest, None, ["docker.io/library/second:1".to_owned()]).expect("writable");
     locked.remove("second:1").expect("not the last name");
-    let container = scene.path("container");
+    let container = fixture.path("container");
     assert!(used.keep_for(&container).is_err(), "there is no such directory");
     fs::create_dir(&container).expect("writable");
     used.keep_for(&container).expect("there");
@@ -108,73 +108,76 @@ fn an_image_stays_for_as_long_as_it_is_used_or_a_container_of_it_exists() {
     drop(used);
     assert!(refused(image.digest.as_ref()).contains("is in use"));
     drop(locked);
-    scene.index("other", &[(other, "web:1")]);
-    scene.load("other").expect("whole");
-    let locked = scene.store.lock().expect("free");
+    fixture.index("other", &[(other, "web:1")]);
+    fixture.load("other").expect("whole");
+    let locked = fixture.store.lock().expect("free");
     assert_eq!(locked.sweep().expect("readable"), 0, "it has no name, but a container");
-    assert!(scene.store.unpacked_bytes(&image).is_some());
+    assert!(fixture.store.unpacked_bytes(&image).is_some());
     fs::remove_dir(&container).expect("there");
     assert!(locked.sweep().expect("readable") > 11);
-    assert_eq!((scene.kept("layers").len(), scene.kept("uses").len(), scene.kept("blobs/sha256").len()), (0, 1, 3));
+    assert_eq!(
+        (fixture.kept("layers").len(), fixture.kept("uses").len(), fixture.kept("blobs/sha256").len()),
+        (0, 1, 3)
+    );
 }
 
 #[test]
 fn a_layer_that_was_damaged_since_is_refused_and_leaves_nothing() {
-    let scene = Scene::new();
-    let image = scene.web();
-    let blob = scene.store.blob(image.manifest.layers()[1].digest()).expect("SHA-256");
+    let fixture = Fixture::new();
+    let image = fixture.web();
+    let blob = fixture.store.blob(image.manifest.layers()[1].digest()).expect("SHA-256");
     fs::set_permissions(&blob, Permissions::from_mode(0o600)).expect("ours");
     let mut bytes = fs::read(&blob).expect("there");
     bytes[600] ^= 1;
     fs::write(&blob, bytes).expect("writable");
-    let error = scene.store.unpack(&image).expect_err("refused").to_string();
-    assert!(error.contains("is damaged: unpacked it is sha256:"), "{error}");
+    let error = fixture.store.unpack(&image).expect_err("refused").to_string();
+    assert!(error.contains("is damaged: its uncompressed digest is sha256:"), "{error}");
     let diff_id = stack(&image.config).expect("digests")[0].digest().to_owned();
-    assert!(scene.kept("layers").iter().all(|name| name.starts_with(&diff_id)), "{:?}", scene.kept("layers"));
+    assert!(fixture.kept("layers").iter().all(|name| name.starts_with(&diff_id)), "{:?}", fixture.kept("layers"));
 }
 
 #[test]
 fn a_layer_that_an_image_has_twice_is_mounted_once_where_it_is_upper() {
-    let scene = Scene::new();
+    let fixture = Fixture::new();
     let (a, b) = (layer_with("x", "a"), layer_with("x", "b"));
-    let image = scene.image("twice", &[a.clone(), b.clone(), a.clone()]);
-    scene.index("twice", &[(image, "twice")]);
-    scene.load("twice").expect("whole");
-    let image = scene.store.find("twice").expect("loaded");
+    let image = fixture.image("twice", &[a.clone(), b.clone(), a.clone()]);
+    fixture.index("twice", &[(image, "twice")]);
+    fixture.load("twice").expect("whole");
+    let image = fixture.store.find("twice").expect("loaded");
     assert_eq!(stack(&image.config).expect("digests"), [digest(&b), digest(&a)]);
-    assert_eq!(read(&scene.store.unpack(&image).expect("whole"), "x").as_deref(), Some("a"));
+    assert_eq!(read(&fixture.store.unpack(&image).expect("whole"), "x").as_deref(), Some("a"));
 }
 
 #[test]
 fn a_layer_packed_with_zstd_is_one_like_any() {
-    let scene = Scene::new();
+    let fixture = Fixture::new();
     let layer = layer_with("x", "packed");
     let config = json!({"architecture": Arch::default().to_string(), "os": Os::default().to_string(),
         "rootfs": {"type": "layers", "diff_ids": [digest(&layer).to_string()]}});
-    let config = scene.put("zstd", MediaType::ImageConfig, config.to_string().as_bytes());
+    let config = fixture.put("zstd", MediaType::ImageConfig, config.to_string().as_bytes());
     let packed = ruzstd::encoding::compress_to_vec(&layer[..], ruzstd::encoding::CompressionLevel::Fastest);
-    let layer = scene.put("zstd", MediaType::ImageLayerZstd, &packed);
+    let layer = fixture.put("zstd", MediaType::ImageLayerZstd, &packed);
     let manifest = json!({"schemaVersion": 2, "config": config, "layers": [layer]});
-    let manifest = scene.put("zstd", MediaType::ImageManifest, manifest.to_string().as_bytes());
-    scene.index("zstd", &[(manifest, "zstd")]);
-    scene.load("zstd").expect("whole");
-    let image = scene.store.find("zstd").expect("loaded");
-    assert_eq!(read(&scene.store.unpack(&image).expect("whole"), "x").as_deref(), Some("packed"));
+    let manifest = fixture.put("zstd", MediaType::ImageManifest, manifest.to_string().as_bytes());
+    fixture.index("zstd", &[(manifest, "zstd")]);
+    fixture.load("zstd").expect("whole");
+    let image = fixture.store.find("zstd").expect("loaded");
+    assert_eq!(read(&fixture.store.unpack(&image).expect("whole"), "x").as_deref(), Some("packed"));
 }
 
 #[test]
 fn a_full_disk_is_said_and_leaves_room() {
-    let scene = Scene::new();
-    let image = scene.image("large", &[layer_with("x", &"x".repeat(3 << 20))]);
-    scene.index("large", &[(image, "large")]);
-    scene.layout("web");
+    let fixture = Fixture::new();
+    let image = fixture.image("large", &[layer_with("x", &"x".repeat(3 << 20))]);
+    fixture.index("large", &[(image, "large")]);
+    fixture.layout("web");
     on_small_disk(2 << 20, |disk| {
         let store = ImageStore::open(disk).expect("opens");
-        // Packed it fits, unpacked it does not.
-        load::load(&store, &scene.path("large"), None).expect("small enough");
+        // The layer fits on the disk only while it is compressed.
+        load::load(&store, &fixture.path("large"), None).expect("small enough");
         let error = store.unpack(&store.find("large").expect("loaded")).expect_err("no room").to_string();
         assert!(error.contains("No space left on device") && !error.contains('\n'), "{error}");
-        load::load(&store, &scene.path("web"), None).expect("there is room");
+        load::load(&store, &fixture.path("web"), None).expect("there is room");
         store.unpack(&store.find("web:1").expect("loaded")).expect("there is room");
     });
 }

@@ -1,4 +1,4 @@
-//! Pulls from a registry that speaks the distribution protocol and does, on demand, everything that a registry must not.
+//! Pulls from a mock registry that implements the distribution protocol and misbehaves on demand.
 
 use std::collections::HashMap;
 use std::fs;
@@ -10,14 +10,14 @@ use oci_spec::image::{Arch, MediaType, Os, PlatformBuilder};
 use serde_json::json;
 
 use super::*;
-use crate::fixture::{Scene, digest, layer_with};
+use crate::fixture::{Fixture, digest, layer_with};
 use crate::mock::{Registry, pull, refused, service, wants_signature_of};
 use crate::referrers::{SIGNATURE, SIGNATURE_ARTIFACT, SIGNED_TEXT};
 use crate::remote::{INDEX, MANIFEST};
 use crate::signature::signer::Signer;
 use crate::{PullPolicy, PullRequest};
 
-/// Bytes that do not become fewer when they are packed.
+/// Returns incompressible data.
 fn noise(bytes: usize) -> String {
     let mut state = 1u64;
     let mut next = || {
@@ -29,41 +29,41 @@ fn noise(bytes: usize) -> String {
 
 #[tokio::test]
 async fn an_image_is_pulled_once_and_asked_after_only_if_the_policy_says_so() {
-    let scene = Scene::new();
-    let registry = Registry::over(&scene, "r").await;
+    let fixture = Fixture::new();
+    let registry = Registry::over(&fixture, "r").await;
     let layers: Vec<Vec<u8>> = (0..6).map(|n| layer_with(&format!("f{n}"), &noise(1_000 * n))).collect();
-    let image = scene.image("r", &layers);
+    let image = fixture.image("r", &layers);
     registry.tag("1", &image);
     let name = registry.name("team/web:1");
-    let ready = pull(&scene, &name, PullPolicy::IfNotPresent).await.expect("pulled");
+    let ready = pull(&fixture, &name, PullPolicy::IfNotPresent).await.expect("pulled");
     assert_eq!((ready.digest.as_str(), ready.layers.len()), (image.digest().as_ref(), 6));
     assert_eq!(fs::read_to_string(ready.layers[5].join("f5")).expect("unpacked"), noise(5_000));
     // Manifest, configuration, layers.
     assert_eq!(registry.asked().len(), 8);
-    pull(&scene, &name, PullPolicy::IfNotPresent).await.expect("here");
+    pull(&fixture, &name, PullPolicy::IfNotPresent).await.expect("here");
     assert_eq!(registry.asked(), Vec::<String>::new());
-    pull(&scene, &name, PullPolicy::Always).await.expect("the same");
+    pull(&fixture, &name, PullPolicy::Always).await.expect("the same");
     assert_eq!(registry.asked(), ["HEAD manifests/1"]);
-    // The tag moves; what both have is not fetched again.
+    // The tag moves, and shared layers are not downloaded again.
     let mut layers = layers;
     layers[0] = layer_with("new", "new");
-    let moved = scene.image("r", &layers);
+    let moved = fixture.image("r", &layers);
     registry.tag("1", &moved);
-    let ready = pull(&scene, &name, PullPolicy::Always).await.expect("pulled");
+    let ready = pull(&fixture, &name, PullPolicy::Always).await.expect("pulled");
     assert_eq!(ready.digest, moved.digest().to_string());
     assert_eq!(registry.asked().iter().filter(|asked| asked.contains("GET blobs")).count(), 2);
-    assert_eq!(scene.kept("partial"), Vec::<String>::new());
+    assert_eq!(fixture.kept("partial"), Vec::<String>::new());
 }
 
 #[tokio::test]
 async fn however_many_ask_at_once_every_blob_is_fetched_once() {
-    let scene = Scene::new();
-    let registry = Registry::over(&scene, "r").await;
+    let fixture = Fixture::new();
+    let registry = Registry::over(&fixture, "r").await;
     let (a, b, c) = (layer_with("a", &noise(100_000)), layer_with("b", "b"), layer_with("c", "c"));
-    registry.tag("1", &scene.image("r", &[b.clone(), a.clone()]));
-    registry.tag("2", &scene.image("r", &[c, a]));
+    registry.tag("1", &fixture.image("r", &[b.clone(), a.clone()]));
+    registry.tag("2", &fixture.image("r", &[c, a]));
     // Two services over one directory, as two nodes of a machine have.
-    let services = [service(&scene), service(&scene)];
+    let services = [service(&fixture), service(&fixture)];
     let names = ["web:1", "web:2"].map(|name| registry.name(name));
     let asked = (0..12).map(|n| {
         let request = PullRequest { image: names[n % 2].clone(), ..PullRequest::default() };
@@ -81,13 +81,13 @@ async fn however_many_ask_at_once_every_blob_is_fetched_once() {
 
 #[tokio::test]
 async fn a_layer_goes_on_where_a_broken_connection_ended() {
-    let scene = Scene::new();
-    let registry = Registry::over(&scene, "r").await;
+    let fixture = Fixture::new();
+    let registry = Registry::over(&fixture, "r").await;
     let large = layer_with("large", &noise(300_000));
-    let image = scene.image("r", &[layer_with("a", ""), large.clone()]);
+    let image = fixture.image("r", &[layer_with("a", ""), large.clone()]);
     registry.tag("1", &image);
-    registry.acts.breaks_after.store(100_000, Ordering::Relaxed);
-    let ready = pull(&scene, &registry.name("web:1"), PullPolicy::Always).await.expect("in the end");
+    registry.behavior.breaks_after.store(100_000, Ordering::Relaxed);
+    let ready = pull(&fixture, &registry.name("web:1"), PullPolicy::Always).await.expect("in the end");
     assert_eq!(fs::read_to_string(ready.layers[1].join("large")).expect("unpacked"), noise(300_000));
     let mut asked = registry.asked();
     let of = format!("GET blobs/{}", digest(&large));
@@ -99,11 +99,11 @@ async fn a_layer_goes_on_where_a_broken_connection_ended() {
 
 #[tokio::test]
 async fn a_pull_that_was_given_up_goes_on_with_the_next_also_elsewhere() {
-    let scene = Scene::new();
-    let registry = Registry::over(&scene, "r").await;
+    let fixture = Fixture::new();
+    let registry = Registry::over(&fixture, "r").await;
     let large = layer_with("large", &noise(300_000));
-    registry.tag("1", &scene.image("r", &[layer_with("a", ""), large.clone()]));
-    registry.acts.breaks_after.store(200_000, Ordering::Relaxed);
+    registry.tag("1", &fixture.image("r", &[layer_with("a", ""), large.clone()]));
+    registry.behavior.breaks_after.store(200_000, Ordering::Relaxed);
     let (here, when_most) = tokio::sync::oneshot::channel();
     let here = Mutex::new(Some(here));
     let meter = Meter::new(move |now| {
@@ -114,16 +114,16 @@ async fn a_pull_that_was_given_up_goes_on_with_the_next_also_elsewhere() {
         }
     });
     let request = PullRequest { image: registry.name("web:1"), meter, ..PullRequest::default() };
-    let service = service(&scene);
+    let service = service(&fixture);
     tokio::select! {
         ended = service.ensure(request) => panic!("{ended:?}"),
         most = when_most => most.expect("told"),
     }
-    // Whoever removes what nobody needs leaves it.
+    // Garbage collection keeps the partial download.
     service.collect().await.expect("readable");
     registry.asked();
-    registry.acts.breaks_after.store(0, Ordering::Relaxed);
-    pull(&scene, &registry.name("web:1"), PullPolicy::Always).await.expect("pulled");
+    registry.behavior.breaks_after.store(0, Ordering::Relaxed);
+    pull(&fixture, &registry.name("web:1"), PullPolicy::Always).await.expect("pulled");
     let asked = registry.asked();
     let again = asked.iter().find(|asked| asked.contains(digest(&large).as_ref())).expect("the rest");
     let from: usize =
@@ -133,63 +133,63 @@ async fn a_pull_that_was_given_up_goes_on_with_the_next_also_elsewhere() {
 
 #[tokio::test]
 async fn a_registry_without_ranges_sends_all_again() {
-    let scene = Scene::new();
-    let registry = Registry::over(&scene, "r").await;
-    let image = scene.image("r", &[layer_with("a", ""), layer_with("large", &noise(200_000))]);
+    let fixture = Fixture::new();
+    let registry = Registry::over(&fixture, "r").await;
+    let image = fixture.image("r", &[layer_with("a", ""), layer_with("large", &noise(200_000))]);
     registry.tag("1", &image);
-    registry.acts.without_ranges.store(true, Ordering::Relaxed);
-    registry.acts.breaks_after.store(150_000, Ordering::Relaxed);
+    registry.behavior.without_ranges.store(true, Ordering::Relaxed);
+    registry.behavior.breaks_after.store(150_000, Ordering::Relaxed);
     let heal = async {
-        while registry.acts.asked.lock().len() < 4 {
+        while registry.behavior.asked.lock().len() < 4 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        registry.acts.breaks_after.store(0, Ordering::Relaxed);
+        registry.behavior.breaks_after.store(0, Ordering::Relaxed);
     };
     let name = registry.name("web:1");
-    let (ready, ()) = tokio::join!(pull(&scene, &name, PullPolicy::Always), heal);
+    let (ready, ()) = tokio::join!(pull(&fixture, &name, PullPolicy::Always), heal);
     assert_eq!(fs::read_to_string(ready.expect("pulled").layers[1].join("large")).expect("there"), noise(200_000));
 }
 
 #[tokio::test]
 async fn wrong_bytes_are_refused_and_forgotten() {
-    let scene = Scene::new();
-    let registry = Registry::over(&scene, "r").await;
-    let image = scene.image("r", &[layer_with("a", "a"), layer_with("b", "b")]);
+    let fixture = Fixture::new();
+    let registry = Registry::over(&fixture, "r").await;
+    let image = fixture.image("r", &[layer_with("a", "a"), layer_with("b", "b")]);
     registry.tag("1", &image);
     let name = registry.name("web:1");
-    for entry in fs::read_dir(&registry.acts.blobs).expect("there").collect::<Vec<_>>() {
+    for entry in fs::read_dir(&registry.behavior.blobs).expect("there").collect::<Vec<_>>() {
         let path = entry.expect("readable").path();
         let whole = fs::read(&path).expect("readable");
-        // What came of the last attempt would not be asked for again.
-        for begun in scene.kept("uses").iter().filter(|name| name.ends_with(".pull")) {
-            fs::remove_file(scene.store.root().join("uses").join(begun)).expect("there");
+        // Otherwise the blobs from the last attempt would not be requested again.
+        for begun in fixture.kept("uses").iter().filter(|name| name.ends_with(".pull")) {
+            fs::remove_file(fixture.store.root().join("uses").join(begun)).expect("there");
         }
-        // What was being unpacked when the rest failed is, until it is done.
-        while scene.kept("blobs/sha256").len() + scene.kept("layers").len() > 0 {
-            scene.store.lock().and_then(|locked| locked.sweep()).expect("readable");
+        // A layer that was being unpacked when the pull failed is kept until that finishes.
+        while fixture.kept("blobs/sha256").len() + fixture.kept("layers").len() > 0 {
+            fixture.store.lock().and_then(|locked| locked.sweep()).expect("readable");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let mut wrong = whole.clone();
         wrong[whole.len() / 2] ^= 1;
         fs::write(&path, &wrong).expect("writable");
-        refused(&scene, &name, "").await;
+        refused(&fixture, &name, "").await;
         fs::write(&path, [&whole[..], b" "].concat()).expect("writable");
-        refused(&scene, &name, "").await;
-        assert!(scene.store.list().expect("readable").is_empty());
+        refused(&fixture, &name, "").await;
+        assert!(fixture.store.list().expect("readable").is_empty());
         fs::write(&path, whole).expect("writable");
     }
-    pull(&scene, &name, PullPolicy::Always).await.expect("all is right again");
+    pull(&fixture, &name, PullPolicy::Always).await.expect("all is right again");
 }
 
 #[tokio::test]
 async fn credentials_open_a_registry_and_are_shown_to_no_other() {
-    let scene = Scene::new();
-    let registry = Registry::over(&scene, "r").await;
-    registry.tag("1", &scene.image("r", &[layer_with("a", "a")]));
+    let fixture = Fixture::new();
+    let registry = Registry::over(&fixture, "r").await;
+    registry.tag("1", &fixture.image("r", &[layer_with("a", "a")]));
     let name = registry.name("web:1");
     for by_token in [false, true] {
-        *registry.acts.login.lock() = Some(("me:right".into(), by_token));
-        refused(&scene, &name, "name a pull secret").await;
+        *registry.behavior.login.lock() = Some(("me:right".into(), by_token));
+        refused(&fixture, &name, "add a pull secret").await;
         let login = |registry: &str, password: &str| Credentials {
             registry: registry.into(),
             username: "me".into(),
@@ -203,53 +203,53 @@ async fn credentials_open_a_registry_and_are_shown_to_no_other() {
             ..PullRequest::default()
         };
         let wrong =
-            service(&scene).ensure(as_whom(vec![login(&address, "wrong")])).await.expect_err("refused").to_string();
-        assert!(wrong.contains("name a pull secret") && !wrong.contains("wrong"), "{wrong}");
-        registry.acts.shown.lock().clear();
-        service(&scene).ensure(as_whom(vec![login("other.example", "other")])).await.expect_err("refused");
-        assert_eq!(*registry.acts.shown.lock(), Vec::<String>::new());
-        // Of several that fit each is tried.
+            service(&fixture).ensure(as_whom(vec![login(&address, "wrong")])).await.expect_err("refused").to_string();
+        assert!(wrong.contains("use a pull secret") && !wrong.contains("wrong"), "{wrong}");
+        registry.behavior.shown.lock().clear();
+        service(&fixture).ensure(as_whom(vec![login("other.example", "other")])).await.expect_err("refused");
+        assert_eq!(*registry.behavior.shown.lock(), Vec::<String>::new());
+        // All matching credentials are tried.
         let both = vec![login(&address, "wrong"), login(&format!("{address}/web"), "right")];
-        service(&scene).ensure(as_whom(both)).await.expect("let in");
+        service(&fixture).ensure(as_whom(both)).await.expect("let in");
     }
 }
 
 #[tokio::test]
 async fn mirrors_are_asked_first_and_what_fails_is_said_of_each() {
-    let scene = Scene::new();
-    let (empty, mirror) = (Registry::over(&scene, "empty").await, Registry::over(&scene, "r").await);
-    mirror.tag("1", &scene.image("r", &[layer_with("a", "a")]));
-    // Nobody listens there.
+    let fixture = Fixture::new();
+    let (empty, mirror) = (Registry::over(&fixture, "empty").await, Registry::over(&fixture, "r").await);
+    mirror.tag("1", &fixture.image("r", &[layer_with("a", "a")]));
+    // A port with no listener.
     let gone = std::net::TcpListener::bind("127.0.0.1:0").and_then(|gone| gone.local_addr()).expect("a port");
     let write = |endpoints: &[SocketAddr]| {
         let endpoints: Vec<String> = endpoints.iter().map(|at| format!("http://{at}")).collect();
         let text = json!({"mirrors": {gone.to_string(): {"endpoint": endpoints}}}).to_string();
-        fs::write(scene.store.root().join("registries.yaml"), text).expect("writable");
+        fs::write(fixture.store.root().join("registries.yaml"), text).expect("writable");
     };
     let name = format!("{gone}/web:1");
     write(&[empty.address, mirror.address]);
-    let ready = pull(&scene, &name, PullPolicy::Always).await.expect("the second mirror has it");
+    let ready = pull(&fixture, &name, PullPolicy::Always).await.expect("the second mirror has it");
     assert!(ready.id.starts_with(&format!("{gone}/web@")), "{}", ready.id);
     write(&[empty.address]);
-    let error = refused(&scene, &name, &format!("{}: it has no such image; {gone}: ", empty.address)).await;
+    let error = refused(&fixture, &name, &format!("{}: no such image; {gone}: ", empty.address)).await;
     assert!(error.to_string().contains("refused"), "{error}");
     assert_eq!(error.reason(), "ErrImagePull");
-    fs::write(scene.store.root().join("registries.yaml"), "auths: {}").expect("writable");
-    refused(&scene, &name, "registries.yaml: passed over, since only k3s knows it: auths").await;
-    fs::write(scene.store.root().join("registries.yaml"), "mirror: {}").expect("writable");
-    refused(&scene, &name, "registries.yaml: ").await;
+    fs::write(fixture.store.root().join("registries.yaml"), "auths: {}").expect("writable");
+    refused(&fixture, &name, "registries.yaml: ignoring settings that only k3s supports: auths").await;
+    fs::write(fixture.store.root().join("registries.yaml"), "mirror: {}").expect("writable");
+    refused(&fixture, &name, "registries.yaml: ").await;
 }
 
 #[tokio::test]
 async fn a_mirror_is_asked_for_what_a_repository_is_called_there_and_the_registry_for_itself() {
-    let scene = Scene::new();
+    let fixture = Fixture::new();
     let text = "mirrors: {'*': {endpoint: ['127.0.0.1:5000'], rewrite: {'^library/(.*)': 'hub/$1'}}}";
-    fs::write(scene.store.root().join("registries.yaml"), text).expect("writable");
+    fs::write(fixture.store.root().join("registries.yaml"), text).expect("writable");
     let image = reference("localhost:5000/library/web:1").expect("a name");
-    let registries = Registries::read(scene.store.root()).expect("read");
+    let registries = Registries::read(fixture.store.root()).expect("read");
     let mut paths = vec![];
     for endpoint in registries.endpoints(image.registry(), image.repository()).expect("no files") {
-        // Nobody is asked for that.
+        // Opening sends no request.
         let remote = Remote::open(&endpoint, &image, None).await.expect("made");
         paths.push(remote.path("manifests", "1"));
     }
@@ -258,67 +258,68 @@ async fn a_mirror_is_asked_for_what_a_repository_is_called_there_and_the_registr
 
 #[tokio::test]
 async fn of_an_index_the_image_for_this_machine_is_pulled_and_found_by_both_digests() {
-    let scene = Scene::new();
-    let registry = Registry::over(&scene, "r").await;
-    let (mut ours, mut other) = (scene.image("r", &[layer_with("a", "a")]), scene.image("r", &[layer_with("b", "b")]));
+    let fixture = Fixture::new();
+    let registry = Registry::over(&fixture, "r").await;
+    let (mut ours, mut other) =
+        (fixture.image("r", &[layer_with("a", "a")]), fixture.image("r", &[layer_with("b", "b")]));
     let platform = |arch| PlatformBuilder::default().os(Os::default()).architecture(arch).build().expect("whole");
     ours.set_platform(Some(platform(Arch::default())));
     other.set_platform(Some(platform(Arch::s390x)));
     let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": [other, ours]});
-    let index = scene.put("r", MediaType::ImageIndex, index.to_string().as_bytes());
+    let index = fixture.put("r", MediaType::ImageIndex, index.to_string().as_bytes());
     registry.tag("1", &index);
-    let ready = pull(&scene, &registry.name("web:1"), PullPolicy::Always).await.expect("pulled");
+    let ready = pull(&fixture, &registry.name("web:1"), PullPolicy::Always).await.expect("pulled");
     assert_eq!(ready.digest, ours.digest().to_string());
     assert_eq!(ready.id, registry.name(&format!("web@{}", index.digest())));
     for digest in [index.digest(), ours.digest()] {
         let pinned = registry.name(&format!("web@{digest}"));
-        assert_eq!(pull(&scene, &pinned, PullPolicy::Never).await.expect("here").digest, ready.digest);
-        pull(&scene, &pinned, PullPolicy::Always).await.expect("there");
+        assert_eq!(pull(&fixture, &pinned, PullPolicy::Never).await.expect("here").digest, ready.digest);
+        pull(&fixture, &pinned, PullPolicy::Always).await.expect("there");
     }
     let elsewhere = registry.name(&format!("web@{}", other.digest()));
     assert_eq!(
-        pull(&scene, &elsewhere, PullPolicy::IfNotPresent).await.expect("pinned").digest,
+        pull(&fixture, &elsewhere, PullPolicy::IfNotPresent).await.expect("pinned").digest,
         other.digest().to_string()
     );
-    // A registry that gives something else for a digest.
-    registry.acts.tags.lock().insert(digest(b"pinned").to_string(), ours.digest().to_string());
-    refused(&scene, &registry.name(&format!("web@{}", digest(b"pinned"))), "igest").await;
+    // The registry returns the wrong content for a digest.
+    registry.behavior.tags.lock().insert(digest(b"pinned").to_string(), ours.digest().to_string());
+    refused(&fixture, &registry.name(&format!("web@{}", digest(b"pinned"))), "igest").await;
     let both = json!({"schemaVersion": 2, "manifests": [], "layers": []});
-    registry.tag("both", &scene.put("r", MediaType::ImageIndex, both.to_string().as_bytes()));
-    refused(&scene, &registry.name("web:both"), "neither a manifest of schema 2 nor an index").await;
+    registry.tag("both", &fixture.put("r", MediaType::ImageIndex, both.to_string().as_bytes()));
+    refused(&fixture, &registry.name("web:both"), "neither a schema 2 manifest nor an index").await;
 }
 
-/// As containerd has it: the configuration says what an entry without a platform is for.
+/// As in containerd, the configuration decides the platform of an entry without one.
 #[tokio::test]
 async fn of_an_index_that_names_no_platforms_the_image_for_this_machine_is_pulled() {
-    let scene = Scene::new();
-    let registry = Registry::over(&scene, "r").await;
-    let ours = scene.image("r", &[layer_with("a", "a")]);
+    let fixture = Fixture::new();
+    let registry = Registry::over(&fixture, "r").await;
+    let ours = fixture.image("r", &[layer_with("a", "a")]);
     let config = json!({"os": "linux", "architecture": "s390x", "rootfs": {"type": "layers", "diff_ids": []}});
-    let config = scene.put("r", MediaType::ImageConfig, config.to_string().as_bytes());
+    let config = fixture.put("r", MediaType::ImageConfig, config.to_string().as_bytes());
     let other = json!({"schemaVersion": 2, "config": config, "layers": []});
-    let other = scene.put("r", MediaType::ImageManifest, other.to_string().as_bytes());
-    let note = json!({"schemaVersion": 2, "config": scene.put("r", "application/vnd.oci.empty.v1+json".into(), b"{}"),
-        "layers": [scene.put("r", "application/vnd.in-toto+json".into(), b"{}")]});
-    let note = scene.put("r", MediaType::ImageManifest, note.to_string().as_bytes());
+    let other = fixture.put("r", MediaType::ImageManifest, other.to_string().as_bytes());
+    let note = json!({"schemaVersion": 2, "config": fixture.put("r", "application/vnd.oci.empty.v1+json".into(), b"{}"),
+        "layers": [fixture.put("r", "application/vnd.in-toto+json".into(), b"{}")]});
+    let note = fixture.put("r", MediaType::ImageManifest, note.to_string().as_bytes());
     let index = |manifests: &[&Descriptor]| {
         let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": manifests});
-        scene.put("r", MediaType::ImageIndex, index.to_string().as_bytes())
+        fixture.put("r", MediaType::ImageIndex, index.to_string().as_bytes())
     };
     registry.tag("1", &index(&[&note, &other, &ours]));
-    let ready = pull(&scene, &registry.name("web:1"), PullPolicy::Always).await.expect("pulled");
+    let ready = pull(&fixture, &registry.name("web:1"), PullPolicy::Always).await.expect("pulled");
     assert_eq!(ready.digest, ours.digest().to_string());
     registry.tag("2", &index(&[&note, &other]));
-    refused(&scene, &registry.name("web:2"), "is not for linux/").await;
+    refused(&fixture, &registry.name("web:2"), "is not for linux/").await;
 }
 
-/// The end of a connection is the end of a body, and nothing but the body is said.
+/// The response has no headers, and its body ends when the connection closes.
 #[tokio::test]
 async fn a_registry_may_speak_http_as_it_was_at_first() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let scene = Scene::new();
-    let image = scene.image("r", &[layer_with("a", &noise(100_000)), layer_with("b", "b")]);
-    let blobs = scene.path("r").join("blobs/sha256");
+    let fixture = Fixture::new();
+    let image = fixture.image("r", &[layer_with("a", &noise(100_000)), layer_with("b", "b")]);
+    let blobs = fixture.path("r").join("blobs/sha256");
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let name = format!("{}/web:1", listener.local_addr().expect("bound"));
     let tagged = image.digest().digest().to_owned();
@@ -341,22 +342,22 @@ async fn a_registry_may_speak_http_as_it_was_at_first() {
             socket.shutdown().await.expect("open");
         }
     });
-    let ready = pull(&scene, &name, PullPolicy::Always).await.expect("pulled");
+    let ready = pull(&fixture, &name, PullPolicy::Always).await.expect("pulled");
     assert_eq!((ready.digest, ready.layers.len()), (image.digest().to_string(), 2));
     server.abort();
 }
 
-/// Registries keep layers in stores that take a signed address, and refuse whoever shows more than that.
+/// Registries redirect to blob storage with signed URLs, which rejects requests that also carry credentials.
 #[tokio::test]
 async fn a_store_of_layers_is_not_shown_the_credentials_of_its_registry() {
-    let scene = Scene::new();
-    let (registry, store) = (Registry::over(&scene, "r").await, Registry::over(&scene, "r").await);
-    registry.tag("1", &scene.image("r", &[layer_with("a", "a"), layer_with("b", "b")]));
-    *registry.acts.blobs_at.lock() = Some(store.address);
-    // As old registries answer.
-    registry.acts.without_digests.store(true, Ordering::Relaxed);
+    let fixture = Fixture::new();
+    let (registry, store) = (Registry::over(&fixture, "r").await, Registry::over(&fixture, "r").await);
+    registry.tag("1", &fixture.image("r", &[layer_with("a", "a"), layer_with("b", "b")]));
+    *registry.behavior.blobs_at.lock() = Some(store.address);
+    // Old registries send no digest header.
+    registry.behavior.without_digests.store(true, Ordering::Relaxed);
     for by_token in [false, true] {
-        *registry.acts.login.lock() = Some(("me:right".into(), by_token));
+        *registry.behavior.login.lock() = Some(("me:right".into(), by_token));
         let login =
             Credentials { registry: registry.address.to_string(), username: "me".into(), password: "right".into() };
         let request = PullRequest {
@@ -365,87 +366,87 @@ async fn a_store_of_layers_is_not_shown_the_credentials_of_its_registry() {
             credentials: vec![login],
             ..PullRequest::default()
         };
-        service(&scene).ensure(request).await.expect("pulled");
+        service(&fixture).ensure(request).await.expect("pulled");
     }
     assert!(!store.asked().is_empty());
-    assert_eq!(*store.acts.shown.lock(), Vec::<String>::new());
+    assert_eq!(*store.behavior.shown.lock(), Vec::<String>::new());
 }
 
 #[tokio::test]
 async fn a_policy_wants_signatures_and_finds_them_by_tag_and_as_referrers() {
-    let scene = Scene::new();
-    let registry = Registry::over(&scene, "r").await;
+    let fixture = Fixture::new();
+    let registry = Registry::over(&fixture, "r").await;
     let signer = Signer::p256();
-    wants_signature_of(&scene, &signer);
+    wants_signature_of(&fixture, &signer);
     let signed = |by: &Signer, digest: &str| {
         let signature = by.sign(digest);
-        let mut text = scene.put("r", SIGNED_TEXT.into(), signature.text.as_bytes());
+        let mut text = fixture.put("r", SIGNED_TEXT.into(), signature.text.as_bytes());
         text.set_annotations(Some(HashMap::from([(SIGNATURE.to_owned(), signature.signature)])));
-        let config = scene.put("r", MediaType::ImageConfig, b"{}");
+        let config = fixture.put("r", MediaType::ImageConfig, b"{}");
         let manifest = json!({"schemaVersion": 2, "config": config, "layers": [text]});
-        scene.put("r", MediaType::ImageManifest, manifest.to_string().as_bytes())
+        fixture.put("r", MediaType::ImageManifest, manifest.to_string().as_bytes())
     };
-    let (tagged, referred) = (scene.image("r", &[layer_with("a", "a")]), scene.image("r", &[layer_with("b", "b")]));
+    let (tagged, referred) = (fixture.image("r", &[layer_with("a", "a")]), fixture.image("r", &[layer_with("b", "b")]));
     registry.tag("tagged", &tagged);
     registry.tag("referred", &referred);
     let name = registry.name("web:tagged");
-    let error = refused(&scene, &name, "it has no signature").await;
+    let error = refused(&fixture, &name, "it has no signature").await;
     assert_eq!(error.reason(), "SignatureValidationFailed");
     let tag = format!("sha256-{}.sig", tagged.digest().digest());
     registry.tag(&tag, &signed(&Signer::ed25519(), tagged.digest().as_ref()));
-    refused(&scene, &name, "none of its 1 signatures is by a key of the policy").await;
+    refused(&fixture, &name, "none of its 1 signatures is by a trusted key").await;
     registry.tag(&tag, &signed(&signer, tagged.digest().as_ref()));
-    pull(&scene, &name, PullPolicy::IfNotPresent).await.expect("signed");
+    pull(&fixture, &name, PullPolicy::IfNotPresent).await.expect("signed");
     let manifest = signed(&signer, referred.digest().as_ref());
     let referrer = json!({"mediaType": MANIFEST, "artifactType": SIGNATURE_ARTIFACT,
         "digest": manifest.digest(), "size": manifest.size()});
-    registry.acts.referrers.lock().insert(referred.digest().to_string(), vec![referrer]);
-    pull(&scene, &registry.name("web:referred"), PullPolicy::IfNotPresent).await.expect("signed");
-    // Once it is here, its signature is, too.
+    registry.behavior.referrers.lock().insert(referred.digest().to_string(), vec![referrer]);
+    pull(&fixture, &registry.name("web:referred"), PullPolicy::IfNotPresent).await.expect("signed");
+    // Once the image is present, its signature is cached too.
     registry.asked();
-    pull(&scene, &name, PullPolicy::Never).await.expect("signed");
+    pull(&fixture, &name, PullPolicy::Never).await.expect("signed");
     assert_eq!(registry.asked(), Vec::<String>::new());
-    // Loaded from a file nobody has signed it.
-    scene.layout("web");
-    scene.load("web").expect("whole");
-    let error = pull(&scene, "web:1", PullPolicy::Never).await.expect_err("refused").to_string();
-    assert!(error.contains("it is not here with a signature of the policy"), "{error}");
+    // An image loaded from a file has no signature.
+    fixture.layout("web");
+    fixture.load("web").expect("whole");
+    let error = pull(&fixture, "web:1", PullPolicy::Never).await.expect_err("refused").to_string();
+    assert!(error.contains("it is not present with a signature by a trusted key"), "{error}");
 }
 
 #[tokio::test]
 async fn a_report_that_is_attached_to_an_image_counts_for_the_policy() {
-    let scene = Scene::new();
-    let registry = Registry::over(&scene, "r").await;
+    let fixture = Fixture::new();
+    let registry = Registry::over(&fixture, "r").await;
     let policy = "rules: [{images: ['*'], vulnerabilities: {refuse: high, unscanned: refuse}}]";
-    fs::write(scene.store.root().join("policy.yaml"), policy).expect("writable");
-    let image = scene.image("r", &[layer_with("a", "a")]);
+    fs::write(fixture.store.root().join("policy.yaml"), policy).expect("writable");
+    let image = fixture.image("r", &[layer_with("a", "a")]);
     registry.tag("1", &image);
     let name = registry.name("web:1");
-    refused(&scene, &name, "it has no scan report").await;
+    refused(&fixture, &name, "it has no scan report").await;
     for (severity, why) in [("high", Some("it has CVE-1 (high)")), ("low", None)] {
         let found = json!({"id": "CVE-1", "ratings": [{"severity": severity}]});
         let report = json!({"bomFormat": "CycloneDX", "vulnerabilities": [found]}).to_string();
         let kind = "application/vnd.cyclonedx+json";
-        let report = scene.put("r", kind.into(), report.as_bytes());
-        let config = scene.put("r", MediaType::ImageConfig, b"{}");
+        let report = fixture.put("r", kind.into(), report.as_bytes());
+        let config = fixture.put("r", MediaType::ImageConfig, b"{}");
         let manifest = json!({"schemaVersion": 2, "artifactType": kind, "config": config, "layers": [report]});
-        let manifest = scene.put("r", MediaType::ImageManifest, manifest.to_string().as_bytes());
+        let manifest = fixture.put("r", MediaType::ImageManifest, manifest.to_string().as_bytes());
         let referrer = json!({"mediaType": MANIFEST, "artifactType": kind, "digest": manifest.digest(),
             "size": manifest.size()});
-        registry.acts.referrers.lock().insert(image.digest().to_string(), vec![referrer]);
+        registry.behavior.referrers.lock().insert(image.digest().to_string(), vec![referrer]);
         match why {
-            Some(why) => drop(refused(&scene, &name, why).await),
-            None => drop(pull(&scene, &name, PullPolicy::Always).await.expect("not so bad")),
+            Some(why) => drop(refused(&fixture, &name, why).await),
+            None => drop(pull(&fixture, &name, PullPolicy::Always).await.expect("not so bad")),
         }
     }
 }
 
-/// TLS with an authority of one's own, as in most companies.
+/// TLS with a private CA, as in most companies.
 #[tokio::test]
 async fn a_private_authority_is_trusted_when_the_file_says_so() {
-    let scene = Scene::new();
-    let plain = Registry::over(&scene, "r").await;
-    plain.tag("1", &scene.image("r", &[layer_with("a", "a")]));
+    let fixture = Fixture::new();
+    let plain = Registry::over(&fixture, "r").await;
+    plain.tag("1", &fixture.image("r", &[layer_with("a", "a")]));
     let key = rcgen::KeyPair::generate().expect("random");
     let own =
         rcgen::CertificateParams::new(["localhost".to_owned()]).and_then(|own| own.self_signed(&key)).expect("whole");
@@ -461,7 +462,7 @@ async fn a_private_authority_is_trusted_when_the_file_says_so() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let port = listener.local_addr().expect("bound").port();
     let to = plain.address;
-    // What it is wrapped in makes no difference to the registry.
+    // A TLS proxy in front of the plain registry.
     let wrapper = tokio::spawn(async move {
         let tls = tokio_rustls::TlsAcceptor::from(Arc::new(tls));
         while let Ok((socket, _)) = listener.accept().await {
@@ -477,20 +478,20 @@ async fn a_private_authority_is_trusted_when_the_file_says_so() {
     let write = |tls: serde_json::Value| {
         let text =
             json!({"mirrors": {&*host: {"endpoint": [format!("https://{host}")]}}, "configs": {&*host: {"tls": tls}}});
-        fs::write(scene.store.root().join("registries.yaml"), text.to_string()).expect("writable");
+        fs::write(fixture.store.root().join("registries.yaml"), text.to_string()).expect("writable");
     };
     write(json!({}));
-    refused(&scene, &name, "certificate").await;
-    fs::write(scene.path("own.pem"), own.pem()).expect("writable");
-    write(json!({"ca_file": scene.path("own.pem")}));
-    pull(&scene, &name, PullPolicy::Always).await.expect("trusted");
+    refused(&fixture, &name, "certificate").await;
+    fs::write(fixture.path("own.pem"), own.pem()).expect("writable");
+    write(json!({"ca_file": fixture.path("own.pem")}));
+    pull(&fixture, &name, PullPolicy::Always).await.expect("trusted");
     write(json!({"insecure_skip_verify": true}));
-    pull(&scene, &name, PullPolicy::Always).await.expect("not even looked at");
+    pull(&fixture, &name, PullPolicy::Always).await.expect("not even looked at");
     fs::write(
-        scene.store.root().join("registries.yaml"),
+        fixture.store.root().join("registries.yaml"),
         format!("mirrors: {{'{to}': {{endpoint: ['https://{to}']}}}}"),
     )
     .expect("writable");
-    refused(&scene, &plain.name("web:1"), "it does not speak TLS").await;
+    refused(&fixture, &plain.name("web:1"), "it does not use TLS").await;
     wrapper.abort();
 }

@@ -1,8 +1,9 @@
-//! How bad something is by the vectors of CVSS, versions 2 to 4 (<https://www.first.org/cvss/>). Pure. Called by `osv`.
+//! Computes severities from CVSS vectors, versions 2 to 4 (<https://www.first.org/cvss/>). Does no I/O. Called by
+//! `osv`.
 
 use super::Severity;
 
-/// The severity of a vector, of a score, or of a word: databases write each of them in the same place.
+/// Returns the severity of a vector, a score or a word. Databases put any of these in the same field.
 pub(super) fn severity(written: &str) -> Severity {
     let written = written.trim();
     let metrics = |vector: &str| vector.split('/').filter_map(|one| one.split_once(':')).map(own).collect::<Vec<_>>();
@@ -33,18 +34,18 @@ impl Metrics {
         self.0.iter().find(|(own, _)| own == name).map(|(_, value)| &**value)
     }
 
-    /// What a value counts. `None`: it is missing, or none of these.
+    /// Returns the weight of a metric's value, or `None` if the metric is missing or its value is unknown.
     fn weight(&self, name: &str, weights: &[(&str, f64)]) -> Option<f64> {
         let value = self.get(name)?;
         weights.iter().find(|(known, _)| *known == value).map(|(_, weight)| *weight)
     }
 
-    /// In version 4: what was found out about one's own system (`M...`) counts before what is said of all.
+    /// Returns a version 4 metric. The modified environmental metric (`M...`) overrides the base metric.
     fn of_four(&self, name: &str) -> Option<&str> {
         self.get(&format!("M{name}")).filter(|value| *value != "X").or_else(|| self.get(name))
     }
 
-    /// How many steps a value of version 4 is from the worst; the values are given from the worst on.
+    /// Returns the distance of a version 4 value from the worst one. `values` is ordered from worst to best.
     fn steps(&self, name: &str, values: &str) -> Option<usize> {
         let value = self.of_four(name)?;
         values.chars().position(|known| value.len() == 1 && value.starts_with(known))
@@ -82,12 +83,12 @@ fn three(metrics: &Metrics) -> Option<f64> {
         false => 6.42 * base,
     };
     let sum = if changed { 1.08 * (impact + exploitability) } else { impact + exploitability };
-    // Rounded up to one digit, without what floating-point numbers add.
+    // Round up to one decimal, ignoring floating-point error.
     Some(if impact <= 0.0 { 0.0 } else { ((sum.min(10.0) * 10.0 - 1e-9).ceil()) / 10.0 })
 }
 
-/// CVSS 4.0, 8: six classes of metrics choose a score, which becomes less the farther a vector is from the worst of its class, in proportion to
-/// what the next class has less.
+/// CVSS 4.0, 8: six equivalence classes select a score. It is reduced by the vector's distance from the worst vector of
+/// its class, in proportion to the score difference to the next lower class.
 fn four(metrics: &Metrics) -> Option<f64> {
     let steps =
         |all: &[(&str, &str)]| all.iter().map(|(name, values)| metrics.steps(name, values)).collect::<Option<Vec<_>>>();
@@ -95,7 +96,7 @@ fn four(metrics: &Metrics) -> Option<f64> {
     let hurdles = steps(&[("AC", "LH"), ("AT", "NP")])?;
     let impact = steps(&[("VC", "HLN"), ("VI", "HLN"), ("VA", "HLN")])?;
     let beyond = steps(&[("SC", "SHLN"), ("SI", "SHLN"), ("SA", "SHLN")])?;
-    // What nobody has said counts as the worst.
+    // An undefined metric counts as its worst value.
     let unsaid = |name: &str, values: &str| match metrics.get(name) {
         None | Some("X") => Some(0),
         Some(_) => metrics.steps(name, values),
@@ -112,7 +113,7 @@ fn four(metrics: &Metrics) -> Option<f64> {
     };
     let two = usize::from(hurdles != [0, 0]);
     let is_vital = impact.iter().zip(&wanted).any(|(impact, wanted)| (*impact, *wanted) == (0, 0));
-    // The third and the sixth class, of which not all go together.
+    // The third and sixth classes are combined, because not all pairs exist.
     let three = match (&impact[..], is_vital) {
         ([0, 0, _], true) => 0,
         ([0, 0, _], false) => 1,
@@ -129,7 +130,7 @@ fn four(metrics: &Metrics) -> Option<f64> {
         f64::from(SCORES[2 * one + two][three][3 * four + five]) / 10.0
     };
     let score = at(one, two, three, four, exploited);
-    // What the next class has, how far the vector is on its way there, and how far that is.
+    // For each next lower class: its score, the vector's distance towards it, and the maximum distance.
     let mut next: Vec<(f64, usize, usize)> = vec![];
     let far = |all: &[usize], worst: usize| all.iter().sum::<usize>().saturating_sub(worst);
     if one < 2 {
@@ -156,8 +157,8 @@ fn four(metrics: &Metrics) -> Option<f64> {
     Some(((score - mean).clamp(0.0, 10.0) * 10.0 + 1e-9).round() / 10.0)
 }
 
-/// Tenths of the score of each class of version 4: by the first and second, by the third with the sixth (00, 01, 10, 11, 21), by the fourth and
-/// fifth.
+/// The version 4 scores in tenths, indexed by the first and second class, the third with the sixth (00, 01, 10, 11,
+/// 21), and the fourth and fifth.
 #[rustfmt::skip]
 const SCORES: [[[u8; 9]; 5]; 6] = [
     [

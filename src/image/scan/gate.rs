@@ -1,15 +1,16 @@
-//! Whether an image may run with what is known of it: a part of `policy.yaml`, judged by scan reports.
+//! The vulnerability gate: the part of `policy.yaml` that decides from scan reports whether an image may run.
 //!
 //! ```yaml
 //!     vulnerabilities:
-//!       refuse: high        # as bad as this, or worse; `unknown`: any, also what nobody has rated
-//!       afterDays: 30       # and known for so long; one without a date counts as old
+//!       refuse: high        # this severity or worse; `unknown` means any, including unrated ones
+//!       afterDays: 30       # only if published at least this long ago; one without a date counts as old
 //!       warn: medium
-//!       unscanned: refuse   # without a report; `allow` unless given
+//!       unscanned: refuse   # for an image without a report; the default is `allow`
 //! ```
-//! Reports are files in `reports/` of the directory of images, named by the digest of the image or its index: `sha256-<hex>.json`, or more
-//! with anything between. `phalanx image scan --save` writes one, other scanners write others. Those that are attached to the image in its
-//! registry count as well: they add to what is known and take nothing away. Pure but for reading files. Called by `service`.
+//! Reports are files in `reports/` in the image directory, named after the digest of the image or its index:
+//! `sha256-<hex>.json`. Further reports may have any text before `.json`. `phalanx image scan --save` writes such a
+//! file, and other scanners can add theirs. Reports attached to the image in its registry count too. They can add
+//! findings but never remove any. The only I/O is reading files. Called by `service`.
 
 use std::fs;
 use std::io;
@@ -23,10 +24,10 @@ use super::report::{Report, parse};
 use super::{Finding, Severity};
 use crate::ImageError;
 
-/// The folder of reports.
+/// The directory of reports, relative to the image directory.
 pub const REPORTS: &str = "reports";
 
-/// What the policy says of vulnerabilities.
+/// The `vulnerabilities` section of a policy rule.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct Gate {
@@ -46,24 +47,24 @@ enum Unscanned {
     Refuse,
 }
 
-/// What a gate says.
+/// The gate's decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Open,
-    /// Open, but somebody should know this.
+    /// The image is allowed with a warning.
     Warned(String),
-    /// For this reason.
+    /// The image is rejected for this reason.
     Closed(String),
 }
 
 impl Gate {
-    /// Judges what is known. `None`: nobody has looked.
+    /// Evaluates the findings. `None` means that the image has not been scanned.
     fn judge(&self, findings: Option<&[Finding]>, now: Timestamp) -> Verdict {
         let Some(findings) = findings else {
             return match self.unscanned {
                 Unscanned::Allow => Verdict::Open,
                 Unscanned::Refuse => {
-                    Verdict::Closed("it has no scan report: `phalanx image scan --save` makes one".into())
+                    Verdict::Closed("it has no scan report: `phalanx image scan --save` creates one".into())
                 }
             };
         };
@@ -89,7 +90,7 @@ impl Gate {
         }
     }
 
-    /// Judges an image by the reports in the directory of images, and those that were attached to it.
+    /// Evaluates an image against its local and attached reports.
     pub(crate) fn check(
         &self,
         root: &Path,
@@ -108,7 +109,7 @@ impl Gate {
     }
 }
 
-/// What all reports of an image say. `None`: there is none, or none of vulnerabilities.
+/// Returns the findings of all local reports for an image, or `None` if it has no vulnerability report.
 fn reports(root: &Path, digests: &[&Digest]) -> Result<Option<Vec<Finding>>, ImageError> {
     let dir = root.join(REPORTS);
     let entries = match fs::read_dir(&dir) {
@@ -126,7 +127,7 @@ fn reports(root: &Path, digests: &[&Digest]) -> Result<Option<Vec<Finding>>, Ima
         let text = fs::read(&path).map_err(ImageError::io(&path))?;
         match parse(&text).map_err(|why| ImageError::damaged(path.display(), why))? {
             Report::Findings(findings) => found.get_or_insert_default().extend(findings),
-            // Nobody has held them against a database.
+            // A package list has not been checked against a database.
             Report::Packages(_) => {}
         }
     }

@@ -1,12 +1,12 @@
-//! What is in an image, and what is known to be wrong with it.
+//! Lists the packages in an image and finds their known vulnerabilities.
 //!
 //! ```text
 //!  layers ──▶ tree ──▶ packages ─┐
 //!  SBOM (CycloneDX, SPDX) ───────┴─▶ osv, with `versions` ──▶ findings ──▶ report (CycloneDX) ──▶ gate
 //!  a scanner's report (CycloneDX, SARIF) ─────────────────────────────────────────────────────────┘
 //! ```
-//! Must never run anything of an image, nor follow a link in it. What cannot be judged is said, not passed over. Called by `cli::image` and,
-//! for the gate, by `service`.
+//! The scanner never runs anything from an image and never follows its links. Whatever it cannot analyze is reported,
+//! not silently skipped. Called by the `phalanx image` command and, for the gate, by `service`.
 
 mod cvss;
 pub mod gate;
@@ -22,18 +22,18 @@ use std::fmt;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// Who numbers a package's versions, and how they are ordered.
+/// A package format, which determines how versions are ordered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Kind {
-    /// Of Debian and Ubuntu.
+    /// Debian and Ubuntu packages.
     Deb,
-    /// Of Alpine.
+    /// Alpine packages.
     Apk,
-    /// Of Rust, from crates.io.
+    /// Rust crates from crates.io.
     Cargo,
-    /// Of JavaScript.
+    /// JavaScript packages.
     Npm,
-    /// Of Red Hat, SUSE and those that build on them.
+    /// Packages of Red Hat, SUSE and their derivatives.
     Rpm,
 }
 
@@ -50,28 +50,28 @@ impl Kind {
     }
 }
 
-/// Something that is installed in an image.
+/// A package that is installed in an image.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Package {
-    /// Its kind.
+    /// The package format.
     pub kind: Kind,
-    /// As it is installed.
+    /// The installed package's name.
     pub name: String,
-    /// As it is installed.
+    /// The installed version.
     pub version: String,
-    /// What it was built from, by which distributions count vulnerabilities; often the same.
+    /// The source package's name and version, by which distributions track vulnerabilities. Often the same as above.
     pub source: (String, String),
     /// The ecosystem as OSV calls it, such as `Debian:12`.
     pub ecosystem: String,
-    /// Where in the image that is written.
+    /// The file in the image that lists the package.
     pub path: String,
 }
 
-/// How bad something is.
+/// The severity of a vulnerability.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Nobody has said.
+    /// Not rated.
     #[default]
     Unknown,
     /// CVSS below 4.
@@ -85,7 +85,7 @@ pub enum Severity {
 }
 
 impl Severity {
-    /// Of a CVSS score (CVSS 3.1, table 14).
+    /// Converts a CVSS score (CVSS 3.1, table 14).
     fn of_score(score: f64) -> Self {
         match score {
             score if score >= 9.0 => Severity::Critical,
@@ -96,9 +96,9 @@ impl Severity {
         }
     }
 
-    /// Of a word that databases and scanners use.
+    /// Parses a severity word as databases and scanners use it.
     fn of_word(word: &str) -> Self {
-        // Debian marks what it expects with stars.
+        // Debian marks provisional ratings with asterisks.
         match word.trim_matches([' ', '*']).to_lowercase().as_str() {
             "critical" => Severity::Critical,
             "high" | "important" => Severity::High,
@@ -126,14 +126,14 @@ impl fmt::Display for Severity {
 pub struct Finding {
     /// Such as `CVE-2024-1234`.
     pub id: String,
-    /// How bad it is.
+    /// The severity.
     pub severity: Severity,
-    /// The package and its version; empty if a report does not say.
+    /// The package and its version, or empty if the report omits them.
     pub package: String,
-    /// The version that is without it.
+    /// The version that fixes it.
     pub fixed: Option<String>,
-    /// Since when it is known.
+    /// When it was published.
     pub published: Option<Timestamp>,
-    /// In a line.
+    /// A one-line description.
     pub summary: String,
 }

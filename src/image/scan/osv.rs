@@ -1,7 +1,9 @@
-//! What is known to be wrong with packages, out of a directory of OSV records (<https://ossf.github.io/osv-schema/>), as
-//! `gs://osv-vulnerabilities` has them for each ecosystem: a JSON file for each vulnerability, in directories of any depth.
+//! Finds the known vulnerabilities of packages in a directory of OSV records (<https://ossf.github.io/osv-schema/>).
+//! The directory has one JSON file per vulnerability, at any depth, as `gs://osv-vulnerabilities` publishes them for
+//! each ecosystem.
 //!
-//! Must never pass over a record that cannot be read: what it warns of would be missing. Called by `cli::image`.
+//! An unreadable record is an error, because skipping it would hide a vulnerability. Called by the `phalanx image`
+//! command.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -16,7 +18,7 @@ use super::versions::compare;
 use super::{Finding, Kind, Package, Severity, cvss};
 use crate::ImageError;
 
-/// Lists and texts may be missing, or `null`.
+/// An OSV record. Lists and strings may be missing or `null`.
 #[derive(Deserialize)]
 struct Record {
     id: String,
@@ -26,10 +28,10 @@ struct Record {
     details: String,
     #[serde(default, deserialize_with = "or_none")]
     aliases: Vec<String>,
-    /// What it was made from: distributions name the CVEs here that they have mended.
+    /// The upstream vulnerabilities. Distributions list the CVEs that they fixed here.
     #[serde(default, deserialize_with = "or_none")]
     upstream: Vec<String>,
-    /// AlmaLinux names them here, others what is merely like it.
+    /// AlmaLinux lists the fixed CVEs here. Other databases list vulnerabilities that are merely similar.
     #[serde(default, deserialize_with = "or_none")]
     related: Vec<Value>,
     published: Option<String>,
@@ -42,7 +44,7 @@ struct Record {
     database_specific: Value,
 }
 
-/// A vector of CVSS, or a word of the distribution: Ubuntu's priority.
+/// A CVSS vector, or a distribution's own rating such as Ubuntu's priority.
 #[derive(Deserialize)]
 struct Score {
     #[serde(default, deserialize_with = "or_none")]
@@ -78,7 +80,7 @@ struct Range {
     events: Vec<Change>,
 }
 
-/// One of them, as a rule.
+/// An event of a version range. Usually exactly one field is set.
 #[derive(Deserialize)]
 struct Change {
     introduced: Option<String>,
@@ -93,28 +95,30 @@ enum Event<'a> {
     LastAffected(&'a str),
 }
 
-/// Where databases say in words, or by a vector, how bad something is: GitHub's, Debian's, Ubuntu's and RustSec's.
+/// The database-specific severity fields of GitHub, Debian, Ubuntu and RustSec. They hold a word or a vector.
 const SPECIFIC: [&str; 5] = ["severity", "urgency", "ubuntu_priority", "priority", "cvss"];
-/// How the numbers of packages begin that do harm on purpose (OpenSSF's malicious packages). Nobody rates them.
+/// The ID prefix of OpenSSF's malicious package reports, which have no rating.
 const MALICIOUS: &str = "MAL-";
-/// Distributions with packages of apk that name each by itself, not only by what it was built from.
+/// The apk distributions whose records name binary packages as well as source packages.
 const BY_PACKAGE: [&str; 3] = ["Chainguard", "MinimOS", "Wolfi"];
-/// Red Hat's ratings, with which it, AlmaLinux and Rocky Linux begin the summary of a notice: `Important: openssl security update`.
+/// Red Hat's ratings. Red Hat, AlmaLinux and Rocky Linux start an advisory's summary with one: `Important: openssl
+/// security update`.
 const RATINGS: [&str; 4] = ["Critical", "Important", "Moderate", "Low"];
 
 fn or_none<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(from: D) -> Result<T, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
-/// What is known of these packages, the worst first.
+/// Returns the known vulnerabilities of these packages, most severe first.
 ///
 /// # Errors
-/// [`ImageError::Io`]; [`ImageError::Damaged`]: a file is no OSV record. There is none at all: [`ImageError::Setting`].
+/// [`ImageError::Io`], [`ImageError::Damaged`] if a file is not an OSV record, or [`ImageError::Setting`] if there are
+/// no records.
 pub fn findings(database: &Path, packages: &[Package]) -> Result<Vec<Finding>, ImageError> {
     let mut by_name: HashMap<&str, Vec<&Package>> = HashMap::new();
     for package in packages {
         by_name.entry(&package.source.0).or_default().push(package);
-        // Some distributions count by what is installed.
+        // Some distributions track vulnerabilities by binary package.
         let is_counted = package.kind == Kind::Rpm || BY_PACKAGE.contains(&&*package.ecosystem);
         if is_counted && package.name != package.source.0 {
             by_name.entry(&package.name).or_default().push(package);
@@ -136,7 +140,7 @@ pub fn findings(database: &Path, packages: &[Package]) -> Result<Vec<Finding>, I
                     continue;
                 }
                 record.find(&by_name, &mut found);
-                // A notice of several does not say which of them is as bad as it.
+                // An advisory for several CVEs does not state which of them has its severity.
                 if let [cve] = &record.cves()[..] {
                     let worst = record.affected.iter().map(|affected| record.severity(affected)).max();
                     let known = rated.entry(cve.clone()).or_default();
@@ -146,10 +150,11 @@ pub fn findings(database: &Path, packages: &[Package]) -> Result<Vec<Finding>, I
         }
     }
     if records == 0 {
-        let why = "it holds no vulnerabilities: unpack the `all.zip` of each ecosystem from osv-vulnerabilities there";
+        let why =
+            "it contains no vulnerabilities: unpack the `all.zip` of each ecosystem from osv-vulnerabilities there";
         return Err(ImageError::Setting { what: database.display().to_string(), why: why.into() });
     }
-    // Some notices, such as SUSE's, leave it to others to say how bad it is what they mend.
+    // Some advisories, such as SUSE's, have no severity. Take it from other records for the same CVEs.
     let rating = |(mut finding, cves): (Finding, Vec<String>)| {
         if finding.severity == Severity::Unknown {
             finding.severity = cves.iter().filter_map(|cve| rated.get(cve)).max().copied().unwrap_or_default();
@@ -164,12 +169,12 @@ pub fn findings(database: &Path, packages: &[Package]) -> Result<Vec<Finding>, I
 
 impl Record {
     fn is_withdrawn(&self) -> bool {
-        // Some write the first moment of all for none.
+        // Some databases write the zero time instead of omitting the field.
         let at: Option<Timestamp> = self.withdrawn.as_ref().and_then(|at| at.parse().ok());
         at.is_some_and(|at| at > Timestamp::UNIX_EPOCH)
     }
 
-    /// The CVEs that it is about.
+    /// Returns the CVEs that this record covers.
     fn cves(&self) -> Vec<String> {
         let is_cve = |id: &&str| id.starts_with("CVE-");
         let own =
@@ -184,10 +189,10 @@ impl Record {
         cves
     }
 
-    /// What it has to say of these packages, each with the CVEs.
+    /// Appends this record's findings for these packages, each with its CVEs.
     fn find(&self, by_name: &HashMap<&str, Vec<&Package>>, findings: &mut Vec<(Finding, Vec<String>)>) {
         let cves = self.cves();
-        // Others know it by its CVE. A notice of several has its own name.
+        // Prefer the CVE as the ID. An advisory for several CVEs keeps its own ID.
         let cve = cves.first().filter(|first| cves.len() == 1 || self.aliases.contains(first));
         let published = self.published.as_ref().and_then(|at| at.parse().ok());
         for affected in &self.affected {
@@ -212,8 +217,8 @@ impl Record {
         }
     }
 
-    /// Whether an entry is for the release that a package is of. Where Ubuntu mends a package for subscribers alone, only their entry says that
-    /// everybody's is affected.
+    /// Whether an entry applies to a package's release. If Ubuntu fixes a package only for subscribers, only their
+    /// entry records that the public package is affected too.
     fn is_for(&self, package: &Package, named: &Named) -> bool {
         let is_own = |theirs: &str| same_ecosystem(&package.ecosystem, theirs);
         let says_so = |one: &Named| one.name == named.name && is_own(&one.ecosystem);
@@ -223,7 +228,7 @@ impl Record {
                 && !self.affected.iter().filter_map(|affected| affected.package.as_ref()).any(says_so))
     }
 
-    /// The worst that anybody says of it.
+    /// Returns the highest severity that any field gives.
     fn severity(&self, affected: &Affected) -> Severity {
         let scores = affected.severity.iter().chain(&self.severity).map(|score| &*score.score);
         let specific = [&affected.ecosystem_specific, &affected.database_specific, &self.database_specific];
@@ -234,8 +239,8 @@ impl Record {
     }
 }
 
-/// `Debian:12` is `Debian:12`, Ubuntu says which releases it supports for long, Red Hat in which repository a package is, and SUSE of which
-/// product it is a part: `SUSE:Linux Enterprise Module for Basesystem 15 SP5`.
+/// Compares ecosystems, allowing for vendor additions: Ubuntu marks LTS releases, Red Hat adds the repository, and SUSE
+/// adds the product (`SUSE:Linux Enterprise Module for Basesystem 15 SP5`).
 fn same_ecosystem(ours: &str, theirs: &str) -> bool {
     const SUSE: &str = "SUSE:Linux Enterprise";
     if let Some(release) = ours.strip_prefix(SUSE) {
@@ -243,18 +248,18 @@ fn same_ecosystem(ours: &str, theirs: &str) -> bool {
         return product.is_some_and(|(_, rest)| rest.is_empty() || rest.starts_with('-'));
     }
     let same = |rest: &str| rest.is_empty() || rest == ":LTS" || rest.starts_with("::");
-    // Without a release it is for all of them.
+    // An ecosystem without a release applies to all releases.
     let is_for_all = ours.split_once(':').is_some_and(|(distribution, _)| distribution == theirs);
     !ours.is_empty() && (is_for_all || theirs.strip_prefix(ours).is_some_and(same))
 }
 
 impl Affected {
-    /// The evaluation of the schema's own text: the events in order, each of which may change the answer.
+    /// Evaluates a range as the OSV schema specifies: the events are applied in order, and each may change the result.
     fn has(&self, kind: Kind, version: &str) -> bool {
         let in_range = |range: &&Range| {
             let mut events: Vec<Event> = range.events.iter().flat_map(Change::events).collect();
             let limits: Vec<&str> = range.events.iter().filter_map(|event| event.limit.as_deref()).collect();
-            // The last of them counts, and a star is none.
+            // The highest limit applies, and `*` means no limit.
             let is_before = |limit: &&str| limit.contains('*') || order(kind, version, limit) == Ordering::Less;
             if !limits.is_empty() && !limits.iter().any(is_before) {
                 return false;
@@ -271,12 +276,12 @@ impl Affected {
             }
             affected
         };
-        // Commits are no versions.
+        // Git ranges contain commits, not versions.
         let mut ranges = self.ranges.iter().filter(|range| range.r#type != "GIT");
         self.versions.iter().any(|one| one == version) || ranges.any(|range| in_range(&range))
     }
 
-    /// The first version after this one that is without it.
+    /// Returns the first fixed version after this one.
     fn fixed(&self, kind: Kind, version: &str) -> Option<String> {
         let events = self.ranges.iter().filter(|range| range.r#type != "GIT").flat_map(|range| &range.events);
         let fixed = events.filter_map(|event| event.fixed.as_ref());
@@ -585,7 +590,7 @@ mod tests {
         assert_eq!(found(&empty, &ssl), []);
         let mut record = empty;
         record["upstream"] = json!(["CVE-2024-1"]);
-        // As Go writes a time that is none.
+        // Go's zero time.
         record["withdrawn"] = "0001-01-01T00:00:00Z".into();
         record["affected"] = json!([
             {"package": null, "ranges": null},
@@ -599,7 +604,9 @@ mod tests {
     #[test]
     fn a_database_that_is_none_is_no_clean_bill() {
         let dir = tempfile::tempdir().expect("a directory");
-        assert!(findings(dir.path(), &[]).is_err_and(|error| error.to_string().contains("holds no vulnerabilities")));
+        assert!(
+            findings(dir.path(), &[]).is_err_and(|error| error.to_string().contains("contains no vulnerabilities"))
+        );
         fs::write(dir.path().join("x.json"), "[]").expect("writable");
         assert!(findings(dir.path(), &[]).is_err_and(|error| error.to_string().contains("is it OSV?")));
         assert!(findings(&dir.path().join("none"), &[]).is_err());

@@ -1,6 +1,7 @@
-//! The packages of an image, from what installs them leaves behind: the databases of dpkg, apk and RPM, and the lock files of Cargo and npm.
+//! Lists an image's packages from the dpkg, apk and RPM databases and from Cargo and npm lock files.
 //!
-//! Must never take a package for absent because its list cannot be read: that is an error, or named. Called by `cli::image`.
+//! An unreadable package list is never treated as empty: it is an error, or is reported as unread. Called by the
+//! `phalanx image` command.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,22 +14,22 @@ use super::tree::walk;
 use super::{Kind, Package, rpm};
 use crate::ImageError;
 
-/// Most bytes of a list of packages.
+/// The maximum size of a package list.
 const LIST_BYTES_MAX: u64 = 256 << 20;
 
-/// What an image holds.
+/// The packages found in an image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contents {
-    /// Sorted, each once.
+    /// Sorted, without duplicates.
     pub packages: Vec<Package>,
-    /// Lists that are there and that nothing here reads: what they name is missing above.
+    /// Package lists that were found but cannot be read. Their packages are missing from `packages`.
     pub unread: Vec<String>,
 }
 
-/// Reads the packages out of the unpacked layers of an image, the lowest first.
+/// Reads the packages from an image's unpacked layers, which are given lowest first.
 ///
 /// # Errors
-/// [`ImageError::Io`]; [`ImageError::Damaged`]: a list is not in its form.
+/// [`ImageError::Io`], or [`ImageError::Damaged`] if a package list is malformed.
 pub fn read(layers: &[PathBuf]) -> Result<Contents, ImageError> {
     let (mut lists, mut release, mut unread) = (vec![], String::new(), vec![]);
     walk(layers, &mut |at, path| {
@@ -36,7 +37,7 @@ pub fn read(layers: &[PathBuf]) -> Result<Contents, ImageError> {
         let parent = at.parent().unwrap_or(Path::new(""));
         let list = match &*name {
             "status" if parent == Path::new("var/lib/dpkg") => List::Dpkg,
-            // As images without a shell have it, a file for each.
+            // Distroless images have one file per package.
             _ if parent == Path::new("var/lib/dpkg/status.d") && !name.ends_with(".md5sums") => List::Dpkg,
             "installed" if parent.ends_with("lib/apk/db") => List::Apk,
             "Cargo.lock" => List::Cargo,
@@ -48,7 +49,7 @@ pub fn read(layers: &[PathBuf]) -> Result<Contents, ImageError> {
             }
             "rpmdb.sqlite-wal" => {
                 if path.metadata().map_err(ImageError::io(path))?.len() > 0 {
-                    unread.push(format!("{} (what RPM has not yet written to its database)", at.display()));
+                    unread.push(format!("{} (changes that RPM has not yet written to its database)", at.display()));
                 }
                 return Ok(());
             }
@@ -110,7 +111,7 @@ fn bytes(path: &Path) -> Result<Vec<u8>, ImageError> {
     }
 }
 
-/// A distribution as OSV calls it, by its `os-release`. Empty: none that is known there.
+/// Returns the OSV ecosystem for an `os-release` file, or an empty string if OSV does not know the distribution.
 fn ecosystem(release: &str) -> String {
     let field = |name: &str| {
         let line = release.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
@@ -118,13 +119,13 @@ fn ecosystem(release: &str) -> String {
     };
     let (id, version) = (field("ID"), field("VERSION_ID"));
     match &*id {
-        // There the name of a release has more than its number: `24.03 (LTS-SP1)`.
+        // Its release names contain more than a number: `24.03 (LTS-SP1)`.
         "openEuler" => distribution(&id, &field("VERSION").replace(" (", "-").replace(')', "")),
         _ => distribution(&id, &version),
     }
 }
 
-/// The same by its name and version there (OSV schema, defined ecosystems).
+/// Returns the OSV ecosystem for a distribution ID and version (OSV schema, "Defined ecosystems").
 pub(super) fn distribution(id: &str, version: &str) -> String {
     let (major, minor) = version.split_once('.').unwrap_or((version, ""));
     match id {
@@ -147,7 +148,7 @@ pub(super) fn distribution(id: &str, version: &str) -> String {
         "almalinux" if !major.is_empty() => format!("AlmaLinux:{major}"),
         "opensuse-leap" if !version.is_empty() => format!("openSUSE:Leap {version}"),
         "opensuse-tumbleweed" => "openSUSE:Tumbleweed".to_owned(),
-        // Each of SUSE's products is one there. What they share is the release.
+        // Each SUSE product is its own ecosystem. They share the release.
         "sles" | "sled" | "sles_sap" | "sle_hpc" if !major.is_empty() => match minor {
             "" | "0" => format!("SUSE:Linux Enterprise {major}"),
             pack => format!("SUSE:Linux Enterprise {major} SP{pack}"),
@@ -161,12 +162,13 @@ fn dpkg(text: &str, ecosystem: &str, at: &str) -> Vec<Package> {
     let paragraph = |paragraph: &str| {
         let field = |name: &str| paragraph.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
         let (name, version) = (field("Package")?.trim(), field("Version")?.trim());
-        // Removed, perhaps with its configuration kept. In all other states its files are there; without a shell there is no state.
+        // Skip removed packages, even if their configuration is kept. In all other states the files are present.
+        // Distroless images record no state.
         let state = field("Status").and_then(|status| status.split_whitespace().last());
         if matches!(state, Some("not-installed" | "config-files")) {
             return None;
         }
-        // `Source: name (version)`, as far as they differ.
+        // `Source: name (version)` gives only the parts that differ.
         let source = field("Source").unwrap_or(name).trim();
         let (source, source_version) = match source.split_once(" (") {
             Some((source, version)) => (source, version.trim_end_matches(')')),
@@ -212,13 +214,13 @@ fn library(kind: Kind, ecosystem: &str, name: &str, version: &str, at: &str) -> 
     }
 }
 
-/// Cargo writes this file itself, always in the same form: a line for each field.
+/// Parses `Cargo.lock`. Cargo always writes it in the same form, with one field per line.
 fn cargo(text: &str, at: &str) -> Vec<Package> {
     let package = |package: &str| {
         let field = |name: &str| {
             package.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(" = \"")?.strip_suffix('"'))
         };
-        // What has no source is the program itself.
+        // A package without a source is part of the program itself.
         field("source").filter(|source| source.contains("crates.io"))?;
         Some(library(Kind::Cargo, "crates.io", field("name")?, field("version")?, at))
     };
@@ -229,7 +231,7 @@ fn cargo(text: &str, at: &str) -> Vec<Package> {
 struct NpmLock {
     #[serde(default)]
     packages: BTreeMap<String, NpmPackage>,
-    /// Of version 1, one within the other.
+    /// The nested dependencies of lockfile version 1.
     #[serde(default)]
     dependencies: BTreeMap<String, NpmPackage>,
 }
@@ -245,7 +247,7 @@ fn npm(text: &str, at: &str) -> Result<Vec<Package>, ImageError> {
     let lock: NpmLock = serde_json::from_str(text).map_err(|e| ImageError::damaged(at, e))?;
     let mut found = vec![];
     for (path, package) in &lock.packages {
-        // The program itself and its own parts are elsewhere.
+        // The program and its workspace members are outside `node_modules`.
         if let (Some((_, name)), Some(version)) = (path.rsplit_once("node_modules/"), &package.version) {
             found.push(library(Kind::Npm, "npm", name, version, at));
         }
@@ -303,7 +305,7 @@ Package: bash\nStatus: hold ok installed\nVersion: 5.2\nDescription: a shell\n m
         );
         write(&layers[1], "var/lib/rpm/rpmdb.sqlite-wal", "x");
         write(&layers[1], "usr/lib/sysimage/rpm/rpmdb.sqlite-wal", "");
-        // Leads out of the image.
+        // Points outside the image.
         std::os::unix::fs::symlink("/", layers[1].join("all")).expect("writable");
         let contents = read(&layers).expect("readable");
         assert_eq!(
@@ -315,7 +317,10 @@ Package: bash\nStatus: hold ok installed\nVersion: 5.2\nDescription: a shell\n m
                 "crates.io tar 0.4.1 of tar 0.4.1"
             ]
         );
-        assert_eq!(contents.unread, ["var/lib/rpm/rpmdb.sqlite-wal (what RPM has not yet written to its database)"]);
+        assert_eq!(
+            contents.unread,
+            ["var/lib/rpm/rpmdb.sqlite-wal (changes that RPM has not yet written to its database)"]
+        );
         // Hidden by the upper layer.
         let (app, device) = (layers[1].join("app"), rustix::fs::FileType::CharacterDevice);
         rustix::fs::mknodat(rustix::fs::CWD, &app, device, rustix::fs::Mode::empty(), 0).expect("a whiteout");

@@ -1,7 +1,8 @@
-//! Scan reports and lists of packages (SBOMs), as tools exchange them: CycloneDX and SARIF with vulnerabilities, CycloneDX and SPDX with
+//! Reads and writes scan reports and SBOMs: CycloneDX and SARIF for vulnerabilities, and CycloneDX and SPDX for
 //! packages.
 //!
-//! Pure. Must never read a report that says nothing of vulnerabilities as one that found none. Called by `gate` and `cli::image`.
+//! Does no I/O. A document without vulnerability data is never mistaken for a clean scan. Called by `gate` and the
+//! `phalanx image` command.
 
 use jiff::Timestamp;
 use phalanx_sys::percent;
@@ -10,19 +11,19 @@ use serde_json::{Value, json};
 use super::packages::distribution as distribution_of;
 use super::{Finding, Kind, Package, Severity, rpm};
 
-/// What a document holds.
+/// The content of a document.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Report {
-    /// What a scanner has found; perhaps nothing.
+    /// A scanner's findings, which may be empty.
     Findings(Vec<Finding>),
-    /// Packages, which nobody has looked at yet.
+    /// Packages that have not been scanned yet.
     Packages(Vec<Package>),
 }
 
-/// Reads a document of any of the formats.
+/// Parses a document in any supported format.
 ///
 /// # Errors
-/// What it is instead, in a line.
+/// A one-line message if the format is not supported.
 pub fn parse(text: &[u8]) -> Result<Report, String> {
     let document: Value = serde_json::from_slice(text).map_err(|error| error.to_string())?;
     if document["bomFormat"] == "CycloneDX" {
@@ -32,7 +33,7 @@ pub fn parse(text: &[u8]) -> Result<Report, String> {
         });
     }
     if document["spdxVersion"].is_string() {
-        // SPDX 2: a package URL is one of the references to other places.
+        // In SPDX 2, the package URL is one of the external references.
         return Ok(Report::Packages(packages(list(&document["packages"]), |package| {
             let references = list(&package["externalRefs"]);
             references
@@ -74,7 +75,7 @@ fn cyclonedx(document: &Value, one: &Value) -> Finding {
     }
 }
 
-/// Scanners of code scanning put a CVSS score beside the rule (`security-severity`).
+/// Parses a SARIF run. Scanners put a CVSS score in the rule's `security-severity` property.
 fn sarif(run: &Value) -> Vec<Finding> {
     let rules = list(&run["tool"]["driver"]["rules"]);
     let finding = |result: &Value| {
@@ -110,8 +111,8 @@ fn packages(all: &[Value], purl: impl Fn(&Value) -> Option<&str>) -> Vec<Package
     packages
 }
 
-/// `pkg:deb/debian/libssl3@3.0.11-1?arch=amd64&distro=debian-12&upstream=openssl` (package URL specification). `None`: of a kind that
-/// cannot be judged here.
+/// Parses a package URL such as `pkg:deb/debian/libssl3@3.0.11-1?arch=amd64&distro=debian-12&upstream=openssl`. Returns
+/// `None` for an unsupported package type.
 fn of_purl(purl: &str) -> Option<Package> {
     let (path, qualifiers) = purl.strip_prefix("pkg:")?.split_once('?').unwrap_or((purl.strip_prefix("pkg:")?, ""));
     let (path, version) = path.split('#').next()?.rsplit_once('@')?;
@@ -138,16 +139,16 @@ fn of_purl(purl: &str) -> Option<Package> {
         }
         _ => return None,
     };
-    // A namespace is a part of the name only where packages have one.
+    // Only in npm is the namespace part of the package name.
     let own = if kind == Kind::Npm { name.as_str() } else { name.rsplit('/').next()? };
     let epoch = qualifier("epoch").and_then(|epoch| epoch.parse().ok()).unwrap_or(0);
     let version = rpm::with_epoch(epoch, &version);
-    // Of RPM, the name of a file.
+    // For RPM, `upstream` is the file name of the source package.
     if let Some((source, release)) = qualifier("upstream").as_deref().and_then(rpm::source) {
         let source = (source.to_owned(), rpm::with_epoch(epoch, release));
         return Some(Package { kind, name: own.to_owned(), source, version, ecosystem, path: purl.to_owned() });
     }
-    // `name@version`, as far as they differ.
+    // `name@version` gives only the parts that differ.
     let upstream = qualifier("upstream").unwrap_or_else(|| own.to_owned());
     let (source, source_version) = upstream.split_once('@').unwrap_or((&upstream, &version));
     Some(Package {
@@ -168,7 +169,7 @@ fn purl(package: &Package) -> String {
     }
 }
 
-/// The findings as a document of CycloneDX 1.5, which [`parse`] and other tools read.
+/// Returns the findings as a CycloneDX 1.5 document, which [`parse`] and other tools can read.
 pub fn cyclonedx_of(packages: &[Package], findings: &[Finding], now: Timestamp) -> Value {
     let component = |package: &Package| {
         let (name, version) = (&package.name, &package.version);

@@ -1,6 +1,6 @@
-//! The files of an image as a container sees them, out of its unpacked layers, without mounting anything.
+//! Walks an image's files as a container would see them, from the unpacked layers and without mounting.
 //!
-//! Must never follow a link: a directory is entered only if it is one in the layer itself. Called by `packages`.
+//! Links are never followed: only real directories of a layer are entered. Called by `packages`.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -10,26 +10,26 @@ use std::path::{Path, PathBuf};
 use crate::ImageError;
 use crate::unpack::is_opaque;
 
-/// How deep directories are looked into.
+/// The maximum directory depth.
 const DEPTH_MAX: usize = 64;
 
-/// Shows every file of the layers, the lowest first, by its path in the image and where it is.
+/// Visits every visible file, with its path in the image and on the host. `layers` is ordered lowest first.
 pub(super) fn walk(
     layers: &[PathBuf],
     see: &mut impl FnMut(&Path, &Path) -> Result<(), ImageError>,
 ) -> Result<(), ImageError> {
     let mut upper_first: Vec<PathBuf> = layers.iter().rev().cloned().collect();
-    // One may hide all that is below it.
+    // An opaque layer hides all layers below it.
     let visible = upper_first.iter().position(|layer| is_opaque(layer)).map_or(layers.len(), |last| last + 1);
     upper_first.truncate(visible);
     merge(&upper_first, Path::new(""), 0, see)
 }
 
 enum Found {
-    /// A whiteout, a link, or what has no content. It hides what lower layers have.
+    /// A whiteout, a link or a special file. It hides the same name in lower layers.
     Other,
     File(PathBuf),
-    /// The upper one first; closed when nothing lower belongs to it.
+    /// The directories to merge, uppermost first. Closed once lower layers can no longer contribute.
     Dirs {
         dirs: Vec<PathBuf>,
         closed: bool,

@@ -1,10 +1,10 @@
-//! Which version is later, by the rules of those who number them. Pure.
+//! Compares package versions by the rules of each package format. Does no I/O.
 
 use std::cmp::Ordering;
 
 use super::Kind;
 
-/// Compares two versions of a kind of package. What follows no rule is compared as text, so that there is always an order.
+/// Compares two versions. Malformed versions are compared as text, so there is always an order.
 pub(super) fn compare(kind: Kind, a: &str, b: &str) -> Ordering {
     match kind {
         Kind::Deb => deb(a, b),
@@ -28,9 +28,9 @@ fn deb(a: &str, b: &str) -> Ordering {
     a.0.cmp(&b.0).then_with(|| deb_part(&a.1, &b.1)).then_with(|| deb_part(&a.2, &b.2))
 }
 
-/// By turns what is no number, then a number.
+/// Compares alternating runs of non-digits and digits.
 fn deb_part(mut a: &str, mut b: &str) -> Ordering {
-    /// `~` comes before the end, letters before all else.
+    /// `~` sorts before the end of the string, and letters sort before other characters.
     fn rank(c: Option<char>) -> u32 {
         match c {
             Some('~') => 0,
@@ -71,7 +71,7 @@ fn number(a: &str, b: &str) -> Ordering {
     a.len().cmp(&b.len()).then_with(|| a.cmp(b))
 }
 
-/// RPM: `epoch:version-release`. A release counts only where both have one, so that none is the earliest.
+/// RPM: `epoch:version-release`. Releases are compared only if both versions have one.
 fn rpm(a: &str, b: &str) -> Ordering {
     let parts = |version: &str| {
         let (epoch, rest) = version.split_once(':').unwrap_or(("0", version));
@@ -82,8 +82,8 @@ fn rpm(a: &str, b: &str) -> Ordering {
     a.0.cmp(&b.0).then_with(|| rpm_part(&a.1, &b.1)).then_with(|| rpm_part(&a.2, &b.2))
 }
 
-/// `rpmvercmp`: by turns numbers and letters; what stands between them only parts them, but for `~`, which is before the end, and `^`, which
-/// is right after it.
+/// `rpmvercmp`: compares runs of digits and runs of letters. Other characters are only separators, except `~`, which
+/// sorts before the end of the string, and `^`, which sorts right after it.
 fn rpm_part(mut a: &str, mut b: &str) -> Ordering {
     loop {
         let parts = |c: char| !c.is_ascii_alphanumeric() && c != '~' && c != '^';
@@ -148,7 +148,7 @@ fn apk(a: &str, b: &str) -> Ordering {
 struct Apk<'a> {
     numbers: Vec<&'a str>,
     letter: Option<char>,
-    /// Before (below 0) or after the version without any.
+    /// A negative rank sorts before the version without a suffix, and a positive one after it.
     suffixes: Vec<(i8, &'a str)>,
     revision: &'a str,
 }

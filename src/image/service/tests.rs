@@ -1,21 +1,21 @@
-//! The service as whoever runs containers sees it.
+//! The image service, as a container runtime uses it.
 
 use oci_spec::image::{Arch, MediaType, Os, PlatformBuilder};
 use serde_json::json;
 
 use super::*;
-use crate::fixture::{Scene, layer_with};
+use crate::fixture::{Fixture, layer_with};
 
 fn wanted(image: &str, policy: PullPolicy) -> PullRequest {
     PullRequest { image: image.into(), policy, ..PullRequest::default() }
 }
 
-impl Scene {
+impl Fixture {
     pub(crate) fn service(&self) -> ImageService {
         ImageService::open(self.store.root(), Settings::default()).expect("opens")
     }
 
-    /// An image of one layer, loaded, and used this many seconds after 1970.
+    /// Loads a one-layer image and sets its last use to this Unix time.
     fn used_at(&self, name: &str, seconds: u64) {
         let image = self.image(name, &[layer_with("x", name)]);
         self.index(name, &[(image.clone(), name)]);
@@ -28,16 +28,16 @@ impl Scene {
 
 #[tokio::test]
 async fn a_loaded_image_is_ready_by_every_name_that_it_has() {
-    let scene = Scene::new();
-    let mut image = scene.layout("web");
+    let fixture = Fixture::new();
+    let mut image = fixture.layout("web");
     let digest = image.digest().to_string();
     let platform = PlatformBuilder::default().os(Os::default()).architecture(Arch::default()).build().expect("whole");
     image.set_platform(Some(platform));
     let index = json!({"schemaVersion": 2, "manifests": [image]});
-    let index = scene.put("web", MediaType::ImageIndex, index.to_string().as_bytes());
-    scene.index("web", &[(index.clone(), "web:1")]);
-    scene.load("web").expect("whole");
-    let service = scene.service();
+    let index = fixture.put("web", MediaType::ImageIndex, index.to_string().as_bytes());
+    fixture.index("web", &[(index.clone(), "web:1")]);
+    fixture.load("web").expect("whole");
+    let service = fixture.service();
     let by_index = format!("web@{}", index.digest());
     for (name, policy) in [
         ("web:1", PullPolicy::IfNotPresent),
@@ -54,8 +54,8 @@ async fn a_loaded_image_is_ready_by_every_name_that_it_has() {
 
 #[tokio::test]
 async fn what_cannot_be_had_is_called_as_kubernetes_calls_it() {
-    let scene = Scene::new();
-    let service = scene.service();
+    let fixture = Fixture::new();
+    let service = fixture.service();
     for (name, policy, reason) in [
         ("web:1", PullPolicy::Never, "ErrImageNeverPull"),
         ("Not A Name", PullPolicy::IfNotPresent, "InvalidImageName"),
@@ -68,49 +68,49 @@ async fn what_cannot_be_had_is_called_as_kubernetes_calls_it() {
 
 #[tokio::test]
 async fn the_beginning_of_a_digest_is_no_name_for_a_pod() {
-    let scene = Scene::new();
-    let digest = scene.layout("web").digest().digest()[..8].to_owned();
-    scene.load("web").expect("whole");
-    assert!(scene.store.find(&digest).is_ok());
-    assert!(scene.service().ensure(wanted(&digest, PullPolicy::Never)).await.is_err());
+    let fixture = Fixture::new();
+    let digest = fixture.layout("web").digest().digest()[..8].to_owned();
+    fixture.load("web").expect("whole");
+    assert!(fixture.store.find(&digest).is_ok());
+    assert!(fixture.service().ensure(wanted(&digest, PullPolicy::Never)).await.is_err());
 }
 
 #[test]
 fn a_full_disk_is_emptied_of_the_longest_unused_first_and_of_nothing_in_use() {
-    let scene = Scene::new();
+    let fixture = Fixture::new();
     for (name, seconds) in [("third", 300), ("first", 100), ("second", 200), ("used", 50)] {
-        scene.used_at(name, seconds);
+        fixture.used_at(name, seconds);
     }
     let settings = Settings { idle_min: Duration::ZERO, ..Settings::default() };
-    let used = scene.store.find("used").expect("loaded");
-    let _use = scene.store.begin_use(&used.digest).expect("there");
+    let used = fixture.store.find("used").expect("loaded");
+    let _use = fixture.store.begin_use(&used.digest).expect("there");
     let names = |collected: &Collected| collected.removed.join(" ");
     let full = |available| Disk { total: 1_000_000, available };
-    let collected = collect(&scene.store, &settings, full(150_000)).expect("readable");
+    let collected = collect(&fixture.store, &settings, full(150_000)).expect("readable");
     assert_eq!(collected, Collected::default(), "not above the threshold");
-    // One byte is missing to 20 %.
+    // Free space is one byte short of 20%.
     let slight = Settings { low_percent: 85, ..settings.clone() };
-    let collected = collect(&scene.store, &slight, full(149_999)).expect("readable");
+    let collected = collect(&fixture.store, &slight, full(149_999)).expect("readable");
     assert_eq!((&*names(&collected), collected.missing_bytes), ("docker.io/library/first:latest", 0));
-    let collected = collect(&scene.store, &settings, full(0)).expect("readable");
+    let collected = collect(&fixture.store, &settings, full(0)).expect("readable");
     assert_eq!(names(&collected), "docker.io/library/second:latest docker.io/library/third:latest");
     assert!(collected.missing_bytes > 150_000, "{collected:?}");
-    assert_eq!(scene.store.list().expect("readable").len(), 1);
-    // What was used a moment ago is likely to be used again.
-    scene.used_at("fresh", u64::from(u32::MAX));
-    let collected = collect(&scene.store, &Settings::default(), full(0)).expect("readable");
+    assert_eq!(fixture.store.list().expect("readable").len(), 1);
+    // A recently used image is likely to be used again.
+    fixture.used_at("fresh", u64::from(u32::MAX));
+    let collected = collect(&fixture.store, &Settings::default(), full(0)).expect("readable");
     assert_eq!(names(&collected), "");
 }
 
 #[tokio::test]
 async fn the_policy_is_obeyed_for_images_that_are_here_too_and_warns_before_it_refuses() {
-    let scene = Scene::new();
-    let digest = scene.layout("web").digest().clone();
-    scene.load("web").expect("whole");
-    let service = scene.service();
+    let fixture = Fixture::new();
+    let digest = fixture.layout("web").digest().clone();
+    fixture.load("web").expect("whole");
+    let service = fixture.service();
     let write = |rule: &str| {
         let text = format!("rules: [{{images: ['docker.io/library/*'], {rule}}}]");
-        std::fs::write(scene.store.root().join("policy.yaml"), text).expect("writable");
+        std::fs::write(fixture.store.root().join("policy.yaml"), text).expect("writable");
     };
     let ask = || service.ensure(wanted("web:1", PullPolicy::Never));
     write("digest: true");
@@ -120,11 +120,11 @@ async fn the_policy_is_obeyed_for_images_that_are_here_too_and_warns_before_it_r
     let report = |severity: &str| {
         let found = json!({"id": "CVE-1", "ratings": [{"severity": severity}]});
         let report = json!({"bomFormat": "CycloneDX", "vulnerabilities": [found]}).to_string();
-        scene.store.save_report(&digest, report.as_bytes()).expect("writable");
+        fixture.store.save_report(&digest, report.as_bytes()).expect("writable");
     };
     report("high");
     assert_eq!(ask().await.expect("it may run").warning.as_deref(), Some("it has CVE-1 (high)"));
     report("critical");
     let error = ask().await.expect_err("refused").to_string();
-    assert_eq!(error, "the policy of this machine refuses docker.io/library/web:1: it has CVE-1 (critical)");
+    assert_eq!(error, "the image policy of this machine rejects docker.io/library/web:1: it has CVE-1 (critical)");
 }

@@ -1,4 +1,4 @@
-//! Layers as directories: what a layer says is there, what it hides is hidden, and what it tries beyond itself is refused, each trick by itself.
+//! Unpacking layers: entries are created, whiteouts hide files, and each kind of escape attempt is rejected.
 
 use std::fs::{self as files, Metadata};
 use std::io::Write;
@@ -13,7 +13,7 @@ use super::*;
 use crate::digest_of;
 use crate::fixture::on_small_disk;
 
-/// A layer in the making, whose names are taken as they are.
+/// A layer builder that does not validate names.
 struct Layer(tar::Builder<Vec<u8>>);
 
 impl Layer {
@@ -29,7 +29,7 @@ impl Layer {
         header.set_gid(0);
         header.set_mtime(1_000);
         header.set_size(content.len() as u64);
-        // `Header::set_path` refuses what is tried here.
+        // `Header::set_path` rejects the paths that these tests need.
         let old = header.as_old_mut();
         old.name[..path.len()].copy_from_slice(path.as_bytes());
         old.linkname[..link.len()].copy_from_slice(link.as_bytes());
@@ -80,7 +80,7 @@ impl Layer {
         (dir, unpacked)
     }
 
-    /// The directory of a layer in order.
+    /// Unpacks a valid layer and returns its directory.
     #[track_caller]
     fn whole(self) -> TempDir {
         let (dir, unpacked) = self.unpack();
@@ -88,7 +88,8 @@ impl Layer {
         dir
     }
 
-    /// It is refused for this reason, in one line, and nothing is beside its directory.
+    /// Asserts that the layer is rejected with a one-line message that contains `why`, and writes nothing outside its
+    /// directory.
     #[track_caller]
     fn refused(self, why: &str) {
         let (dir, unpacked) = self.unpack();
@@ -218,20 +219,20 @@ fn an_absolute_name_is_one_within_the_layer() {
 #[test]
 fn a_name_that_leads_up_is_refused() {
     for path in ["../out", "a/../../out", "..", "a/..", "/../out"] {
-        Layer::new().file(path, "out").refused("leads out of it");
+        Layer::new().file(path, "out").refused("points outside the layer");
     }
-    Layer::new().dir("../out/").refused("leads out of it");
+    Layer::new().dir("../out/").refused("points outside the layer");
 }
 
 #[test]
 fn nothing_is_written_through_a_symbolic_link() {
     for to in ["..", "/", "../../../../..", "/proc/self/root", "sub"] {
         let layer = || Layer::new().dir("sub/").symlink("way", to);
-        layer().file("way/out", "out").refused("beyond a link or a file");
-        layer().file("way/deep/out", "out").refused("beyond a link or a file");
-        layer().dir("way/out/").refused("beyond a link or a file");
-        layer().file("way/.wh.out", "").refused("beyond a link or a file");
-        layer().file("way/.wh..wh..opq", "").refused("beyond a link or a file");
+        layer().file("way/out", "out").refused("through a link or a file");
+        layer().file("way/deep/out", "out").refused("through a link or a file");
+        layer().dir("way/out/").refused("through a link or a file");
+        layer().file("way/.wh.out", "").refused("through a link or a file");
+        layer().file("way/.wh..wh..opq", "").refused("through a link or a file");
     }
 }
 
@@ -261,14 +262,14 @@ fn a_directory_that_became_a_link_does_not_pass_its_mode_on() {
 
 #[test]
 fn a_hard_link_leads_to_a_file_of_the_layer_alone() {
-    Layer::new().link("x", "../../../../etc/passwd").refused("leads out of it");
-    // Absolute names count from the layer's root, where there is none.
-    Layer::new().link("x", "/etc/passwd").refused("no file of this layer");
-    Layer::new().symlink("way", "/etc").link("x", "way/passwd").refused("no file of this layer");
-    Layer::new().dir("d/").link("x", "d").refused("no file of this layer");
-    Layer::new().link("x", "").refused("no file of this layer");
-    Layer::new().link("x", "x").refused("no file of this layer");
-    Layer::new().file("d/x", "").link("d", "d/x").refused("no file of this layer");
+    Layer::new().link("x", "../../../../etc/passwd").refused("points outside the layer");
+    // An absolute name is relative to the layer's root, which has no such file.
+    Layer::new().link("x", "/etc/passwd").refused("not a file in this layer");
+    Layer::new().symlink("way", "/etc").link("x", "way/passwd").refused("not a file in this layer");
+    Layer::new().dir("d/").link("x", "d").refused("not a file in this layer");
+    Layer::new().link("x", "").refused("not a file in this layer");
+    Layer::new().link("x", "x").refused("not a file in this layer");
+    Layer::new().file("d/x", "").link("d", "d/x").refused("not a file in this layer");
 }
 
 #[test]
@@ -295,7 +296,7 @@ fn only_devices_that_every_container_may_open_are_made() {
         assert!(!at(&dir, left_out).exists(), "{left_out}");
     }
     assert!(at(&dir, "after").exists());
-    // Not in a container, where even root may not.
+    // In a container, even root may be unable to create devices.
     if let Ok(null) = at(&dir, "null").metadata() {
         assert_eq!(null.rdev(), fs::makedev(1, 3));
     }
@@ -317,9 +318,9 @@ fn attributes_that_steer_overlayfs_are_left_out() {
 
 #[test]
 fn a_whiteout_hides_a_name_and_no_directory_above() {
-    Layer::new().file(".wh.", "").refused("hides no name");
-    Layer::new().file("a/.wh..", "").refused("hides no name");
-    Layer::new().file("a/.wh...", "").refused("hides no name");
+    Layer::new().file(".wh.", "").refused("whiteout without a valid name");
+    Layer::new().file("a/.wh..", "").refused("whiteout without a valid name");
+    Layer::new().file("a/.wh...", "").refused("whiteout without a valid name");
 }
 
 #[test]
@@ -330,9 +331,9 @@ fn names_that_no_file_system_takes_are_the_layers_fault() {
     layer.file("x", "").refused("name too long");
     let mut layer = Layer::new();
     layer.0.append_pax_extensions([("path", &b"a\0b"[..])]).expect("memory");
-    layer.file("x", "").refused("leads out of it");
-    Layer::new().file("f", "").file("f/x", "").refused("beyond a link or a file");
-    Layer::new().file("./", "").entry(EntryType::Fifo, ".", "", b"", |_| {}).refused("place of the root");
+    layer.file("x", "").refused("points outside the layer");
+    Layer::new().file("f", "").file("f/x", "").refused("through a link or a file");
+    Layer::new().file("./", "").entry(EntryType::Fifo, ".", "", b"", |_| {}).refused("replaces the root");
     Layer::new().symlink("x", "").refused("x");
     Layer::new().entry(EntryType::new(b'Z'), "x", "", b"", |_| {}).refused("type");
 }
@@ -343,13 +344,13 @@ fn a_small_layer_that_unpacks_to_more_than_any_disk_is_cut_short() {
     let (_dir, unpacked) = Layer::new().file("zeros", &zeros).unpack_within(100_000);
     let error = unpacked.expect_err("refused").to_string();
     assert!(error.contains("more than 100000 bytes"), "{error}");
-    // Also what comes after the last entry.
+    // The digest also covers the bytes after the last entry.
     let mut layer = Layer::new().file("x", "").0.into_inner().expect("memory");
     layer.resize(200_000, 0);
     let (dir, diff_id) = (tempfile::tempdir().expect("a directory"), digest_of(&layer).expect("SHA-256"));
     let error = unpack_within(file(&layer), &diff_id, dir.path(), 100_000).expect_err("refused").to_string();
     assert!(error.contains("more than 100000 bytes"), "{error}");
-    // A name that says it is as long as a disk.
+    // A name that claims to be as long as a disk.
     let bomb = |header: &mut Header| header.set_size(1 << 40);
     let layer = Layer::new().entry(EntryType::GNULongName, "x", "", b"", bomb);
     layer.refused("an extended header of 1099511627776 bytes");
@@ -361,10 +362,10 @@ fn a_layer_that_is_not_what_its_diff_id_says_is_refused() {
     let dir = tempfile::tempdir().expect("a directory");
     let other = digest_of(b"other").expect("SHA-256");
     let error = unpack(file(&layer), &other, dir.path()).expect_err("refused").to_string();
-    assert!(error.contains("unpacked it is sha256:"), "{error}");
+    assert!(error.contains("its uncompressed digest is sha256:"), "{error}");
 }
 
-/// The kernel itself reads the whiteouts: two layers mounted over each other, in a view of the file system that only this thread has.
+/// Checks the whiteouts with the real overlayfs: two layers are mounted in this thread's private mount namespace.
 #[test]
 fn overlayfs_shows_what_the_upper_layer_left_of_the_lower_one() {
     let lower = Layer::new()
@@ -397,7 +398,8 @@ fn overlayfs_shows_what_the_upper_layer_left_of_the_lower_one() {
     });
 }
 
-/// As GNU tar writes it in each of its forms: 30 pieces of 4 KiB, each 64 KiB after the one before, and a hole up to 2 MiB.
+/// Archives written by GNU tar in each sparse format: 30 segments of 4 KiB at 64 KiB intervals, then a hole up to 2
+/// MiB.
 #[test]
 fn files_keep_their_holes() {
     let mut layer = vec![];

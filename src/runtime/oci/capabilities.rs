@@ -140,6 +140,6 @@ mod tests {
     #[test]
     fn what_cannot_be_given_is_refused() {
         assert!(chosen(&[], &["FLY"]).is_err_and(|why| why.contains("unknown capability")));
-        assert!(chosen(&[], &["SYS_RESOURCE"]).is_err_and(|why| why.contains("SYS_RESOURCE cannot be given")));
+        assert!(chosen(&[], &["SYS_RESOURCE"]).is_err_and(|why| why.contains("SYS_RESOURCE cannot be granted")));
     }
 }

@@ -1,8 +1,7 @@
 //! Runs commands with live streams next to a container's main process, as for `exec -it`.
 //!
 //! ```text
-//! agent ──spawns──> phalanx shim-exec [--tty] -- COMMAND   (new session, recorded on disk, with a controlling
-//! terminal)
+//! agent ──spawns──> phalanx shim-exec [--tty] -- COMMAND   (new session, recorded on disk; takes the terminal)
 //!                       └─exec─> COMMAND
 //! ```
 //! A command runs until its [`Session`] is dropped or its container exits. Then all processes in its Unix session are

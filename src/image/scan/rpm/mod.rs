@@ -1,15 +1,15 @@
-//! The databases in which RPM writes down what is installed. There are three formats, and in each lies one header for each package.
+//! Reads RPM's database of installed packages. It has three formats, each of which stores one header per package.
 //!
 //! ```text
 //! rpmdb.sqlite  SQLite            Fedora, RHEL 9 and later  ─┐
 //! Packages.db   RPM's own, `ndb`  SUSE                       ├─▶ headers ─▶ installed packages
 //! Packages      a Berkeley DB     RHEL up to 8              ─┘
 //! ```
-//! This is code of our own, since the libraries that there are bring SQLite in C, for files that anybody may have made.
+//! The parsers are hand-written, because the existing libraries would run SQLite's C code on untrusted files.
 //!
-//! Pure, over the bytes of a file that comes from an image and may be made to harm: each part of it is read a few times at most, whatever it
-//! says of itself, and nothing is reserved for what is only announced. Must never pass over a package that it cannot read. Called by
-//! `packages`.
+//! They do no I/O and assume that the bytes are hostile. Each part of a file is read a bounded number of times,
+//! whatever the file claims, and no memory is allocated for a size that is merely declared. An unreadable package is an
+//! error and is never skipped. Called by `packages`.
 
 mod bdb;
 mod ndb;
@@ -25,14 +25,14 @@ const VERSION: u64 = 1001;
 const RELEASE: u64 = 1002;
 const EPOCH: u64 = 1003;
 const SOURCE_RPM: u64 = 1044;
-/// A header begins with the numbers of its entries and of its bytes.
+/// A header starts with its entry count and its data size.
 const HEADER_BYTES: usize = 8;
 const ENTRY_BYTES: usize = 16;
-/// How often the whole of a file may be read: its pages once, and once more what was found in them.
+/// The read budget, as a multiple of the file size. Pages are read once, and the data in them once more.
 const READS_MAX: usize = 4;
-/// What even a part without content counts as.
+/// The minimum cost of a read, even an empty one.
 const PART_BYTES_MIN: usize = 16;
-/// Keys that RPM trusts are written down as packages of this name.
+/// RPM records trusted keys as packages with this name.
 const KEY: &str = "gpg-pubkey";
 
 /// A package that is installed.
@@ -41,14 +41,14 @@ pub(super) struct Installed {
     pub name: String,
     /// `epoch:version-release`; without the epoch if it is 0.
     pub version: String,
-    /// The package that it was built from, and the version of that.
+    /// The name and version of the source package.
     pub source: (String, String),
 }
 
-/// Everything that a database of RPM says is installed.
+/// Lists the installed packages in an RPM database.
 ///
 /// # Errors
-/// The bytes are no such database, or a damaged one.
+/// The bytes are not an RPM database, or it is corrupt.
 pub(super) fn installed(database: &[u8]) -> Result<Vec<Installed>, Cause> {
     let mut headers = vec![];
     let mut see = |blob: &[u8]| {
@@ -63,14 +63,15 @@ pub(super) fn installed(database: &[u8]) -> Result<Vec<Installed>, Cause> {
     } else if bdb::is(database) {
         bdb::headers(bytes, &mut see)?;
     } else {
-        return Err("it is neither SQLite, ndb nor a hash of Berkeley DB".into());
+        return Err("it is not an SQLite, ndb or Berkeley DB hash database".into());
     }
     headers.retain(|header| header.name != KEY);
     Ok(packages(&headers))
 }
 
 fn packages(headers: &[Header]) -> Vec<Installed> {
-    // A package's file name has no epoch. Those that were built from it and share its version have its epoch, too.
+    // A source package's file name has no epoch. Take it from a binary package that was built from it and has the same
+    // version.
     let epochs: HashMap<&str, u64> = headers
         .iter()
         .filter(|header| header.source().is_some_and(|(_, version)| version == header.version))
@@ -90,7 +91,7 @@ fn packages(headers: &[Header]) -> Vec<Installed> {
     headers.iter().map(package).collect()
 }
 
-/// The name and the version of a source package, of its file's name.
+/// Extracts the name and version of a source package from its file name.
 pub(super) fn source(file: &str) -> Option<(&str, &str)> {
     let whole = file.strip_suffix(".src.rpm").or_else(|| file.strip_suffix(".nosrc.rpm"))?;
     let (release, _) = whole.rmatch_indices('-').nth(1)?;
@@ -116,18 +117,20 @@ impl Header {
         source(&self.source_rpm)
     }
 
-    /// The numbers of entries and of bytes, then for each entry its tag, type, place and count, then the bytes; all big-endian.
+    /// Parses a header: the entry count and data size, each entry's tag, type, offset and count, and then the data. All
+    /// numbers are big-endian.
     fn parse(blob: &[u8]) -> Result<Self, Cause> {
         let entries = number(blob, 0, 4, true)?;
         let size = usize::try_from(entries).ok().and_then(|entries| entries.checked_mul(ENTRY_BYTES));
         let index = size.and_then(|size| blob.get(HEADER_BYTES..)?.split_at_checked(size));
-        let (index, content) = index.ok_or("a package's header is cut off")?;
+        let (index, content) = index.ok_or("a package's header is truncated")?;
         let (mut header, mut version, mut release) = (Self::default(), String::new(), String::new());
         for entry in index.chunks_exact(ENTRY_BYTES) {
             let at = usize::try_from(number(entry, 8, 4, true)?)?;
             let text = || {
-                let text = content.get(at..).ok_or("a package's header is cut off")?;
-                let end = text.iter().position(|byte| *byte == 0).ok_or("a text in a package's header has no end")?;
+                let text = content.get(at..).ok_or("a package's header is truncated")?;
+                let end =
+                    text.iter().position(|byte| *byte == 0).ok_or("a package's header has an unterminated string")?;
                 Ok::<_, Cause>(String::from_utf8_lossy(&text[..end]).into_owned())
             };
             match number(entry, 0, 4, true)? {
@@ -147,10 +150,10 @@ impl Header {
     }
 }
 
-/// Takes the header of each package.
-type See<'a> = dyn FnMut(&[u8]) -> Result<(), Cause> + 'a;
+/// A callback that receives the header of each package.
+type Visit<'a> = dyn FnMut(&[u8]) -> Result<(), Cause> + 'a;
 
-/// The bytes of a database, of which each may be read a few times and no more: a hostile one would else lead in circles.
+/// The bytes of a database with a read budget, so that a hostile file cannot cause an endless loop.
 struct Bytes<'a> {
     all: &'a [u8],
     left: usize,
@@ -163,21 +166,21 @@ impl<'a> Bytes<'a> {
 
     fn read(&mut self, from: usize, size: usize) -> Result<&'a [u8], Cause> {
         let left = self.left.checked_sub(size.max(PART_BYTES_MIN));
-        self.left = left.ok_or("it leads in circles")?;
+        self.left = left.ok_or("it contains a cycle")?;
         let part = from.checked_add(size).and_then(|end| self.all.get(from..end));
-        Ok(part.ok_or_else(|| format!("it has no {size} bytes at {from}"))?)
+        Ok(part.ok_or_else(|| format!("{size} bytes at offset {from} are out of bounds"))?)
     }
 
-    /// A page of this size, by its number from 0.
+    /// Reads a page by its zero-based number.
     fn page(&mut self, number: u64, size: usize) -> Result<&'a [u8], Cause> {
         let from = usize::try_from(number).ok().and_then(|number| number.checked_mul(size));
         self.read(from.ok_or_else(|| format!("it has no page {number}"))?, size)
     }
 }
 
-/// The number in `size` bytes, at most 8.
+/// Reads an integer of `size` bytes, at most 8.
 fn number(bytes: &[u8], at: usize, size: usize, big_endian: bool) -> Result<u64, Cause> {
-    let found = at.checked_add(size).and_then(|end| bytes.get(at..end)).ok_or("a number is cut off")?;
+    let found = at.checked_add(size).and_then(|end| bytes.get(at..end)).ok_or("a number is truncated")?;
     let add = |sum: u64, byte: &u8| sum << 8 | u64::from(*byte);
     Ok(if big_endian { found.iter().fold(0, add) } else { found.iter().rev().fold(0, add) })
 }
@@ -190,9 +193,9 @@ mod tests {
 
     use super::*;
 
-    /// Made by RPM 4.18 with `rpm --justdb -i`, of six packages.
+    /// Six packages, written by RPM 4.18 with `rpm --justdb -i`.
     const SQLITE: &[u8] = include_bytes!("testdata/rpmdb.sqlite.gz");
-    /// The same headers in a hash of Berkeley DB 5.3, as RPM reads it.
+    /// The same headers in a Berkeley DB 5.3 hash database that RPM can read.
     const BDB: &[u8] = include_bytes!("testdata/Packages.gz");
 
     fn unzipped(bytes: &[u8]) -> Vec<u8> {
@@ -201,7 +204,7 @@ mod tests {
         all
     }
 
-    /// The same headers as SUSE's RPM keeps them: a header of 32 bytes, slots up to the end of their pages, then a blob for each package.
+    /// The same headers in SUSE's format: a 32-byte header, slots up to a page boundary, then one blob per package.
     fn ndb() -> Vec<u8> {
         let mut blobs: Vec<Vec<u8>> = vec![];
         let sqlite = unzipped(SQLITE);
@@ -268,20 +271,20 @@ mod tests {
         for database in [unzipped(SQLITE), unzipped(BDB), ndb()] {
             assert!(installed(&database[..database.len() / 2]).is_err());
         }
-        assert!(installed(b"").is_err_and(|why| why.to_string().contains("neither")));
+        assert!(installed(b"").is_err_and(|why| why.to_string().contains("not an SQLite, ndb or Berkeley DB")));
     }
 
     proptest! {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(300) })]
 
-        /// Whatever an image's author writes over it, reading ends, soon and without a panic.
+        /// However the database is corrupted, parsing ends quickly and without a panic.
         #[test]
         fn a_hostile_database_does_no_harm(
             changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..40),
             at_front in any::<bool>(),
         ) {
             for mut database in [unzipped(SQLITE), unzipped(BDB), ndb()] {
-                // What leads elsewhere is at the front of pages.
+                // Offsets and page numbers are at the start of pages.
                 let size = if at_front { database.len().min(4_200) } else { database.len() };
                 for (at, byte) in &changes {
                     database[16 + at.index(size - 16)] = *byte;

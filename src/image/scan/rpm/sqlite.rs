@@ -1,19 +1,19 @@
-//! SQLite (<https://www.sqlite.org/fileformat2.html>), as far as the table `Packages` needs it: a tree of pages, its rows in the leaves, and
-//! what is too long for a leaf in a chain of pages.
+//! Reads enough of the SQLite format (<https://www.sqlite.org/fileformat2.html>) for the `Packages` table: a B-tree
+//! with rows in its leaves, and chains of overflow pages for long rows.
 
-use super::{Bytes, Cause, See, number};
+use super::{Bytes, Cause, Visit, number};
 
 pub(super) const MAGIC: &[u8] = b"SQLite format 3\0";
-/// Before the first page's own header.
+/// The file header, which precedes the first page's own header.
 const FILE_HEADER_BYTES: usize = 100;
-/// The kinds of pages that a table has.
+/// The page types of a table.
 const INTERIOR: u64 = 5;
 const LEAF: u64 = 13;
-/// Nothing that matters comes after these.
+/// Later columns are not needed.
 const COLUMNS_MAX: usize = 4;
 
-/// Shows the header of each package.
-pub(super) fn headers(bytes: &mut Bytes<'_>, see: &mut See<'_>) -> Result<(), Cause> {
+/// Calls `see` with the header of each package.
+pub(super) fn headers(bytes: &mut Bytes<'_>, see: &mut Visit<'_>) -> Result<(), Cause> {
     let file = bytes.read(0, FILE_HEADER_BYTES)?;
     let page = match number(file, 16, 2, true)? {
         1 => 65_536,
@@ -35,15 +35,15 @@ pub(super) fn headers(bytes: &mut Bytes<'_>, see: &mut See<'_>) -> Result<(), Ca
         Ok(())
     })?;
     let root = root.ok_or("it has no table `Packages`")?;
-    // The number, which is the row's own, and the header.
+    // The columns are the row ID and the header.
     rows(bytes, (page, usable), root, &mut |row| match columns(row)?[..] {
         [_, header, ..] => see(header),
         _ => Err("a package has no header".into()),
     })
 }
 
-/// Shows each row of the table that begins at `root`.
-fn rows(bytes: &mut Bytes<'_>, size: (usize, usize), root: u64, see: &mut See<'_>) -> Result<(), Cause> {
+/// Calls `see` with each row of the table whose root page is `root`.
+fn rows(bytes: &mut Bytes<'_>, size: (usize, usize), root: u64, see: &mut Visit<'_>) -> Result<(), Cause> {
     let mut ahead = vec![root];
     while let Some(at) = ahead.pop() {
         let page = bytes.page(at.checked_sub(1).ok_or("it has no page 0")?, size.0)?;
@@ -53,7 +53,7 @@ fn rows(bytes: &mut Bytes<'_>, size: (usize, usize), root: u64, see: &mut See<'_
         if kind == INTERIOR {
             ahead.push(number(page, begin + 8, 4, true)?);
         } else if kind != LEAF {
-            return Err(format!("page {at} is of no table").into());
+            return Err(format!("page {at} is not a table page").into());
         }
         for cell in 0..cells {
             let from = number(page, first + 2 * cell, 2, true)? as usize;
@@ -66,7 +66,7 @@ fn rows(bytes: &mut Bytes<'_>, size: (usize, usize), root: u64, see: &mut See<'_
     Ok(())
 }
 
-/// The content of a row whose cell begins at `from`: all of it in the page, or its beginning, and the rest in a chain of pages.
+/// Reads the row whose cell starts at `from`, following overflow pages if needed.
 fn content(bytes: &mut Bytes<'_>, (size, usable): (usize, usize), page: &[u8], from: usize) -> Result<Vec<u8>, Cause> {
     let (len, from) = varint(page, from)?;
     let (_, from) = varint(page, from)?;
@@ -78,12 +78,12 @@ fn content(bytes: &mut Bytes<'_>, (size, usable): (usize, usize), page: &[u8], f
         let rest = least + (len - least) % (usable - 4);
         if rest <= most { rest } else { least }
     };
-    let mut row = page.get(from..from + here).ok_or("a row is cut off")?.to_vec();
-    // Rows of a page may lie on each other, if somebody wants it.
-    bytes.left = bytes.left.checked_sub(here).ok_or("its rows are larger than it is")?;
+    let mut row = page.get(from..from + here).ok_or("a row is truncated")?.to_vec();
+    // In a hostile file, the rows of a page may overlap.
+    bytes.left = bytes.left.checked_sub(here).ok_or("its rows are larger than the file")?;
     let mut next = if here < len { number(page, from + here, 4, true)? } else { 0 };
     while row.len() < len {
-        let part = bytes.page(next.checked_sub(1).ok_or("a row is cut off")?, size)?;
+        let part = bytes.page(next.checked_sub(1).ok_or("a row is truncated")?, size)?;
         let here = (len - row.len()).min(usable - 4);
         row.extend(&part[4..4 + here]);
         next = number(part, 0, 4, true)?;
@@ -95,7 +95,7 @@ fn content(bytes: &mut Bytes<'_>, (size, usable): (usize, usize), page: &[u8], f
 fn columns(row: &[u8]) -> Result<Vec<&[u8]>, Cause> {
     let (size, mut at) = varint(row, 0)?;
     let size = usize::try_from(size)?;
-    let mut rest = row.get(size..).ok_or("a row is cut off")?;
+    let mut rest = row.get(size..).ok_or("a row is truncated")?;
     let mut columns = vec![];
     while at < size && columns.len() < COLUMNS_MAX {
         let (kind, next) = varint(row, at)?;
@@ -105,17 +105,17 @@ fn columns(row: &[u8]) -> Result<Vec<&[u8]>, Cause> {
             1..=4 => kind as usize,
             5 => 6,
             6 | 7 => 8,
-            10 | 11 => return Err("a row has a column of no type".into()),
+            10 | 11 => return Err("a row has a column with an invalid type".into()),
             _ => usize::try_from((kind - 12) / 2)?,
         };
-        let (column, after) = rest.split_at_checked(len).ok_or("a row is cut off")?;
+        let (column, after) = rest.split_at_checked(len).ok_or("a row is truncated")?;
         columns.push(column);
         rest = after;
     }
     Ok(columns)
 }
 
-/// A number in up to nine bytes, and where the next thing begins.
+/// Reads a varint of up to nine bytes. Returns it with the offset of the next byte.
 fn varint(bytes: &[u8], mut at: usize) -> Result<(u64, usize), Cause> {
     let mut sum = 0;
     for n in 0..9 {
