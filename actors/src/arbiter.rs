@@ -4,6 +4,7 @@
 //! actix's `Arbiter` is not used because it needs a process-wide `System`. Arbiters are owned by [`crate::System`].
 
 use crate::error::BuildError;
+use crate::io_wait::ThreadStat;
 use crate::pid::Pid;
 use crate::schedule::Schedule;
 use parking_lot::{Condvar, Mutex};
@@ -11,7 +12,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
-use std::sync::{Arc, mpsc as blocking};
+use std::sync::{Arc, OnceLock, mpsc as blocking};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
@@ -37,6 +38,7 @@ pub(crate) struct Heartbeat {
     /// Whether the watchdog has claimed every actor of the abandoned thread.
     sorted: Mutex<bool>,
     sorting: Condvar,
+    stat: OnceLock<Option<ThreadStat>>,
 }
 
 impl Heartbeat {
@@ -81,6 +83,10 @@ impl Heartbeat {
     /// Abandons the thread. Returns false if `turn` has already ended, so the thread is no longer stuck.
     pub(crate) fn abandon(&self, turn: u64) -> bool {
         self.turn.compare_exchange(turn, turn | ABANDONED, AcqRel, Acquire).is_ok()
+    }
+
+    pub(crate) fn is_in_io_wait(&self) -> bool {
+        self.stat.get().and_then(Option::as_ref).is_some_and(ThreadStat::is_in_io_wait)
     }
 
     pub(crate) fn abandoned(&self) -> bool {
@@ -177,6 +183,7 @@ impl Arbiter {
             .name(name.clone())
             .spawn(move || {
                 let _ending = ending;
+                own.stat.get_or_init(ThreadStat::current);
                 CURRENT.with(|current| *current.borrow_mut() = Some((id, own)));
                 let local = tokio::task::LocalSet::new();
                 local.block_on(&runtime, run(inbox, stopped, None));

@@ -69,6 +69,7 @@ mod exit;
 mod far_future;
 mod groups;
 mod inspect;
+mod io_wait;
 mod mailbox;
 mod messages;
 mod note;
@@ -86,6 +87,7 @@ mod spec;
 mod step;
 mod supervisor;
 mod system;
+mod task;
 #[cfg(feature = "testkit")]
 pub mod testkit;
 mod trace;
@@ -121,5 +123,6 @@ pub use spec::{
 pub use step::{STEP_SPANS, Step};
 pub use supervisor::{ChildCount, ChildInfo, SupervisorRef};
 pub use system::{System, SystemBuilder};
+pub use task::spawn_linked;
 pub use trace::{TRACEPARENT_LEN, Trace, TraceError};
 pub use watchdog::{Overdue, STUCK_THREADS, Watch};

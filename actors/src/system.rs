@@ -90,6 +90,7 @@ pub(crate) struct Inner {
     /// There are no threads: everything runs on the `LocalSet` that the system was built in.
     local: bool,
     pub(crate) watchdog: Option<Watchdog>,
+    pub(crate) tolerates_io_wait: bool,
     next_arbiter: AtomicUsize,
     next_pid: AtomicU64,
     /// Created for the first subscriber, so that events cost nothing until then.
@@ -139,6 +140,7 @@ pub struct SystemBuilder {
     local: bool,
     schedule: Option<Arc<Schedule>>,
     watchdog: Option<Duration>,
+    tolerates_io_wait: bool,
     /// Tests drive the watchdog manually.
     watched_by_hand: bool,
 }
@@ -219,6 +221,13 @@ impl SystemBuilder {
         self
     }
 
+    /// Makes the [watchdog](SystemBuilder::watchdog) ignore a thread that waits for a disk (uninterruptible sleep; Linux only). The actor is
+    /// healthy in that case, and its replacement would wait for the same disk.
+    pub fn tolerate_io_wait(mut self) -> Self {
+        self.tolerates_io_wait = true;
+        self
+    }
+
     #[cfg(test)]
     pub(crate) fn watched_by_hand(mut self) -> Self {
         self.watched_by_hand = true;
@@ -249,6 +258,7 @@ impl SystemBuilder {
             arbiters: RwLock::new(arbiters),
             local: self.local,
             watchdog,
+            tolerates_io_wait: self.tolerates_io_wait,
             next_arbiter: AtomicUsize::new(0),
             next_pid: AtomicU64::new(1),
             events: OnceLock::new(),
@@ -276,6 +286,7 @@ impl System {
             local: false,
             schedule: None,
             watchdog: None,
+            tolerates_io_wait: false,
             watched_by_hand: false,
         }
     }

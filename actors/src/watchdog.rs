@@ -207,7 +207,9 @@ async fn run(inner: Weak<Inner>, every: Duration, mut stopped: watch::Receiver<b
 pub(crate) fn look(inner: &Arc<Inner>, now: Duration) -> Vec<Condemned> {
     let Some(watchdog) = &inner.watchdog else { return Vec::new() };
     let arbiters = inner.arbiters();
-    let turns = arbiters.iter().map(|arbiter| arbiter.heartbeat.look().0);
+    // An even count means idle, which restarts the measurement.
+    let is_excused = |arbiter: &Arbiter| inner.tolerates_io_wait && arbiter.heartbeat.is_in_io_wait();
+    let turns = arbiters.iter().map(|arbiter| if is_excused(arbiter) { 0 } else { arbiter.heartbeat.look().0 });
     let overdue = watchdog.watch.lock().check(now, turns);
     overdue.into_iter().filter_map(|overdue| condemn(inner, watchdog, overdue, &arbiters[overdue.arbiter])).collect()
 }
