@@ -16,7 +16,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container as ContainerV1, ContainerStatus, Pod, PodStatus};
 use phalanx_actors::{
-    Actor, ChildSpec, Ctx, Exit, Handler, Message, Reply, Shutdown, Strategy, SupervisorRef, SupervisorSpec, TimerRef,
+    Actor, ChildSpec, Ctx, Exit, Handler, Message, Reply, Restart, Shutdown, Strategy, SupervisorRef, SupervisorSpec,
+    TimerRef,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -362,18 +363,32 @@ impl PodActor {
             .restart(slot.restarts.restart())
             .shutdown(Shutdown::Brutal) // it holds nothing that must be given back; the container stays
             .backoff(crash_loop::backoff(self.agent.config.crash_loop));
-        ctx.pipe(async move { supervisor.start_child(child).await }, move |actor, started, ctx| {
-            if let Err(error) = started {
+        ctx.pipe(async move { supervisor.start_child(child).await }, move |actor, started, ctx| match started {
+            // The supervisor never restarts this actor. If the actor crashes, its container still needs one, or its exit would go unnoticed.
+            Ok(pid) if slot.restarts.restart() == Restart::Temporary => {
+                ctx.pipe(async move { pid.exited().await }, move |actor, exit, ctx| {
+                    // This pod actor also kills container actors, but only idle ones.
+                    if matches!(exit, Exit::Panic { .. }) || exit == Exit::Killed && slot.run.lock().is_open() {
+                        actor.supervise_later(&slot, ctx);
+                    }
+                });
+            }
+            Ok(_) => {}
+            Err(error) => {
                 tracing::warn!(
                     error = %in_one_line(&error),
                     container = slot.name(),
                     "cannot start the actor of a container"
                 );
-                slot.run.lock().let_go();
-                actor.supervised.remove(slot.name());
-                ctx.send_after(Duration::from_millis(ADDRESS_RETRY_MS), Wake);
+                actor.supervise_later(&slot, ctx);
             }
         });
+    }
+
+    fn supervise_later(&mut self, slot: &Slot, ctx: &mut Ctx<Self>) {
+        slot.run.lock().let_go();
+        self.supervised.remove(slot.name());
+        ctx.send_after(Duration::from_millis(ADDRESS_RETRY_MS), Wake);
     }
 
     fn report(&mut self, assignment: &Assignment) {
