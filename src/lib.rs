@@ -72,6 +72,8 @@ pub mod runtime {
     }
 }
 
-pub use cluster::embedded::{Cluster, ClusterBuilder, ClusterError, LogOptions, NodeInfo, Watch, WatchEvent};
+pub use cluster::embedded::{
+    Cluster, ClusterBuilder, ClusterError, LogOptions, NodeFailure, NodeInfo, Watch, WatchEvent,
+};
 pub use runtime::task::{TaskContext, TaskRegistry};
 pub use scheduler::profiles::Offer;

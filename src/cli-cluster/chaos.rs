@@ -15,6 +15,7 @@ use serde_json::json;
   phalanx chaos delay n2 --ms 200
   phalanx chaos heal n2
   phalanx chaos crash web-1 -c app
+  phalanx chaos crash-actor n1 agent/sync
 
 Works only on a cluster started by `phalanx up`, and prints that cluster's name to standard error. `phalanx status` lists the active faults.")]
 pub struct ChaosArgs {
@@ -72,6 +73,13 @@ pub enum ChaosCommand {
         #[arg(short, long, value_name = "NAME")]
         container: Option<String>,
     },
+    /// Kill one actor of a node, as a panic would. Its supervisor restarts it; if it is a root, the node's process exits and is restarted
+    CrashActor {
+        /// Name of the node
+        node: String,
+        /// Path of the actor in `phalanx tree`, such as infra/api-server/listener
+        path: String,
+    },
 }
 
 /// Runs the command.
@@ -121,6 +129,10 @@ async fn inject(cluster: &LocalCluster, command: ChaosCommand, global: &Global) 
             (node, AdminRequest::Partition, "partitioned from all other nodes".to_owned())
         }
         ChaosCommand::Crash { pod, container } => return crash(cluster, global, pod, container).await,
+        ChaosCommand::CrashActor { node, path } => {
+            let done = format!("killed its actor {path}");
+            (node, AdminRequest::CrashActor { path }, done)
+        }
         ChaosCommand::FillDisk { node } => (node, AdminRequest::FillDisk, "now simulates a full disk".to_owned()),
         ChaosCommand::Heal { node } => (node, AdminRequest::Heal, "healed".to_owned()),
         ChaosCommand::Delay { node, ms } => {

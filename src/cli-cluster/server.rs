@@ -10,6 +10,7 @@ use phalanx_cli_base::error::print;
 use phalanx_cli_base::interrupts::Interrupts;
 use phalanx_cli_base::{CliError, Global};
 use phalanx_cluster::addresses::{Advertised, ApiEndpoint, is_of_another_machine};
+use phalanx_cluster::launcher::restart::Restarts;
 use phalanx_cluster::layout::NodeDir;
 use phalanx_cluster::member::containers::{CniDirs, Containers, DefaultRuntime};
 use phalanx_cluster::member::pod_paths::PodPathArgs;
@@ -322,7 +323,12 @@ async fn run_to_its_end(
     (cluster, network): (String, Option<ClusterNetwork>),
     global: &Global,
 ) -> Result<(), CliError> {
+    let mut restarts = None;
     if args.own_session {
+        restarts = Restarts::wait(&NodeDir(global.directory_of_member())).await;
+        if restarts.is_none() {
+            return Ok(());
+        }
         priority::begin_session();
     }
     priority::take();
@@ -390,6 +396,9 @@ async fn run_to_its_end(
     tracing::info!(pods, "stopping");
     let why = crashed.or_else(|| member.removed());
     member.stop(pods).await;
+    if let Some((restarts, why)) = restarts.zip(why.as_ref()) {
+        restarts.after(why, &program);
+    }
     finish(why, moved, &mut interrupts, &program)
 }
 

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use phalanx_sys::{AS_ITS_USER, seconds};
 use rustix::fs::{Mode, fchmod};
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
@@ -27,6 +28,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 
 use super::layout::NodeDir;
 use phalanx_node::ShutdownGrace;
@@ -140,6 +142,11 @@ pub enum AdminRequest {
         /// Only this container.
         container: Option<String>,
     },
+    /// Kill one actor of the node's supervision tree, as a panic would.
+    CrashActor {
+        /// Its path in the tree.
+        path: String,
+    },
 }
 
 impl AdminRequest {
@@ -232,28 +239,49 @@ where
     F: Fn(AdminRequest) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = AdminResponse> + Send + 'static,
 {
-    let handler = Arc::new(handler);
-    let callers = Arc::new(Semaphore::new(CALLERS_MAX));
-    let mut tasks = tokio::task::JoinSet::new();
-    loop {
-        let Ok(permit) = callers.clone().acquire_owned().await else { return };
-        while tasks.try_join_next().is_some() {}
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
-            Err(error) => {
-                // Out of file descriptors, most likely: it passes.
-                tracing::warn!(%error, "the admin socket cannot accept");
-                tokio::time::sleep(Duration::from_millis(100)).await;
-                continue;
-            }
-        };
-        let handler = handler.clone();
-        tasks.spawn(async move {
-            let _permit = permit;
-            if let Err(error) = answer(stream, handler.as_ref()).await {
-                tracing::debug!(%error, "a caller of the admin socket went away");
-            }
-        });
+    Server::new(listener, handler).run().await;
+}
+
+/// The socket and the requests in progress. Both survive a restart of the accept loop.
+pub(crate) struct Server<F> {
+    listener: UnixListener,
+    handler: Arc<F>,
+    callers: Arc<Semaphore>,
+    requests: Mutex<JoinSet<()>>,
+}
+
+impl<F, Fut> Server<F>
+where
+    F: Fn(AdminRequest) -> Fut + Send + Sync + 'static,
+    Fut: Future<Output = AdminResponse> + Send + 'static,
+{
+    pub(crate) fn new(listener: UnixListener, handler: F) -> Arc<Self> {
+        let callers = Arc::new(Semaphore::new(CALLERS_MAX));
+        Arc::new(Self { listener, handler: Arc::new(handler), callers, requests: Mutex::default() })
+    }
+
+    /// Runs the accept loop.
+    pub(crate) async fn run(self: Arc<Self>) {
+        loop {
+            let Ok(permit) = self.callers.clone().acquire_owned().await else { return };
+            let stream = match self.listener.accept().await {
+                Ok((stream, _)) => stream,
+                Err(error) => {
+                    // Most likely out of file descriptors, which is temporary.
+                    tracing::warn!(%error, "the admin socket cannot accept");
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                    continue;
+                }
+            };
+            let (handler, mut requests) = (self.handler.clone(), self.requests.lock());
+            while requests.try_join_next().is_some() {}
+            requests.spawn(async move {
+                let _permit = permit;
+                if let Err(error) = answer(stream, handler.as_ref()).await {
+                    tracing::debug!(%error, "a caller of the admin socket went away");
+                }
+            });
+        }
     }
 }
 

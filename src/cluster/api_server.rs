@@ -15,14 +15,13 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use phalanx_actors::{ActorInfo, System};
+use phalanx_actors::{ActorInfo, ChildSpec, System};
 use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{Remote, Transport};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 use super::addresses::ports;
 use super::admin::ANSWER_DEADLINE;
@@ -31,6 +30,8 @@ use super::api_server::shared_address::Sockets;
 use super::failover::fencing;
 use super::member::metrics::MetricsRequest;
 use super::member::server::Server;
+use super::member::supervision::{Fatal, Supervision};
+use super::member::tree::{escalating, retrying, subtree, task};
 use super::member::{MemberError, Shared};
 use super::membership::removal::Removal;
 use super::membership::roster::{MEMBERSHIP_PATH, Roster, for_servers};
@@ -174,13 +175,14 @@ pub(super) async fn while_it_answers<T>(
     }
 }
 
-/// Opens a server's HTTPS face. What watches over the address that it shares with others is added to `tasks`.
-pub(super) async fn open(
+/// Prepares the API server. It serves while the returned subtree, `infra/api-server`, runs.
+pub(super) fn open(
     member: &Shared,
     server: &Server,
     listener: TcpListener,
-    tasks: &mut JoinSet<()>,
-) -> Result<GatewayHandle, MemberError> {
+    supervision: &Supervision,
+) -> Result<(GatewayHandle, ChildSpec), MemberError> {
+    let (mut essential, mut tasks) = (Vec::new(), Vec::new());
     let credentials = &member.me.credentials;
     let (identity, view) = (credentials.identity(), Arc::new(member.view()));
     let face = GatewayConfig {
@@ -188,9 +190,13 @@ pub(super) async fn open(
         shared: server.shared_api.map(|address| {
             let serving = watch::Sender::new(true);
             let sockets = Sockets::new(&member.me.dir, address);
-            tasks.spawn(sockets.clone().give());
+            tasks.push(task("socket-handover", sockets.clone(), Sockets::give));
             let shared = SharedAddress { address, serving: serving.subscribe(), sockets: sockets.clone() };
-            tasks.spawn(fencing::keep_in_touch(member.leases.status(), serving, sockets));
+            essential.push(task(
+                "shared-address",
+                (member.leases.status(), serving, sockets),
+                |(lease, serving, sockets)| fencing::keep_in_touch(lease, serving, sockets),
+            ));
             shared
         }),
         client_ca: certificates(&credentials.trusted().borrow())?,
@@ -209,11 +215,21 @@ pub(super) async fn open(
         }),
     };
     let audit = member.figures.record(|| Audit::open(&member.me.dir.audit_policy(), &member.me.dir.0))?;
+    if let Some(ended) = audit.as_ref().map(Audit::writer_ended) {
+        let cause = Fatal::Part("the writer of the audit log");
+        essential.push(supervision.monitor("audit", cause, move || ended.clone().cancelled_owned()));
+    }
     let issuers = Issuers::open(&member.me.dir.authentication())?;
     let extras = Extras { audit, issuers, ..Extras::default() };
-    let gateway = Gateway::start_with(face, credentials.clock.clone(), extras).await?;
+    let (gateway, loops) = Gateway::prepare(face, credentials.clock.clone(), extras)?;
     credentials.serve_https(gateway.certificates())?;
-    Ok(gateway)
+    kubelet_port::serve(&member.transport, gateway.kubelets());
+    for one in loops {
+        let children = if one.is_listener { &mut essential } else { &mut tasks };
+        children.push(task(one.name, Arc::new(one), |one| one.run()));
+    }
+    essential.insert(0, subtree(retrying("tasks", tasks)));
+    Ok((gateway, subtree(escalating("api-server", essential))))
 }
 
 /// Lets machines in.

@@ -7,6 +7,7 @@ mod down;
 mod leftovers;
 pub(crate) mod node_set;
 pub mod processes;
+pub mod restart;
 mod selection;
 mod view;
 

@@ -1,24 +1,27 @@
-//! One member of a cluster: everything that one node runs, put together.
+//! One node of a cluster, a server or an agent: assembles its parts and starts its supervision tree.
 //!
 //! ```text
-//!   directory ── who am I? ──▶ new cluster │ join with a token │ known member     enrol, identity
-//!        └─▶ transport ─▶ roster, leases                 every member             ports, roster
-//!                    └─▶ store ─▶ sessions, feed, HTTPS face         servers      server, front
-//!                                     └─▶ actors, agent, control socket           roles, agent, administration
+//! startup       identity (found, join or resume), transport, roster, lease
+//! server        on servers: the store, and what is served from it
+//! tree          the supervision tree: `infra`, `member`, `agent`
+//! supervision   runs that tree, and reports when the node gives up
 //! ```
-//! A `witness` is put together from fewer of them.
-//! The long-lived parts are watched over by actors (`member/...` in the tree). Must never print or exit: it answers with
-//! errors. Started by the CLI's `server` and `agent`, and by whoever embeds a cluster.
+//! A [`witness`] consists of fewer parts. This module never prints or exits; it returns errors. It is used by the commands `server` and `agent`,
+//! and by embedded clusters.
 pub(crate) mod agent;
 pub mod containers;
 mod error;
 pub mod identity;
 pub(crate) mod metrics;
+mod pod_network;
 pub mod pod_paths;
 pub(crate) mod predecessors;
 pub mod roles;
 pub mod server;
 pub(crate) mod settings;
+mod startup;
+pub(crate) mod supervision;
+pub(crate) mod tree;
 pub mod witness;
 
 use std::net::{IpAddr, SocketAddr};
@@ -30,38 +33,30 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Namespace;
 use parking_lot::Mutex;
-use phalanx_actors::{ChildSpec, Strategy, SupervisorSpec, System};
+use phalanx_actors::System;
 use phalanx_sys::errors::in_one_line;
-use phalanx_sys::files::remove_unfinished;
 use phalanx_sys::metrics::Metrics;
 use phalanx_transport::Transport;
-use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 pub use self::error::MemberError;
-use super::addresses::ports;
+use self::startup::{Startup, Unfinished, appear};
+use self::supervision::Supervision;
+use self::tree::{INFRA, MEMBER, Tasks};
 use super::addresses::reachability::Reachability;
-use super::addresses::{self, AddressFile, Advertised};
+use super::addresses::{self, Advertised, ports};
 use super::admin::handler::Administration;
-use super::api_server::kubelet_port;
-use super::api_server::{self, View};
-use super::failover::fencing;
-use super::kubeconfig::contexts;
-use super::layout::{NodeDir, make_directory};
+use super::api_server::{self, View, kubelet_port};
+use super::layout::NodeDir;
 use super::member::containers::{CniDirs, Containers};
 use super::member::identity::NodeIdentity;
-use super::member::roles::{Leadership, Refresh, api_address};
+use super::member::roles::api_address;
 use super::member::server::Server;
-use super::membership::check_name;
-use super::membership::enroll::{self, Entry};
+use super::membership::enroll::Entry;
 use super::membership::removal::{self, Fate};
 use super::membership::roster::{self, Roster};
-use super::pki::credentials::Credentials;
-use super::pki::csr_signer::Signing;
-use super::pki::renewal::{self, Renewal, Renewing};
+use super::pki::renewal::{self, Renewing};
 use super::pki::{ca_rotation, roots};
-use super::{admin, backup, encryption};
 use phalanx_controllers::Profile;
 use phalanx_gateway::GatewayHandle;
 use phalanx_network::ClusterNetwork;
@@ -71,10 +66,9 @@ use phalanx_network::services::ServiceFilter;
 use phalanx_node::{Agent, eviction};
 use phalanx_objects::Registry;
 use phalanx_security::join::MemberRecord;
-use phalanx_security::renewal::{Clock, now_s, system_clock};
+use phalanx_security::renewal::{Clock, system_clock};
 use phalanx_security::{JoinToken, TokenRole};
 use phalanx_sessions::endpoint::{Heard, LeaseEndpoint};
-use phalanx_sessions::lease::LeaseTimes;
 
 /// How long containers may take to end when their node is stopped with them.
 const CONTAINER_GRACE: Duration = Duration::from_secs(10);
@@ -130,8 +124,7 @@ pub struct MemberConfig {
 /// A running member.
 pub struct Member {
     shared: Shared,
-    system: System,
-    tasks: Mutex<JoinSet<()>>,
+    supervision: Supervision,
     gateway: Option<GatewayHandle>,
     stopping: watch::Sender<Option<bool>>,
     agent: Arc<Agent>,
@@ -212,8 +205,8 @@ impl Member {
         entry: Entry,
         transport: Transport,
     ) -> Result<Member, MemberError> {
-        let server_id = me.node.member.server_id;
-        let https = match server_id {
+        // Ports first: if one is taken, nothing has been started yet.
+        let https = match me.node.member.server_id {
             Some(_) => Some(ports::https(&config, &me.node, entry).await?),
             None => None,
         };
@@ -222,131 +215,54 @@ impl Member {
             None => None,
         };
         me.node.member.api = https.as_ref().map(|(api, _)| api.to_string());
-        let events = transport.events();
-        let roster = Arc::new(Roster::open(&me.dir, &me.record(), &transport)?);
-        let fate = Fate::listen(&me, events, roster.servers());
-        match entry {
-            Entry::Returns => me.dir.entered()?,
-            Entry::Founds | Entry::Joins => me.dir.enter()?,
+        let startup = Startup::new(me, entry, transport)?;
+        let (shared, fate) = open_parts(startup, &config, https.as_ref().map(|(api, _)| *api)).await?;
+        let mut supervision = Supervision::new(shared.name())?;
+        shared.serve_peers(supervision.system());
+
+        supervision.start(tree::infra(&shared, &fate, &supervision)).await?;
+        let (mut gateway, mut rejoins) = (None, false);
+        if let (Some(server), Some((_, listener))) = (&shared.server, https) {
+            let (handle, api_server) = api_server::open(&shared, server, listener, &supervision)?;
+            supervision.add(INFRA, vec![api_server]).await?;
+            gateway = Some(handle);
+            let reachability = Reachability::new(&shared.me, &shared.roster, &shared.transport);
+            rejoins = tokio::select! {
+                never = reachability.watch() => match never {},
+                takes_part = server.take_part(&shared.me, entry, &shared.roster, &shared.transport) => !takes_part?,
+                // A removed node still starts its agent, in order to stop its containers below.
+                () = fate.removed() => false,
+            };
         }
-        let figures = Metrics::default();
-        let store = match server_id {
-            Some(id) => {
-                let settings =
-                    server::store_config(&me, id, entry, &roster, &transport, config.round_trip, &figures).await;
-                Some(server::open_store(&me, &roster, settings).await?)
-            }
+
+        supervision.start(tree::member(&shared, config.profiles.clone())).await?;
+        let (agent, filter) = agent::start(&shared, &mut supervision, &config).await?;
+
+        // The remaining children need the agent.
+        let kubelet_for_pods = match &kubelet {
+            Some(listener) => kubelet_port::bind_inside(listener, agent.node_ip()).await,
             None => None,
         };
-        me.dir.save(&me.node)?;
-        me.dir.entered()?;
-
-        let heard = store.as_ref().map(|(store, _)| {
-            let store = store.clone();
-            Arc::new(move || store.heard_ago()) as Heard
-        });
-        // A server's own Raft says who leads, and whether a majority answers.
-        let believed = if heard.is_some() { roster.voters() } else { roster.leaders() };
-        let leases = LeaseEndpoint::start(transport.clone(), LeaseTimes::default(), believed, heard);
-        if entry == Entry::Returns {
-            leases.restarted();
-        }
-        if let Some((store, _)) = &store {
-            store.before_handover(leases.giving_up());
-        }
-        let server = store.zip(https.as_ref()).map(|(store, (api, _))| {
-            // Tokens and kubeconfigs name it. Nobody finds who listens on all addresses at that one.
-            let endpoint = me.addresses.advertised.api.as_ref().map(|endpoint| endpoint.authority(api.port()));
-            let addresses = (api_address(&me.record()).unwrap_or(*api), config.shared_api, endpoint);
-            Arc::new(Server::start(store, addresses, me.node.network, &roster, &transport, &leases, &figures))
-        });
-        let shared = Shared {
-            me: Arc::new(me),
-            roster,
-            server,
-            witness: None,
-            transport,
-            leases,
-            figures,
-            pods_wait: Arc::default(),
-            pods_plain: Arc::default(),
-            pod_network: Arc::default(),
-            shut_down: Arc::default(),
-        };
-        let system = System::builder(shared.name()).build().map_err(|e| MemberError::Actors(e.into()))?;
-        let mut tasks = JoinSet::new();
-        let mut gateway = None;
-        api_server::serve_status(&shared, &system);
-        ca_rotation::serve(&shared.renewing());
-        if shared.server.is_none() {
-            roster::tell_where(&shared.transport, shared.roster.voters());
-        }
-        if let (Some(server), Some((_, listener))) = (&shared.server, https) {
-            renewal::serve(&shared.transport, &shared.me.credentials, &server.membership());
-            roots::serve(&shared.transport, &shared.me.credentials, &server.membership());
-            removal::serve(&shared.transport, &shared.me.credentials);
-            let face = api_server::open(&shared, server, listener, &mut tasks).await?;
-            kubelet_port::serve(&shared.transport, face.kubelets());
-            gateway = Some(face);
-            let reachability = Reachability::new(&shared.me, &shared.roster, &shared.transport);
-            let takes_part = tokio::select! {
-                never = reachability.watch() => match never {},
-                part = server.take_part(&shared.me, entry, &shared.roster, &shared.transport) => part?,
-                // What it still runs has to end first, see below.
-                () = fate.removed() => true,
-            };
-            if !takes_part {
-                tasks.spawn(server::come_back(shared.clone()));
-            }
-        }
-
-        let actors =
-            system.start(shared.actors(config.profiles.clone())).await.map_err(|e| MemberError::Actors(e.into()))?;
-        let (agent, filter) = agent::start(&shared, &system, &config).await?;
-        actors.start_child(shared.renewal(Some(&agent))).await.map_err(|e| MemberError::Actors(e.into()))?;
-        if let Some(listener) = kubelet {
-            if let Some(listener) = kubelet_port::bind_inside(&listener, agent.node_ip()).await {
-                tasks.spawn(kubelet_port::listen(shared.clone(), listener));
-            }
-            tasks.spawn(kubelet_port::listen(shared.clone(), listener));
-        }
-        tasks.spawn(containers::connect(agent.clone(), filter.clone(), shared.clone()));
-        tasks.spawn(settings::keep_addresses(
-            shared.registry().map(|registry| registry.unasked()),
-            config.load_balancer,
-        ));
-        if shared.server.is_some() {
-            tasks.spawn(encryption::follow(shared.clone()));
-            tasks.spawn(backup::schedule::follow(shared.clone()));
-            tasks.spawn(contexts::follow(shared.clone()));
-        }
-        tasks.spawn(fencing::need_lease(shared.leases.clone(), agent.exclusive()));
-        tasks.spawn(fencing::fence(system.clone(), shared.leases.status(), agent.lease()));
-        tasks.spawn(fencing::share_sleep(shared.leases.clone(), shared.name().to_owned(), shared.roster.members()));
-        tasks.spawn(removal::keep_out(shared.clone()));
-
-        let dir = &shared.me.dir;
-        let listener =
-            admin::listen(dir).map_err(|source| MemberError::Socket { dir: dir.0.display().to_string(), source })?;
+        let tasks = Tasks { rejoins, kubelet, kubelet_for_pods, load_balancer: config.load_balancer };
+        supervision.add(MEMBER, vec![tree::renewal(&shared, Some(agent.clone())), tree::tasks(&shared, tasks)]).await?;
         let stopping = watch::Sender::new(None);
         let administration = Administration {
             member: shared.clone(),
-            system: system.clone(),
+            system: supervision.system().guest_handle(),
             agent: agent.clone(),
             stopping: stopping.clone(),
         };
-        tasks.spawn(admin::serve(listener, move |request| administration.clone().answer(request)));
-        identity::record_running(dir)?;
-        let (removed, stop) = (fate.removed(), stopping.clone());
-        tasks.spawn(async move {
-            removed.await;
-            stop.send_replace(Some(true));
-        });
+        let mut infra = vec![tree::fencing(&shared, &agent, &supervision)];
+        infra.extend(pod_network::child(&shared, &agent, filter.clone()));
+        infra.push(tree::admin(&shared, move |request| administration.clone().answer(request))?);
+        supervision.add(INFRA, infra).await?;
+        identity::record_running(&shared.me.dir)?;
+
         let others = shared.roster.servers().borrow().iter().any(|server| server != shared.name());
         if entry == Entry::Returns && others {
             fate.first_word().await;
         }
-        let member = Member { shared, system, tasks: Mutex::new(tasks), gateway, stopping, agent, filter, fate };
+        let member = Member { shared, supervision, gateway, stopping, agent, filter, fate };
         match member.removed() {
             Some(why) => {
                 member.stop(true).await;
@@ -368,7 +284,7 @@ impl Member {
 
     /// The actors.
     pub fn system(&self) -> &System {
-        &self.system
+        self.supervision.system()
     }
 
     /// The parts.
@@ -376,23 +292,26 @@ impl Member {
         &self.shared
     }
 
-    /// Resolves when somebody asked through the control socket that it stop; true: its pods, too.
+    /// Resolves when a stop was requested through the control socket, or the node was removed from its cluster. Returns whether its pods should
+    /// stop too.
     pub async fn stop_requested(&self) -> bool {
         let mut stopping = self.stopping.subscribe();
-        match stopping.wait_for(Option::is_some).await {
-            Ok(pods) => pods.unwrap_or(false),
-            // The sender lives as long as we do.
-            Err(_) => std::future::pending().await,
+        tokio::select! {
+            biased;
+            () = self.fate.removed() => true,
+            Ok(pods) = stopping.wait_for(Option::is_some) => pods.unwrap_or(false),
         }
     }
 
-    /// Resolves when a fault in the program has ended its store: it is to be stopped without its pods, and started again.
+    /// Resolves when the node has given up: a root supervisor has exited, an actor is stuck, or a part has panicked that cannot be restarted in
+    /// place. Stop the node without its pods, and start it again.
     pub async fn crashed(&self) -> MemberError {
-        match &self.shared.server {
-            Some(server) => server.store.crashed().await,
-            None => std::future::pending().await,
-        }
-        MemberError::Crashed { name: self.shared.name().to_owned() }
+        self.failure().await
+    }
+
+    /// Like [`Member::crashed`], without borrowing the member.
+    pub(crate) fn failure(&self) -> BoxFuture<'static, MemberError> {
+        self.supervision.crashed()
     }
 
     /// Resolves with the new address when its machine has another one: it is to be stopped without its pods, and its next start listens there.
@@ -412,14 +331,20 @@ impl Member {
 
     /// Stops in order: hands over the leadership, has clients go to other servers, closes connections, leaves no sign of running behind. Containers
     /// go on running, for the next start to adopt, unless `pods` says that they end, too.
-    pub async fn stop(mut self, pods: bool) {
+    pub async fn stop(self, pods: bool) {
+        if tokio::time::timeout(self.supervision.stop_timeout(), self.stop_in_order(pods)).await.is_err() {
+            tracing::warn!("the node did not stop in time after its failure; abandoning it");
+        }
+    }
+
+    async fn stop_in_order(mut self, pods: bool) {
         if pods && self.fate.is_removed() {
             // Its removal counts as proof that they have ended, and their successors are about to start.
-            self.agent.halt(&self.system, true);
+            self.agent.halt(self.system(), true);
         }
         if pods {
             // For the next start. The control plane was told before, while there was one for certain: see `administration`.
-            self.agent.halted(&self.system).await;
+            self.agent.halted(self.system()).await;
         } else {
             self.shared.leases.secure_restart().await;
         }
@@ -433,7 +358,7 @@ impl Member {
             gateway.leave().await;
         }
         self.agent.services().ingress().drain().await;
-        self.system.shutdown().await;
+        self.supervision.stop_actors().await;
         if pods {
             self.agent.stop_containers(CONTAINER_GRACE).await;
             if let Some(filter) = &self.filter {
@@ -447,7 +372,7 @@ impl Member {
             server.store.shutdown().await;
         }
         self.shared.transport.close().await;
-        self.tasks.lock().abort_all();
+        self.supervision.system().shutdown().await;
         let dir = &self.shared.me.dir;
         let _ = std::fs::remove_file(dir.admin_socket());
         let _ = std::fs::remove_file(dir.api_socket());
@@ -460,8 +385,7 @@ impl Member {
         if let Some(server) = &self.shared.server {
             server.store.abort().await;
         }
-        self.tasks.lock().abort_all();
-        self.system.kill();
+        self.system().kill();
     }
 }
 
@@ -527,29 +451,18 @@ impl Shared {
         View { cluster, roster, transport, leases: self.leases.clone(), removal }
     }
 
-    /// The actors that every member has, and those of a server.
-    pub(super) fn actors(&self, profiles: Vec<Profile>) -> SupervisorSpec {
-        let Self { me, roster, server, transport, leases, .. } = self.clone();
-        let root = me.credentials.trusted();
-        let tree = SupervisorSpec::new("member", Strategy::OneForOne).intensity(10, Duration::from_secs(10));
-        let (others, lease, credentials) = (roster.clone(), leases.clone(), me.credentials.clone());
-        let tree = tree.child(ChildSpec::actor("membership", move || {
-            Refresh::new(me.record(), others.clone(), transport.clone(), lease.clone())
-        }));
-        let reachability = Reachability::new(&self.me, &self.roster, &self.transport);
-        let tree = tree.child(ChildSpec::actor("reachability", move || reachability.clone()));
-        let Some(server) = server else { return tree };
-        let (runtime, registry) = (Handle::current(), server.registry());
-        let (signs, meter) = (runtime.clone(), self.view().meter());
-        let tree = tree.child(ChildSpec::actor("signing", move || {
-            Signing::new(registry.clone(), credentials.clone(), signs.clone())
-        }));
-        let dir = self.me.dir.clone();
-        tree.child(ChildSpec::actor("leadership", move || {
-            let (root, meter, profiles) = (root.clone(), meter.clone(), profiles.clone());
-            Leadership::new(server.clone(), roster.clone(), leases.clone(), root, meter, profiles, runtime.clone())
-                .in_directory(dir.clone())
-        }))
+    /// Registers the handlers for requests from other members.
+    fn serve_peers(&self, system: &System) {
+        let Self { me, transport, .. } = self;
+        api_server::serve_status(self, system);
+        ca_rotation::serve(&self.renewing());
+        if let Some(server) = &self.server {
+            renewal::serve(transport, &me.credentials, &server.membership());
+            roots::serve(transport, &me.credentials, &server.membership());
+            removal::serve(transport, &me.credentials);
+        } else if self.witness.is_none() {
+            roster::tell_where(transport, self.roster.voters());
+        }
     }
 
     /// What its credentials are made anew with.
@@ -561,75 +474,27 @@ impl Shared {
             transport: self.transport.clone(),
         })
     }
-
-    /// The actor that keeps its credentials new, which tells people through the agent, if there is one.
-    pub(super) fn renewal(&self, agent: Option<&Arc<Agent>>) -> ChildSpec {
-        let renewing = self.renewing();
-        let agent = agent.cloned();
-        ChildSpec::actor("renewal", move || Renewal::new(renewing.clone(), agent.clone()))
-    }
 }
 
-/// Finds out who a member is, or has it become one, and opens its transport.
-pub(super) async fn appear(
+/// Opens the store and starts the lease. `api` is the address of the API server, and is `None` on an agent, which has no store.
+async fn open_parts(
+    startup: Startup,
     config: &MemberConfig,
-    advertised: Option<Advertised>,
-    clock: Clock,
-) -> Result<(NodeIdentity, Entry, Transport), MemberError> {
-    check_name(&config.name)?;
-    make_directory(&config.dir.0)?;
-    refuse_second(config)?;
-    config.dir.unmark_killed().map_err(|error| MemberError::Agent(error.into()))?;
-    // What it was writing when it was killed. There may be a key in it.
-    for dir in [&config.dir.0, &config.dir.pki()] {
-        remove_unfinished(dir);
-    }
-    let (mut node, entry, advertised) = enroll::enter(config, advertised, &clock).await?;
-    let credentials = Arc::new(Credentials::open(&config.dir, &node, clock)?);
-    let incarnation = config.dir.next_incarnation(now_s(&credentials.clock))?;
-    let transport = ports::transport(config, &node, entry, incarnation, &credentials).await?;
-    if matches!(config.containers, Containers::Own(_)) {
-        predecessors::stop(&config.dir, &node).await?;
-    }
-    node.member.transport = ports::told(transport.local_addr(), &config.dir.members()?).to_string();
-    let (dir, kept_out) = (config.dir.clone(), Arc::default());
-    let (addresses, pinned) = (AddressFile::record(&dir, advertised, &node.member)?, addresses::pinned(config));
-    Ok((NodeIdentity { node, dir, incarnation, kept_out, credentials, addresses, pinned }, entry, transport))
-}
-
-/// The transport of a member whose start is not over. When that is given up half way the transport ends, which its own handlers hold.
-pub(super) struct Unfinished(Option<Transport>);
-
-impl Unfinished {
-    pub(super) fn new(transport: &Transport) -> Self {
-        Self(Some(transport.clone()))
-    }
-
-    /// The start is over. If it has failed the transport is closed first.
-    pub(super) async fn over<T>(mut self, outcome: Result<T, MemberError>) -> Result<T, MemberError> {
-        let transport = self.0.take().filter(|_| outcome.is_err());
-        if let Some(transport) = transport {
-            transport.close().await;
-        }
-        outcome
-    }
-}
-
-impl Drop for Unfinished {
-    fn drop(&mut self) {
-        if let Some(transport) = &self.0 {
-            transport.abort();
-        }
-    }
-}
-
-fn refuse_second(config: &MemberConfig) -> Result<(), MemberError> {
-    match identity::running(&config.dir)? {
-        Some((pid, _)) if pid != std::process::id().cast_signed() => {
-            Err(MemberError::Running { name: config.name.clone(), dir: config.dir.0.display().to_string(), pid })
-        }
-        _ => Ok(()),
-    }
+    api: Option<SocketAddr>,
+) -> Result<(Shared, Fate), MemberError> {
+    let Some((id, api)) = startup.me.node.member.server_id.zip(api) else { return startup.finish(None) };
+    let settings = startup.store_config(id, config).await;
+    let (store, faults) = server::open_store(&startup.me, &startup.roster, settings).await?;
+    let replica = store.clone();
+    let heard: Heard = Arc::new(move || replica.heard_ago());
+    let (shared, fate) = startup.finish(Some(heard))?;
+    let Shared { me, roster, transport, leases, figures, .. } = &shared;
+    store.before_handover(leases.giving_up());
+    // Tokens and kubeconfigs contain these addresses, so they must not be the unspecified address.
+    let endpoint = me.addresses.advertised.api.as_ref().map(|endpoint| endpoint.authority(api.port()));
+    let addresses = (api_address(&me.record()).unwrap_or(api), config.shared_api, endpoint);
+    let server = Server::start((store, faults), addresses, me.node.network, roster, transport, leases, figures);
+    Ok((Shared { server: Some(Arc::new(server)), ..shared }, fate))
 }
 
 #[cfg(test)]

@@ -278,9 +278,7 @@ impl<K: ApiObject> Hub<K> {
 /// Begins to tell subscribers what an informer tells.
 fn begin(informer: &AnyInformer, events: mpsc::Receiver<AnyEvent>, runtime: &Handle) -> (Arc<Shared>, Arc<Abort>) {
     let shared = Arc::new(Shared { joining: Mutex::default(), joined: Notify::new() });
-    // Of a type that others start, too: what tokio does with a task is compiled for each.
-    let spreading: BoxFuture<'static, ()> = Box::pin(spread(informer.clone(), events, Arc::clone(&shared)));
-    let task = runtime.spawn(spreading);
+    let task = phalanx_actors::spawn_linked(runtime, spread(informer.clone(), events, Arc::clone(&shared)));
     (shared, Arc::new(Abort(task.abort_handle())))
 }
 

@@ -131,6 +131,8 @@ struct Shared {
     sleep: Sleep,
     status: watch::Sender<LeaseStatus>,
     keeper: Mutex<Option<Keeper>>,
+    /// Closed when the renewal task has ended.
+    renewing: watch::Receiver<()>,
     state: Mutex<State>,
 }
 
@@ -203,6 +205,7 @@ impl LeaseEndpoint {
         // Covers the moment until a server that has run before calls `restarted`.
         let mut promises = Promises::default();
         promises.assume(times.ttl_ms);
+        let (is_renewing, renewing) = watch::channel(());
         let shared = Arc::new(Shared {
             times: times.clone(),
             servers,
@@ -211,6 +214,7 @@ impl LeaseEndpoint {
             sleep: Sleep::begin(),
             status: watch::Sender::default(),
             keeper: Mutex::default(),
+            renewing,
             state: Mutex::new(State {
                 renewal: Renewal::new(times, 0),
                 known: None,
@@ -239,6 +243,7 @@ impl LeaseEndpoint {
         });
         let (weak, events) = (Arc::downgrade(&shared), shared.transport.events());
         shared.transport.spawn(async move {
+            let _is_renewing = is_renewing;
             let mut next_tick = Instant::now();
             let mut events = Some(events);
             loop {
@@ -263,6 +268,11 @@ impl LeaseEndpoint {
     /// The node's own lease, and who grants it.
     pub fn status(&self) -> watch::Receiver<LeaseStatus> {
         self.0.status.subscribe()
+    }
+
+    /// Resolves when the renewal task has ended, because it panicked or because the transport's thread has ended. The lease then expires.
+    pub async fn ended(&self) {
+        let _ = self.0.renewing.clone().changed().await;
     }
 
     /// Has `tell` know from now on until when this node holds its lease, and always before anybody hears that it is held again. In milliseconds of

@@ -57,6 +57,11 @@ pub struct Audit {
 }
 
 impl Audit {
+    /// Returns a token that is cancelled when the thread that writes the log has ended. While this `Audit` exists, only a panic ends it.
+    pub fn writer_ended(&self) -> tokio_util::sync::CancellationToken {
+        self.log.ended.child_token()
+    }
+
     /// With the policy of a file, and a log in `dir`; `None` without that file.
     ///
     /// # Errors

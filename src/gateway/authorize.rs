@@ -98,6 +98,11 @@ impl Authorizer {
         Authorizer { registry, pods: NodePods::default(), roles: Roles::default() }
     }
 
+    /// Keeps the roles up to date. Requests that depend on roles are served only while this runs.
+    pub async fn follow_roles(&self) {
+        self.roles.follow(&self.registry).await;
+    }
+
     /// As whom a request is to be judged: who sends it, or who it names.
     ///
     /// # Errors
@@ -115,7 +120,7 @@ impl Authorizer {
     /// # Errors
     /// 403 if no role allows it, with `why` beside; 503 when roles are not known yet.
     async fn by_roles(&self, user: &User, ask: &Ask<'_>, why: &str) -> Result<(), Status> {
-        let roles = self.roles.known(&self.registry).await?;
+        let roles = self.roles.known().await?;
         let allowed = roles.read().allows(user, ask).is_some();
         if allowed { Ok(()) } else { Err(user.refused(ask, why)) }
     }
@@ -140,9 +145,9 @@ impl Authorizer {
             let registry = self.lent(user, request);
             let reads = matches!(request.verb, Verb::Get | Verb::List | Verb::Watch);
             // He may do everything, also while roles cannot be read.
-            let roles = if reads { None } else { self.roles.now(&self.registry).await };
+            let roles = if reads { None } else { self.roles.now() };
             return Ok(match roles {
-                Some(roles) => registry.guarded_by(Arc::new(Trusted(Arc::clone(roles)))),
+                Some(roles) => registry.guarded_by(Arc::new(Trusted(roles))),
                 None => registry,
             });
         }
@@ -163,11 +168,11 @@ impl Authorizer {
             // A WebSocket begins with a GET, but what it does is no reading.
             self.by_roles(user, &instead(ask, "create"), &why).await?;
         }
-        let roles = self.roles.known(&self.registry).await?;
+        let roles = self.roles.known().await?;
         let may_create = request.verb != Verb::Patch || roles.read().allows(user, &instead(ask, "create")).is_some();
         let namespace = request.namespace.clone().unwrap_or_default();
         let registry = self.lent(user, request);
-        let (user, roles) = (user.clone(), Arc::clone(roles));
+        let user = user.clone();
         let guard = RoleGuard { user, roles, namespace, may_create, node: restriction };
         let writes = matches!(request.verb, Verb::Create | Verb::Update | Verb::Patch);
         let guard = if writes && request.kind.group == GROUP {
@@ -203,7 +208,7 @@ impl Authorizer {
                 Some(refusal) => why = refusal,
             }
         }
-        let roles = self.roles.known(&self.registry).await?;
+        let roles = self.roles.known().await?;
         let by_role = roles.read().allows(user, ask);
         Ok(by_role.map_or(Decision { allowed: false, reason: why }, allowed))
     }
@@ -213,7 +218,7 @@ impl Authorizer {
     /// # Errors
     /// When roles are not known yet.
     pub async fn rules(&self, user: &User, namespace: &str) -> Result<Vec<PolicyRule>, Status> {
-        let mut rules = self.roles.known(&self.registry).await?.read().rules(user, namespace);
+        let mut rules = self.roles.known().await?.read().rules(user, namespace);
         if user.is_trusted() && !missing(&rules, &full_authority()).is_empty() {
             rules.extend(full_authority());
         }

@@ -116,7 +116,7 @@ pub use identity::Identity;
 pub use kubelets::Kubelets;
 pub use oidc::{AuthenticationError, Issuers};
 pub use process::process_metrics;
-pub use server::{GatewayHandle, StartError};
+pub use server::{GatewayHandle, Loop, StartError};
 
 /// Bytes that arrive in pieces; an error is told as text, as Kubernetes does it in a stream that has begun.
 pub type ByteStream = Pin<Box<dyn Stream<Item = Result<Bytes, std::io::Error>> + Send>>;
@@ -343,6 +343,19 @@ impl Gateway {
     /// As [`start`](Self::start).
     pub async fn start_with(config: GatewayConfig, clock: Clock, extras: Extras) -> Result<GatewayHandle, StartError> {
         server::start(config, clock, extras).await
+    }
+
+    /// Like [`start_with`](Self::start_with), but spawns nothing. The gateway serves while the caller runs the returned loops, which it should
+    /// supervise.
+    ///
+    /// # Errors
+    /// As [`start`](Self::start).
+    pub fn prepare(
+        config: GatewayConfig,
+        clock: Clock,
+        extras: Extras,
+    ) -> Result<(GatewayHandle, Vec<Loop>), StartError> {
+        server::prepare(config, clock, extras)
     }
 }
 

@@ -236,6 +236,9 @@ impl Lasting {
 /// Ends what is to end, for as long as the gateway runs. Nothing is missed from now on.
 pub fn follow(lasting: Lasting, registry: Registry, stopping: CancellationToken) -> impl Future<Output = ()> + Send {
     let (mut roots, mut removed) = lasting.0.certificates.news();
+    // After a restart of this loop, apply what changed in between.
+    roots.mark_changed();
+    removed.mark_changed();
     let keys = Box::pin(registry.token_key_changes());
     async move {
         let by_roots = async {

@@ -17,8 +17,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
-use futures::TryFutureExt;
-use futures::future::{Either, ready};
+use futures::future::{BoxFuture, Either, ready};
+use futures::stream::{self, FuturesUnordered};
+use futures::{StreamExt, TryFutureExt};
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderValue};
 use hyper::{Request, Version};
@@ -28,9 +29,10 @@ use hyper_util::service::TowerToHyperService;
 use phalanx_sys::errors::{Cause, in_one_line};
 use phalanx_sys::open_files::{self, Purpose};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::Semaphore;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::sync::{Mutex, Semaphore};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::certificates::{Certificates, Client};
 use super::kubelets::Kubelets;
@@ -86,8 +88,10 @@ pub struct GatewayHandle {
     local_addr: SocketAddr,
     leaving: CancellationToken,
     stopping: CancellationToken,
-    accepting: Option<JoinHandle<()>>,
-    sharing: Option<JoinHandle<()>>,
+    /// The listener loops that are running.
+    listeners: TaskTracker,
+    /// The loops, unless the caller of [`prepare`] runs them.
+    tasks: JoinSet<()>,
     certificates: Certificates,
     kubelets: Kubelets,
 }
@@ -110,36 +114,56 @@ impl GatewayHandle {
     /// Has clients go to other servers. Returns when all have gone, or after a moment. What is asked until [`GatewayHandle::shutdown`] is answered.
     pub async fn leave(&mut self) {
         self.leaving.cancel();
-        let deadline = tokio::time::Instant::now() + LEAVE;
-        for accepting in [&mut self.sharing, &mut self.accepting] {
-            if let Some(running) = accepting
-                && tokio::time::timeout_at(deadline, running).await.is_ok()
-            {
-                *accepting = None;
-            }
-        }
+        let _ = tokio::time::timeout(LEAVE, self.listeners.wait()).await;
     }
 
     /// Ends watches, lets other requests finish for a moment, and closes everything.
-    pub async fn shutdown(mut self) {
+    pub async fn shutdown(self) {
         self.stopping.cancel();
-        for accepting in [self.sharing.take(), self.accepting.take()].into_iter().flatten() {
-            // It ends by itself within the time to drain; its own panic would have been logged.
-            let _ = accepting.await;
-        }
+        // The listeners end within `DRAIN`.
+        self.listeners.wait().await;
     }
 }
 
 impl Drop for GatewayHandle {
     fn drop(&mut self) {
         self.stopping.cancel();
-        for accepting in [&self.sharing, &self.accepting].into_iter().flatten() {
-            accepting.abort();
-        }
+    }
+}
+
+/// One of the gateway's long-running loops.
+pub struct Loop {
+    /// Its name, for a supervision tree.
+    pub name: &'static str,
+    /// Whether it accepts connections.
+    pub is_listener: bool,
+    make: Box<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>,
+    leaving: CancellationToken,
+}
+
+impl Loop {
+    /// Runs the loop. The future completes only if the loop has failed; after a shutdown it stays pending. Call this again to restart the loop:
+    /// listeners and open connections survive that.
+    pub fn run(&self) -> BoxFuture<'static, ()> {
+        let (run, leaving) = ((self.make)(), self.leaving.clone());
+        Box::pin(async move {
+            run.await;
+            if leaving.is_cancelled() {
+                std::future::pending().await
+            }
+        })
     }
 }
 
 pub async fn start(config: GatewayConfig, clock: Clock, extras: Extras) -> Result<GatewayHandle, StartError> {
+    let (mut handle, loops) = prepare(config, clock, extras)?;
+    for one in loops {
+        handle.tasks.spawn(one.run());
+    }
+    Ok(handle)
+}
+
+pub fn prepare(config: GatewayConfig, clock: Clock, extras: Extras) -> Result<(GatewayHandle, Vec<Loop>), StartError> {
     let tls = Certificates::new(config.server_cert_chain, config.server_key, &config.client_ca, clock)?;
     let listener = listen(config.listen)?;
     let local_addr =
@@ -160,29 +184,96 @@ pub async fn start(config: GatewayConfig, clock: Clock, extras: Extras) -> Resul
     gate.audit = extras.audit.map(Arc::new);
     gate.issuers = extras.issuers.map(Arc::new);
     gate.join_patience = extras.patience.join;
-    if let Some(issuers) = gate.issuers.clone() {
-        let stopping = stopping.clone();
-        tokio::spawn(async move { issuers.follow(stopping).await });
-    }
     let gate = Arc::new(gate);
-    // Ends when the gateway stops.
-    tokio::spawn(aggregation::follow(Arc::clone(&gate)));
-    tokio::spawn(flow::follow(gate.flow.clone(), gate.registry.clone(), stopping.clone()));
-    tokio::spawn(long_running::follow(lasting, gate.registry.clone(), stopping.clone()));
     let end = End { leaving: leaving.clone(), stopping: stopping.clone(), patience: extras.patience };
     let kubelets = Kubelets { gate: Arc::clone(&gate), tls: tls.clone(), end: end.clone(), room: room() };
-    let router = routes::router(gate);
-    let sharing = config.shared.map(|shared| tokio::spawn(share(shared, tls.clone(), router.clone(), end.clone())));
-    let accepting = tokio::spawn(accept(listener, room(), tls.clone(), router, end, std::future::pending()));
-    Ok(GatewayHandle {
-        local_addr,
-        leaving,
-        stopping,
-        accepting: Some(accepting),
-        sharing,
-        certificates: tls,
-        kubelets,
-    })
+    let listeners = TaskTracker::new();
+    // From now on `wait` returns whenever no listener loop is running.
+    listeners.close();
+
+    let mut loops = Vec::new();
+    let mut add = |name, is_listener, make: Box<dyn Fn(Arc<Gate>) -> BoxFuture<'static, ()> + Send + Sync>| {
+        let gate = Arc::clone(&gate);
+        loops.push(Loop {
+            name,
+            is_listener,
+            make: Box::new(move || make(Arc::clone(&gate))),
+            leaving: leaving.clone(),
+        });
+    };
+    add("rbac", false, Box::new(|gate| Box::pin(async move { gate.authorizer.follow_roles().await })));
+    add("aggregation", false, Box::new(|gate| Box::pin(aggregation::follow(gate))));
+    add(
+        "flow-control",
+        false,
+        Box::new(|gate| Box::pin(flow::follow(gate.flow.clone(), gate.registry.clone(), gate.stopping.clone()))),
+    );
+    add(
+        "long-running",
+        false,
+        Box::new(move |gate| {
+            Box::pin(long_running::follow(lasting.clone(), gate.registry.clone(), gate.stopping.clone()))
+        }),
+    );
+    if let Some(issuers) = gate.issuers.clone() {
+        add(
+            "oidc-keys",
+            false,
+            Box::new(move |gate| {
+                let issuers = Arc::clone(&issuers);
+                Box::pin(async move { issuers.follow(gate.stopping.clone()).await })
+            }),
+        );
+    }
+    let acceptor = Acceptor { room: room(), tls: tls.clone(), router: routes::router(Arc::clone(&gate)), end };
+    if let Some(shared) = config.shared {
+        let sharing = Arc::new(Mutex::new(Sharing { shared, sockets: Vec::new() }));
+        let (acceptor, running) = (Acceptor { room: room(), ..acceptor.clone() }, listeners.clone());
+        add(
+            "shared-listener",
+            true,
+            Box::new(move |_| Box::pin(running.track_future(share(Arc::clone(&sharing), acceptor.clone())))),
+        );
+    }
+    let (socket, running) = (Socket::new(listener), listeners.clone());
+    add(
+        "listener",
+        true,
+        Box::new(move |_| {
+            let until = acceptor.end.leaving.clone();
+            Box::pin(running.track_future(accept(Arc::clone(&socket), acceptor.clone(), until)))
+        }),
+    );
+    let tasks = JoinSet::new();
+    Ok((GatewayHandle { local_addr, leaving, stopping, listeners, tasks, certificates: tls, kubelets }, loops))
+}
+
+/// What an accept loop needs to serve a connection.
+#[derive(Clone)]
+struct Acceptor {
+    room: Arc<Semaphore>,
+    tls: Certificates,
+    router: Router,
+    end: End,
+}
+
+/// A listening socket and its connections. Kept outside the accept loop, so that both survive its restart.
+struct Socket {
+    /// `None` once closed.
+    listener: Option<TcpListener>,
+    connections: JoinSet<()>,
+}
+
+impl Socket {
+    fn new(listener: TcpListener) -> Arc<Mutex<Self>> {
+        Arc::new(Mutex::new(Self { listener: Some(listener), connections: JoinSet::new() }))
+    }
+}
+
+/// The shared address and the sockets on which this gateway listens there.
+struct Sharing {
+    shared: SharedAddress,
+    sockets: Vec<Arc<Mutex<Socket>>>,
 }
 
 /// How connections end: with the gateway, which leaves and then stops, or when a stranger's time is over.
@@ -194,34 +285,47 @@ pub(super) struct End {
 }
 
 /// Answers the shared address for as long as it is to be served.
-async fn share(mut shared: SharedAddress, tls: Certificates, router: Router, end: End) {
-    let room = room();
+async fn share(sharing: Arc<Mutex<Sharing>>, acceptor: Acceptor) {
+    let mut sharing = sharing.lock().await;
+    let Sharing { shared, sockets } = &mut *sharing;
     loop {
-        tokio::select! {
-            biased;
-            () = end.leaving.cancelled() => return,
-            serving = shared.serving.wait_for(|serving| *serving) => if serving.is_err() { return },
-        }
-        // One word for all sockets: if each looked for itself, one could miss a short absence.
-        let (mut serving, left) = (shared.serving.clone(), end.leaving.child_token());
-        let mut accepting = JoinSet::new();
-        let taking = async {
-            while !left.is_cancelled() {
-                for socket in new_sockets(&shared, accepting.is_empty()).await {
-                    let until = left.clone().cancelled_owned();
-                    accepting.spawn(accept(socket, room.clone(), tls.clone(), router.clone(), end.clone(), until));
-                }
-                tokio::time::sleep(SHARED_LOOK).await;
+        // After a restart there may be sockets already.
+        if sockets.is_empty() {
+            tokio::select! {
+                biased;
+                () = acceptor.end.leaving.cancelled() => return,
+                serving = shared.serving.wait_for(|serving| *serving) => if serving.is_err() { return },
             }
-        };
-        tokio::select! {
-            () = left.cancelled() => {}
-            _ = serving.wait_for(|serving| !*serving) => {}
-            () = taking => {}
         }
+        // One token for all sockets: if each watched `serving` itself, one could miss a short absence.
+        let (mut serving, left) = (shared.serving.clone(), acceptor.end.leaving.child_token());
+        let serve = |socket: &Arc<Mutex<Socket>>| accept(Arc::clone(socket), acceptor.clone(), left.clone());
+        let mut accepting: FuturesUnordered<_> = sockets.iter().map(serve).collect();
+        let shared = &*shared;
+        let found = stream::unfold((Duration::ZERO, sockets.is_empty()), |(delay, is_first)| async move {
+            tokio::time::sleep(delay).await;
+            let new = new_sockets(shared, is_first).await;
+            let next = (SHARED_LOOK, is_first && new.is_empty());
+            Some((new, next))
+        });
+        let mut found = Box::pin(found);
+        loop {
+            tokio::select! {
+                biased;
+                () = left.cancelled() => break,
+                _ = serving.wait_for(|serving| !*serving) => break,
+                Some(new) = found.next() => for socket in new.into_iter().map(Socket::new) {
+                    accepting.push(serve(&socket));
+                    sockets.push(socket);
+                },
+                Some(()) = accepting.next() => {}
+            }
+        }
+        drop(found);
         shared.sockets.let_go();
+        sockets.clear();
         left.cancel();
-        while accepting.join_next().await.is_some() {}
+        while accepting.next().await.is_some() {}
     }
 }
 
@@ -274,24 +378,17 @@ fn room() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(CONNECTIONS_MAX))
 }
 
-async fn accept(
-    listener: TcpListener,
-    room: Arc<Semaphore>,
-    tls: Certificates,
-    router: Router,
-    end: End,
-    until: impl Future<Output = ()>,
-) {
-    tokio::pin!(until);
-    let mut connections = JoinSet::new();
-    loop {
+/// Accepts connections until `until` is cancelled, then closes the listener and drains them.
+async fn accept(socket: Arc<Mutex<Socket>>, Acceptor { room, tls, router, end }: Acceptor, until: CancellationToken) {
+    let mut socket = socket.lock().await;
+    let Socket { listener: open, connections } = &mut *socket;
+    while let Some(listener) = open.as_ref() {
         let accepted = async {
             let permit = room.clone().acquire_owned().await;
             (permit, listener.accept().await)
         };
         let (permit, accepted) = tokio::select! {
-            () = end.leaving.cancelled() => break,
-            () = &mut until => break,
+            () = until.cancelled() => break,
             Some(_) = connections.join_next() => continue,
             accepted = accepted => accepted,
         };
@@ -312,19 +409,20 @@ async fn accept(
         }
     }
     // The kernel has connected them already, and would cut them off.
-    for (tcp, address) in waiting(listener) {
+    for (tcp, address) in open.take().map(waiting).unwrap_or_default() {
         connections.spawn(serve(tcp, address, tls.clone(), router.clone(), end.clone()));
     }
-    let drained = async { while connections.join_next().await.is_some() {} };
-    tokio::pin!(drained);
-    if end.leaving.is_cancelled() {
-        tokio::select! {
-            () = &mut drained => return,
-            () = end.stopping.cancelled() => {}
+    let timeout = async {
+        if end.leaving.is_cancelled() {
+            end.stopping.cancelled().await;
         }
+        tokio::time::sleep(DRAIN).await;
+    };
+    tokio::select! {
+        () = async { while connections.join_next().await.is_some() {} } => {}
+        () = timeout => {}
     }
-    // Whoever is left over is cut off when the set is dropped.
-    let _ = tokio::time::timeout(DRAIN, drained).await;
+    connections.abort_all();
 }
 
 /// Closes a socket; gives the connections that wait in it.

@@ -80,7 +80,11 @@ impl Seen<'_> {
 
 /// Keeps things whole until it is dropped.
 #[derive(Debug)]
-pub struct Keeper(#[expect(dead_code, reason = "ends the thread")] DropGuard);
+pub struct Keeper {
+    /// Cancelled to stop the thread, and by the thread when it ends.
+    end: CancellationToken,
+    _stop: DropGuard,
+}
 
 impl Keeper {
     /// For one node. Runs on a thread of its own, since the kernel makes who asks it wait.
@@ -92,6 +96,7 @@ impl Keeper {
         let ended = end.clone();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         std::thread::Builder::new().name("network-keeper".into()).spawn(move || {
+            let _ended = ended.clone().drop_guard();
             if let Err(error) = interfaces.enter() {
                 tracing::warn!(%error, "what others remove of the pods' network is not restored");
                 return;
@@ -101,7 +106,12 @@ impl Keeper {
                 tokio::select! { () = ended.cancelled() => {}, () = watched.keep() => {} }
             });
         })?;
-        Ok(Self(end.drop_guard()))
+        Ok(Self { _stop: end.clone().drop_guard(), end })
+    }
+
+    /// Resolves when the thread has failed or panicked.
+    pub async fn ended(&self) {
+        self.end.cancelled().await;
     }
 }
 

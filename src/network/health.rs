@@ -106,8 +106,9 @@ impl Health {
         let mut ports = self.ports.lock();
         ports.retain(|port, _| wanted.contains(port));
         for port in wanted {
-            let listen = || Listener(self.runtime.spawn(listen(port, self.state.clone())));
-            ports.entry(port).or_insert_with(listen);
+            let state = self.state.clone();
+            let serve = crate::restart::on_panic("health check", move || listen(port, state.clone()));
+            ports.entry(port).or_insert_with(|| Listener(self.runtime.spawn(serve)));
         }
     }
 

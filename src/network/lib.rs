@@ -36,6 +36,7 @@ pub mod pods;
 pub mod policies;
 pub mod ports;
 pub mod proxy;
+mod restart;
 mod service;
 pub mod service_links;
 pub mod services;

@@ -188,7 +188,7 @@ impl Recorder {
             let _ = closed.changed().await;
             tokio::time::sleep(FLUSH_TIMEOUT).await;
         });
-        tokio::spawn(async move {
+        phalanx_actors::spawn_linked(&tokio::runtime::Handle::current(), async move {
             tokio::select! {
                 () = writing => {}
                 () = given_up => {}

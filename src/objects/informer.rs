@@ -25,7 +25,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
-use phalanx_actors::Backoff;
+use phalanx_actors::{Backoff, spawn_linked};
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
@@ -427,7 +427,7 @@ struct Driver {
 
 impl Driver {
     fn start(self) -> AbortHandle {
-        tokio::spawn(self.run()).abort_handle()
+        spawn_linked(&tokio::runtime::Handle::current(), self.run()).abort_handle()
     }
 
     async fn run(self) {

@@ -449,6 +449,7 @@ mod memory;
 mod network;
 mod pace;
 mod packed;
+mod panics;
 mod raft;
 mod raft_runtime;
 mod reclaim;

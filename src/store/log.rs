@@ -38,6 +38,7 @@ use self::tail::Tail;
 use self::writer::{Done, Job, Last, write_all};
 use super::disk;
 use super::faults::StoreFaults;
+use super::panics::Panics;
 use super::rows::{damaged, decode, encode, encode_sized};
 use super::types::{CommittedLeaderId, Entry, LogId, TypeConfig, Vote, encoded_bytes, log_index};
 
@@ -95,6 +96,7 @@ impl From<io::Error> for OpenError {
 
 struct Shared {
     tail: Mutex<Tail>,
+    panics: Panics,
     path: PathBuf,
     /// `None` once closed, so that the file's lock is gone, and where simulations have the rows in memory.
     database: RwLock<Option<Database>>,
@@ -164,6 +166,7 @@ impl LogStore {
         };
         let shared = Arc::new(Shared {
             tail: Mutex::new(tail),
+            panics: Panics::default(),
             path: path.to_owned(),
             database: RwLock::new(database),
             journal: Mutex::new(journal),
@@ -185,7 +188,7 @@ impl LogStore {
             ),
         });
         let (queue, jobs) = mpsc::channel(LOG_QUEUE_MAX);
-        let writer = write_all(shared.clone(), jobs);
+        let writer = shared.panics.clone().monitor(write_all(shared.clone(), jobs));
         if shared.faults.is_virtual_time() {
             tokio::spawn(writer);
         } else {
@@ -194,6 +197,11 @@ impl LogStore {
                 .spawn(move || futures::executor::block_on(writer))?;
         }
         Ok(LogStore { shared, queue })
+    }
+
+    /// The flag that the writer and the store's other loops set when they panic.
+    pub fn panics(&self) -> Panics {
+        self.shared.panics.clone()
     }
 
     /// From now on everything goes to redb, which has all that the journal had.

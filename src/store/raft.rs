@@ -250,7 +250,7 @@ impl ReplicatedStore {
         });
         inner.transport.serve(Arc::new(Service { inner: Arc::downgrade(&inner) }));
         tokio::spawn(upkeep::supervise(inner.clone(), leadership_to, timings));
-        tokio::spawn(clock::drive(inner.clone(), timings));
+        tokio::spawn(inner.log.panics().monitor(clock::drive(inner.clone(), timings)));
         Ok(ReplicatedStore { inner, term: None, groups: Arc::default() })
     }
 

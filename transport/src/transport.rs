@@ -6,7 +6,10 @@ mod served;
 use std::{future::Future, net::SocketAddr, sync::Arc, thread, time::Duration};
 
 use bytes::Bytes;
-use futures::{FutureExt, future::Shared};
+use futures::{
+    FutureExt,
+    future::{BoxFuture, Shared, select},
+};
 use phalanx_actors::{Handler, Message, Named, Ref, System, Trace};
 use quinn::{Endpoint, EndpointConfig, IdleTimeout, VarInt};
 use tokio::{
@@ -78,6 +81,8 @@ struct Running {
     stop: watch::Sender<bool>,
     /// Resolves when the transport thread has released all resources.
     stopped: Shared<oneshot::Receiver<()>>,
+    /// Resolves when the accept loop or the certificate check has ended.
+    loop_ended: Shared<BoxFuture<'static, ()>>,
 }
 
 impl Transport {
@@ -141,8 +146,8 @@ impl Transport {
         }));
         let (stop, stopping) = watch::channel(false);
         let (stopped_sender, stopped) = oneshot::channel();
-        driver.spawn(accept_loop(node.clone()));
-        driver.spawn(credentials::watch(node.clone()));
+        let loops = select(driver.spawn(accept_loop(node.clone())), driver.spawn(credentials::watch(node.clone())));
+        let loop_ended = loops.map(drop).boxed().shared();
         let main = wind_down(node.clone(), stopping);
         let end = {
             let node = node.clone();
@@ -171,7 +176,14 @@ impl Transport {
         }
         let transport = Self {
             node: node.clone(),
-            running: Arc::new(Running { node, network: config.network, local_addr, stop, stopped: stopped.shared() }),
+            running: Arc::new(Running {
+                node,
+                network: config.network,
+                local_addr,
+                stop,
+                stopped: stopped.shared(),
+                loop_ended,
+            }),
         };
         transport.serve_lookups();
         Ok(transport)
@@ -612,6 +624,15 @@ impl Transport {
         self.node.enter(Phase::Dead);
         close_links(&self.node, CloseCode::Closing, "");
         self.running.stop.send_replace(true);
+    }
+
+    /// Resolves if the transport's thread or one of its main loops has panicked. The transport cannot recover from that: close it and start a new
+    /// one. Never resolves for a transport that was closed or aborted.
+    pub async fn crashed(&self) {
+        self.running.loop_ended.clone().await;
+        if !self.node.is_running() {
+            std::future::pending().await
+        }
     }
 
     fn is_own(&self, node: &str) -> bool {

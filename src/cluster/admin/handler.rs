@@ -113,6 +113,10 @@ impl Administration {
             AdminRequest::Crash { namespace, pod, container } => {
                 json!(self.agent.crash(&namespace, &pod, container.as_deref()).await)
             }
+            AdminRequest::CrashActor { path } => {
+                crash_actor(&self.system, &path)?;
+                Value::Null
+            }
             AdminRequest::Heal => {
                 faults.heal(Target::All);
                 if let Some(server) = &member.server {
@@ -122,6 +126,16 @@ impl Administration {
             }
         })
     }
+}
+
+/// Kills the actor or supervisor at `path`. As after a panic, it gets no chance to clean up.
+pub(crate) fn crash_actor(system: &System, path: &str) -> Result<(), String> {
+    let node = system.name();
+    let unknown = || format!("no actor is running at {path:?} on {node}; `phalanx tree -o json` lists the paths");
+    let pid = system.whereis(path.trim_matches('/')).ok_or_else(unknown)?;
+    tracing::warn!(path, "killing an actor at the request of `phalanx chaos crash-actor`");
+    pid.kill();
+    Ok(())
 }
 
 /// Waits until the control plane was `told` how the pods have ended, while all servers still run: whoever hears that none is left stops them next, all

@@ -74,7 +74,7 @@ pub(crate) async fn bind_inside(outside: &TcpListener, node_ip: IpAddr) -> Optio
 }
 
 /// Carries whoever comes to that port, for as long as the member runs.
-pub(crate) async fn listen(member: Shared, listener: TcpListener) {
+pub(crate) async fn listen(member: Shared, listener: Arc<TcpListener>) {
     let (room, mut connections) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), JoinSet::new());
     while let Ok(place) = Arc::clone(&room).acquire_owned().await {
         while connections.try_join_next().is_some() {}
@@ -179,7 +179,7 @@ mod tests {
         config.kubelet_port = Some(address.port());
         let taken = Member::start_by(config, world.clock()).await.err().expect("the port is taken").to_string();
         assert!(taken.contains("choose another with --kubelet-port"), "{taken}");
-        let listening = tokio::spawn(listen(worker.shared().clone(), listener));
+        let listening = tokio::spawn(listen(worker.shared().clone(), Arc::new(listener)));
 
         // The same certificates, and another address.
         let text = std::fs::read_to_string(server.shared().me.dir.0.join("kubeconfig")).expect("a kubeconfig");

@@ -116,8 +116,10 @@ impl SharedSockets for Sockets {
     async fn take(&self) -> Vec<TcpListener> {
         let mut new = Vec::new();
         for other in self.dir.neighbours() {
-            new.extend(self.offered(&other).await.into_iter().filter(|socket| self.hold(socket)));
+            new.extend(self.offered(&other).await);
         }
+        // After the last await: a socket that is held but not returned would accept no connections.
+        new.retain(|socket| self.hold(socket));
         new
     }
 

@@ -30,6 +30,7 @@ use parking_lot::Mutex;
 use phalanx_actors::ActorInfo;
 use phalanx_sys::errors::in_one_line;
 use tempfile::TempDir;
+use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
 use self::apply::{DEFAULT_NAMESPACE, Intent};
@@ -56,6 +57,8 @@ const READY_DEADLINE: Duration = Duration::from_secs(30);
 const OWN_TOKEN_TTL_S: u64 = 300;
 /// How long dropping a cluster may wait for its nodes to die.
 const DROP_DEADLINE: Duration = Duration::from_secs(5);
+/// How many failures a subscriber of [`Cluster::failures`] may lag behind.
+const FAILURES_KEPT: usize = 64;
 
 /// A cluster of any number of nodes, inside this process.
 ///
@@ -125,6 +128,7 @@ struct Inner {
     preferred: Mutex<usize>,
     /// Cancelled when the cluster ends: nothing waits for it any more.
     ended: CancellationToken,
+    failures: broadcast::Sender<NodeFailure>,
     home: Mutex<Option<(File, Option<TempDir>)>>,
 }
 
@@ -141,6 +145,16 @@ pub struct NodeInfo {
     pub leader: bool,
     /// `https://host:port` of a server that runs.
     pub api_url: Option<String>,
+}
+
+/// A node that has given up, as reported by [`Cluster::failures`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NodeFailure {
+    /// The node's name.
+    pub node: String,
+    /// The error with which a node in its own process would have exited.
+    pub reason: String,
 }
 
 /// Which part of a container's output [`Cluster::logs`] reads.
@@ -171,6 +185,7 @@ impl Cluster {
             builtin: Kinds::builtin(),
             preferred: Mutex::new(0),
             ended: CancellationToken::new(),
+            failures: broadcast::Sender::new(FAILURES_KEPT),
             home: Mutex::new(Some((lock, temporary))),
             dir,
         };
@@ -181,7 +196,7 @@ impl Cluster {
                 tokio::select! {
                     biased;
                     () = inner.ended.cancelled() => {}
-                    () = inner.nodes[at].keep() => {}
+                    () = inner.nodes[at].keep(&inner.failures) => {}
                 }
             });
         }
@@ -422,6 +437,12 @@ impl Cluster {
     /// exit.
     pub fn tree(&self) -> BTreeMap<String, Vec<ActorInfo>> {
         self.inner.nodes.iter().filter_map(|node| Some((node.name.clone(), node.tree()?))).collect()
+    }
+
+    /// Subscribes to the failures of nodes. A node gives up when one of its root supervisors exits, or when its store or transport panics. The cluster
+    /// restarts it with back-off: its processes keep running, and its tasks are started again. Nodes that the program kills or stops are not reported.
+    pub fn failures(&self) -> broadcast::Receiver<NodeFailure> {
+        self.inner.failures.subscribe()
     }
 
     /// Stops everything in order, agents before servers, and removes what is temporary.

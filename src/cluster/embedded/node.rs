@@ -8,7 +8,7 @@
 //! and a function that blocks its thread stops neither other nodes nor its own node's lease. Must never be dropped while it
 //! runs without its threads being told to end.
 //!
-//! Nobody else starts it again where a fault in the program has ended its store: it does so itself ([`Node::keep`]).
+//! A node that gives up is reported to the program and restarted ([`Node::keep`]).
 
 use std::future::Future;
 use std::path::PathBuf;
@@ -21,17 +21,18 @@ use phalanx_actors::ActorInfo;
 use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{Direction, Target};
 use tokio::runtime::{Handle, Runtime};
-use tokio::sync::{OwnedMutexGuard, watch};
+use tokio::sync::{OwnedMutexGuard, broadcast, watch};
 use tokio::time::Instant;
 
-use super::ClusterError;
 use super::builder::Settings;
+use super::{ClusterError, NodeFailure};
+use crate::launcher::restart::BACKOFF;
 use crate::layout::{ClusterFile, ClusterNode, NodeDir};
 use crate::member::containers::{Containers, DefaultRuntime};
 use crate::member::{Member, MemberConfig, MemberError, Shared};
 use phalanx_network::ClusterNetwork;
 use phalanx_network::ingress::IngressPorts;
-use phalanx_node::crash_loop::{CrashLoop, CrashLoopTimes};
+use phalanx_node::crash_loop::CrashLoop;
 use phalanx_node::{Layout, eviction};
 use phalanx_runtime::process::kill_node_processes;
 use phalanx_runtime::task::TaskRuntime;
@@ -50,12 +51,6 @@ const STOP_DEADLINE: Duration = Duration::from_secs(40);
 const TASK_GRACE: Duration = Duration::from_secs(2);
 /// How long threads that were told to end are waited for.
 const THREADS_DEADLINE: Duration = Duration::from_secs(1);
-/// After a fault in the program a node is started again at once, and later and later while that does not help.
-const PAUSES: CrashLoopTimes = CrashLoopTimes {
-    step: Duration::from_secs(1),
-    max: Duration::from_secs(60),
-    reset_after: Duration::from_secs(600),
-};
 
 /// How a node ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,8 +75,8 @@ pub(super) struct Node {
     /// Held by whoever starts or ends it.
     turn: Arc<tokio::sync::Mutex<()>>,
     running: Mutex<Option<Running>>,
-    /// The boot that a fault in the program has ended last.
-    crashed: watch::Sender<u64>,
+    /// The last boot that has given up, and why.
+    crashed: watch::Sender<(u64, String)>,
     /// Whether it is down after such a fault only until it is started again.
     returns: AtomicBool,
 }
@@ -169,7 +164,7 @@ impl Node {
             settings: settings.clone(),
             turn: Arc::default(),
             running: Mutex::new(None),
-            crashed: watch::Sender::new(0),
+            crashed: watch::Sender::default(),
             returns: AtomicBool::new(false),
         }
     }
@@ -236,13 +231,8 @@ impl Node {
             started = start(config).await?;
         }
         let member = started.map_err(|e| failed(in_one_line(&e)))?;
-        if let Some(server) = member.shared().server.clone() {
-            let (boot, crashed) = (member.shared().me.incarnation, self.crashed.clone());
-            on.spawn(async move {
-                server.store.crashed().await;
-                crashed.send_replace(boot);
-            });
-        }
+        let (boot, failure, crashed) = (member.shared().me.incarnation, member.failure(), self.crashed.clone());
+        on.spawn(async move { crashed.send_replace((boot, failure.await.to_string())) });
         *self.running.lock() = Some(Running { member: Some(member), task_runtime, control, tasks });
         self.returns.store(false, Ordering::SeqCst);
         Ok(())
@@ -256,14 +246,14 @@ impl Node {
         self.dir.save(&file).is_ok()
     }
 
-    /// Starts it again whenever a fault in the program has ended its store, as whoever keeps services running does with a process.
-    pub async fn keep(&self) {
+    /// Restarts the node whenever it gives up, as a service manager would restart a process, and reports each failure.
+    pub async fn keep(&self, failures: &broadcast::Sender<NodeFailure>) {
         let (mut crashed, mut crashes, mut begun) = (self.crashed.subscribe(), CrashLoop::default(), Instant::now());
         while crashed.changed().await.is_ok() {
-            let boot = *crashed.borrow_and_update();
-            let mut is_settled = !self.end_crashed(boot).await;
+            let (boot, reason) = crashed.borrow_and_update().clone();
+            let mut is_settled = !self.end_crashed(boot, reason, failures).await;
             while !is_settled {
-                tokio::time::sleep(crashes.ended(PAUSES, begun.elapsed())).await;
+                tokio::time::sleep(crashes.ended(BACKOFF, begun.elapsed())).await;
                 is_settled = self.start_again().await;
                 begun = Instant::now();
             }
@@ -271,13 +261,15 @@ impl Node {
     }
 
     /// False if somebody has ended it since the fault.
-    async fn end_crashed(&self, boot: u64) -> bool {
+    async fn end_crashed(&self, boot: u64, reason: String, failures: &broadcast::Sender<NodeFailure>) -> bool {
         let turn = self.turn.clone().lock_owned().await;
         let now = self.access().map(|access| access.shared.me.incarnation);
         if now != Some(boot) {
             return false;
         }
-        tracing::error!("a fault in the program has ended the store of {}, which is started again", self.name);
+        tracing::error!(node = self.name, reason, "restarting a node that has given up");
+        // The program need not subscribe.
+        let _ = failures.send(NodeFailure { node: self.name.clone(), reason });
         self.end_in_turn(turn, End::Crash).await
     }
 

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use phalanx_actors::System;
 use tokio::sync::watch;
 
@@ -25,43 +26,60 @@ const OUT_OF_TOUCH_MS: u64 = 2_000;
 /// How often it looks whether there are others, in milliseconds.
 const OTHERS_LOOK_MS: u64 = 1_000;
 
-/// Has exclusive pods run only while the node holds its lease: without it, it may be declared lost at any time. Also tells
-/// an actor that was restarted meanwhile.
-pub(crate) async fn fence(system: System, mut lease: watch::Receiver<LeaseStatus>, shims: Arc<LeaseFile>) {
-    let sync = system.named::<SyncActor>("agent/sync");
-    // What an earlier agent has left running may go on only if the lease was held all the time.
-    let mut told_lapses = Some(lease.borrow().lapses).filter(|_| shims.is_inherited() && !shims.is_over());
-    loop {
-        let (fenced, lapses) = {
-            let status = lease.borrow_and_update();
-            (status.fenced, status.lapses)
-        };
-        let mut told = Ok(());
-        // Also a lapse that is over by now: what ran may have been replaced.
-        if fenced || told_lapses != Some(lapses) {
-            told = sync.ask(Fence).await.map(|pods| {
-                if pods > 0 {
-                    tracing::warn!(pods, "stopping exclusive pods: this node may have been declared lost");
-                }
-            });
-        }
-        if told.is_ok() && !fenced {
-            shims.settle();
-            told = sync.ask(Unfence).await;
-        }
-        let Some(pid) = sync.resolve().map(|sync| sync.pid()).filter(|_| told.is_ok()) else {
-            tokio::time::sleep(Duration::from_millis(FENCE_RETRY_MS)).await;
-            continue;
-        };
-        told_lapses = Some(lapses);
-        tokio::select! {
-            changed = lease.wait_for(|status| status.fenced != fenced || status.lapses != lapses) => if changed.is_err() {
-                return;
-            },
-            // Shims have seen its end, by a moment: what was exclusive is dead, and may not begin before this is settled.
-            () = shims.held_again(), if !fenced => told_lapses = None,
-            // The next one begins by trusting nothing, which is enough while the lease is held.
-            _ = pid.exited() => {}
+/// Lets exclusive pods run only while the node holds its lease: without it, the node may be declared lost at any time.
+#[derive(Clone)]
+pub(crate) struct Fencer {
+    system: System,
+    lease: watch::Receiver<LeaseStatus>,
+    shims: Arc<LeaseFile>,
+    /// The number of lapses that the agent has been fenced for. Shared by all clones, so that a restart neither fences again nor misses a lapse.
+    handled_lapses: Arc<Mutex<Option<u64>>>,
+}
+
+impl Fencer {
+    pub(crate) fn new(system: &System, lease: watch::Receiver<LeaseStatus>, shims: Arc<LeaseFile>) -> Self {
+        // Pods left by an earlier agent may keep running only if the lease was held without a gap.
+        let handled = Some(lease.borrow().lapses).filter(|_| shims.is_inherited() && !shims.is_over());
+        Self { system: system.guest_handle(), lease, shims, handled_lapses: Arc::new(Mutex::new(handled)) }
+    }
+
+    /// Fences and unfences the agent's `sync` actor as the lease changes, and again whenever that actor restarts.
+    pub(crate) async fn run(self) {
+        let Self { system, mut lease, shims, handled_lapses } = self;
+        let sync = system.named::<SyncActor>("agent/sync");
+        loop {
+            let (fenced, lapses) = {
+                let status = lease.borrow_and_update();
+                (status.fenced, status.lapses)
+            };
+            let mut sent = Ok(());
+            // Also for a lapse that has ended: the pods may have been replaced in the meantime.
+            let has_lapsed = *handled_lapses.lock() != Some(lapses);
+            if fenced || has_lapsed {
+                sent = sync.ask(Fence).await.map(|pods| {
+                    if pods > 0 {
+                        tracing::warn!(pods, "stopping exclusive pods: this node may have been declared lost");
+                    }
+                });
+            }
+            if sent.is_ok() && !fenced {
+                shims.settle();
+                sent = sync.ask(Unfence).await;
+            }
+            let Some(pid) = sync.resolve().map(|sync| sync.pid()).filter(|_| sent.is_ok()) else {
+                tokio::time::sleep(Duration::from_millis(FENCE_RETRY_MS)).await;
+                continue;
+            };
+            *handled_lapses.lock() = Some(lapses);
+            tokio::select! {
+                changed = lease.wait_for(|status| status.fenced != fenced || status.lapses != lapses) => if changed.is_err() {
+                    return;
+                },
+                // The shims saw the lease expire just before its renewal and killed the exclusive pods. Treat that as a lapse.
+                () = shims.held_again(), if !fenced => *handled_lapses.lock() = None,
+                // A restarted actor launches no exclusive pod until it is unfenced.
+                _ = pid.exited() => {}
+            }
         }
     }
 }
@@ -108,7 +126,8 @@ pub(crate) async fn keep_in_touch(
     serving: watch::Sender<bool>,
     sockets: Arc<Sockets>,
 ) {
-    while lease.wait_for(|status| !is_in_touch(status)).await.is_ok() {
+    // Begins with the current state: after a restart of this loop, `serving` may be false although the lease is back.
+    loop {
         let mut patience_ms = OUT_OF_TOUCH_MS;
         loop {
             match tokio::time::timeout(Duration::from_millis(patience_ms), lease.wait_for(is_in_touch)).await {
@@ -123,6 +142,9 @@ pub(crate) async fn keep_in_touch(
         }
         sockets.vouch(true);
         serving.send_replace(true);
+        if lease.wait_for(|status| !is_in_touch(status)).await.is_err() {
+            return;
+        }
     }
 }
 

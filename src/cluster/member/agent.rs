@@ -5,11 +5,11 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use phalanx_actors::System;
 use phalanx_api::meta::STARTED_BY;
 
 use super::containers::{self, Isolation};
 use super::metrics;
+use super::supervision::Supervision;
 use super::{MemberConfig, MemberError, Shared};
 use crate::api_server::serve_usage;
 use crate::api_server::{logs, streams};
@@ -24,7 +24,7 @@ use phalanx_sessions::server::session::SERVER_LABEL;
 /// Starts it. Answers also with the packet filter of its services, where it isolates pods.
 pub(crate) async fn start(
     member: &Shared,
-    system: &System,
+    supervision: &mut Supervision,
     config: &MemberConfig,
 ) -> Result<(Arc<Agent>, Option<ServiceFilter>), MemberError> {
     let (node, dir) = (&member.me.node, &member.me.dir);
@@ -85,11 +85,11 @@ pub(crate) async fn start(
     token_key::serve(member, &agent);
     agent.remove_leftovers();
     agent.collect_networks().await;
-    system.start(agent.tree()).await.map_err(|error| MemberError::Agent(error.into()))?;
+    supervision.start(agent.tree()).await?;
     logs::serve(transport, &agent, roster.servers());
     streams::serve(transport, &agent, roster.servers());
     serve_usage(transport, &agent, &roster.servers());
-    metrics::serve(member, system, &agent);
+    metrics::serve(member, supervision.system(), &agent);
     Ok((agent, filter))
 }
 

@@ -15,18 +15,17 @@ use tokio::runtime::Handle;
 
 use super::pod_paths;
 use super::predecessors::owner;
-use super::{MemberConfig, MemberError, Shared};
+use super::{MemberConfig, MemberError};
 use crate::layout::{NodeDir, NodeFile, images, pod_host};
 use phalanx_image::{ImageService, Settings};
 use phalanx_network::cni::{self, PluginConfig, PluginNetworks};
-use phalanx_network::drift::Keeper;
 use phalanx_network::pods::{
     self, Claim, NetworkError, Overlay, PodInterfaces, PodNetworkConfig, PodReach, PodSide, WayOut,
 };
 use phalanx_network::policies::PolicyFilter;
 use phalanx_network::proxy::Proxy;
 use phalanx_network::services::{ServiceFilter, ServiceFilterConfig};
-use phalanx_network::{BothSides, ClusterNetwork, ServiceTable, load_balancer};
+use phalanx_network::{BothSides, ClusterNetwork, ServiceTable};
 use phalanx_node::volumes::unmount;
 use phalanx_node::{Agent, Isolated, Layout, has_isolated, keep_cgroups_in};
 use phalanx_rootless::PodHost;
@@ -39,12 +38,6 @@ use phalanx_runtime::process::ProcessRuntime;
 const ISOLATION_TRIES: u32 = 5;
 /// The pause between two tries.
 const ISOLATION_RETRY: Duration = Duration::from_secs(1);
-/// How often is looked whether the resolver was started anew, at another port.
-const RESOLVER_LOOK: Duration = Duration::from_millis(500);
-/// How often is looked which pods have ports of the machine.
-const PORTS_LOOK: Duration = Duration::from_millis(250);
-/// How often is looked whether images have to go.
-const IMAGES_LOOK: Duration = Duration::from_secs(60);
 /// How often, and how long apart, is looked whether an ended node has let go of its part of the network. One that was killed does so with the last of
 /// its threads, which a busy machine or a slow disk may hold up.
 const END_LOOKS: u32 = 100;
@@ -307,98 +300,6 @@ fn plugin_records(dir: &NodeDir) -> PathBuf {
     dir.agent().join("cni")
 }
 
-/// Connects an agent's isolated pods: to the node's resolver, to other nodes' pods, as members come and move, to whoever
-/// forwards a port, and to the addresses of load balancers that the node answers for.
-pub(crate) async fn connect(agent: Arc<Agent>, filter: Option<ServiceFilter>, member: Shared) {
-    let (Some(isolated), Some(filter)) = (agent.isolated(), filter) else { return };
-    let lease = member.leases.status();
-    let in_touch = move || !lease.borrow().fenced;
-    if !agent.pod_reach().is_apart()
-        && let Err(error) = load_balancer::hold(agent.host_ip(), agent.services().balanced(), in_touch)
-    {
-        tracing::warn!(%error, "this node cannot answer for addresses of load balancers");
-    }
-    if let Err(error) = adopt(&agent, &isolated).await {
-        tracing::warn!(%error, "pods that outlived the last agent may miss a part of their network");
-    }
-    // Until this future ends, others cannot take the pods' network away for long.
-    let _keeper = match keep(&agent, &isolated, &filter).await {
-        Ok(keeper) => Some(keeper),
-        Err(error) => {
-            tracing::warn!(%error, "what other programs remove of the pods' network is not restored");
-            None
-        }
-    };
-    let of = Arc::downgrade(&agent);
-    agent.dial_pods_with(Arc::new(move |uid, port| {
-        let agent = of.upgrade();
-        Box::pin(async move {
-            let namespace = match &agent {
-                Some(agent) => agent.network_namespace(&uid).await,
-                None => None,
-            };
-            pods::dial(&namespace.ok_or(std::io::ErrorKind::NotConnected)?, port).await
-        })
-    }));
-    let names = async {
-        let mut known = None;
-        loop {
-            let resolver = agent.resolver();
-            if resolver.is_some() && resolver != known {
-                match filter.answer_dns(resolver).await {
-                    Ok(()) => known = resolver,
-                    Err(error) => tracing::warn!(%error, "pods cannot ask this node for names"),
-                }
-            }
-            tokio::time::sleep(RESOLVER_LOOK).await;
-        }
-    };
-    tokio::select! {
-        () = names => {}
-        () = tidy(&agent) => {}
-        () = follow(&member, &agent, &isolated), if !agent.pod_reach().is_apart() => {}
-        () = open_ports(&agent), if agent.pod_reach().is_apart() => {}
-    }
-}
-
-/// Others may have removed something while no agent ran.
-async fn adopt(agent: &Agent, isolated: &Isolated) -> Result<(), NetworkError> {
-    match isolated.plugins {
-        Some(_) => Ok(()),
-        None => isolated.interfaces().await?.adopt(agent.networked_pods()).await,
-    }
-}
-
-async fn keep(agent: &Agent, isolated: &Isolated, filter: &ServiceFilter) -> Result<Keeper, Refusal> {
-    let policies = agent.policies().ok_or("this node has no network policies")?;
-    Ok(Keeper::start(isolated.interfaces().await?.clone(), filter.clone(), policies.clone())?)
-}
-
-/// Leads ports of the machine to pods (`hostPort`) whose network is not the machine's.
-async fn open_ports(agent: &Agent) {
-    let kept = agent.layout().host_port_addresses();
-    let proxy = Proxy::new(Handle::current(), kept, agent.pod_reach().clone());
-    let mut known = Vec::new();
-    loop {
-        let wanted = agent.host_ports();
-        if wanted != known {
-            match proxy.replace(wanted.clone()).await {
-                Ok(()) => known = wanted,
-                Err(error) => tracing::warn!(%error, "ports of the machine do not lead to their pods"),
-            }
-        }
-        tokio::time::sleep(PORTS_LOOK).await;
-    }
-}
-
-/// Removes images that nobody needs when the disk is filling up, as a kubelet does.
-async fn tidy(agent: &Agent) {
-    loop {
-        tokio::time::sleep(IMAGES_LOOK).await;
-        agent.collect_images(false).await;
-    }
-}
-
 /// Takes back what the node has in the machine's network, when it and its pods stop for good. The next start makes it anew.
 pub(crate) async fn disconnect(agent: &Agent, filter: &ServiceFilter) {
     let complain =
@@ -466,13 +367,6 @@ async fn clear(node: &NodeFile, plugins: bool) -> Result<(), Refusal> {
     let filter = ServiceFilter::open(ServiceFilterConfig { cluster, range })?;
     filter.remove().await?;
     Ok(PolicyFilter::open(range)?.remove()?)
-}
-
-async fn follow(member: &Shared, agent: &Agent, isolated: &Isolated) {
-    match isolated.interfaces().await {
-        Ok(interfaces) => pod_paths::maintain(member, agent, interfaces).await,
-        Err(error) => tracing::warn!(%error, "pods of other nodes cannot be reached"),
-    }
 }
 
 #[cfg(test)]

@@ -98,6 +98,14 @@ pub enum MemberError {
         /// Its name.
         name: String,
     },
+    /// A root supervisor has exited, or a part has failed that cannot be restarted in place.
+    #[error("{name} has stopped because {reason}; start it again: its data is intact, and its containers keep running")]
+    GaveUp {
+        /// The node's name.
+        name: String,
+        /// What failed.
+        reason: String,
+    },
     /// A member has been started twice.
     #[error("{name} runs already from {dir} (process {pid})")]
     Running {

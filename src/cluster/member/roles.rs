@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use phalanx_actors::{
-    Actor, ChildError, ChildSpec, Ctx, Exit, Handler, Message, Reply, Strategy, SupervisorRef, SupervisorSpec, TaskRef,
-    TimerRef,
+    Actor, ChildError, ChildSpec, Ctx, Exit, Handler, Message, Reply, Shutdown, Strategy, SupervisorRef,
+    SupervisorSpec, TaskRef, TimerRef, spawn_linked,
 };
 use phalanx_sys::errors::in_one_line;
 use phalanx_transport::Transport;
@@ -284,7 +284,7 @@ impl Leadership {
         }
         if self.ahead.is_none() {
             let ahead = watches::read_ahead();
-            let reading = self.runtime.spawn(ahead.clone().follow(self.server.registry()));
+            let reading = spawn_linked(&self.runtime, ahead.clone().follow(self.server.registry()));
             self.ahead = Some((ahead, AbortOnDropHandle::new(reading)));
         }
     }
@@ -301,7 +301,9 @@ impl Leadership {
         }
         self.server.sessions.close();
         if let Some(term) = self.term.take() {
-            term.control.pid().kill();
+            // Its children are `Brutal`. Killing the supervisor itself would count as a crash of this actor, and frequent elections would then make
+            // the node give up.
+            term.control.pid().stop(Exit::Shutdown);
             self.ending = Some(term.control);
         }
     }
@@ -416,12 +418,12 @@ impl Leadership {
             let nodes = SupervisorSpec::new("nodes", Strategy::OneForOne).unlimited();
             names.iter().fold(nodes, |nodes, name| nodes.child(node_child(name, &node_deps)))
         });
-        let control = SupervisorSpec::new("control", Strategy::RestForOne)
-            .intensity(CONTROL_INTENSITY, CONTROL_PERIOD)
-            .child(nodes);
+        let control = SupervisorSpec::new("control", Strategy::RestForOne).intensity(CONTROL_INTENSITY, CONTROL_PERIOD);
         let (leases, dir) = (self.leases.clone(), self.dir.clone());
         let detector = Detector { registry: registry.clone(), watches: watches.clone(), leases, dir };
-        let control = ctx.supervise(children.into_iter().fold(control, SupervisorSpec::child).child(detector.child()));
+        let children = [nodes].into_iter().chain(children).chain([detector.child()]);
+        let control =
+            ctx.supervise(children.fold(control, |control, child| control.child(child.shutdown(Shutdown::Brutal))));
         let (servers, voters) = (self.roster.servers(), self.roster.voters());
         let (may_lead, leases) = (servers.clone(), self.leases.clone());
         self.server.sessions.open(Desk {
@@ -438,7 +440,7 @@ impl Leadership {
             is_made: self.is_made.clone(),
         });
         let again = self.server.sessions.clone().keep_registered(watches.nodes.subscribe());
-        let registering = AbortOnDropHandle::new(self.runtime.spawn(again));
+        let registering = AbortOnDropHandle::new(spawn_linked(&self.runtime, again));
         self.nth += 1;
         self.term = Some(Term {
             nth: self.nth,
@@ -633,6 +635,8 @@ impl Message for Changed {
 
 impl Actor for Leadership {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
+        // An incarnation that crashed may have left the lease table and the sessions open.
+        self.step_down();
         let (mut offices, me) = (self.server.store.leadership(), ctx.self_ref());
         ctx.spawn(async move {
             loop {

@@ -78,7 +78,7 @@ pub struct Server {
     /// Why it does not follow its file that says what is encrypted; nothing where it does.
     pub(crate) encryption: Mutex<Option<String>>,
     /// Tells all agents of services.
-    _feed: FeedServer,
+    feed: FeedServer,
 }
 
 /// A new server asks to be let into Raft.
@@ -155,7 +155,7 @@ impl Server {
         };
         let access: Arc<dyn NodeAccess> = Arc::new(access);
         let metrics = Arc::new(MetricsReader::new(registry.clone(), access.clone()));
-        let webhooks = Webhooks::new(Arc::new(Callout::new(registry.clone(), access)));
+        let webhooks = Webhooks::new(Arc::new(Callout::new(registry, access)));
         let (members, status) = (roster.members(), leases.status());
         let held = move || -> Vec<String> {
             let members = members.borrow();
@@ -164,7 +164,7 @@ impl Server {
             let held = leases.leases().into_iter().filter(|of| of.state == LeaseState::Held).map(|of| of.node);
             held.filter(|node| !idle.contains(&node.as_str())).collect()
         };
-        let feed = FeedServer::start(transport, registry, roster.servers(), Arc::new(held));
+        let feed = FeedServer::new(transport, roster.servers(), Arc::new(held));
         let sessions = SessionServer::start(transport);
         phalanx_sessions::server::relay::serve(transport, sessions.clone(), status, roster.servers());
         let (figures, backups) = (figures.clone(), Mutex::default());
@@ -181,11 +181,16 @@ impl Server {
             figures,
             backups,
             encryption: Mutex::default(),
-            _feed: feed,
+            feed,
         };
         roster::serve(transport, &server.membership());
         server.serve_newcomers(roster, transport);
         server
+    }
+
+    /// Fills the feed of Services and endpoints from this server's replica. Never returns.
+    pub(super) async fn feed(self: Arc<Self>) {
+        self.feed.clone().run(Registry::new(Kinds::builtin(), Arc::new(self.store.clone()))).await;
     }
 
     /// How autoscalers ask API servers of others.

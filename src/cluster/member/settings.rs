@@ -13,9 +13,8 @@ use phalanx_objects::{Registry, WriteOptions};
 /// The pause before a write is tried again.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Writes down the addresses for load balancers, if the operator has given some, and tries until somebody takes them.
-pub(crate) async fn keep_addresses(registry: Option<Registry>, pool: Option<AddressPool>) {
-    let Some((registry, pool)) = registry.zip(pool) else { return };
+/// Stores the operator's address pool for load balancers, retrying until the write succeeds.
+pub(crate) async fn keep_addresses(registry: Registry, pool: AddressPool) {
     while let Err(status) = write(&registry, &pool).await {
         tracing::debug!(%status, "the addresses for load balancers cannot be written yet");
         tokio::time::sleep(RETRY).await;

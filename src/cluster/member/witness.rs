@@ -14,33 +14,28 @@ use futures::future::BoxFuture;
 use phalanx_actors::System;
 use phalanx_security::join::MemberRecord;
 use phalanx_security::renewal::{Clock, system_clock};
-use phalanx_sessions::endpoint::LeaseEndpoint;
-use phalanx_sessions::lease::LeaseTimes;
 use phalanx_store as store;
-use phalanx_sys::metrics::Metrics;
 use phalanx_transport::Transport;
 use serde_json::{Value, json};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 use super::identity::{self, NodeIdentity};
-use super::server;
-use super::{MemberConfig, MemberError, Shared, Unfinished, appear};
+use super::startup::{Startup, Unfinished, appear};
+use super::supervision::Supervision;
+use super::tree::{self, INFRA, MEMBER, Tasks};
+use super::{MemberConfig, MemberError, Shared, server};
 use crate::addresses::reachability::Reachability;
 use crate::addresses::{self, Advertised};
-use crate::admin::{self, AdminRequest, AdminResponse};
-use crate::api_server;
+use crate::admin::handler::crash_actor;
+use crate::admin::{AdminRequest, AdminResponse};
 use crate::membership::enroll::Entry;
-use crate::membership::removal::{self, Fate};
-use crate::membership::roster::Roster;
-use crate::pki::ca_rotation;
+use crate::membership::removal::Fate;
 
 /// A running witness.
 pub struct Witness {
     shared: Shared,
     store: Arc<store::Witness>,
-    system: System,
-    tasks: JoinSet<()>,
+    supervision: Supervision,
     stopping: watch::Sender<bool>,
     fate: Fate,
 }
@@ -82,41 +77,16 @@ impl Witness {
             // `appear` lets nobody else come so far.
             return Err(MemberError::NoCluster { dir: me.dir.0.display().to_string() });
         };
-        let events = transport.events();
-        let roster = Arc::new(Roster::open(&me.dir, &me.record(), &transport)?);
-        let fate = Fate::listen(&me, events, roster.servers());
-        match entry {
-            Entry::Returns => me.dir.entered()?,
-            Entry::Founds | Entry::Joins => me.dir.enter()?,
-        }
-        let figures = Metrics::default();
-        let settings = server::store_config(&me, id, entry, &roster, &transport, config.round_trip, &figures).await;
-        let store = settings.start_witness().await;
-        let store = store.map_err(|error| MemberError::of_store(error, roster.voters().borrow().len()))?;
+        let startup = Startup::new(me, entry, transport)?;
+        let store = startup.store_config(id, config).await.start_witness().await;
+        let store = store.map_err(|error| MemberError::of_store(error, startup.roster.voters().borrow().len()))?;
         let store = Arc::new(store);
-        me.dir.save(&me.node)?;
-        me.dir.entered()?;
+        let (shared, fate) = startup.finish(None)?;
+        let shared = Shared { witness: Some(store.clone()), ..shared };
+        let mut supervision = Supervision::new(shared.name())?;
+        shared.serve_peers(supervision.system());
 
-        let leases = LeaseEndpoint::start(transport.clone(), LeaseTimes::default(), roster.voters(), None);
-        if entry == Entry::Returns {
-            leases.restarted();
-        }
-        let shared = Shared {
-            me: Arc::new(me),
-            roster,
-            server: None,
-            witness: Some(store.clone()),
-            transport,
-            leases,
-            figures,
-            pods_wait: Arc::default(),
-            pods_plain: Arc::default(),
-            pod_network: Arc::default(),
-            shut_down: Arc::default(),
-        };
-        let system = System::builder(shared.name()).build().map_err(|e| MemberError::Actors(e.into()))?;
-        api_server::serve_status(&shared, &system);
-        ca_rotation::serve(&shared.renewing());
+        supervision.start(tree::infra(&shared, &fate, &supervision)).await?;
         let votes = store.status().members.iter().any(|one| one.voter && one.name == shared.name());
         if entry != Entry::Returns || !votes {
             let full = async {
@@ -135,33 +105,19 @@ impl Witness {
             }
         }
 
-        let actors = system.start(shared.actors(Vec::new())).await.map_err(|e| MemberError::Actors(e.into()))?;
-        actors.start_child(shared.renewal(None)).await.map_err(|e| MemberError::Actors(e.into()))?;
-        let mut tasks = JoinSet::new();
-        if server::has_moved(&shared.me, &store.status().members) {
-            tasks.spawn(server::come_back(shared.clone()));
-        }
-        tasks.spawn(follow(shared.clone(), store.leadership()));
-        tasks.spawn(removal::keep_out(shared.clone()));
-        let dir = &shared.me.dir;
-        let listener =
-            admin::listen(dir).map_err(|source| MemberError::Socket { dir: dir.0.display().to_string(), source })?;
+        supervision.start(tree::member(&shared, Vec::new())).await?;
+        let tasks = Tasks { rejoins: server::has_moved(&shared.me, &store.status().members), ..Tasks::default() };
+        supervision.add(MEMBER, vec![tree::renewal(&shared, None), tree::tasks(&shared, tasks)]).await?;
         let stopping = watch::Sender::new(false);
-        let (of, tree, stop) = (shared.clone(), system.clone(), stopping.clone());
-        tasks.spawn(admin::serve(listener, move |request| {
-            let answer = answer(&of, &tree, &stop, &request);
-            async move { answer }
-        }));
-        identity::record_running(dir)?;
-        let (removed, stop) = (fate.removed(), stopping.clone());
-        tasks.spawn(async move {
-            removed.await;
-            stop.send_replace(true);
-        });
+        let (of, system, stop) = (shared.clone(), supervision.system().guest_handle(), stopping.clone());
+        let admin = tree::admin(&shared, move |request| std::future::ready(answer(&of, &system, &stop, &request)))?;
+        supervision.add(INFRA, vec![admin]).await?;
+        identity::record_running(&shared.me.dir)?;
+
         if entry == Entry::Returns {
             fate.first_word().await;
         }
-        let witness = Witness { shared, store, system, tasks, stopping, fate };
+        let witness = Witness { shared, store, supervision, stopping, fate };
         match witness.removed() {
             Some(why) => {
                 witness.stop().await;
@@ -181,16 +137,18 @@ impl Witness {
         &self.shared.me.node.member
     }
 
-    /// Resolves when somebody asked that it stop.
+    /// Resolves when a stop was requested through the control socket, or the witness was removed from its cluster.
     pub async fn stop_requested(&self) {
-        // The sender lives as long as we do.
-        let _ = self.stopping.subscribe().wait_for(|stop| *stop).await;
+        let mut stopping = self.stopping.subscribe();
+        tokio::select! {
+            () = self.fate.removed() => {}
+            _ = stopping.wait_for(|stop| *stop) => {}
+        }
     }
 
-    /// Resolves when a fault in the program has ended its store: it is to be started again.
+    /// See [`Member::crashed`](super::Member::crashed).
     pub async fn crashed(&self) -> MemberError {
-        self.store.crashed().await;
-        MemberError::Crashed { name: self.record().name.clone() }
+        self.supervision.crashed().await
     }
 
     /// See [`Member::moved`](super::Member::moved).
@@ -200,11 +158,16 @@ impl Witness {
 
     /// Stops in order.
     pub async fn stop(self) {
-        let Self { shared, store, system, mut tasks, .. } = self;
-        system.shutdown().await;
-        store.shutdown().await;
-        shared.transport.close().await;
-        tasks.abort_all();
+        let Self { shared, store, supervision, .. } = self;
+        let in_order = async {
+            supervision.stop_actors().await;
+            store.shutdown().await;
+            shared.transport.close().await;
+            supervision.system().shutdown().await;
+        };
+        if tokio::time::timeout(supervision.stop_timeout(), in_order).await.is_err() {
+            tracing::warn!("the witness did not stop in time after its failure; abandoning it");
+        }
         let _ = std::fs::remove_file(shared.me.dir.admin_socket());
         let _ = std::fs::remove_file(shared.me.dir.run_file());
     }
@@ -222,6 +185,10 @@ fn answer(shared: &Shared, system: &System, stopping: &watch::Sender<bool>, requ
             stopping.send_replace(true);
             Value::Null
         }
+        AdminRequest::CrashActor { path } => match crash_actor(system, path) {
+            Ok(()) => Value::Null,
+            Err(error) => return AdminResponse::Error(error),
+        },
         // It never has any.
         AdminRequest::Shutdown { .. } => json!({"pods": 0, "late": 0}),
         _ => return AdminResponse::Error(format!("{} is a witness, which only votes; ask a server", shared.name())),
@@ -229,7 +196,7 @@ fn answer(shared: &Shared, system: &System, stopping: &watch::Sender<bool>, requ
 }
 
 /// Has it know by name who leads: nodes ask here, too, and a new leader declares nobody lost before a majority has said that it follows.
-async fn follow(shared: Shared, mut offices: watch::Receiver<store::Leadership>) {
+pub(super) async fn follow(shared: Shared, mut offices: watch::Receiver<store::Leadership>) {
     let mut members = shared.roster.members();
     loop {
         let office = offices.borrow_and_update().clone();

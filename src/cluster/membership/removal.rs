@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Node, Pod};
+use parking_lot::Mutex;
 use phalanx_sys::errors::in_one_line;
-use phalanx_transport::{PeerEvent, Remote, Transport};
+use phalanx_transport::{NodeName, PeerEvent, Remote, Transport};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{broadcast, watch};
-use tokio_util::task::AbortOnDropHandle;
 
 use super::departed::{Outdated, REMOVED_PREFIX, lives, may_go};
 use super::roster::MEMBERSHIP_PATH;
@@ -241,63 +241,71 @@ enum Word {
 }
 
 /// Hears whether this member was removed, or is kept out as an older copy of itself.
+#[derive(Clone)]
 pub(crate) struct Fate {
-    word: watch::Receiver<Word>,
-    _task: AbortOnDropHandle<()>,
+    word: watch::Sender<Word>,
+    /// Shared by all clones, so that a restart of [`Fate::listen`] loses no event.
+    events: Arc<tokio::sync::Mutex<broadcast::Receiver<PeerEvent>>>,
+    servers: watch::Receiver<Vec<String>>,
+    me: String,
+    boot: u64,
+    kept_out: Arc<Mutex<Option<(NodeName, String)>>>,
 }
 
 impl Fate {
-    /// Listens from now on. Only servers are believed.
-    pub fn listen(
+    pub fn new(
         me: &NodeIdentity,
-        mut events: broadcast::Receiver<PeerEvent>,
+        events: broadcast::Receiver<PeerEvent>,
         servers: watch::Receiver<Vec<String>>,
     ) -> Self {
-        let (to, word) = watch::channel(Word::None);
-        let (boot, kept_out, me) = (me.incarnation, me.kept_out.clone(), me.name().to_owned());
-        let task = tokio::spawn(async move {
-            loop {
-                let is_server = |node: &str| node != me && servers.borrow().iter().any(|server| server == node);
-                match events.recv().await {
-                    Ok(PeerEvent::Up { node, .. }) if is_server(&node) => {
-                        // Since it was started anew it has seen no later boot.
-                        kept_out.lock().take_if(|(server, _)| *server == node);
-                        to.send_if_modified(|word| {
-                            *word == Word::None && {
-                                *word = Word::Welcome;
-                                true
-                            }
-                        });
-                    }
-                    Ok(PeerEvent::Refused { node: Some(node), reason, .. }) if is_server(&node) => {
-                        if reason.revokes_ours(&me) {
-                            to.send_replace(Word::Removed);
-                            return std::future::pending().await;
+        let (word, events) = (watch::Sender::new(Word::None), Arc::new(events.into()));
+        Self { word, events, servers, me: me.name().to_owned(), boot: me.incarnation, kept_out: me.kept_out.clone() }
+    }
+
+    /// Processes the transport's events. Only servers are trusted. Never returns.
+    pub async fn listen(self) {
+        let Self { word: to, events, servers, me, boot, kept_out } = self;
+        let mut events = events.lock().await;
+        loop {
+            let is_server = |node: &str| node != me && servers.borrow().iter().any(|server| server == node);
+            match events.recv().await {
+                Ok(PeerEvent::Up { node, .. }) if is_server(&node) => {
+                    // Since it was started anew it has seen no later boot.
+                    kept_out.lock().take_if(|(server, _)| *server == node);
+                    to.send_if_modified(|word| {
+                        *word == Word::None && {
+                            *word = Word::Welcome;
+                            true
                         }
-                        // That is no reason to end: each further start would count, until the others let in an old store.
-                        if let Some(newest) = reason.newer_than(boot) {
-                            let mut kept_out = kept_out.lock();
-                            if kept_out.is_none() {
-                                let why = format!(
-                                    "the others have seen its boot {newest}, and this is boot {boot}: its directory is an older copy. Start it from the newest one, or replace it, see `phalanx node remove`"
-                                );
-                                tracing::error!("{me} is kept out of the cluster: {why}");
-                                // Nobody else says so.
-                                *kept_out = Some((node, why));
-                            }
-                        }
-                    }
-                    Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => {}
-                    Err(broadcast::error::RecvError::Closed) => return std::future::pending().await,
+                    });
                 }
+                Ok(PeerEvent::Refused { node: Some(node), reason, .. }) if is_server(&node) => {
+                    if reason.revokes_ours(&me) {
+                        to.send_replace(Word::Removed);
+                        return std::future::pending().await;
+                    }
+                    // That is no reason to end: each further start would count, until the others let in an old store.
+                    if let Some(newest) = reason.newer_than(boot) {
+                        let mut kept_out = kept_out.lock();
+                        if kept_out.is_none() {
+                            let why = format!(
+                                "the others have seen its boot {newest}, and this is boot {boot}: its directory is an older copy. Start it from the newest one, or replace it, see `phalanx node remove`"
+                            );
+                            tracing::error!("{me} is kept out of the cluster: {why}");
+                            // Nobody else says so.
+                            *kept_out = Some((node, why));
+                        }
+                    }
+                }
+                Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => {}
+                Err(broadcast::error::RecvError::Closed) => return std::future::pending().await,
             }
-        });
-        Self { word, _task: AbortOnDropHandle::new(task) }
+        }
     }
 
     /// Resolves when it was removed.
     pub fn removed(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut word = self.word.clone();
+        let mut word = self.word.subscribe();
         async move {
             if word.wait_for(|word| *word == Word::Removed).await.is_err() {
                 std::future::pending().await
@@ -307,7 +315,7 @@ impl Fate {
 
     /// Waits a moment for what the others say to a member that comes back.
     pub async fn first_word(&self) {
-        let mut word = self.word.clone();
+        let mut word = self.word.subscribe();
         // Without a word it goes on, and hears it later.
         let _ = tokio::time::timeout(FIRST_WORD, word.wait_for(|word| *word != Word::None)).await;
     }

@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
+use tokio_util::sync::CancellationToken;
+
 /// Lines that wait to be written, and how many bytes they may have together.
 const LINES_WAITING: usize = 10_000;
 const BYTES_WAITING: usize = 64 << 20;
@@ -26,6 +28,8 @@ pub struct Log {
     dropped: ::metrics::Counter,
     lines: SyncSender<Vec<u8>>,
     waiting_bytes: Arc<AtomicUsize>,
+    /// Cancelled when the thread has ended.
+    pub(super) ended: CancellationToken,
 }
 
 impl Log {
@@ -39,8 +43,13 @@ impl Log {
         ::metrics::describe_counter!(DROPPED, "Requests that the audit log lacks");
         let dropped = ::metrics::counter!(DROPPED);
         let missing = dropped.clone();
-        std::thread::Builder::new().name("audit".into()).spawn(move || write(file, &waiting, &bytes, &missing))?;
-        Ok(Log { dropped, lines, waiting_bytes })
+        let ended = CancellationToken::new();
+        let running = ended.clone().drop_guard();
+        std::thread::Builder::new().name("audit".into()).spawn(move || {
+            let _running = running;
+            write(file, &waiting, &bytes, &missing);
+        })?;
+        Ok(Log { dropped, lines, waiting_bytes, ended })
     }
 
     /// Never waits.

@@ -14,11 +14,10 @@ mod index;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt;
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
 use parking_lot::RwLock;
-use tokio::sync::OnceCell;
-use tokio::task::JoinSet;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use phalanx_api::{Status, rbac};
 use phalanx_controllers::watches::Synced;
@@ -34,58 +33,73 @@ const KINDS: [&str; 4] = ["ClusterRole", "ClusterRoleBinding", "Role", "RoleBind
 
 /// The roles of a cluster.
 #[derive(Default)]
-pub struct Roles(OnceCell<Followed>);
-
-struct Followed {
-    index: Arc<RwLock<Index>>,
-    synced: Arc<Synced>,
-    /// Ends with it.
-    tasks: JoinSet<()>,
+pub struct Roles {
+    /// Cancelled by the first request that needs roles.
+    wanted: CancellationToken,
+    /// `None` until [`Roles::follow`] has read them all, and while it is not running.
+    current: watch::Sender<Option<Arc<RwLock<Index>>>>,
 }
 
 impl Roles {
     /// # Errors
     /// 503 as long as they have not been read.
-    pub async fn known(&self, registry: &Registry) -> Result<&Arc<RwLock<Index>>, Status> {
-        let followed = self.0.get_or_init(|| std::future::ready(Followed::start(registry))).await;
-        let synced = tokio::time::timeout(KNOWN_WITHIN, followed.synced.wait()).await;
-        synced.map_err(|_| Status::service_unavailable("the roles of the cluster are not known yet", 1))?;
-        Ok(&followed.index)
+    pub async fn known(&self) -> Result<Arc<RwLock<Index>>, Status> {
+        if let Some(index) = self.now() {
+            return Ok(index);
+        }
+        let mut current = self.current.subscribe();
+        let known = async { current.wait_for(Option::is_some).await.ok()?.clone() };
+        let known = tokio::time::timeout(KNOWN_WITHIN, known).await.ok().flatten();
+        known.ok_or_else(|| Status::service_unavailable("the roles of the cluster are not known yet", 1))
     }
 
-    /// The same for who does not depend on them and must not wait.
-    pub async fn now(&self, registry: &Registry) -> Option<&Arc<RwLock<Index>>> {
-        let followed = self.0.get_or_init(|| std::future::ready(Followed::start(registry))).await;
-        followed.synced.wait().now_or_never().map(|()| &followed.index)
+    /// Like [`Roles::known`], but does not wait.
+    pub fn now(&self) -> Option<Arc<RwLock<Index>>> {
+        let index = self.current.borrow().clone();
+        if index.is_none() {
+            self.wanted.cancel();
+        }
+        index
+    }
+
+    /// Keeps the index up to date once a request has needed it. Returns if an informer ends.
+    pub async fn follow(&self, registry: &Registry) {
+        self.wanted.cancelled().await;
+        let (index, synced) = (Arc::<RwLock<Index>>::default(), Synced::of(KINDS.len() as u32));
+        let publish = async {
+            synced.wait().await;
+            let _withdraw = Withdraw(self);
+            self.current.send_replace(Some(Arc::clone(&index)));
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            () = follow_kind::<ClusterRole>(registry, &index, &synced, 0) => {}
+            () = follow_kind::<ClusterRoleBinding>(registry, &index, &synced, 1) => {}
+            () = follow_kind::<Role>(registry, &index, &synced, 2) => {}
+            () = follow_kind::<RoleBinding>(registry, &index, &synced, 3) => {}
+            () = publish => {}
+        }
     }
 }
 
-impl Followed {
-    fn start(registry: &Registry) -> Followed {
-        let mut followed =
-            Followed { index: Arc::default(), synced: Arc::new(Synced::of(KINDS.len() as u32)), tasks: JoinSet::new() };
-        followed.follow::<ClusterRole>(registry, 0);
-        followed.follow::<ClusterRoleBinding>(registry, 1);
-        followed.follow::<Role>(registry, 2);
-        followed.follow::<RoleBinding>(registry, 3);
-        followed
-    }
+/// Withdraws an index that is no longer updated: it could grant permissions that have been revoked.
+struct Withdraw<'a>(&'a Roles);
 
-    fn follow<K: ApiObject>(&mut self, registry: &Registry, feed: u32) {
-        let (informer, mut events) = Informer::<K>::start(registry, InformerOptions::default());
-        let (index, synced) = (Arc::clone(&self.index), Arc::clone(&self.synced));
-        self.tasks.spawn(async move {
-            // It goes on for as long as this holds it.
-            let _informer = informer;
-            let object = |object: &K| serde_json::to_value(object).unwrap_or_default();
-            while let Some(event) = events.recv().await {
-                match event {
-                    InformerEvent::Applied { new, .. } => index.write().applied(&object(&new)),
-                    InformerEvent::Deleted(old) => index.write().deleted(&object(&old)),
-                    InformerEvent::Resynced => synced.mark(feed),
-                }
-            }
-        });
+impl Drop for Withdraw<'_> {
+    fn drop(&mut self) {
+        self.0.current.send_replace(None);
+    }
+}
+
+async fn follow_kind<K: ApiObject>(registry: &Registry, index: &RwLock<Index>, synced: &Synced, feed: u32) {
+    let (_informer, mut events) = Informer::<K>::start(registry, InformerOptions::default());
+    let object = |object: &K| serde_json::to_value(object).unwrap_or_default();
+    while let Some(event) = events.recv().await {
+        match event {
+            InformerEvent::Applied { new, .. } => index.write().applied(&object(&new)),
+            InformerEvent::Deleted(old) => index.write().deleted(&object(&old)),
+            InformerEvent::Resynced => synced.mark(feed),
+        }
     }
 }
 

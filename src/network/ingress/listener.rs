@@ -105,9 +105,13 @@ impl Drop for Place {
 
 /// Accepts until it is dropped; what was accepted goes on. With `tls` clients are expected to begin with a handshake.
 pub async fn accept(listener: TcpListener, port: u16, tls: Option<TlsAcceptor>, shared: Arc<Shared>) {
+    crate::restart::on_panic("ingress", || accept_all(&listener, port, tls.clone(), shared.clone())).await;
+}
+
+async fn accept_all(listener: &TcpListener, port: u16, tls: Option<TlsAcceptor>, shared: Arc<Shared>) {
     loop {
         let Ok(permit) = shared.places.all.clone().acquire_owned().await else { return };
-        let (tcp, client) = match crate::sockets::accept(&listener).await {
+        let (tcp, client) = match crate::sockets::accept(listener).await {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!(%error, "a connection of a client could not be accepted");

@@ -134,7 +134,7 @@ impl WayOut {
             let pods = PodReach::default();
             tokio::select! {
                 () = udp::pass_on(datagrams, choose, |_| true, UDP_IDLE, &pods, &ended) => {}
-                () = serve(connections, address, known.clone()) => {}
+                () = crate::restart::on_panic("egress", || serve(&connections, address, known.clone())) => {}
             }
         });
         Ok(Self { address, stand_ins, _network: network, _end: end.drop_guard(), served })
@@ -175,14 +175,14 @@ async fn receive() -> Result<Arrivals, NetworkError> {
     Ok(Arrivals { connections: listener, datagrams, kernel })
 }
 
-async fn serve(listener: TcpListener, own: Ipv4Addr, stand_ins: Arc<Mutex<StandIns>>) {
+async fn serve(listener: &TcpListener, own: Ipv4Addr, stand_ins: Arc<Mutex<StandIns>>) {
     let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut connections = JoinSet::new();
     loop {
         // It is never closed.
         let place = places.clone().acquire_owned().await;
         while connections.try_join_next().is_some() {}
-        let Ok((pod, _)) = crate::sockets::accept(&listener).await else {
+        let Ok((pod, _)) = crate::sockets::accept(listener).await else {
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
         };

@@ -46,6 +46,17 @@ pub(crate) async fn pass_on(
     end: &CancellationToken,
 ) {
     let socket = Arc::new(socket);
+    crate::restart::on_panic("UDP relay", || receive_all(socket.clone(), &choose, &keeps, idle, pods, end)).await;
+}
+
+async fn receive_all(
+    socket: Arc<UdpSocket>,
+    choose: impl Fn(SocketAddr) -> Option<SocketAddr>,
+    keeps: impl Fn(SocketAddr) -> bool,
+    idle: Duration,
+    pods: &PodReach,
+    end: &CancellationToken,
+) {
     let mut clients: HashMap<SocketAddr, Client> = HashMap::new();
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     loop {

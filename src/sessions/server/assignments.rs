@@ -52,7 +52,7 @@ impl Assignments {
     pub fn start(pods: &Hub<Pod>, runtime: &Handle) -> Self {
         let shared = Arc::new(Shared { nodes: Mutex::default(), synced: watch::Sender::new(false) });
         let (mut events, index) = (pods.subscribe(), shared.clone());
-        let task = runtime.spawn(async move {
+        let task = phalanx_actors::spawn_linked(runtime, async move {
             while let Some(event) = events.recv().await {
                 index.take(event);
             }

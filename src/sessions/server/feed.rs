@@ -50,7 +50,21 @@ impl FeedServer {
         servers: watch::Receiver<Vec<String>>,
         holders: Holders,
     ) -> Self {
-        let server = Self { hub: Hub::start(registry), transport: transport.clone(), servers, holders };
+        Self::serve(transport, Hub::start(registry), servers, holders)
+    }
+
+    /// Like [`FeedServer::start`], but spawns nothing: the caller supervises [`FeedServer::run`].
+    pub fn new(transport: &Transport, servers: watch::Receiver<Vec<String>>, holders: Holders) -> Self {
+        Self::serve(transport, Hub::idle(), servers, holders)
+    }
+
+    /// Fills the feed of a server created by [`FeedServer::new`]. Never returns, and may be called again after it was dropped.
+    pub async fn run(self, registry: Registry) {
+        self.hub.run(registry).await;
+    }
+
+    fn serve(transport: &Transport, hub: Hub, servers: watch::Receiver<Vec<String>>, holders: Holders) -> Self {
+        let server = Self { hub, transport: transport.clone(), servers, holders };
         let hub = server.hub.clone();
         transport.serve_stream(FEED_PATH, move |peer, header, send, recv| {
             let hub = hub.clone();

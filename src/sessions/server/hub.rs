@@ -35,7 +35,7 @@ pub type Batch = Arc<Vec<Bytes>>;
 #[derive(Clone)]
 pub struct Hub {
     shared: Arc<Shared>,
-    _task: Arc<AbortOnDropHandle<()>>,
+    _task: Option<Arc<AbortOnDropHandle<()>>>,
 }
 
 struct Shared {
@@ -96,9 +96,27 @@ impl Drop for Subscription {
 impl Hub {
     /// Starts on the current runtime.
     pub fn start(registry: Registry) -> Self {
+        let hub = Self::idle();
+        let task = phalanx_actors::spawn_linked(&tokio::runtime::Handle::current(), hub.clone().run(registry));
+        Self { _task: Some(Arc::new(AbortOnDropHandle::new(task))), ..hub }
+    }
+
+    /// Creates a hub that stays empty until [`Hub::run`] is polled.
+    pub(super) fn idle() -> Self {
         let shared = Arc::new(Shared { state: Mutex::default(), look: Notify::new(), moved: watch::Sender::new(0) });
-        let task = tokio::spawn(run(registry, shared.clone()));
-        Self { shared, _task: Arc::new(AbortOnDropHandle::new(task)) }
+        Self { shared, _task: None }
+    }
+
+    /// Keeps the copy up to date. Never returns.
+    pub(super) async fn run(self, registry: Registry) {
+        loop {
+            let Err(status) = {
+                let _reset = Reset(&self.shared);
+                follow(&registry, &self.shared).await
+            };
+            tracing::debug!(%status, "the watch behind the service feed ended; reloading");
+            tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
+        }
     }
 
     /// A stream for an agent: everything, then each change.
@@ -246,18 +264,15 @@ fn frame(frame: &Frame<impl serde::Serialize>) -> Bytes {
     serde_json::to_vec(frame).unwrap_or_default().into()
 }
 
-async fn run(registry: Registry, shared: Arc<Shared>) {
-    loop {
-        let Err(status) = follow(&registry, &shared).await;
-        tracing::debug!(%status, "what nodes follow is read anew");
-        {
-            let mut state = shared.state.lock();
-            // Dropping the followers' channels ends their streams; they come back for everything.
-            let followers_ever = state.followers_ever;
-            *state = State { followers_ever, ..State::default() };
-        }
-        shared.moved();
-        tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
+/// Empties the copy when its watch ends, also by a panic or an abort. That closes the agents' streams, and they reconnect for a full snapshot.
+struct Reset<'a>(&'a Shared);
+
+impl Drop for Reset<'_> {
+    fn drop(&mut self) {
+        let mut state = self.0.state.lock();
+        *state = State { followers_ever: state.followers_ever, ..State::default() };
+        drop(state);
+        self.0.moved();
     }
 }
 

@@ -13,6 +13,15 @@ use super::{Inner, ReplicatedStore};
 impl ReplicatedStore {
     /// Resolves when a fault in the program has ended this server: start it anew. One that was stopped, or whose disk failed, is not meant.
     pub async fn crashed(&self) {
+        let panics = self.inner.log.panics();
+        tokio::select! {
+            biased;
+            () = panics.occurred() => {}
+            () = self.raft_crashed() => {}
+        }
+    }
+
+    async fn raft_crashed(&self) {
         let mut leadership = self.inner.leadership.clone();
         while leadership.changed().await.is_ok() {}
         let is_named = self.inner.raft.metrics().borrow_watched().running_state.is_err();

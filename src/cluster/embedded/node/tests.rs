@@ -79,3 +79,19 @@ async fn a_server_that_a_fault_has_ended_returns_to_its_pods_unless_it_is_stoppe
     cluster.start_node("n1").await.expect("started by hand");
     cluster.shutdown().await.expect("shut down");
 }
+
+#[tokio::test]
+async fn an_agent_whose_root_exits_is_reported_and_restarted() {
+    let cluster = Cluster::builder().nodes(2).servers(1).start().await.expect("started");
+    let (mut failures, node) = (cluster.failures(), cluster.inner.node("n2").expect("there"));
+    let boot = || node.access().map(|access| access.shared.me.incarnation);
+    let first = boot();
+    let root = node.running.lock().as_ref().and_then(|running| running.member.as_ref()?.system().whereis("agent"));
+    root.expect("it runs").kill();
+    let failure = failures.recv().await.expect("reported");
+    assert!(failure.node == "n2" && failure.reason.contains("supervisor `agent` exited"), "{failure:?}");
+    until("it is started again", || boot() > first).await;
+    cluster.kill_node("n2").await.expect("killed");
+    cluster.shutdown().await.expect("shut down");
+    assert!(failures.try_recv().is_err(), "a kill and a shutdown are not failures");
+}

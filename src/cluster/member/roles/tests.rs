@@ -107,6 +107,8 @@ async fn a_leader_runs_controllers_only_while_a_majority_answers() {
 
     n2.abort().await;
     eventually("they have stopped", || async { !controls(&n1) }).await;
+    let leadership = n1.system().tree().into_iter().find(|actor| actor.path == "member/leadership");
+    assert_eq!(leadership.expect("it runs").last_exit, None, "stopping the controllers is not a crash");
 
     let n2 = world.start("n2", TokenRole::Server, None).await.expect("comes back");
     eventually("they run on one server again", || async { controls(&n1) != controls(&n2) }).await;

@@ -1,0 +1,143 @@
+//! The start-up steps that servers, agents and witnesses share: identity, transport, roster and lease.
+
+use std::sync::Arc;
+
+use phalanx_security::renewal::{Clock, now_s};
+use phalanx_sessions::endpoint::{Heard, LeaseEndpoint};
+use phalanx_sessions::lease::LeaseTimes;
+use phalanx_store::StoreConfig;
+use phalanx_sys::files::remove_unfinished;
+use phalanx_sys::metrics::Metrics;
+use phalanx_transport::Transport;
+
+use super::containers::Containers;
+use super::identity::{self, NodeIdentity};
+use super::{MemberConfig, MemberError, Shared, predecessors, server};
+use crate::addresses::{self, AddressFile, Advertised, ports};
+use crate::layout::make_directory;
+use crate::membership::check_name;
+use crate::membership::enroll::{self, Entry};
+use crate::membership::removal::Fate;
+use crate::membership::roster::Roster;
+use crate::pki::credentials::Credentials;
+
+/// A member that has its identity, transport and roster, and is about to open its store if it has one.
+pub(super) struct Startup {
+    pub me: NodeIdentity,
+    pub roster: Arc<Roster>,
+    entry: Entry,
+    transport: Transport,
+    metrics: Metrics,
+    fate: Fate,
+}
+
+impl Startup {
+    /// Opens the roster, which connects to the other members, and marks the directory as in use.
+    pub fn new(me: NodeIdentity, entry: Entry, transport: Transport) -> Result<Self, MemberError> {
+        // Subscribe first, so that the reply of the first server is not missed.
+        let events = transport.events();
+        let roster = Arc::new(Roster::open(&me.dir, &me.record(), &transport)?);
+        let fate = Fate::new(&me, events, roster.servers());
+        match entry {
+            Entry::Returns => me.dir.entered()?,
+            Entry::Founds | Entry::Joins => me.dir.enter()?,
+        }
+        Ok(Self { me, roster, entry, transport, metrics: Metrics::default(), fate })
+    }
+
+    /// Returns the configuration of this member's replica, whose Raft id is `id`.
+    pub async fn store_config(&self, id: u64, config: &MemberConfig) -> StoreConfig {
+        let Self { me, roster, entry, transport, metrics, .. } = self;
+        server::store_config(me, id, *entry, roster, transport, config.round_trip, metrics).await
+    }
+
+    /// Saves the identity and starts renewing the lease. Call it only after the store is open: a saved identity implies that the store exists.
+    /// `heard` is given on servers.
+    pub fn finish(self, heard: Option<Heard>) -> Result<(Shared, Fate), MemberError> {
+        let Self { me, roster, entry, transport, metrics, fate } = self;
+        me.dir.save(&me.node)?;
+        me.dir.entered()?;
+        // A member with a vote learns from its own Raft which server leads.
+        let servers = if me.node.member.raft_id().is_some() { roster.voters() } else { roster.leaders() };
+        let leases = LeaseEndpoint::start(transport.clone(), LeaseTimes::default(), servers, heard);
+        if entry == Entry::Returns {
+            leases.restarted();
+        }
+        let shared = Shared {
+            me: Arc::new(me),
+            roster,
+            server: None,
+            witness: None,
+            transport,
+            leases,
+            figures: metrics,
+            pods_wait: Arc::default(),
+            pods_plain: Arc::default(),
+            pod_network: Arc::default(),
+            shut_down: Arc::default(),
+        };
+        Ok((shared, fate))
+    }
+}
+
+/// Loads the member's identity, or founds or joins a cluster to get one, and opens its transport.
+pub(super) async fn appear(
+    config: &MemberConfig,
+    advertised: Option<Advertised>,
+    clock: Clock,
+) -> Result<(NodeIdentity, Entry, Transport), MemberError> {
+    check_name(&config.name)?;
+    make_directory(&config.dir.0)?;
+    refuse_second(config)?;
+    config.dir.unmark_killed().map_err(|error| MemberError::Agent(error.into()))?;
+    // What it was writing when it was killed. There may be a key in it.
+    for dir in [&config.dir.0, &config.dir.pki()] {
+        remove_unfinished(dir);
+    }
+    let (mut node, entry, advertised) = enroll::enter(config, advertised, &clock).await?;
+    let credentials = Arc::new(Credentials::open(&config.dir, &node, clock)?);
+    let incarnation = config.dir.next_incarnation(now_s(&credentials.clock))?;
+    let transport = ports::transport(config, &node, entry, incarnation, &credentials).await?;
+    if matches!(config.containers, Containers::Own(_)) {
+        predecessors::stop(&config.dir, &node).await?;
+    }
+    node.member.transport = ports::told(transport.local_addr(), &config.dir.members()?).to_string();
+    let (dir, kept_out) = (config.dir.clone(), Arc::default());
+    let (addresses, pinned) = (AddressFile::record(&dir, advertised, &node.member)?, addresses::pinned(config));
+    Ok((NodeIdentity { node, dir, incarnation, kept_out, credentials, addresses, pinned }, entry, transport))
+}
+
+/// The transport of a member whose start is not over. When that is given up half way the transport ends, which its own handlers hold.
+pub(super) struct Unfinished(Option<Transport>);
+
+impl Unfinished {
+    pub(super) fn new(transport: &Transport) -> Self {
+        Self(Some(transport.clone()))
+    }
+
+    /// The start is over. If it has failed the transport is closed first.
+    pub(super) async fn over<T>(mut self, outcome: Result<T, MemberError>) -> Result<T, MemberError> {
+        let transport = self.0.take().filter(|_| outcome.is_err());
+        if let Some(transport) = transport {
+            transport.close().await;
+        }
+        outcome
+    }
+}
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        if let Some(transport) = &self.0 {
+            transport.abort();
+        }
+    }
+}
+
+fn refuse_second(config: &MemberConfig) -> Result<(), MemberError> {
+    match identity::running(&config.dir)? {
+        Some((pid, _)) if pid != std::process::id().cast_signed() => {
+            Err(MemberError::Running { name: config.name.clone(), dir: config.dir.0.display().to_string(), pid })
+        }
+        _ => Ok(()),
+    }
+}
