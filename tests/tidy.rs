@@ -1,5 +1,5 @@
 //! The rules of the house that a machine can check, over all sources of the repository: length, headers, layers, hidden dependencies, unsafe
-//! code, unfinished code, paths of someone's machine and dead links in documents.
+//! code, unsupervised tasks, unfinished code, paths of someone's machine and dead links in documents.
 //!
 //! Must never depend on anything: it is read by whoever breaks a rule. Each rule is tried on a planted violation, too. What a layer may
 //! use is read from the map in `ARCHITECTURE.md`; there is no second list.
@@ -29,6 +29,31 @@ const UNSAFE: [(&str, &str); 6] = [
 const FORBIDDEN: [&str; 4] = ["todo!(", "unimplemented!(", "dbg!(", "#[ignore"];
 /// What no document may contain: the reader has another machine.
 const MACHINE_PATHS: [&str; 2] = ["/tmp/", "/root/"];
+/// The only tasks and threads that are spawned outside the supervision tree: path prefix, number of spawns, and reason. The first matching prefix
+/// counts. Any other loop is a `ChildSpec::task`, a `ctx.spawn` or a `spawn_linked`.
+const SPAWNS: &[(&str, usize, &str)] = &[
+    ("src/cluster/embedded/", 6, "supervises embedded nodes, and runs calls on their threads"),
+    ("src/cluster/", 4, "per connection, request or child process"),
+    ("src/containerd/", 7, "per container or stream; the poll of the optional containerd runtime"),
+    ("src/failover/", 1, "lease renewal, monitored by infra/leases"),
+    (
+        "src/gateway/",
+        14,
+        "per connection or request; the audit writer, which is monitored; the loops of a gateway without a node",
+    ),
+    ("src/image/mock.rs", 1, "a registry for tests"),
+    ("src/network/", 19, "per connection; listeners that restart in place; the threads of infra/pod-network"),
+    ("src/node/", 5, "per plugin, log stream or finished pod; the start of the resolver"),
+    ("src/objects/", 1, "per cleanup of old versions"),
+    ("src/runtime/", 10, "per container, exec or stream"),
+    ("src/scheduler/", 1, "per batch of bindings"),
+    ("src/security/", 1, "per connection"),
+    ("src/sessions/", 5, "per session or write"),
+    ("src/store/", 16, "Raft and its log, monitored by infra/store; per request or election"),
+    ("transport/src/", 37, "its thread and main loops, monitored by infra/transport; per peer, connection or request"),
+];
+/// Code that may spawn freely: the supervisor itself, and commands, which do not run a node's loops.
+const SPAWNS_FREELY: [&str; 2] = ["actors/", "src/cli"];
 
 /// Where it lies, a crate begins.
 const MANIFEST: &str = "Cargo.toml";
@@ -47,6 +72,20 @@ fn the_repository_keeps_the_rules() {
     assert!(sources.iter().any(|source| source.path == "src/lib.rs"), "no sources found under {}", root.display());
     let violations = check(&sources);
     assert!(violations.is_empty(), "{} violations\n{}", violations.len(), violations.join("\n"));
+}
+
+#[test]
+fn the_list_of_spawns_leaves_no_room_for_new_ones() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut sources = Vec::new();
+    walk(root, root, &mut sources);
+    sources.retain(|source| source.path.ends_with(".rs") && source.text.contains("spawn"));
+    let counted = SPAWNS.iter().map(|entry| {
+        let covered = sources.iter().filter(|source| allowance(&source.path) == Some(entry));
+        (entry.0, covered.map(|source| spawns(source, &code(&source.text)).len()).sum())
+    });
+    let listed = SPAWNS.iter().map(|(prefix, allowed, _)| (*prefix, *allowed));
+    assert_eq!(counted.collect::<Vec<(&str, usize)>>(), listed.collect::<Vec<_>>(), "update `SPAWNS`");
 }
 
 #[test]
@@ -110,7 +149,7 @@ fn walk(root: &Path, folder: &Path, sources: &mut Vec<Source>) {
 fn check(sources: &[Source]) -> Vec<String> {
     let layers = layers(sources);
     let crates: Vec<&str> = sources.iter().filter_map(|source| source.path.strip_suffix(MANIFEST)).collect();
-    let mut found = Vec::new();
+    let (mut found, mut spawned) = (Vec::new(), Vec::new());
     for source in sources.iter().filter(|source| !source.path.ends_with(MANIFEST)) {
         if source.path.ends_with(".md") {
             documents(source, &mut found);
@@ -123,7 +162,9 @@ fn check(sources: &[Source]) -> Vec<String> {
         words(source, &code, &mut found);
         unsafe_code(source, &code, &crates, &mut found);
         layering(source, &code, &layers, &crates, &mut found);
+        spawned.extend(spawns(source, &code).into_iter().map(|line| (source.path.as_str(), line)));
     }
+    supervision(&spawned, &mut found);
     found
 }
 
@@ -228,6 +269,43 @@ fn unsafe_code(source: &Source, code: &str, crates: &[&str], found: &mut Vec<Str
         if idents(line).any(|(_, ident)| ident == "unsafe_code") && !(root && line.trim() == rule) {
             let homes = UNSAFE.map(|(home, _)| home).join(", ");
             report(found, &source.path, n, format_args!("unsafe code is allowed in {homes} alone"));
+        }
+    }
+}
+
+/// The lines on which product code spawns a task or thread that no actor owns.
+fn spawns(source: &Source, code: &str) -> Vec<usize> {
+    let path = source.path.as_str();
+    let is_product = path.starts_with("src/") || path.starts_with("transport/src/");
+    let is_test = path.ends_with("/tests.rs") || path.contains("/tests/");
+    if !is_product || is_test || !code.contains("spawn") || SPAWNS_FREELY.iter().any(|free| path.starts_with(free)) {
+        return Vec::new();
+    }
+    let code = without_tests(code);
+    let calls = ["spawn(", "spawn_on(", "spawn_local("].into_iter().flat_map(|call| code.match_indices(call));
+    let unsupervised = calls.filter(|(at, call)| {
+        let (before, after) = (&code[..*at], &code[at + call.len()..]);
+        let receiver = before.strip_suffix('.').or_else(|| before.strip_suffix("::")).map(str::trim_end);
+        // A call without arguments starts a process, and a scoped thread is joined.
+        receiver.is_some_and(|receiver| !receiver.ends_with("ctx") && !receiver.ends_with("scope"))
+            && !after.starts_with(')')
+    });
+    unsupervised.map(|(at, _)| code[..at].matches('\n').count() + 1).collect()
+}
+
+fn allowance(path: &str) -> Option<&'static (&'static str, usize, &'static str)> {
+    SPAWNS.iter().find(|(prefix, ..)| path.starts_with(prefix))
+}
+
+fn supervision(spawned: &[(&str, usize)], found: &mut Vec<String>) {
+    for (path, line) in spawned {
+        let count = spawned.iter().filter(|(other, _)| allowance(other) == allowance(path)).count();
+        let (prefix, allowed, reason) = allowance(path).unwrap_or(&("this folder", 0, "it is not listed"));
+        if count > *allowed {
+            let what = format!(
+                "one of {count} unsupervised spawns, and `SPAWNS` allows {allowed} in {prefix} ({reason}): make a loop a child in the supervision tree"
+            );
+            report(found, path, *line, what);
         }
     }
 }
@@ -539,6 +617,34 @@ fn a_crate_that_allows_unsafe_code_is_found() {
     passes("src/lib.rs", "//! X.\n#![forbid(unsafe_code)]\n");
     passes("src/api/mod.rs", "//! X.\n");
     passes("actors/src/lib.rs", "//! X.\n#![forbid(unsafe_code)]\n");
+}
+
+#[test]
+fn an_unsupervised_task_or_thread_is_found() {
+    let with = |call: &str| format!("//! X.\nfn f() {{ {call}; }}\n");
+    for call in [
+        "tokio::spawn(run())",
+        "tasks.spawn(run())",
+        "set.spawn_on(run(), &on)",
+        "std::thread::spawn(run)",
+        "Builder::new().spawn(run)",
+    ] {
+        finds("src/api/x.rs", &with(call), 2, "unsupervised");
+        passes("src/api/x/tests.rs", &with(call));
+        passes("src/api/x.rs", &format!("//! X.\n#[cfg(test)]\nmod tests {{ fn f() {{ {call}; }} }}\n"));
+    }
+    for call in [
+        "ctx.spawn(run())",
+        "spawn_linked(&on, run())",
+        "task::spawn_blocking(run)",
+        "command.spawn()",
+        "scope.spawn(run)",
+    ] {
+        passes("src/api/x.rs", &with(call));
+    }
+    let (_, allowed, _) = allowance("src/store/x.rs").expect("listed");
+    passes("src/store/x.rs", &with(&"tokio::spawn(run());".repeat(*allowed)));
+    assert_eq!(planted("src/store/x.rs", &with(&"tokio::spawn(run());".repeat(allowed + 1))).len(), allowed + 1);
 }
 
 #[test]

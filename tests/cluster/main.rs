@@ -24,6 +24,7 @@ mod open_files;
 mod pods;
 mod rootless;
 mod services;
+mod supervision;
 #[path = "../support/mod.rs"]
 mod support;
 

@@ -233,7 +233,9 @@ fn nobody_may_stop(cluster: &Cluster) {
     for args in [&["down"][..], &["chaos", "kill", "n1"], &["chaos", "stop", "n1"]] {
         refused(args, "error: n1 runs as another user (process ");
     }
-    refused(&["authority", "replace-token-key", "--now"], "is another user's, and you may not ask it");
+    for args in [&["authority", "replace-token-key", "--now"][..], &["chaos", "crash-actor", "n1", "agent"]] {
+        refused(args, "is another user's, and you may not ask it");
+    }
     for args in [&["image", "ls"][..], &["kubeconfig"], &["get", "pods"], &["up"]] {
         refused(args, " is another user's, and you may not ");
     }
