@@ -17,6 +17,7 @@ use super::pods::failover::is_displaced;
 use super::pods::is_active;
 use super::reconcile::Urgency;
 use super::replicaset::core::{Failure, batches};
+use super::replicaset::surge::is_unscheduled_extra;
 use super::writer::{Writer, is_namespace_terminating};
 use phalanx_api::Status;
 use phalanx_objects::{ApiObject, DeleteOptions, Deleted, EventType, InformerEvent};
@@ -127,9 +128,17 @@ impl Members {
         Ok(name)
     }
 
-    /// Deletes one pod, with its own grace. One that is gone already is no error.
+    /// Deletes a pod with its own grace period. A pod that is already gone is not an error.
     pub async fn delete(&self, pod: &Pod) -> Result<(), Status> {
-        match self.writer.delete(pod, DeleteOptions::default()).await? {
+        self.delete_if(pod, None).await.map(drop)
+    }
+
+    /// Like [`Members::delete`], but returns false and deletes nothing if the pod no longer has `resource_version`.
+    async fn delete_if(&self, pod: &Pod, resource_version: Option<String>) -> Result<bool, Status> {
+        let is_conditional = resource_version.is_some();
+        match self.writer.delete(pod, DeleteOptions { resource_version, ..DeleteOptions::default() }).await? {
+            // The pod has changed or is gone. The informer will report which, and that triggers another pass.
+            None if is_conditional => return Ok(false),
             Some(Deleted::Terminating(object)) => {
                 if let Ok(pod) = phalanx_api::typed_of(&object) {
                     self.keep(pod);
@@ -137,7 +146,7 @@ impl Members {
             }
             Some(Deleted::Removed(_)) | None => self.pods.lock().removed(&pod.metadata, Instant::now()),
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Creates in batches that double, so that a refusal costs one batch and not hundreds of tries. Tells users.
@@ -169,11 +178,13 @@ impl Members {
 
     /// Deletes all these side by side. Tells users.
     pub async fn delete_all<O: ApiObject>(&self, owner: &O, pods: &[Arc<Pod>]) -> Option<Failure> {
-        let deleted = join_all(pods.iter().map(|pod| self.delete(pod))).await;
+        let precondition = |pod: &Pod| pod.metadata.resource_version.clone().filter(|_| is_unscheduled_extra(pod));
+        let deleted = join_all(pods.iter().map(|pod| self.delete_if(pod, precondition(pod)))).await;
         let mut failure = None;
         for (pod, result) in pods.iter().zip(deleted) {
             match result {
-                Ok(()) => {
+                Ok(false) => {}
+                Ok(true) => {
                     let message = format!("Deleted pod: {}", pod.metadata.name.as_deref().unwrap_or_default());
                     self.writer.note(owner, EventType::Normal, "SuccessfulDelete", &message);
                 }
@@ -185,5 +196,54 @@ impl Members {
             }
         }
         failure
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::apps::v1::ReplicaSet;
+    use phalanx_api::Kinds;
+    use phalanx_objects::{Binding, Recorder, Registry};
+    use phalanx_store::store_of_one;
+    use serde_json::json;
+
+    use super::*;
+    use crate::ownership::controller_reference;
+    use crate::pods::failover::REPLACES;
+    use crate::replicaset::core::{new_pod, plan};
+
+    #[tokio::test]
+    async fn an_extra_pod_that_was_bound_after_the_plan_is_neither_deleted_nor_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store_of_one(dir.path()).await.unwrap();
+        let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
+        registry.ensure_bootstrap().await.unwrap();
+        let writer = Writer::new(registry.clone(), Recorder::start(registry.clone()), "tester");
+        let template =
+            json!({"metadata": {"labels": {"app": "x"}}, "spec": {"containers": [{"name": "c", "image": "x"}]}});
+        let spec = json!({"replicas": 2, "selector": {"matchLabels": {"app": "x"}}, "template": template});
+        let set: ReplicaSet = serde_json::from_value(json!({"metadata": {"name": "r"}, "spec": spec})).unwrap();
+        let set = writer.create(Some("default"), &set).await.unwrap();
+        let members = Members::new(writer, "ReplicaSet");
+        for name in ["bound", "waiting"] {
+            let mut pod = new_pod(&set, controller_reference("apps/v1", "ReplicaSet", &set.metadata));
+            pod.metadata.name = Some(name.to_owned());
+            pod.metadata.annotations = Some([(REPLACES.to_owned(), format!("original-of-{name}"))].into());
+            members.create(&pod).await.unwrap();
+        }
+
+        // Both originals are gone, and the cache shows both extra pods without a node.
+        let stale = plan(&set, &members.candidates(&set.metadata), &[]);
+        assert_eq!(stale.delete.len(), 2);
+        let binding =
+            Binding { namespace: "default".into(), name: "bound".into(), node: "n1".into(), ..Binding::default() };
+        assert_eq!(registry.bind_many(vec![binding]).await, [Ok(())]);
+        assert_eq!(members.delete_all(&set, &stale.delete).await, None);
+
+        let pods = registry.api::<Pod>();
+        assert!(is_active(&pods.get(Some("default"), "bound").await.unwrap()));
+        assert_eq!(pods.get(Some("default"), "waiting").await.unwrap_err().http_code(), 404);
+        assert_eq!(plan(&set, &members.candidates(&set.metadata), &[]).create, 1, "the bound pod still counts");
+        store.shutdown().await;
     }
 }

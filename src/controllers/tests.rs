@@ -348,13 +348,21 @@ async fn the_pods_of_a_dead_node_are_replaced_on_others_and_it_can_come_back() {
     let replaced = |pods: &[Pod]| {
         pods.len() == 9 && pods.iter().all(|pod| pods::is_ready(pod) && pods::node_name(pod) != Some("node-1"))
     };
-    cluster.until::<Pod>("nine pods ready on the other nodes", replaced).await;
+    let nine = cluster.until::<Pod>("nine pods ready on the other nodes", replaced).await;
     let lost: Node = cluster.registry.api().get(None, "node-1").await.unwrap();
     assert_eq!(lost.spec.as_ref().unwrap().taints.as_ref().unwrap().len(), 3);
     assert!(nodes::node_back(&cluster.registry, "node-1").await.unwrap());
     assert!(!nodes::node_back(&cluster.registry, "node-1").await.unwrap(), "said once");
+    // The scheduler watches nodes and pods separately. Once it has placed this pod, it has seen the node return.
+    let spec =
+        json!({"containers": [{"name": "c", "image": "x"}], "nodeSelector": {"kubernetes.io/hostname": "node-1"}});
+    cluster.create::<Pod>(json!({"metadata": {"name": "probe"}, "spec": spec})).await;
+    cluster.ready_pods(10).await;
+    cluster.delete::<Pod>("probe", None).await;
     cluster.patch::<Deployment>("web", json!({"spec": {"replicas": 12}})).await;
     let pods = cluster.ready_pods(12).await;
+    let is_kept = |old: &Pod| pods.iter().any(|pod| pod.metadata.uid == old.metadata.uid);
+    assert!(nine.iter().all(is_kept), "a ready pod was deleted");
     assert_eq!(by_node(&pods)["node-1"], 3, "a node that is back takes pods again");
     cluster.stop().await;
 }

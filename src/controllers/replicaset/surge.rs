@@ -77,12 +77,20 @@ impl Slot {
     /// The extra pods that it no longer needs: all that came after the first one in place.
     pub fn surplus(&self) -> &[Arc<Pod>] {
         match self.0.iter().position(|pod| !is_displaced(pod)) {
-            // Its original is gone, so it need not avoid that node any more. A plain replica takes its place.
-            Some(0) if replaces(self.first()).is_some() && node_name(self.first()).is_none() => &self.0,
+            // The original is gone, so its node need not be avoided any more. A plain replica replaces the extra pod.
+            Some(0) if is_unscheduled_extra(self.first()) => &self.0,
             Some(kept) => &self.0[kept + 1..],
             None => &[],
         }
     }
+}
+
+/// Whether a pod is an extra one that has no node yet.
+///
+/// Such a pod can be surplus only because it is unscheduled. The scheduler may bind it at any moment, so its deletion
+/// must be conditional on the `resourceVersion` that was read.
+pub fn is_unscheduled_extra(pod: &Pod) -> bool {
+    replaces(pod).is_some() && node_name(pod).is_none()
 }
 
 /// Whether any of these pods is displaced, or an extra one.
