@@ -50,7 +50,6 @@ pub mod reconcile;
 pub mod replicaset;
 pub mod replicationcontroller;
 pub mod revisions;
-mod scheduling;
 pub mod serviceaccounts;
 pub mod statefulset;
 pub mod volumes;
@@ -203,7 +202,7 @@ pub fn control_children(deps: &ControlDeps) -> (Vec<ChildSpec>, Watches) {
     let device_slices = watches.device_slices.clone();
     let scheduler = scheduler_child(SchedulerDeps {
         registry: deps.registry.clone(),
-        objects: Arc::new(scheduling::Typed(deps.registry.clone())),
+        objects: Arc::new(deps.registry.clone()),
         recorder: deps.recorder.clone(),
         runtime: deps.runtime.clone(),
         pods: Arc::new(move || pods.subscribe()),

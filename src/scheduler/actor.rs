@@ -61,8 +61,7 @@ const PROMISED: Causes = Causes::RESOURCES.with(Causes::PORTS).with(Causes::CLAI
 /// Makes the receivers of one kind: everything there is, `Resynced`, then changes.
 pub type Subscribe<K> = Arc<dyn Fn() -> InformerEvents<K> + Send + Sync>;
 
-/// What the scheduler reads and writes as typed objects. Whoever makes it brings this along: a crate that is built for speed has generic code of its
-/// own, so all that reads a Pod would be in the program a second time, and larger.
+/// The scheduler's access to pods and ResourceClaims. Implemented by [`Registry`].
 pub trait Objects: Send + Sync {
     /// A pod as this server has it now.
     fn pod(&self, namespace: &str, name: &str) -> Option<Pod>;
@@ -72,6 +71,30 @@ pub trait Objects: Send + Sync {
 
     /// Writes a claim, first what keeps it and then its status. Gives what is written.
     fn write_claim(&self, claim: &ResourceClaim) -> Writing<ResourceClaim>;
+}
+
+impl Objects for Registry {
+    fn pod(&self, namespace: &str, name: &str) -> Option<Pod> {
+        self.api::<Pod>().get_at_once(Some(namespace), name)
+    }
+
+    fn write_status(&self, pod: Pod) -> Writing<()> {
+        let pods = self.api::<Pod>();
+        Box::pin(async move { pods.write_status(&pod, &as_scheduler()).await })
+    }
+
+    fn write_claim(&self, claim: &ResourceClaim) -> Writing<ResourceClaim> {
+        let (claims, claim) = (self.api::<ResourceClaim>(), claim.clone());
+        Box::pin(async move {
+            let options = as_scheduler();
+            let kept = claims.update(&claim, &options).await?;
+            claims.update_status(&ResourceClaim { status: claim.status, ..kept }, &options).await
+        })
+    }
+}
+
+fn as_scheduler() -> WriteOptions {
+    WriteOptions { field_manager: Some(SCHEDULER_NAME.to_owned()), ..WriteOptions::default() }
 }
 
 /// An object on its way to the store.

@@ -40,6 +40,3 @@ pub mod state;
 mod strategy;
 
 pub use phalanx_pods::{needs, peers, requests, volumes};
-
-// Not called. It and the network have the code that reads and writes Pods and Nodes: seen from here, it is used, and not compiled again.
-use phalanx_agent_api as _;
