@@ -166,7 +166,7 @@ pub trait ControlPlane: Send + Sync + 'static {
     /// Reports statuses. One outcome for each report, in order.
     async fn report(&self, reports: Vec<PodReport>) -> Result<Vec<ReportOutcome>, ControlPlaneError>;
 
-    /// Renews the leases of pods that have their own ([`PodLease`](phalanx_api::failover::PodLease)). Returns the uids of those that may run on.
+    /// Renews the leases of pods that have their own (`phalanx_failover::pod_lease`). Returns the uids of those that may run on.
     async fn renew_leases(&self, _: Vec<PodId>) -> Result<Vec<String>, ControlPlaneError> {
         Err(ControlPlaneError("this control plane renews no leases of pods".to_owned()))
     }

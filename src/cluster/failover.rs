@@ -4,7 +4,6 @@
 //! starts anything. The leader reads it only once its own detector has found the node silent, so the proof never shortens detection.
 
 pub(crate) mod fencing;
-pub(crate) mod lost_nodes;
 
 use std::collections::HashMap;
 use std::io;
@@ -16,13 +15,13 @@ use phalanx_actors::{Actor, Backoff, ChildSpec, Ctx, Exit};
 
 use super::layout::NodeDir;
 use phalanx_api::failover::Settings;
-use phalanx_controllers::nodes::core::is_out_of_service;
 use phalanx_controllers::nodes::node_dead;
 use phalanx_controllers::watches::Watches;
+use phalanx_failover::endpoint::LeaseEndpoint;
+use phalanx_failover::lease::LeaseState;
+use phalanx_failover::taints::is_out_of_service;
+use phalanx_failover::timeout::TimeoutRange;
 use phalanx_objects::{InformerEvent, Registry};
-use phalanx_sessions::endpoint::LeaseEndpoint;
-use phalanx_sessions::lease::LeaseState;
-use phalanx_sessions::timeout::TimeoutRange;
 
 /// How often the directories of silent nodes are checked for proof.
 const PROOF_POLL: Duration = Duration::from_millis(50);

@@ -30,7 +30,7 @@ use phalanx_transport::server_name;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::failover::lost_nodes::Mark;
+use phalanx_failover::lost_nodes::Mark;
 use phalanx_network::ClusterNetwork;
 use phalanx_security::join::{JoinRequest, JoinResponse, MemberRecord, check_clock};
 use phalanx_security::{

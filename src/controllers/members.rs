@@ -17,9 +17,9 @@ use super::pods::failover::is_displaced;
 use super::pods::is_active;
 use super::reconcile::Urgency;
 use super::replicaset::core::{Failure, batches};
-use super::replicaset::surge::is_unscheduled_extra;
 use super::writer::{Writer, is_namespace_terminating};
 use phalanx_api::Status;
+use phalanx_failover::surge::is_unscheduled_extra;
 use phalanx_objects::{ApiObject, DeleteOptions, Deleted, EventType, InformerEvent};
 
 /// When a workload is looked at again whose writes the informer has not shown: nothing is lost when it never does.

@@ -1,18 +1,56 @@
-//! Leases of nodes: who is there, who is lost, and until when a node may run what must not run twice.
+//! Failure detection and recovery: node leases, and every decision about a silent node and its pods.
+//!
+//! Silence does not distinguish a dead node from a slow one. So Phalanx takes reversible steps at once, and removes a
+//! pod only when it has provably stopped. `docs/failover.md` describes the model for users.
 //!
 //! ```text
-//!   renewal   a node's side, a pure core      lease   the leader's table of all nodes, a pure core
-//!       └─────────── endpoint: drives both, on every member ────────────┘
-//!                    timeout: when a node is suspect; promise: leases from a majority, without a leader
-//!                    wire: what they say to each other; sleep: what a machine does not notice
+//!  NODE                                   LEADER
+//!
+//!  renewal ─────── renews its lease ────▶ lease, timeout        held, suspect or lost?
+//!    │    ╲                                 │ NodeEvent ──▶ lost_nodes: stored for the next leader
+//!    │   promise: a majority of servers     ▼
+//!    │   extends it during an election    taints                recorded on the Node object
+//!    │                                      ▼
+//!    │ the lease lapses                   outage                silent since when? too many nodes at once?
+//!    ▼                                      ▼
+//!  fenced pods stop                       verdict, for each pod
+//!    ▲                                      ├─ suspect ───────▶ not Ready; surge: an extra replica (reversible)
+//!    │ its own lease ends                   ├─ lost, fenced ──▶ removed after its lease has ended
+//!  pod_lease                                ├─ lost for long ─▶ evicted, as in Kubernetes
+//!                                           └─ proven dead ───▶ removed
 //! ```
-//! Must never know what a node runs, nor write down who is lost: that is for `control` and `cluster`, by what [`endpoint::NodeEvent`] says.
+//!
+//! Every module in the drawing is a pure core: it takes the time as an argument and does no I/O, so the simulator in
+//! `tools/sim` runs the same code. Drivers feed the cores and carry out their decisions:
+//!
+//! | driver | runs on | cores | carries out |
+//! |---|---|---|---|
+//! | [`endpoint`] | every member | [`renewal`], [`lease`], [`timeout`], [`promise`] | sends the datagrams of [`wire`]; reports [`endpoint::NodeEvent`] and [`endpoint::LeaseStatus`] |
+//! | `phalanx_cluster::failover` | the leader | [`timeout`], [`taints`] | passes settings and proofs of death to the endpoint |
+//! | `phalanx_cluster::member::roles` | the leader | [`lost_nodes`] | stores which nodes are lost |
+//! | `phalanx_sessions::server::node` | the leader | [`taints`], [`verdict`] | taints the Node, and removes pods fenced by its lease, through `phalanx_controllers::nodes` |
+//! | `phalanx_controllers::nodes` | the leader | [`outage`], [`verdict`], [`taints`] | marks, evicts and removes pods |
+//! | `phalanx_controllers::replicaset` | the leader | [`surge`] | creates and deletes extra replicas |
+//! | `phalanx_cluster::failover::fencing` | every node | [`endpoint::LeaseStatus`] | notifies the agent when the node's lease lapses or returns |
+//! | `phalanx_node::sync::fencing` | every node | [`pod_lease`] | renews the leases of pods; stops and resumes fenced pods |
+//!
+//! Two parts live in lower layers, because validation and the scheduler need them: the settings and the values of
+//! `phalanx.dev/exclusive` in [`phalanx_api::failover`], and the accessors for a pod's annotations in
+//! [`phalanx_pods::failover`]. The controller `phalanx_controllers::fencing` lifts default fencing where it gains nothing.
+//!
+//! This crate never reads or writes the store and never touches a container.
 #![forbid(unsafe_code)]
 
 pub mod endpoint;
 pub mod lease;
+pub mod lost_nodes;
+pub mod outage;
+pub mod pod_lease;
 pub mod promise;
 pub mod renewal;
 mod sleep;
+pub mod surge;
+pub mod taints;
 pub mod timeout;
+pub mod verdict;
 pub mod wire;

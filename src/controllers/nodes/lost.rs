@@ -12,12 +12,12 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use super::core;
-use super::outage::Contact;
-use super::verdict::{Action, verdict};
 use crate::ownership::{controller_of, revision_of};
 use crate::pods;
 use phalanx_api::Status;
 use phalanx_api::failover::Settings;
+use phalanx_failover::outage::Contact;
+use phalanx_failover::verdict::{Action, verdict};
 use phalanx_objects::{Api, DeleteOptions, HISTORY_MAX, Recorder, Registry, WriteOptions};
 
 /// How often a write is tried again because somebody else wrote to the node in between.

@@ -6,9 +6,7 @@
 mod bound;
 pub mod core;
 mod lost;
-pub mod outage;
 mod reconciler;
-pub mod verdict;
 
 pub use bound::Bound;
 pub use lost::{LEFT, Loss, node_away, node_back, node_dead, node_lost, remember_loss};

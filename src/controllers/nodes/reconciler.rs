@@ -16,8 +16,6 @@ use serde_json::json;
 use super::bound::Bound;
 use super::core::{self, Seen};
 use super::lost::{Part, evict_from, remember_loss, write};
-use super::outage::{Contact, Outages};
-use super::verdict::{Action, verdict};
 use crate::index::Index;
 use crate::ownership::{controller_of, key_of};
 use crate::pods::failover::is_displaced;
@@ -27,6 +25,8 @@ use crate::watches::{Synced, Watches, feed};
 use crate::writer::{Writer, until};
 use phalanx_api::failover::Settings;
 use phalanx_api::{Patch, Status};
+use phalanx_failover::outage::{Contact, Outages};
+use phalanx_failover::verdict::{Action, verdict};
 use phalanx_objects::{ApiObject, DeleteOptions, EventType, InformerEvent};
 
 /// The node lifecycle controller.

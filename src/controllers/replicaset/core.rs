@@ -18,10 +18,10 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference, Time};
 use phalanx_actors::Backoff;
 
-use super::surge::{self, Extra, Slot};
 use crate::ownership::{Claim, Labels, claim};
 use crate::pods;
 use crate::pods::failover::{DISPLACED, REPLACES, is_displaced, replaces};
+use phalanx_failover::surge::{self, Extra, Slot};
 
 /// Most pods that one pass creates or deletes for one ReplicaSet, as in Kubernetes.
 pub const BURST_REPLICAS: usize = 500;

@@ -2,7 +2,6 @@
 
 pub mod core;
 mod reconciler;
-pub mod surge;
 
 use std::sync::Arc;
 

@@ -9,9 +9,9 @@ use k8s_openapi::api::core::v1::{AttachedVolume, Node, PersistentVolume};
 use k8s_openapi::api::storage::v1::{CSIDriverSpec, VolumeAttachment, VolumeAttachmentSource, VolumeAttachmentSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::nodes::core::is_out_of_service;
 use crate::writer::until;
 use phalanx_agent_api::storage::volume_name;
+use phalanx_failover::taints::is_out_of_service;
 
 /// A node that is not ready for so long is not asked any more whether it has a volume mounted.
 const SILENT_MAX: Duration = Duration::from_secs(6 * 60);

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::{Fence, SyncActor, Unfence, own_grace, stopped};
 use crate::disk::Assignment;
 use phalanx_agent_api::PodId;
-use phalanx_api::failover::{LeaseStep, PodLease};
+use phalanx_failover::pod_lease::{LeaseStep, PodLease};
 use phalanx_pods::failover::{Fencing, fencing};
 use phalanx_runtime::shim::bound::Deadline;
 

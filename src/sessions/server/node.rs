@@ -26,8 +26,8 @@ use super::assignments::Assignments;
 use super::pod_history;
 use super::session::WRITE_TRIES;
 use phalanx_api::Status;
-use phalanx_controllers::nodes::core::is_away;
 use phalanx_controllers::nodes::{node_away, node_back, node_lost, remember_loss};
+use phalanx_failover::taints::is_away;
 use phalanx_objects::{Api, EventType, ObjectRef, Recorder, Registry, WriteOptions};
 use phalanx_pods::{is_finished, is_given_up};
 

@@ -35,9 +35,9 @@ use phalanx_agent_api::{
 };
 use phalanx_api::meta::STARTED_BY;
 use phalanx_api::{Status, runtime_class, typed, typed_of, typed_text};
-use phalanx_controllers::nodes::core::is_lost;
 use phalanx_controllers::pods::is_active;
 use phalanx_controllers::serviceaccounts::{DEFAULT, ROOT_CERTIFICATE};
+use phalanx_failover::taints::is_lost;
 use phalanx_objects::{
     self as registry, Api, ApiObject, DeleteOptions, Informer, InformerEvent, InformerEvents, ObjectRef, Recorder,
     Registry, StatusReport, TokenOrder, WriteOptions,
@@ -399,7 +399,7 @@ impl Desk {
         }
     }
 
-    /// See [`PodLease`](phalanx_api::failover::PodLease). The pods are read after the node, which is read linearizably.
+    /// See [`PodLease`](phalanx_failover::pod_lease::PodLease). The pods are read after the node, which is read linearizably.
     async fn renew_leases(&self, node: &str, pods: Vec<PodId>) -> Result<Vec<String>, Status> {
         let mut renewed = Vec::new();
         if is_lost(&self.registry.api::<Node>().get(None, node).await?) {

@@ -1,5 +1,5 @@
 use k8s_openapi::api::core::v1::Node;
-use phalanx_controllers::nodes::core::{is_away, is_silent};
+use phalanx_failover::taints::{is_away, is_silent};
 use phalanx_sessions::server::lease::LeaseState;
 
 use super::*;

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, PodCondition};
-use phalanx_controllers::nodes::core::{is_away, is_lost, judged, marked_away, marked_back, marked_dead, marked_lost};
-use phalanx_controllers::nodes::outage::Outages;
-use phalanx_controllers::nodes::verdict::{Action, verdict};
 use phalanx_controllers::pods::failover::{REPLACES, fencing, is_displaced};
 use phalanx_controllers::pods::{is_ready, is_terminating, must_run_once, node_name};
 use phalanx_failover::endpoint::NodeEvent;
+use phalanx_failover::outage::Outages;
+use phalanx_failover::taints::{is_away, is_lost, judged, marked_away, marked_back, marked_dead, marked_lost};
+use phalanx_failover::verdict::{Action, verdict};
 use phalanx_store::{ReplicatedStore, ServerId};
 use phalanx_transport::Transport;
 use tokio::sync::watch;

@@ -7,7 +7,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use phalanx_api::failover::{Fencing, LeaseStep, PodLease};
+use phalanx_api::failover::Fencing;
+use phalanx_failover::pod_lease::{LeaseStep, PodLease};
 use tokio::time::{Instant, sleep};
 
 use super::agent::{Assigned, Report};

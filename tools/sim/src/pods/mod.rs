@@ -6,7 +6,7 @@
 //!                        assignments ▼  │ reports, renewals
 //!                                   agent ──► machine: disk, containers and shims, which outlive the agent
 //! ```
-//! **Real:** the code that decides. That is `LeaseEndpoint` with its timeouts and promises; the taints of `nodes::core`; `Outages` with its brakes;
+//! **Real:** the code that decides. That is `LeaseEndpoint` with its timeouts and promises; `taints`; `Outages` with its brakes;
 //! `verdict`; the ReplicaSet's `plan` with its extra replicas; `Fencing` and `PodLease`.
 //!
 //! **A model:** the code that carries decisions out. One loop on the leader stands for the node actors, the reconcilers and the scheduler, and writes each

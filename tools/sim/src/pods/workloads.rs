@@ -11,10 +11,10 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec, PodTemplateSpec, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, Time};
 use phalanx_api::failover::Settings;
 use phalanx_api::meta::{EXCLUSIVE, EXCLUSIVE_DEFAULT};
-use phalanx_controllers::nodes::core::{NO_EXECUTE, UNREACHABLE, is_silent};
 use phalanx_controllers::ownership::controller_reference;
 use phalanx_controllers::pods::{is_active, node_name};
 use phalanx_controllers::replicaset::core::{new_pod, plan};
+use phalanx_failover::taints::{NO_EXECUTE, UNREACHABLE, is_silent};
 
 use super::objects::{Objects, name_of};
 

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use phalanx_api::failover::Settings;
 
-use super::core::{UNREACHABLE, driving, is_out_of_service, is_silent};
+use crate::taints::{UNREACHABLE, driving, is_out_of_service, is_silent};
 
 const ZONE: &str = "topology.kubernetes.io/zone";
 /// One silent node is never "many", however small its cluster or zone is.
@@ -180,7 +180,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::nodes::core::{marked_dead, marked_lost};
+    use crate::taints::{marked_dead, marked_lost};
 
     const INTERVAL: Duration = Duration::from_secs(2);
 

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm, Pod};
 
-use crate::pods::failover::{REPLACES, is_displaced, replaces};
-use crate::pods::node_name;
+use phalanx_pods::failover::{REPLACES, is_displaced, replaces};
+use phalanx_pods::node_name;
 
 /// An extra pod that is to be created.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
 use phalanx_api::failover::Settings;
-use phalanx_scheduler::requests::Tolerates;
+use phalanx_pods::requests::Tolerates;
 
-use super::core::{NO_EXECUTE, UNREACHABLE};
-use super::outage::{Contact, RETURNING};
-use crate::pods::failover::{Doubt, Fencing, fencing, is_displaced};
-use crate::pods::{self, is_exclusive};
+use crate::outage::{Contact, RETURNING};
+use crate::taints::{NO_EXECUTE, UNREACHABLE};
+use phalanx_pods::failover::{Doubt, Fencing, fencing, is_displaced};
+use phalanx_pods::{self as pods, is_exclusive};
 
 /// How long a node must be back before its replicas count again. After a reboot it needs a moment to report that they are not running yet.
 const STEADY_AFTER: Duration = Duration::from_secs(1);
