@@ -1,10 +1,10 @@
-//! What the machines that run pods and the control plane ask of each other: the trait that an agent calls, the words that both use, what a node
-//! measures, and which objects a pod names.
+//! The interface between agents and the control plane: the [`ControlPlane`] trait that an agent calls, the types that
+//! both sides use, usage reports, and the objects that a pod references.
 //!
-//! Both sides are built on this and not on each other, so a change in the agent compiles no server. Nothing here acts: no I/O, no clock, no actor.
+//! Both sides depend on this crate and not on each other. It has no I/O, clocks or actors.
 //!
-//! The agent never waits for the control plane to keep containers running: every call may fail or hang for as long as a network does,
-//! and is tried again. Implementations must not call back into the agent.
+//! The agent never needs the control plane to keep containers running: any call may fail or hang for as long as the
+//! network does, and is retried. Implementations must not call back into the agent.
 #![forbid(unsafe_code)]
 
 pub mod references;
@@ -27,33 +27,36 @@ use self::storage::{DrivenVolume, StorageDriver, VolumeOf};
 use phalanx_api::validate::is_extended_resource;
 use phalanx_network::objects::{Change, Object, ObjectKey};
 
-/// Where a pod's configuration comes from.
+/// The kind of object that provides a pod's configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SourceKind {
     ConfigMap,
     Secret,
 }
 
-/// The data of a ConfigMap or Secret; `None` where there is no such object. For an environment, a ConfigMap's `binaryData` is not among it.
+/// The data of a ConfigMap or Secret; `None` if the object does not exist. For environment variables, it excludes a
+/// ConfigMap's `binaryData`.
 pub type Source = Option<BTreeMap<String, Vec<u8>>>;
 
-/// The control plane could not be reached, or would not serve; tried again later.
+/// The control plane was unreachable or rejected the call. The agent retries later.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ControlPlaneError(pub String);
 
-/// Which pods this node must run.
+/// A change in the pods that this node must run.
 #[derive(Clone, Debug)]
 pub enum AssignmentEvent {
-    /// All of them. First in every session; a local pod that is not in it is stopped without grace.
+    /// All assigned pods. The first event of every session; a local pod that is not listed is stopped without a grace
+    /// period.
     Snapshot(Vec<Arc<Pod>>),
-    /// A pod is assigned, or an assigned one changed (its deletion has begun, for one).
+    /// A pod was assigned, or an assigned pod changed, for example because its deletion has begun.
     Applied(Arc<Pod>),
-    /// The pod is none of this node's any more. It is stopped with this grace; `None`: the pod's own.
+    /// The pod is no longer assigned to this node. It is stopped with `grace_seconds`, or with its own grace period if
+    /// that is `None`.
     Removed { namespace: String, name: String, uid: String, grace_seconds: Option<u64> },
 }
 
-/// The status of a pod, seen from its node.
+/// The status of a pod, as reported by its node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PodReport {
@@ -61,7 +64,7 @@ pub struct PodReport {
     pub name: String,
     pub uid: String,
     pub status: PodStatus,
-    /// By container, the most memory that its last run but this one had used at once, in bytes, where that is known.
+    /// The peak memory usage of each container's previous run, in bytes, where known.
     #[serde(default)]
     pub memory_peaks: BTreeMap<String, u64>,
 }
@@ -69,11 +72,11 @@ pub struct PodReport {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReportOutcome {
     Ok,
-    /// There is no such pod, or it has another uid, or it is another node's: it is stopped here.
+    /// The pod does not exist, has another UID, or belongs to another node. The agent stops it.
     Gone,
 }
 
-/// One pod, and not another of its name.
+/// Identifies a pod. The UID distinguishes it from others with the same name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodId {
     pub namespace: String,
@@ -97,7 +100,7 @@ impl EventType {
     }
 }
 
-/// Something worth telling about a pod or about the node.
+/// An event about a pod or the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventRecord {
     /// `Pod` or `Node`.
@@ -105,7 +108,7 @@ pub struct EventRecord {
     pub namespace: String,
     pub name: String,
     pub uid: String,
-    /// `spec.containers{NAME}` where it is about one container.
+    /// `spec.containers{NAME}` if the event concerns one container.
     pub field_path: Option<String>,
     pub event_type: EventType,
     pub reason: Cow<'static, str>,
@@ -116,24 +119,26 @@ pub struct EventRecord {
     pub count: u32,
 }
 
-/// What a node's network must know.
+/// An update of the objects that a node's networking needs.
 #[derive(Clone, Debug)]
 pub enum FeedEvent {
-    /// Everything there is at this revision of the store. First in every feed; what is missing in it is gone.
+    /// All objects at this store revision. The first event of every feed; objects that are not listed have been
+    /// deleted.
     Snapshot { objects: Vec<(ObjectKey, Object)>, revision: u64 },
-    /// All changes up to this revision. They belong together.
+    /// All changes up to this revision, to be applied together.
     Changed { changes: Vec<Change>, revision: u64 },
 }
 
-/// The stream of them, from any server. It ends when its server does, or when another knows more.
+/// A stream of [`FeedEvent`]s from any server. It ends when its server stops, or when another server is more up to
+/// date.
 #[derive(Debug)]
 pub struct Feed {
     pub events: mpsc::Receiver<FeedEvent>,
-    /// Up to which revision this node goes by what it was told; others wait for that.
+    /// The revision that this node has applied. Other nodes wait for it before they stop a pod.
     pub applied: watch::Sender<u64>,
 }
 
-/// A pod on this node wants a token of its service account (Kubernetes' `TokenRequest`), bound to the pod.
+/// A request for a service account token that is bound to a pod on this node (Kubernetes' `TokenRequest`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PodTokenRequest {
@@ -141,7 +146,7 @@ pub struct PodTokenRequest {
     pub service_account: String,
     pub pod: String,
     pub pod_uid: String,
-    /// Whom it is shown to; `None`: the API server.
+    /// The token's audience; `None` means the API server.
     pub audience: Option<String>,
     pub expiration_seconds: i64,
 }
@@ -154,45 +159,48 @@ pub struct IssuedToken {
     pub expires_at: Timestamp,
 }
 
-/// What the agent asks of the control plane.
+/// The calls that an agent makes to the control plane.
 #[async_trait]
 pub trait ControlPlane: Send + Sync + 'static {
-    /// Makes the node known, or updates it. First in every session.
+    /// Registers or updates the node. The first call of every session.
     async fn register(&self, node: Node) -> Result<(), ControlPlaneError>;
 
-    /// Opens the stream of assignments; a bounded channel, which closes when the session breaks.
+    /// Opens the stream of assignments: a bounded channel, which closes when the session breaks.
     async fn assignments(&self) -> Result<mpsc::Receiver<AssignmentEvent>, ControlPlaneError>;
 
-    /// Reports statuses. One outcome for each report, in order.
+    /// Reports pod statuses. Returns one outcome per report, in order.
     async fn report(&self, reports: Vec<PodReport>) -> Result<Vec<ReportOutcome>, ControlPlaneError>;
 
-    /// Renews the leases of pods that have their own (`phalanx_failover::pod_lease`). Returns the uids of those that may run on.
+    /// Renews the leases of pods that have their own (`phalanx_failover::pod_lease`). Returns the UIDs of the pods that
+    /// may keep running.
     async fn renew_leases(&self, _: Vec<PodId>) -> Result<Vec<String>, ControlPlaneError> {
-        Err(ControlPlaneError("this control plane renews no leases of pods".to_owned()))
+        Err(ControlPlaneError("this control plane does not support pod leases".to_owned()))
     }
 
-    /// The node's labels, also those that others gave it.
+    /// Returns the node's labels, including those that others have set.
     async fn node_labels(&self) -> Result<BTreeMap<String, String>, ControlPlaneError> {
-        Err(ControlPlaneError("this control plane knows no labels of nodes".to_owned()))
+        Err(ControlPlaneError("this control plane does not support node labels".to_owned()))
     }
 
     async fn node_status(&self, node: &str, status: NodeStatus) -> Result<(), ControlPlaneError>;
 
-    /// Nothing of a deleted pod runs here any more: its object may go. Not an error when it is gone.
+    /// Reports that all containers of a deleted pod have stopped, so its object can be removed. Succeeds if it is
+    /// already gone.
     async fn pod_terminated(&self, namespace: &str, name: &str, uid: &str) -> Result<(), ControlPlaneError>;
 
-    /// Has the API show a static pod of this node. Not an error when it does, or shows an older one: that comes with the assignments.
+    /// Creates the mirror pod of a static pod. Succeeds if a mirror pod exists, even an outdated one; the agent sees
+    /// that in its assignments.
     async fn mirror(&self, _: Arc<Pod>) -> Result<(), ControlPlaneError> {
-        Err(ControlPlaneError("this control plane shows no static pods".to_owned()))
+        Err(ControlPlaneError("this control plane does not support mirror pods".to_owned()))
     }
 
-    /// `None`: there is no such object.
+    /// Returns a ConfigMap, or `None` if it does not exist.
     async fn config_map(&self, namespace: &str, name: &str) -> Result<Option<ConfigMap>, ControlPlaneError>;
 
-    /// `None`: there is no such object.
+    /// Returns a Secret, or `None` if it does not exist.
     async fn secret(&self, namespace: &str, name: &str) -> Result<Option<Secret>, ControlPlaneError>;
 
-    /// The data of a ConfigMap or Secret; `None`: there is no such object.
+    /// Returns the data of a ConfigMap or Secret, or `None` if it does not exist.
     async fn source(&self, kind: SourceKind, namespace: &str, name: &str) -> Result<Source, ControlPlaneError> {
         Ok(match kind {
             SourceKind::ConfigMap => self.config_map(namespace, name).await?.map(|map| {
@@ -206,7 +214,8 @@ pub trait ControlPlane: Send + Sync + 'static {
         })
     }
 
-    /// The same for an environment, which holds text: without a ConfigMap's `binaryData`, as with a kubelet.
+    /// Like [`ControlPlane::source`], but for environment variables: omits a ConfigMap's `binaryData`, as the kubelet
+    /// does.
     async fn variables(&self, kind: SourceKind, namespace: &str, name: &str) -> Result<Source, ControlPlaneError> {
         let SourceKind::ConfigMap = kind else { return self.source(kind, namespace, name).await };
         let text =
@@ -214,8 +223,9 @@ pub trait ControlPlane: Send + Sync + 'static {
         Ok(self.config_map(namespace, name).await?.map(text))
     }
 
-    /// The resource versions of ConfigMaps and Secrets (by kind, namespace and name), in order; `None` where there is no such
-    /// object. Asked every few seconds for everything that pods of this node mount: one question should do.
+    /// Returns the resource versions of ConfigMaps and Secrets (given by kind, namespace and name), in order; `None`
+    /// for those that do not exist. Called every few seconds for everything that this node's pods mount, so it should
+    /// cost one request.
     async fn source_versions(
         &self,
         of: &[(SourceKind, String, String)],
@@ -231,7 +241,8 @@ pub trait ControlPlane: Send + Sync + 'static {
         Ok(versions)
     }
 
-    /// The same, and with it what all tokens of service accounts begin with now: those that begin otherwise are to be replaced. `None`: nobody says.
+    /// Like [`ControlPlane::source_versions`], but also returns the current prefix of service account tokens, if known.
+    /// Tokens with another prefix must be replaced.
     async fn versions_and_tokens(
         &self,
         of: &[(SourceKind, String, String)],
@@ -240,68 +251,69 @@ pub trait ControlPlane: Send + Sync + 'static {
     }
 
     async fn service_account_token(&self, _: PodTokenRequest) -> Result<IssuedToken, ControlPlaneError> {
-        Err(ControlPlaneError("this control plane issues no tokens for service accounts".to_owned()))
+        Err(ControlPlaneError("this control plane does not support service account tokens".to_owned()))
     }
 
-    /// The claims whose devices are kept for a pod of this node, each with what it is called there.
+    /// Returns the ResourceClaims that are reserved for a pod of this node, each with its name in the pod.
     async fn device_claims(&self, _: &Pod) -> Result<Vec<(String, ResourceClaim)>, ControlPlaneError> {
-        Err(ControlPlaneError("this control plane gives pods no devices".to_owned()))
+        Err(ControlPlaneError("this control plane does not support device claims".to_owned()))
     }
 
-    /// The volume that a claim is bound to; `None`: there is no such claim, or it is not bound.
+    /// Returns the volume that a claim is bound to, or `None` if the claim does not exist or is not bound.
     async fn claimed_volume(&self, _: &str, _: &str) -> Result<Option<PersistentVolume>, ControlPlaneError> {
-        Err(ControlPlaneError("this control plane knows no persistent volumes".to_owned()))
+        Err(ControlPlaneError("this control plane does not support persistent volumes".to_owned()))
     }
 
-    /// The directory that was made for a claim is on this node's disk. From here on it is never made again.
+    /// Reports that a claim's directory has been created on this node. It is never created again.
     async fn volume_made(&self, _namespace: &str, _claim: &str) -> Result<(), ControlPlaneError> {
         Ok(())
     }
 
-    /// Volumes that are being deleted, whose directories on this node are to be removed.
+    /// Returns the volumes that are being deleted and whose directories this node must remove.
     async fn doomed_volumes(&self) -> Result<Vec<PersistentVolume>, ControlPlaneError> {
         Ok(Vec::new())
     }
 
-    /// Volumes that were made for claims on this node's disk, with the sizes that they have by now.
+    /// Returns the volumes that were provisioned on this node's disk, with their current sizes.
     async fn made_volumes(&self) -> Result<Vec<PersistentVolume>, ControlPlaneError> {
         Ok(Vec::new())
     }
 
-    /// The directory of a doomed volume is gone: its object may go, too.
+    /// Reports that the directory of a deleted volume has been removed, so its object can be removed too.
     async fn volume_removed(&self, _name: &str) -> Result<(), ControlPlaneError> {
         Ok(())
     }
 
-    /// Which drivers of volumes run on this node, all of them.
+    /// Reports the complete list of CSI drivers that run on this node.
     async fn storage_drivers(&self, _: Vec<StorageDriver>) -> Result<(), ControlPlaneError> {
         Ok(())
     }
 
-    /// A volume of a pod of this node that a driver is to mount, with all that this takes.
+    /// Returns everything that a CSI driver needs to mount a volume of a pod on this node.
     async fn driven_volume(&self, _: &VolumeOf) -> Result<DrivenVolume, ControlPlaneError> {
-        Err(ControlPlaneError("this control plane knows no drivers of volumes".to_owned()))
+        Err(ControlPlaneError("this control plane does not support CSI drivers".to_owned()))
     }
 
-    /// The file system of such a volume is as large as the volume now.
+    /// Reports that the file system of a CSI volume has been expanded to the volume's size.
     async fn volume_expanded(&self, _: &VolumeOf) -> Result<(), ControlPlaneError> {
         Ok(())
     }
 
     async fn record(&self, events: Vec<EventRecord>) -> Result<(), ControlPlaneError>;
 
-    /// Follows what this node's network must know. `known`: the revision that it knows already; nobody who is behind it serves.
+    /// Opens the feed of objects that this node's networking needs. `known` is the revision that the node already has;
+    /// a server that is behind it does not serve the feed.
     async fn feed(&self, _known: u64) -> Result<Feed, ControlPlaneError> {
         Err(ControlPlaneError("this control plane has no feed".to_owned()))
     }
 
-    /// Resolves when no node sends new connections to a pod, which is about to be stopped, or when `within` has passed.
+    /// Resolves when no node sends new connections to a pod that is about to be stopped, or when `within` has passed.
     async fn withdrawn(&self, _uid: &str, _within: Duration) -> Result<(), ControlPlaneError> {
         Ok(())
     }
 }
 
-/// A condition keeps the time of its last change. One that somebody wrote without a time counts from now on.
+/// Keeps the `lastTransitionTime` of unchanged conditions. A condition that was written without one counts from now.
 pub fn keep_transitions(status: &mut NodeStatus, before: &NodeStatus) {
     for condition in status.conditions.iter_mut().flatten() {
         let mut known = before.conditions.iter().flatten();
@@ -311,7 +323,8 @@ pub fn keep_transitions(status: &mut NodeStatus, before: &NodeStatus) {
     }
 }
 
-/// A resource such as `example.com/gpu` that somebody wrote on the node, and that its agent does not count, stays. Pods may have all of it.
+/// Keeps extended resources such as `example.com/gpu` that a user wrote on the node and that its agent does not report.
+/// They are fully allocatable.
 pub fn keep_extended(status: &mut NodeStatus, before: &NodeStatus) {
     let own = status.capacity.get_or_insert_default();
     for (name, amount) in before.capacity.iter().flatten() {

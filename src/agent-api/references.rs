@@ -1,7 +1,8 @@
-//! Which objects of the API a pod names. Pure.
+//! The API objects that a pod references. Pure.
 //!
-//! The node that runs a pod may read them, and no other node because of it (Kubernetes' node authoriser). So this is the one place that says what
-//! counts as naming: for the agents' session, for nodes that ask over HTTPS, and for pods that must name nothing.
+//! A reference entitles the pod's node, and no other, to read the object (Kubernetes' node authorizer). This module is
+//! the only definition of a reference: for agent sessions, for nodes that use HTTPS, and for mirror pods, which must
+//! have none.
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -11,7 +12,7 @@ use crate::SourceKind;
 use phalanx_api::meta::MIRROR;
 use phalanx_pods::volumes::claims_of;
 
-/// What is named. All of them are in the pod's own namespace.
+/// The kind of a referenced object. All are in the pod's own namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Referred {
     ConfigMap,
@@ -29,21 +30,21 @@ impl From<SourceKind> for Referred {
     }
 }
 
-/// Fields that refer to the API, anywhere in a pod's spec: to what, and which fields in them hold its name. Those without a kind are
-/// named otherwise (see [`references`]), or by nothing that a node may read.
+/// The fields that refer to API objects anywhere in a pod's spec: the field, the kind, and the subfields that hold the
+/// name. Fields without a kind are handled separately (see [`references`]), or refer to nothing that a node may read.
 const FIELDS: [(&str, Option<Referred>, &[&str]); 15] = [
     ("azureFile", Some(Referred::Secret), &["secretName"]),
     ("clusterTrustBundle", None, &[]),
     ("configMap", Some(Referred::ConfigMap), &["name"]),
     ("configMapKeyRef", Some(Referred::ConfigMap), &["name"]),
     ("configMapRef", Some(Referred::ConfigMap), &["name"]),
-    // Brings a claim into being.
+    // Causes a claim to be created.
     ("ephemeral", None, &[]),
     ("imagePullSecrets", Some(Referred::Secret), &["name"]),
     ("nodePublishSecretRef", Some(Referred::Secret), &["name"]),
     ("persistentVolumeClaim", None, &[]),
     ("resourceClaims", None, &[]),
-    // In a projected volume it is called by its name even for a Secret.
+    // In a projected volume, a Secret is referenced by `name`.
     ("secret", Some(Referred::Secret), &["secretName", "name"]),
     ("secretKeyRef", Some(Referred::Secret), &["name"]),
     ("secretRef", Some(Referred::Secret), &["name"]),
@@ -51,8 +52,8 @@ const FIELDS: [(&str, Option<Referred>, &[&str]); 15] = [
     ("serviceAccountToken", None, &[]),
 ];
 
-/// What a pod names: in the environment, in volumes, to pull images, and whom it runs as. A mirror names nothing: its node itself made it,
-/// and may not choose what it sees.
+/// The objects that a pod references: in environment variables, volumes, image pull secrets and its service account. A
+/// mirror pod has no references, because its node created it and must not choose what it can read.
 pub fn references(pod: &Pod) -> BTreeSet<(Referred, String)> {
     let mut found = BTreeSet::new();
     if is_mirror(pod) {
@@ -86,8 +87,8 @@ fn collect(spec: &Value, found: &mut BTreeSet<(Referred, String)>) {
     }
 }
 
-/// The first field of a pod's spec that names what only the API has. Who may ask for it is decided by the pods that name it, so a node
-/// must not be able to bring such pods into the API.
+/// The first field of a pod's spec that references an API object. References grant read access, so a node must not be
+/// able to create such pods.
 pub fn api_reference(spec: &Value) -> Option<&str> {
     match spec {
         Value::Object(fields) => fields.iter().find_map(|(field, value)| {
@@ -99,7 +100,7 @@ pub fn api_reference(spec: &Value) -> Option<&str> {
     }
 }
 
-/// Whether the pod only shows a static one.
+/// Whether the pod is the mirror of a static pod.
 pub fn is_mirror(pod: &Pod) -> bool {
     pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(MIRROR))
 }

@@ -1,57 +1,57 @@
-//! What nodes and the control plane tell each other of volumes that drivers mount (CSI). Pure.
+//! The messages about CSI volumes between nodes and the control plane. Pure.
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::api::storage::v1::CSIDriverSpec;
 use serde::{Deserialize, Serialize};
 
-/// A driver that runs on a node, as it says itself.
+/// A CSI driver on a node, as it describes itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct StorageDriver {
     pub name: String,
-    /// What it calls the node.
+    /// The driver's ID for the node.
     pub node_id: String,
-    /// How many volumes it can have there; 0 where it does not say.
+    /// The maximum number of volumes on the node; 0 if the driver reports none.
     pub volumes_max: i32,
-    /// Where the node is, for this driver: labels.
+    /// The node's topology labels for this driver.
     pub topology: BTreeMap<String, String>,
 }
 
-/// A volume of a pod, by their names.
+/// Identifies a volume of a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct VolumeOf {
     pub namespace: String,
     pub pod: String,
     pub uid: String,
-    /// As the pod calls it.
+    /// The volume's name in the pod.
     pub volume: String,
 }
 
-/// A volume that a driver is to mount. Has secrets, and so nothing that shows it.
+/// A volume for a CSI driver to mount. Contains secrets, so it does not implement `Debug`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct DrivenVolume {
     pub driver: String,
-    /// What the driver's CSIDriver says; `None`: there is none.
+    /// The spec of the driver's CSIDriver object, if there is one.
     pub about: Option<CSIDriverSpec>,
-    /// `None`: the pod itself describes the volume.
+    /// `None` for an inline volume, which the pod itself describes.
     pub volume: Option<PersistentVolume>,
-    /// Why it cannot be mounted yet, for people: it is not attached to the node.
+    /// A message for users if the volume cannot be mounted yet because it is not attached to the node.
     pub waits: Option<String>,
-    /// What came of attaching it.
+    /// The metadata that attaching the volume returned.
     pub publish_context: BTreeMap<String, String>,
     pub stage_secrets: BTreeMap<String, String>,
     pub publish_secrets: BTreeMap<String, String>,
     pub expand_secrets: BTreeMap<String, String>,
-    /// Tokens of the pod's service account by audience, as drivers read them: JSON.
+    /// The pod's service account tokens by audience, in the JSON format that drivers expect.
     pub tokens: Option<String>,
-    /// How many bytes it has by now, where its claim does not say so yet.
+    /// The volume's size in bytes, if it has grown and the claim's status does not show that yet.
     pub grown_bytes: Option<u64>,
 }
 
-/// How a node's status calls a volume.
+/// The name of a volume in a node's status.
 pub fn volume_name(driver: &str, handle: &str) -> String {
     format!("kubernetes.io/csi/{driver}^{handle}")
 }

@@ -1,15 +1,15 @@
-//! What a node and its containers use, as servers are told that answer `kubectl top`.
+//! The resource usage of a node and its containers, which servers collect for `kubectl top`.
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// CPU in billionths of one, and the working set.
+/// CPU usage in nanocores, and the memory working set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
     pub cpu_nanocores: u64,
     pub memory_bytes: u64,
 }
 
-/// What one container uses.
+/// The usage of one container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerUsage {
     pub pod_uid: String,
@@ -17,18 +17,18 @@ pub struct ContainerUsage {
     pub usage: Usage,
 }
 
-/// What a node uses. The machine's share is all of it, whoever else is on it.
+/// The usage of a node. The machine's total includes processes outside the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeUsage {
     pub at: Timestamp,
-    /// Over which time CPU was measured, up to `at`.
+    /// The window over which CPU was measured. It ends at `at`.
     pub window_ms: u64,
     pub machine: Usage,
-    /// Those that run and can be measured.
+    /// The running containers that can be measured.
     pub containers: Vec<ContainerUsage>,
 }
 
-/// What a machine used up to a moment within the last hour, on average since the one before.
+/// A sample from the last hour: the machine's average usage since the previous sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastUsage {
     pub at: Timestamp,

@@ -1,7 +1,9 @@
-//! What the leader's failure detector takes from outside: the configured timeouts, and proof that a node of this machine was killed.
+//! The external inputs of the leader's failure detector: the configured timeouts, and proof that a node on this machine
+//! was killed. See [`phalanx_failover`] for the whole design.
 //!
-//! `chaos kill`, `chaos stop` and their counterparts in an embedded cluster leave a file in the directory of the node, which the node removes before it
-//! starts anything. The leader reads it only once its own detector has found the node silent, so the proof never shortens detection.
+//! `chaos kill`, `chaos stop` and their counterparts in an embedded cluster leave a file in the node's directory, which
+//! the node removes before it starts anything. The leader reads it only once its own detector has found the node
+//! silent, so the proof never shortens detection.
 
 pub(crate) mod fencing;
 
@@ -34,7 +36,7 @@ impl NodeDir {
         }
     }
 
-    /// Withdraws that, before the node starts anything.
+    /// Removes that record. Called before the node starts anything.
     pub(super) fn unmark_killed(&self) -> io::Result<()> {
         match std::fs::remove_file(self.killed_file()) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -53,7 +55,7 @@ pub(super) struct Detector {
     pub registry: Registry,
     pub watches: Watches,
     pub leases: LeaseEndpoint,
-    /// This server's own.
+    /// This server's own directory.
     pub dir: Option<NodeDir>,
 }
 
@@ -116,7 +118,7 @@ fn range(settings: &Settings) -> TimeoutRange {
     TimeoutRange { min_ms: ms(settings.suspect_after), max_ms: ms(settings.suspect_after_max) }
 }
 
-/// The range of a node whose annotations make it differ from the cluster's.
+/// A node's timeout range, if its annotations make it differ from the cluster's.
 fn own_range(node: &Node, cluster: Settings) -> Option<TimeoutRange> {
     let annotations = node.metadata.annotations.as_ref()?;
     Some(range(&cluster.for_node(|key| annotations.get(key).map(String::as_str)))).filter(|own| *own != range(&cluster))

@@ -1,43 +1,44 @@
-//! Which objects a controller looks at first when it begins, as on a new leader: what is missing comes before what is as it should be.
+//! The order in which a controller reconciles objects when it starts, as on a new leader: objects that lack something
+//! come first.
 //!
 //! ```text
-//!   named before all is known ──▶ unsorted ──open──▶ something is missing: at once
-//!                                                 ├─▶ perhaps nothing to do: later, a few at a time
-//!                                                 └─▶ nothing to do: not at all
-//!   named after that ───────────────────────────────▶ at once: something has happened to it
+//!   reported before the caches are synced ──▶ unsorted ──open──▶ something is missing: at once
+//!                                                            ├─▶ probably nothing to do: later, a few at a time
+//!                                                            └─▶ nothing to do: never
+//!   reported afterwards ───────────────────────────────────────▶ at once, because it has changed
 //! ```
-//! Pure. Holds each object once, so it is bounded by how many the store has. Used by the frame in [`reconcile`](super::reconcile).
+//! Pure. Holds each object once, so the store's size bounds it. Used by [`reconcile`](super::reconcile).
 
 use std::collections::{HashSet, VecDeque};
 
 use super::reconcile::Key;
 
-/// Objects that are sorted in one turn.
+/// The number of objects that are classified in one turn.
 const SORTED_AT_ONCE: usize = 256;
-/// Objects that are looked at in one turn although nothing seems to be missing.
+/// The number of non-urgent objects that are reconciled in one turn.
 const CALM_AT_ONCE: usize = 32;
 
-/// How soon an object is to be looked at to which nothing has happened since its controller began.
+/// How soon to reconcile an object that has not changed since its controller started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Urgency {
-    /// It lacks what somebody waits for, such as the pods that a lost node had.
+    /// The object lacks something that users wait for, such as the pods of a lost node.
     Now,
     Later,
-    /// There is nothing to do for it.
+    /// There is nothing to do for the object.
     Never,
 }
 
 #[derive(Debug, Default)]
 pub struct Backlog {
     is_open: bool,
-    /// Those below that nobody has looked at meanwhile.
+    /// The queued objects that have not been reconciled meanwhile.
     waiting: HashSet<Key>,
     unsorted: VecDeque<Key>,
     calm: VecDeque<Key>,
 }
 
 impl Backlog {
-    /// Something has happened to an object, or it is told of for the first time. Returned if it is to be looked at at once.
+    /// Reports a new or changed object. Returns its key if it must be reconciled at once.
     pub fn named(&mut self, key: Key) -> Option<Key> {
         if self.is_open {
             self.waiting.remove(&key);
@@ -49,12 +50,12 @@ impl Backlog {
         None
     }
 
-    /// All is known: from now on objects are looked at.
+    /// Reports that the caches are synced, so reconciling can start.
     pub fn open(&mut self) {
         self.is_open = true;
     }
 
-    /// Those whose turn it is. None of them is given again, and some turns have none.
+    /// Returns the objects to reconcile in this turn, which may be none. No object is returned twice.
     pub fn turn(&mut self, urgency: impl Fn(&str) -> Urgency) -> Vec<Key> {
         let mut now = Vec::new();
         if !self.is_open {

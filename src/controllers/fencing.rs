@@ -1,7 +1,8 @@
-//! Switches off fencing that a pod has only by default, where it gains nothing: the pod's volumes tie it to one node, or the cluster's default is off now.
+//! Turns off a pod's default fencing where it gains nothing: the pod's volumes tie it to one node, or the cluster's
+//! default is now off.
 //!
-//! This is safe while the pod runs. The control plane stops relying on the fence with the write, and the node lifts it when it hears of that. The
-//! opposite change is not safe, so a stricter default applies to new pods only.
+//! This is safe while the pod runs. The control plane stops relying on the fence with the write, and the node lifts it
+//! when it sees the change. The opposite change is not safe, so a stricter default applies only to new pods.
 
 use std::sync::Arc;
 
@@ -57,7 +58,8 @@ impl DefaultFencing {
         keys.extend(users.map(|pod| Key::from(key_of(&pod.metadata))));
     }
 
-    /// Whether no other node could use one of the pod's volumes. A volume that is made for the pod alone is made again wherever its successor goes.
+    /// Whether one of the pod's volumes is usable on only one node. Ephemeral volumes do not count, because the pod's
+    /// successor gets new ones.
     async fn is_tied(&self, pod: &Pod) -> Result<bool, Status> {
         let (registry, namespace) = (self.writer.registry(), pod.metadata.namespace.as_deref());
         let nodes = self.watches.nodes.informer();

@@ -1,9 +1,10 @@
-//! What a controller knows of one kind: the newest version of each object, by owner and namespace, its own writes included.
+//! A controller's cache of one kind: the newest version of each object, by owner and namespace, including its own
+//! writes.
 //!
-//! Pure. A controller's writes are in the index at once, before the informer shows them, so that no pass works on what
-//! the pass before it has changed: this is what Kubernetes' "expectations" are for. All revisions come from one store,
-//! so an entry is told to be ahead of or behind the informer by comparing numbers. Must never be the source of truth: it
-//! is rebuilt from the informer whenever its controller is.
+//! Pure. A controller's writes enter the index at once, before the informer reports them, so that no pass acts on state
+//! that the previous pass has changed. This replaces Kubernetes' "expectations". All revisions come from one store, so
+//! comparing them shows whether an entry is ahead of or behind the informer. The index is never the source of truth: it
+//! is rebuilt from the informer whenever its controller restarts.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -17,25 +18,26 @@ use super::ownership::{controller_of, key_of, revision_of};
 use super::reconcile::Key;
 use phalanx_objects::InformerEvent;
 
-/// How long a write of ours is believed although the informer does not show it. It shows it in milliseconds, unless it
-/// had to list anew in between and the object was gone by then.
+/// How long an own write is trusted if the informer does not report it. That normally takes milliseconds, unless the
+/// informer had to relist and the object was gone by then.
 const AHEAD_MAX: Duration = Duration::from_secs(5);
-/// The same while the informer has not come as far as that write. It is behind then, and what is forgotten would be made a second time.
+/// The same while the informer has not reached the write's revision. It is lagging then, and a forgotten object would
+/// be created twice.
 const BEHIND_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub struct Index<K> {
     objects: HashMap<Key, Arc<K>>,
-    /// By the uid of the controlling owner.
+    /// By the UID of the controlling owner.
     owned: HashMap<String, HashSet<Key>>,
     /// Without a controlling owner, by namespace.
     orphans: HashMap<String, HashSet<Key>>,
     namespaces: HashMap<String, HashSet<Key>>,
-    /// The newest revision that the informer has shown.
+    /// The newest revision that the informer has reported.
     seen: u64,
-    /// Objects that are here by our own write, not yet shown by the informer.
+    /// The objects from own writes that the informer has not reported yet.
     ahead: HashMap<Key, Instant>,
-    /// Uids that we deleted, not yet shown as deleted by the informer.
+    /// The UIDs of own deletions that the informer has not reported yet.
     removed: HashMap<String, Instant>,
 }
 
@@ -54,7 +56,7 @@ impl<K> Default for Index<K> {
 }
 
 impl<K: Metadata<Ty = ObjectMeta>> Index<K> {
-    /// The informer shows an object. False when we know better already.
+    /// Applies an object from the informer. Returns false if the index already has this or a newer version.
     pub fn applied(&mut self, object: &Arc<K>) -> bool {
         let meta = object.metadata();
         let revision = revision_of(meta);
@@ -77,7 +79,7 @@ impl<K: Metadata<Ty = ObjectMeta>> Index<K> {
         true
     }
 
-    /// The informer shows that an object is gone.
+    /// Applies a deletion from the informer.
     pub fn deleted(&mut self, object: &K) {
         let meta = object.metadata();
         self.seen = self.seen.max(revision_of(meta));
@@ -85,7 +87,7 @@ impl<K: Metadata<Ty = ObjectMeta>> Index<K> {
         self.take_out(meta);
     }
 
-    /// Takes in what the informer shows. Gives the object that changed or is gone, if that is news.
+    /// Applies an informer event. Returns the changed or deleted object, unless the event is stale.
     pub fn shown<'a>(&mut self, event: &'a InformerEvent<K>) -> Option<&'a Arc<K>> {
         match event {
             InformerEvent::Applied { new, .. } => self.applied(new).then_some(new),
@@ -97,8 +99,8 @@ impl<K: Metadata<Ty = ObjectMeta>> Index<K> {
         }
     }
 
-    /// Takes in what the informer shows of the objects that a controller looks after, and adds the key of that one. True when it has shown all that
-    /// there was.
+    /// Applies an informer event for the controller's primary kind, and adds the object's key to `keys`. Returns true
+    /// when the initial list is complete.
     pub fn follow(&mut self, event: &InformerEvent<K>, keys: &mut Vec<Key>) -> bool {
         let object = match event {
             InformerEvent::Applied { new, .. } => {
@@ -115,13 +117,13 @@ impl<K: Metadata<Ty = ObjectMeta>> Index<K> {
         false
     }
 
-    /// We wrote an object, and this is what the store made of it.
+    /// Records the result of an own write.
     pub fn wrote(&mut self, object: Arc<K>, now: Instant) {
         let revision = revision_of(object.metadata());
         let key: Key = key_of(object.metadata()).into();
         match self.objects.get(&key) {
             Some(known) if revision_of(known.metadata()) >= revision => return,
-            // The informer has passed this revision and does not hold it: it came and went.
+            // The informer has passed this revision and does not have the object, so it has been deleted since.
             None if revision <= self.seen => return,
             _ => {}
         }
@@ -129,14 +131,14 @@ impl<K: Metadata<Ty = ObjectMeta>> Index<K> {
         self.insert(key, object);
     }
 
-    /// We deleted an object, and it is gone.
+    /// Records an own deletion that removed the object.
     pub fn removed(&mut self, meta: &ObjectMeta, now: Instant) {
         if self.take_out(meta) {
             self.removed.insert(meta.uid.clone().unwrap_or_default(), now + AHEAD_MAX);
         }
     }
 
-    /// Gives up on writes of ours that the informer should long have shown.
+    /// Forgets own writes that the informer should have reported long ago.
     pub fn expire(&mut self, now: Instant) {
         self.removed.retain(|_, until| *until > now);
         let is_stale = |key: &Key, until: Instant| {
@@ -153,7 +155,7 @@ impl<K: Metadata<Ty = ObjectMeta>> Index<K> {
         }
     }
 
-    /// Whether a write of ours is not yet shown by the informer.
+    /// Whether the informer has yet to report an own write.
     pub fn is_ahead(&self) -> bool {
         !self.ahead.is_empty() || !self.removed.is_empty()
     }
@@ -204,7 +206,7 @@ impl<K: Metadata<Ty = ObjectMeta>> Index<K> {
         self.objects.insert(key, object);
     }
 
-    /// Removes the object if it is still this one, not another of the same name.
+    /// Removes the object, unless another one with the same name has replaced it.
     fn take_out(&mut self, meta: &ObjectMeta) -> bool {
         let key: Key = key_of(meta).into();
         match self.objects.get(&key) {
@@ -238,7 +240,8 @@ fn drop_from(sets: &mut HashMap<String, HashSet<Key>>, of: &str, key: &Key) {
     }
 }
 
-/// Adds the key of what controls an object, if that is of this kind, or else of those in its namespace that may want it.
+/// Adds the key of an object's controller if that is of `kind`. For an orphan, adds the keys of the objects in its
+/// namespace that may adopt it.
 pub fn concerned<K: Metadata<Ty = ObjectMeta>>(
     all: &Mutex<Index<K>>,
     kind: &str,

@@ -1,4 +1,4 @@
-//! The controllers and the scheduler: what runs on the leader to bring the cluster to what its objects ask for.
+//! The controllers, which run on the leader together with the scheduler and drive the cluster toward its desired state.
 //!
 //! ```text
 //!   control (leader only)
@@ -9,13 +9,22 @@
 //!       └── ...               `phalanx tree` shows them all
 //! ```
 //!
-//! Each folder has a pure `core` that decides and a reconciler that carries out; [`reconcile`] is the frame they share. A new controller is a
-//! folder with a type that implements [`reconcile::Reconciler`], named in this file: its `mod`, and its line in `CONTROLLERS`.
+//! Each controller has a pure `core` that decides, and a reconciler that carries out the decision. [`reconcile`] is the
+//! framework that runs them. To add a controller, implement [`reconcile::Reconciler`] in a new module and add it to
+//! `CONTROLLERS`.
 //!
-//! All share what is watched ([`watches`]), what each knows of a kind with its own writes ([`index`]), who owns what ([`ownership`]), and how they
-//! write (`edge`). Workloads also share what they do with their pods (`members`), the templates that they had ([`revisions`]), and the pauses
-//! between pods that end (`pauses`). What a controller looks at first when it begins is in `backlog`, who was refused and may have room now in
-//! `room`, what Prometheus is told of a controller's work in `passes`, and what the scheduler has read and written for it in `scheduling`.
+//! | shared module | provides |
+//! |---|---|
+//! | [`watches`] | one informer per kind |
+//! | [`index`] | a controller's cache, including its own writes |
+//! | [`ownership`] | controller references and selectors |
+//! | `writer` | API writes and events |
+//! | `members` | adopting, creating and deleting a workload's pods |
+//! | [`revisions`] | the template history of StatefulSets and DaemonSets |
+//! | `pauses` | the backoff for replacing finished pods |
+//! | `backlog` | the order of work after a start |
+//! | `quota_wakeup` | early retries when a quota has capacity again |
+//! | `workqueue_metrics` | Prometheus metrics |
 #![forbid(unsafe_code)]
 
 pub mod autoscaler;
@@ -76,33 +85,33 @@ use phalanx_objects::{Recorder, Registry};
 use phalanx_scheduler::actor::{SchedulerDeps, scheduler_child};
 pub use phalanx_scheduler::profiles::{Offer, Profile};
 
-/// Restarts of kind actors that `controllers` allows: each makes its controller start from the informers.
+/// How many restarts of kind actors `controllers` allows per period. Each rebuilds a controller from the informers.
 const INTENSITY: u32 = 10;
 const INTENSITY_PERIOD: Duration = Duration::from_secs(10);
 
-/// What the leader's actors need.
+/// The dependencies of the leader's actors.
 #[derive(Clone)]
 pub struct ControlDeps {
     pub registry: Registry,
     pub recorder: Recorder,
-    /// Where watches run: the runtime of the store, not an actor's thread.
+    /// The runtime for watches: that of the store, not an actor's thread.
     pub runtime: Handle,
-    /// Where the servers that hold their lease answer HTTPS.
+    /// The HTTPS addresses of the servers that hold their lease.
     pub servers: watch::Receiver<BTreeSet<SocketAddr>>,
-    /// The certificates by which pods know the API, PEM; empty where there are none.
+    /// The CA certificates with which pods verify the API server, as PEM; empty if there are none.
     pub root: watch::Receiver<Arc<str>>,
-    /// What nodes measure.
+    /// Queries the resource usage of nodes.
     pub meter: autoscaler::Meter,
-    /// Metrics that API servers of others have.
+    /// Queries custom and external metrics.
     pub adapters: autoscaler::Adapters,
-    /// Schedulers of the program around the cluster.
+    /// The scheduler profiles of the embedding program.
     pub profiles: Vec<Profile>,
     /// For tests: called with the key before each pass of an object.
     pub fault: Option<Fault>,
 }
 
-/// Every controller: by what name its writes and events are known, and how it begins. A new one is a line here. They hear of what there is in this
-/// order, so who replaces lost pods comes first.
+/// Every controller, with the name of its writes and events, and its constructor. Controllers receive the initial lists
+/// in this order, so those that replace lost pods come first.
 const CONTROLLERS: &[fn(&Scope) -> ChildSpec] = &[
     |scope| scope.controller("replicaset-controller", replicaset::ReplicaSets::new),
     |scope| scope.controller("node-controller", nodes::Nodes::new),
@@ -168,14 +177,14 @@ const CONTROLLERS: &[fn(&Scope) -> ChildSpec] = &[
     |scope| scope.controller("validatingadmissionpolicy-status-controller", policies::PolicyTypes::new),
 ];
 
-/// What controllers begin from.
+/// The shared inputs of the controllers.
 struct Scope {
     deps: ControlDeps,
     watches: Watches,
 }
 
 impl Scope {
-    /// A kind actor that is known as `component` and made by `make`, again for each of its incarnations.
+    /// A kind actor whose writes are attributed to `component`. `make` runs again after each restart.
     fn controller<R: Reconciler>(
         &self,
         component: &'static str,
@@ -188,8 +197,8 @@ impl Scope {
     }
 }
 
-/// The scheduler and the controllers, for the `control` supervisor of one term of leadership, together with their watches.
-/// All of it ends when these children are stopped and dropped.
+/// The scheduler and the controllers, as children of one term's `control` supervisor, and their watches. Everything
+/// stops when these children are stopped and dropped.
 pub fn control_children(deps: &ControlDeps) -> (Vec<ChildSpec>, Watches) {
     let watches = Watches::start(&deps.registry, &deps.runtime);
     let (pods, nodes, claims) = (watches.pods.clone(), watches.nodes.clone(), watches.claims.clone());

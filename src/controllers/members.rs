@@ -1,7 +1,7 @@
-//! The pods of one kind of workload: what its controller knows of them, and how it claims, makes and deletes them.
+//! The pods of one kind of workload: its controller's cache of them, and how it adopts, creates and deletes them.
 //!
-//! What was written is known at once, so that no pass works on what the pass before it has changed. Must never decide which pods to make or
-//! delete: that is for the workload's core. Used by the reconcilers of workloads.
+//! Writes enter the cache at once, so that no pass acts on state that the previous pass has changed. The workload's
+//! core decides which pods to create or delete; this module only carries that out.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,15 +22,15 @@ use phalanx_api::Status;
 use phalanx_failover::surge::is_unscheduled_extra;
 use phalanx_objects::{ApiObject, DeleteOptions, Deleted, EventType, InformerEvent};
 
-/// When a workload is looked at again whose writes the informer has not shown: nothing is lost when it never does.
+/// When to reconcile a workload again whose writes the informer has not reported, in case it never does.
 pub const AHEAD_CHECK: Duration = Duration::from_secs(6);
 
-/// See the module.
+/// The cache and the writer of one workload kind's pods.
 pub struct Members {
     writer: Writer,
     /// The kind that owns them, such as `ReplicaSet`.
     owner: &'static str,
-    /// Those of owners of this kind, and those that no controller owns. A cluster has a million pods and several kinds of workloads.
+    /// Only the pods of this kind of owner, and orphans: a cluster may have a million pods and several workload kinds.
     pods: Mutex<Index<Pod>>,
 }
 
@@ -39,9 +39,9 @@ impl Members {
         Members { writer, owner, pods: Mutex::default() }
     }
 
-    /// Takes in what the informer shows. `look` is told of each pod whose owner may have something to do: as it is, and as it was where it
-    /// had other owners.
-    pub fn shown(&self, event: &InformerEvent<Pod>, mut look: impl FnMut(&Pod)) {
+    /// Applies an informer event. Calls `affected` with each pod whose owner may need reconciling: its new state, and
+    /// its old one if its owners changed.
+    pub fn shown(&self, event: &InformerEvent<Pod>, mut affected: impl FnMut(&Pod)) {
         match event {
             InformerEvent::Applied { new, old } => {
                 let mut pods = self.pods.lock();
@@ -51,22 +51,22 @@ impl Members {
                     pods.deleted(new);
                 }
                 drop(pods);
-                look(new);
+                affected(new);
                 if let Some(old) =
                     old.as_ref().filter(|old| old.metadata.owner_references != new.metadata.owner_references)
                 {
-                    look(old);
+                    affected(old);
                 }
             }
             InformerEvent::Deleted(old) => {
                 self.pods.lock().deleted(old);
-                look(old);
+                affected(old);
             }
             InformerEvent::Resynced => {}
         }
     }
 
-    /// The pods that `owner` controls, and those of its namespace that nobody does.
+    /// The pods that `owner` controls, and the orphans of its namespace.
     pub fn candidates(&self, owner: &ObjectMeta) -> Vec<Arc<Pod>> {
         let mut pods = self.pods.lock();
         pods.expire(Instant::now());
@@ -80,7 +80,7 @@ impl Members {
         self.pods.lock().get(key).cloned()
     }
 
-    /// A write has found no such pod.
+    /// Removes a pod that a write has found to be gone.
     pub fn forget(&self, pod: &ObjectMeta) {
         self.pods.lock().removed(pod, Instant::now());
     }
@@ -89,19 +89,19 @@ impl Members {
         self.pods.lock().owned_by(owner.uid.as_deref().unwrap_or_default())
     }
 
-    /// How soon to look at an owner that wants so many: users wait for those that it lacks.
+    /// How urgently to reconcile an owner with `wanted` replicas. Missing pods are urgent.
     pub fn urgency(&self, owner: &ObjectMeta, wanted: Option<i32>) -> Urgency {
         let active = self.owned_by(owner).iter().filter(|pod| is_active(pod) && !is_displaced(pod)).count();
         let is_short = usize::try_from(wanted.unwrap_or(1)).is_ok_and(|wanted| active < wanted);
         if is_short { Urgency::Now } else { Urgency::Later }
     }
 
-    /// Whether a write is not yet shown by the informer.
+    /// Whether the informer has yet to report an own write.
     pub fn is_ahead(&self) -> bool {
         self.pods.lock().is_ahead()
     }
 
-    /// Makes `owner` the controller of some pods, and lets go of others.
+    /// Makes `owner` the controller of the `adopt` pods, and releases the `release` pods.
     pub async fn claim<O: ApiObject>(&self, owner: &O, adopt: &[Arc<Pod>], release: &[Arc<Pod>]) -> Result<(), Status> {
         if !adopt.is_empty() {
             self.writer.still_exists(owner).await?;
@@ -115,12 +115,12 @@ impl Members {
         Ok(())
     }
 
-    /// A pod as it was just written.
+    /// Caches a pod that was just written.
     pub fn keep(&self, pod: Pod) {
         self.pods.lock().wrote(Arc::new(pod), Instant::now());
     }
 
-    /// Makes one pod, and gives its name.
+    /// Creates a pod, and returns its name.
     pub async fn create(&self, pod: &Pod) -> Result<String, Status> {
         let created = self.writer.create(pod.metadata.namespace.as_deref(), pod).await?;
         let name = created.metadata.name.clone().unwrap_or_default();
@@ -149,7 +149,8 @@ impl Members {
         Ok(true)
     }
 
-    /// Creates in batches that double, so that a refusal costs one batch and not hundreds of tries. Tells users.
+    /// Creates pods in batches that double in size, so that a rejection costs one batch and not hundreds of attempts.
+    /// Records events.
     pub async fn create_all<O: ApiObject>(&self, owner: &O, pods: &[&Pod]) -> Option<Failure> {
         let mut failure = None;
         let mut left = pods;
@@ -176,7 +177,7 @@ impl Members {
         failure
     }
 
-    /// Deletes all these side by side. Tells users.
+    /// Deletes pods concurrently, and records events. An unscheduled extra pod is deleted only if it is unchanged.
     pub async fn delete_all<O: ApiObject>(&self, owner: &O, pods: &[Arc<Pod>]) -> Option<Failure> {
         let precondition = |pod: &Pod| pod.metadata.resource_version.clone().filter(|_| is_unscheduled_extra(pod));
         let deleted = join_all(pods.iter().map(|pod| self.delete_if(pod, precondition(pod)))).await;

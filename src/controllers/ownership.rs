@@ -1,4 +1,4 @@
-//! Who owns what: controller references, label selectors, and which objects a controller claims.
+//! Ownership: controller references, label selectors, and which objects a controller adopts or releases.
 //!
 //! Pure. The rules are those of Kubernetes' controller reference manager. Called by all controllers.
 
@@ -52,31 +52,31 @@ pub fn selects(selector: &LabelSelector, labels: Option<&Labels>) -> bool {
         })
 }
 
-/// Whether a selector says nothing. To some kinds that means everything.
+/// Whether a selector is empty. For some kinds that means everything.
 pub fn is_empty(selector: &LabelSelector) -> bool {
     selector.match_labels.as_ref().is_none_or(BTreeMap::is_empty)
         && selector.match_expressions.as_ref().is_none_or(Vec::is_empty)
 }
 
-/// What a controller does about one object of the kind it makes.
+/// A controller's relation to one object of the kind that it creates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Claim {
     /// Owned and selected.
     Own,
-    /// Selected, and nobody's: take it.
+    /// Selected and without a controller: adopt it.
     Adopt,
-    /// Owned, but no longer selected: let it go.
+    /// Owned, but no longer selected: release it.
     Release,
     Ignore,
 }
 
-/// Decides for `object` in view of the controller `owner`. Neither side takes or gives when it is being deleted.
+/// Decides how the controller `owner` treats `object`. Nothing is adopted or released while either is being deleted.
 pub fn claim(owner: &ObjectMeta, selector: &LabelSelector, object: &ObjectMeta) -> Claim {
     let owner_uid = owner.uid.as_deref().unwrap_or_default();
     let selected = selects(selector, object.labels.as_ref());
     match controller_of(object) {
         Some(controller) if controller.uid != owner_uid => Claim::Ignore,
-        // Who let go all that it makes would make it again without end.
+        // With an empty selector, the controller would otherwise release and recreate its objects forever.
         Some(_) if selected || is_empty(selector) => Claim::Own,
         Some(_) if owner.deletion_timestamp.is_some() => Claim::Ignore,
         Some(_) => Claim::Release,
@@ -86,16 +86,16 @@ pub fn claim(owner: &ObjectMeta, selector: &LabelSelector, object: &ObjectMeta) 
     }
 }
 
-/// Which pods are a workload's.
+/// A workload's pods, and those to adopt and release.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Claimed {
     pub adopt: Vec<Arc<Pod>>,
     pub release: Vec<Arc<Pod>>,
-    /// All that are its own once `adopt` is done.
+    /// All pods that the workload owns once `adopt` is done.
     pub own: Vec<Arc<Pod>>,
 }
 
-/// Decides for all `candidates`, of which only those that `fits` allows can be the workload's own.
+/// Decides on all `candidates`. Only those that satisfy `fits` can belong to the workload.
 pub fn claimed(
     owner: &ObjectMeta,
     selector: &LabelSelector,
@@ -117,7 +117,7 @@ pub fn claimed(
     claimed
 }
 
-/// `namespace/name`, or `name` for what lives in no namespace: how objects are named in queues and messages.
+/// An object's key in queues and messages: `namespace/name`, or `name` if it is cluster-scoped.
 pub fn key_of(meta: &ObjectMeta) -> String {
     let name = meta.name.as_deref().unwrap_or_default();
     match meta.namespace.as_deref() {

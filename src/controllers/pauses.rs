@@ -1,7 +1,8 @@
-//! The pauses between pods that end though they should run: a node that refuses one would else get the next at once, for ever.
+//! The backoff for replacing pods that finish although they should run. Without it, a node that rejects a pod would get
+//! a new one at once, forever.
 //!
-//! Pure. What ended is deleted, so the store does not know how often that was; a new leader begins with short pauses, as in Kubernetes. Used by
-//! the controllers whose pods have a place of their own: a node, or an ordinal.
+//! Pure. Finished pods are deleted, so the store has no count of them, and a new leader starts with short delays, as in
+//! Kubernetes. Used by the controllers whose pods each have a place: a node, or an ordinal.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use phalanx_actors::Backoff;
 use super::reconcile::Key;
 
 const PAUSES: Backoff = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(60));
-/// A place without such a pod for so long begins anew.
+/// A place's backoff resets after this long without a finished pod.
 const FORGOTTEN_AFTER: SignedDuration = SignedDuration::from_mins(10);
 
 /// By workload and place: how many were replaced, and when the last one was.
@@ -22,7 +23,7 @@ pub struct Pauses {
 }
 
 impl Pauses {
-    /// When the pod that ended in a place may be replaced; `None` is now, and counts.
+    /// When the finished pod in a place may be replaced. `None` means now, and counts as a replacement.
     pub fn replace(&mut self, set: &Key, place: &str, now: Timestamp) -> Option<Timestamp> {
         let (times, last) = self.replaced.entry((Key::clone(set), place.to_owned())).or_insert((0, now));
         if now.duration_since(*last) > FORGOTTEN_AFTER {
@@ -39,7 +40,7 @@ impl Pauses {
         None
     }
 
-    /// The set is gone.
+    /// Forgets a deleted workload.
     pub fn forget(&mut self, set: &Key) {
         self.replaced.retain(|(of, _), _| of != set);
     }

@@ -1,10 +1,11 @@
-//! Tells those who were refused in a namespace that there may be room for them now: a ResourceQuota leaves more, or a LimitRange has changed.
+//! Wakes objects whose writes were rejected when their namespace may have capacity again: a ResourceQuota has more
+//! left, or a LimitRange has changed.
 //!
 //! ```text
-//!   quotas, ranges ──changed──▶ Room ──Listener──▶ objects whose last pass was refused, and no others
+//!   quotas, ranges ──changed──▶ Room ──Listener──▶ only the objects whose last pass was rejected
 //! ```
-//! Must never be needed: who hears nothing tries again all the same, only later. [`quotas`](super::quotas) tells, and the frame in
-//! [`reconcile`](super::reconcile) listens for all controllers.
+//! Only an optimization: without a wakeup, an object retries after its backoff. [`quotas`](super::quotas) sends the
+//! wakeups, and [`reconcile`](super::reconcile) listens for all controllers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,14 +18,15 @@ use tokio::sync::broadcast;
 
 use super::reconcile::Key;
 
-/// Between two tries of one object: a quota changes with each of many pods.
+/// The minimum delay between two retries of one object, because a quota changes with every pod.
 const REST: Duration = Duration::from_millis(250);
-/// Who has to wait longer rests for this part of the time: where many wait for one place, all of them try whenever it is free for a moment.
+/// An object with a longer backoff waits at least this fraction of it, or all waiting objects would retry whenever one
+/// slot is briefly free.
 const REST_PART: u32 = 8;
-/// Namespaces of which a listener has not heard yet. Who misses some tries again: his own may be among them.
+/// The capacity of a listener's queue. A listener that lags retries, since it may have missed its own namespace.
 const NEWS_MAX: usize = 256;
 
-/// The namespaces in which there may be room for more.
+/// Announces the namespaces that may have capacity again.
 #[derive(Clone)]
 pub struct Room(broadcast::Sender<Key>);
 
@@ -35,13 +37,13 @@ impl Default for Room {
 }
 
 impl Room {
-    /// There may be room in this namespace.
+    /// Announces that this namespace may have capacity.
     pub fn open(&self, namespace: &str) {
-        // Mostly nobody listens.
+        // Usually there is no listener.
         let _ = self.0.send(namespace.into());
     }
 
-    /// Takes in what becomes of something that refuses objects of its namespace. `leaves_more` is told what it was and what it is.
+    /// Handles an event of a quota or limit range. `leaves_more` compares its old and new state.
     pub fn changed<K: ApiObject>(&self, event: &InformerEvent<K>, leaves_more: fn(&K, &K) -> bool) {
         let limit = match event {
             InformerEvent::Applied { new, old } if old.as_ref().is_none_or(|old| leaves_more(old, new)) => new,
@@ -51,7 +53,7 @@ impl Room {
         self.open(limit.metadata().namespace.as_deref().unwrap_or_default());
     }
 
-    /// Hears from now on what concerns the object.
+    /// Subscribes to the wakeups for an object.
     pub fn listen(&self, key: &Key) -> Listener {
         Listener { key: Key::clone(key), news: self.0.subscribe() }
     }
@@ -64,9 +66,9 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Ends when there may be room for the object.
+    /// Resolves when there may be capacity for the object.
     pub async fn opened(&mut self) {
-        // Some controllers look after whole namespaces, by their names.
+        // The key of some controllers is a namespace's name.
         let own = self.key.split_once('/').map_or(&*self.key, |(namespace, _)| namespace);
         loop {
             match self.news.recv().await {
@@ -76,7 +78,7 @@ impl Listener {
         }
     }
 
-    /// Ends after `delay`, or as soon as there may be room, though not at once.
+    /// Resolves after `delay`, or earlier, after a minimum wait, when there may be capacity.
     pub async fn wait(mut self, delay: Duration) {
         let rest = delay.min(REST.max(delay / REST_PART));
         tokio::time::sleep(rest).await;
@@ -85,13 +87,13 @@ impl Listener {
     }
 }
 
-/// Whether a quota has room for more of something than it had.
+/// Whether a quota has more left of some resource than before.
 pub fn leaves_more(old: &ResourceQuota, new: &ResourceQuota) -> bool {
     let now = left(new);
     left(old).iter().any(|(name, before)| now.get(name).is_none_or(|now| *now > Quantity::ZERO.max(*before)))
 }
 
-/// What is left of all that a quota limits: less than nothing where it was lowered below what is used.
+/// The remainder of each resource of a quota; negative if the limit was lowered below the usage.
 fn left(quota: &ResourceQuota) -> BTreeMap<&str, Quantity> {
     let used = quota.status.as_ref().and_then(|status| status.used.as_ref());
     let hard = quota.spec.iter().flat_map(|spec| spec.hard.iter().flatten());

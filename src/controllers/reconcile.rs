@@ -1,4 +1,4 @@
-//! The frame that every controller runs in: one kind actor, and below it one supervised actor for each object.
+//! The framework that runs every controller: one kind actor, and below it one supervised actor per object.
 //!
 //! ```text
 //!   informers --feeds--> KindActor --Reconcile--> ObjectActor(default/web) --reconcile--> store
@@ -6,10 +6,11 @@
 //!                           +--- objects (dynamic) ---+  object gone: Gone(key), and its actor is ended
 //! ```
 //!
-//! Level-triggered: an event only says which object to look at; what is to be done is decided on what the informers show
-//! at that moment. While an object is being reconciled further events fold into one more pass. A kind actor that is
-//! restarted makes a new [`Reconciler`] and starts from the informers, never from what the old one knew. When it starts, objects that lack
-//! something come first, and those to which nothing has happened a few at a time: a new leader has thousands of them, and one thread.
+//! Level-triggered: an event only names an object to reconcile, and the pass decides from the informers' state at that
+//! moment. Events that arrive during a pass are coalesced into one more pass. A restarted kind actor creates a new
+//! [`Reconciler`] and starts from the informers, never from the old one's state. At the start, objects that lack
+//! something are reconciled first and unchanged ones a few at a time, because a new leader has thousands of them and
+//! one thread.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -30,13 +31,13 @@ pub use super::backlog::Urgency;
 use super::quota_wakeup::{Listener, Room};
 use super::workqueue_metrics::{Passes, Waiting};
 
-/// Waits after failed passes in a row. An event ends the wait, and so does [`Room`] for who was refused.
+/// The backoff after consecutive failed passes. An event ends the wait, and so does [`Room`] after a rejection.
 const RETRY: Backoff = Backoff::doubling(Duration::from_millis(5), Duration::from_secs(30));
-/// Who asks for the next pass at once gets it after this: he may do so for ever.
+/// The minimum requeue delay, so that a controller that always requeues at once cannot spin.
 const SOONEST: Duration = Duration::from_millis(5);
-/// Who waits for a time looks at the clock this often: timers do not notice that it was set, or that the machine slept.
+/// The maximum requeue delay, because timers do not notice a clock change or a suspend.
 const LATEST: Duration = Duration::from_secs(300);
-/// Between two turns of objects to which nothing has happened: whatever else is to be done comes first.
+/// The pause between two batches of unchanged objects, which lets other work go first.
 const REST: Duration = Duration::from_millis(1);
 /// Restarts of one object's actor after a panic.
 const RESTART_BACKOFF: Backoff = Backoff {
@@ -47,50 +48,50 @@ const RESTART_BACKOFF: Backoff = Backoff {
     reset_after: Duration::from_secs(60),
     jitter: 0.1,
 };
-/// Messages to an object's actor all mean "look again", so a full mailbox loses nothing.
+/// All messages to an object's actor mean "reconcile again", so a full mailbox loses nothing.
 const OBJECT_MAILBOX: usize = 2;
-/// How long a pass that is under way may take to end when leadership is lost.
+/// How long a running pass may take to finish when leadership is lost.
 const STOP_WITHIN: Duration = Duration::from_millis(500);
 
 /// `namespace/name`, or `name`.
 pub type Key = Arc<str>;
 
-/// A stream of objects to look at. Whoever makes it brings its indices up to date before it names a key.
+/// A stream of keys to reconcile. A feed updates its controller's indexes before it yields a key.
 pub type Feed = LocalBoxStream<'static, Vec<Key>>;
 
-/// Ends when a controller knows all that there is.
+/// Resolves when a controller's caches are synced.
 pub type Ready = LocalBoxFuture<'static, ()>;
 
 /// Called with the key before each pass; a test makes it panic.
 pub type Fault = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// What a controller does for one object.
+/// A controller: reconciles the objects of one kind.
 pub trait Reconciler: Send + Sync + 'static {
     /// The name of the kind's actor, such as `deployments`.
     const NAME: &'static str;
 
-    /// Begins to watch. Each feed starts with every object there is. Must not fail: a feed that ends restarts the kind.
+    /// Starts watching. Each feed begins with all existing objects. A feed that ends restarts the kind actor.
     fn feeds(self: &Arc<Self>) -> Vec<Feed>;
 
     /// Whether the object exists, as far as the informers know.
     fn exists(&self, key: &str) -> bool;
 
-    /// Ends when the feeds have told everything there is, and no object is looked at before. Asked after [`Reconciler::feeds`]. Without it each
-    /// object is looked at as soon as it is named.
+    /// Resolves when the feeds have delivered their initial lists; no object is reconciled before. Called after
+    /// [`Reconciler::feeds`]. With `None`, each object is reconciled as soon as a feed yields it.
     fn ready(&self) -> Option<Ready> {
         None
     }
 
-    /// How soon an object is to be looked at that was there before this began. Asked when it is ready.
+    /// How soon to reconcile an object that existed before the controller started. Called once it is ready.
     fn urgency(&self, _key: &str) -> Urgency {
         Urgency::Later
     }
 
-    /// Brings one object closer to what it asks for.
+    /// Runs one pass, which moves an object toward its desired state.
     fn reconcile(self: Arc<Self>, key: Key) -> impl Future<Output = Result<Next, ReconcileError>> + 'static;
 }
 
-/// A controller whose type is forgotten: the frame is compiled once, and not for each of them.
+/// A type-erased [`Reconciler`], so that the actors need not be generic.
 trait Controller: Send + Sync {
     fn name(&self) -> &'static str;
     fn watch(self: Arc<Self>) -> Vec<Feed>;
@@ -126,55 +127,55 @@ impl<R: Reconciler> Controller for R {
     }
 }
 
-/// When to look again without an event.
+/// When to reconcile again without an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Not before something happens.
+    /// Not before the next event.
     Settled,
     After(Duration),
-    /// The object does not exist: its actor may end.
+    /// The object does not exist, so its actor can stop.
     Gone,
 }
 
-/// A pass that could not be finished; it is tried again where that may help.
+/// Why a pass failed. It is retried where that may help.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReconcileError {
-    /// Somebody else wrote first; the next pass sees what.
+    /// Another writer came first; the next pass sees its change.
     #[error("{0}")]
     Conflict(String),
-    /// Nothing can be made there any more. For an object that lies there itself nothing is left to do before something happens; what is of the whole
-    /// cluster may have more to do in other namespaces, and is tried again.
+    /// The namespace is terminating and accepts no new objects. An object in that namespace is not retried before its
+    /// next event. A cluster-scoped one is, since it may have work in other namespaces.
     #[error("the namespace is being deleted")]
     NamespaceGoing,
-    /// Something may not be made there as things are, mostly for a quota.
+    /// A creation was forbidden, usually by a quota.
     #[error("{0}")]
     Refused(String),
     #[error("{0}")]
     Failed(String),
 }
 
-/// A kind actor as a child of `controllers`. `make` is run for each of its incarnations.
+/// A kind actor as a child of `controllers`. `make` runs again after each restart.
 pub fn kind_child<R: Reconciler>(make: impl Fn() -> R + Send + Sync + 'static, fault: Option<Fault>) -> ChildSpec {
     counted_child(make, fault, &Metrics::default())
 }
 
-/// The same, with its work counted in `figures`.
+/// Like [`kind_child`], and records the controller's work in metrics.
 pub fn counted_child<R: Reconciler>(
     make: impl Fn() -> R + Send + Sync + 'static,
     fault: Option<Fault>,
-    figures: &Metrics,
+    collector: &Metrics,
 ) -> ChildSpec {
-    listening_child(make, fault, figures, &Room::default())
+    listening_child(make, fault, collector, &Room::default())
 }
 
-/// The same. Objects that were refused hear of `room`.
+/// Like [`counted_child`], and `room` wakes objects whose writes were rejected.
 pub(crate) fn listening_child<R: Reconciler>(
     make: impl Fn() -> R + Send + Sync + 'static,
     fault: Option<Fault>,
-    figures: &Metrics,
+    collector: &Metrics,
     room: &Room,
 ) -> ChildSpec {
-    let (passes, room) = (Passes::of(figures, R::NAME), room.clone());
+    let (passes, room) = (Passes::of(collector, R::NAME), room.clone());
     ChildSpec::actor(R::NAME, move || KindActor {
         controller: Arc::new(make()),
         passes: Arc::clone(&passes),
@@ -195,9 +196,9 @@ pub struct KindActor {
     room: Room,
     fault: Option<Fault>,
     objects: Option<SupervisorRef>,
-    /// Objects that were there when it began.
+    /// The objects that existed when the actor started.
     backlog: Backlog,
-    /// Objects whose actor is being ended, and whether they are wanted again.
+    /// The objects whose actor is being stopped, and whether they need a new one.
     leaving: HashMap<Key, bool>,
 }
 
@@ -215,7 +216,7 @@ impl Actor for KindActor {
     }
 }
 
-/// Takes one batch of keys after the other from a feed.
+/// Reads batches of keys from a feed, one after the other.
 fn pump(feed: Feed, ctx: &mut Ctx<KindActor>) {
     ctx.pipe(feed.into_future(), |kind, (keys, feed), ctx| match keys {
         Some(keys) => {
@@ -231,13 +232,13 @@ fn pump(feed: Feed, ctx: &mut Ctx<KindActor>) {
 }
 
 impl KindActor {
-    /// All is known.
+    /// Starts reconciling, once the caches are synced.
     fn begin(&mut self, ctx: &mut Ctx<Self>) {
         self.backlog.open();
         self.catch_up(ctx);
     }
 
-    /// Has those looked at that were there before, one turn after the other.
+    /// Reconciles the backlog, one batch at a time.
     fn catch_up(&mut self, ctx: &mut Ctx<Self>) {
         let controller = Arc::clone(&self.controller);
         for key in self.backlog.turn(|key| controller.weigh(key)) {
@@ -248,7 +249,7 @@ impl KindActor {
         }
     }
 
-    /// Has the object looked at, now or as soon as the pass under way is over.
+    /// Reconciles an object now, or as soon as its running pass has finished.
     fn wake(&mut self, key: Key, ctx: &mut Ctx<Self>) {
         if let Some(again) = self.leaving.get_mut(&key) {
             *again = true;
@@ -289,7 +290,7 @@ impl KindActor {
         .mailbox(OBJECT_MAILBOX)
         .shutdown(Shutdown::Timeout(STOP_WITHIN));
         ctx.pipe(async move { objects.start_child(spec).await }, |kind, started, ctx| match started {
-            // One that is there, or is waiting for its restart, looks at the object when it starts.
+            // An actor that exists or is about to restart reconciles the object when it starts.
             Ok(_) | Err(ChildError::AlreadyStarted | ChildError::AlreadyPresent | ChildError::Restarting) => {}
             Err(ChildError::StartFailed(exit)) => {
                 tracing::warn!(controller = kind.controller.name(), %exit, "an object's actor failed to start");
@@ -299,7 +300,7 @@ impl KindActor {
     }
 }
 
-/// The object does not exist any more, said its actor.
+/// An object's actor reports that the object no longer exists.
 struct Gone(Key);
 
 impl Message for Gone {
@@ -326,7 +327,7 @@ impl Handler<Gone> for KindActor {
     }
 }
 
-/// Looks after one object.
+/// Reconciles one object.
 pub struct ObjectActor {
     key: Key,
     controller: Arc<dyn Controller>,
@@ -335,13 +336,13 @@ pub struct ObjectActor {
     fault: Option<Fault>,
     kind: Ref<KindActor>,
     running: bool,
-    /// Something happened while a pass was under way.
+    /// An event arrived during the running pass.
     again: Option<Waiting>,
     failures: u32,
     timer: Option<TimerRef>,
 }
 
-/// Look at the object. It has waited for that, unless this comes from a timer.
+/// Requests a pass. Carries the queue-time metric, unless it comes from a timer.
 struct Reconcile(Option<Waiting>);
 
 impl Message for Reconcile {
@@ -350,7 +351,7 @@ impl Message for Reconcile {
 
 impl Actor for ObjectActor {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
-        // Through the timer, so that a panic in the first pass is the exit of an actor that was up.
+        // Through a timer, so that a panic in the first pass is a crash of a running actor and not a failed start.
         self.timer = Some(ctx.send_after(Duration::ZERO, Reconcile(None)));
         Ok(())
     }
@@ -358,7 +359,7 @@ impl Actor for ObjectActor {
 
 impl Handler<Reconcile> for ObjectActor {
     fn handle(&mut self, Reconcile(waiting): Reconcile, ctx: &mut Ctx<Self>) -> Reply<()> {
-        // One that waits already has waited longer.
+        // Keep the earlier request, which has waited longer.
         let waiting = self.again.take().or(waiting).unwrap_or_else(|| self.passes.wait());
         if self.running {
             self.again = Some(waiting);
@@ -379,7 +380,8 @@ impl ObjectActor {
         if let Some(fault) = &self.fault {
             fault(&self.key);
         }
-        // Room that comes while this pass is being refused counts. After a first refusal the next pass comes at once.
+        // Subscribe first, so that a wakeup during this pass counts. After the first rejection, the retry comes at once
+        // anyway.
         let listener = (self.failures > 0).then(|| self.room.listen(&self.key));
         let pass = Arc::clone(&self.controller).pass(Arc::clone(&self.key));
         ctx.pipe(pass, move |object, result, ctx| object.done(began, listener, result, ctx));
@@ -411,7 +413,7 @@ impl ObjectActor {
                     }
                     Next::Gone => {
                         if self.kind.tell(Gone(Arc::clone(&self.key))).is_err() {
-                            // The kind is busy: asked again in a moment.
+                            // The kind actor is busy, so retry shortly.
                             self.timer = Some(ctx.send_after(RETRY.initial, Reconcile(None)));
                         }
                     }
@@ -421,9 +423,9 @@ impl ObjectActor {
                 let delay = RETRY.delay(self.failures, 0.0);
                 self.failures = self.failures.saturating_add(1);
                 if matches!(error, ReconcileError::Failed(_) | ReconcileError::Refused(_)) {
-                    tracing::warn!(controller = self.controller.name(), key = &*self.key, %error, ?delay, "a pass failed; trying again");
+                    tracing::warn!(controller = self.controller.name(), key = &*self.key, %error, ?delay, "reconciliation failed; retrying");
                 } else {
-                    tracing::debug!(controller = self.controller.name(), key = &*self.key, %error, "looking again");
+                    tracing::debug!(controller = self.controller.name(), key = &*self.key, %error, "reconciling again");
                 }
                 self.timer = Some(match listener.filter(|_| matches!(error, ReconcileError::Refused(_))) {
                     Some(listener) => ctx.pipe(listener.wait(delay), |object, (), ctx| {
@@ -436,12 +438,12 @@ impl ObjectActor {
     }
 }
 
-/// The object's actor, by the path of its kind's actor.
+/// The path of an object's actor, given the path of its kind actor.
 pub fn object_path(kind_path: &str, key: &str) -> String {
     format!("{kind_path}/objects/{}", id_of(key))
 }
 
-/// A name of the tree: no object's name has an underscore, so none collide.
+/// An actor name for a key. Object names contain no underscore, so there are no collisions.
 fn id_of(key: &str) -> String {
     key.replace('/', "_")
 }

@@ -1,5 +1,5 @@
-//! The scheduler and all controllers together, over a real registry and a real store of one server. Only the nodes are
-//! played by the test: a bound pod becomes Ready at once, a terminating one is gone at once.
+//! The scheduler and all controllers together, on a real registry and a single-server store. Only the nodes are
+//! simulated: a bound pod becomes Ready at once, and a terminating one is removed at once.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -40,7 +40,7 @@ mod workloads;
 
 const WITHIN: Duration = Duration::from_secs(30);
 
-/// For the tests of controllers, also in their own files.
+/// The test cluster, also used by the tests in other modules.
 pub(crate) struct Cluster {
     pub(crate) registry: Registry,
     store: ReplicatedStore,
@@ -97,7 +97,7 @@ impl Cluster {
         Cluster { registry, store, system, control, watches, servers, kubelet, _dir: dir }
     }
 
-    /// Begins all controllers anew, as the next leader does. They follow the cluster for as long as what this gives is there.
+    /// Starts all controllers again, as a new leader does. They run for as long as the returned watches live.
     async fn next_term(&self) -> Watches {
         let deps = ControlDeps {
             registry: self.registry.clone(),
@@ -146,7 +146,7 @@ impl Cluster {
         self.registry.api::<K>().delete(Some("default"), name, &options).await.unwrap();
     }
 
-    /// Waits until the objects of a kind satisfy `holds`, looking again with every write to the store.
+    /// Waits until the objects of a kind satisfy `holds`, checking after every write to the store.
     pub(crate) async fn until<K: ApiObject>(&self, what: &str, mut holds: impl FnMut(&[K]) -> bool) -> Vec<K> {
         let mut watch = self.store.watch("/registry/".to_owned(), String::new(), 0).unwrap();
         let deadline = Instant::now() + WITHIN;
@@ -159,7 +159,7 @@ impl Cluster {
                 let names: Vec<Value> = all.iter().map(|object| serde_json::to_value(object).unwrap()).collect();
                 panic!("never: {what}; there is {}", serde_json::to_string_pretty(&names).unwrap());
             }
-            // A write in between shows up here; the limit is for conditions that time alone changes.
+            // A write in between ends this wait; the timeout is for conditions that depend only on time.
             let _ = tokio::time::timeout(Duration::from_millis(200), watch.next()).await;
         }
     }
@@ -203,7 +203,7 @@ impl Cluster {
     }
 }
 
-/// Plays all nodes: runs what is bound to them, and ends what is to end.
+/// Simulates all nodes: runs bound pods, and removes terminating ones.
 async fn kubelet(registry: Registry) {
     let (_informer, events) = Informer::<Pod>::start(&registry, InformerOptions::default());
     let (mut events, mut batch, mut addresses) = (events.untyped(), Vec::new(), 0);
@@ -221,10 +221,10 @@ async fn kubelet(registry: Registry) {
                     uid: pod.metadata.uid.clone(),
                     ..DeleteOptions::default()
                 };
-                // Gone already is just as well.
+                // The pod may already be gone.
                 let _ = registry.api::<Pod>().delete(Some(&namespace), &name, &now).await;
             } else if !pods::is_ready(&pod)
-                // Of a lost node nobody hears.
+                // A lost node sends no reports.
                 && pods::condition(&pod, "Ready").is_none_or(|told| told.reason.as_deref() != Some("NodeNotReady"))
                 && pod.metadata.labels.as_ref().is_none_or(|l| !l.contains_key("never-ready"))
             {
@@ -418,7 +418,7 @@ async fn a_pod_that_is_worth_more_takes_the_place_of_one_that_its_budget_lets_go
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_leader_has_nobody_else_go_for_a_pod_while_others_leave_for_it() {
-    // More nodes than one search compares, and none whose pods ever end.
+    // More nodes than one preemption search compares, and no pod ever terminates.
     let cluster = Cluster::start(40).await;
     assert_eq!(cluster.control.stop().await, Exit::Shutdown);
     cluster.kubelet.abort();
@@ -523,7 +523,7 @@ async fn a_services_endpoints_follow_its_pods() {
         subsets.flat_map(|subset| subset.addresses.iter().flatten()).count()
     };
     cluster.until::<Endpoints>("the older form", |all| listed(all) == 3).await;
-    // What is marked for deletion is out of service at once.
+    // A terminating pod is out of service at once.
     let victim = cluster.ready_pods(3).await.remove(0);
     let address = victim.status.as_ref().unwrap().pod_ip.clone().unwrap();
     let began = Instant::now();
@@ -531,7 +531,7 @@ async fn a_services_endpoints_follow_its_pods() {
     cluster.until::<EndpointSlice>("it leaves", |all| !ready_endpoints(all, "web").contains(&address)).await;
     println!("out of service after {:?}", began.elapsed());
     cluster.until::<EndpointSlice>("its successor comes", |all| ready_endpoints(all, "web").len() == 3).await;
-    // One without a selector leads where somebody says.
+    // A Service without a selector uses the Endpoints that a user writes.
     cluster.create::<Service>(json!({"metadata": {"name": "db"}, "spec": {"ports": [{"port": 5432}]}})).await;
     let by_hand = json!({"metadata": {"name": "db"}, "subsets": [{"addresses": [{"ip": "192.0.2.9"}], "ports": [{"port": 5432}]}]});
     cluster.create::<Endpoints>(by_hand).await;
@@ -581,7 +581,7 @@ async fn an_ingress_says_once_what_is_wrong_with_it() {
     let secret = json!({"metadata": {"name": "web-tls"}, "type": "kubernetes.io/tls", "stringData": data});
     cluster.create::<Secret>(secret).await;
     cluster.event("BadCertificate", "its key is not that of its certificate").await;
-    // It has been looked at more than once by now.
+    // The Ingress has been reconciled more than once by now.
     let events = cluster.list::<Event>().await;
     let counts: Vec<_> = events
         .iter()
@@ -589,7 +589,7 @@ async fn an_ingress_says_once_what_is_wrong_with_it() {
         .map(|event| event.count)
         .collect();
     assert_eq!(counts, [Some(1), Some(1)]);
-    // And that it is over, so that nobody looks for it any more.
+    // The resolution is reported too.
     let key = json!({"tls.key": one.signing_key.serialize_pem()});
     cluster.patch::<Secret>("web-tls", json!({"stringData": key})).await;
     cluster.event("GoodCertificate", "its key is not that of its certificate").await;
@@ -640,7 +640,7 @@ async fn a_pod_waits_for_its_claim_and_follows_its_volume() {
     }
     let pods = cluster.ready_pods(3).await;
     assert!(pods.iter().all(|pod| pods::node_name(pod) == Some(&node)), "where the volume lies");
-    // It holds more when its claim asks for more.
+    // The volume grows when its claim requests more.
     let more = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
     cluster.patch::<PersistentVolumeClaim>("data", more).await;
     let has_grown = |all: &[PersistentVolumeClaim]| {
@@ -673,7 +673,7 @@ async fn a_secret_for_the_token_of_an_account_is_filled_and_goes_with_the_accoun
     let first = token_of(&secrets);
     assert_eq!(cluster.registry.authenticate(&first).await.unwrap().name, "robot");
 
-    // Another key signs: copies of the token count for as long as the one before.
+    // After a key rotation, old tokens stay valid as long as their key.
     cluster.registry.replace_token_key(3_600).await.unwrap();
     let second = token_of(&cluster.until::<Secret>("another token", |all| token_of(all) != first).await);
     for token in [&first, &second] {
@@ -714,7 +714,7 @@ async fn a_role_that_gathers_others_has_their_rules_for_as_long_as_they_are() {
             .unwrap();
     let api = cluster.registry.api::<ClusterRole>();
     api.create(None, &things, &WriteOptions::default()).await.unwrap();
-    // What viewers may, editors may, and what editors may, administrators of a namespace.
+    // `view` is aggregated into `edit`, and `edit` into `admin`.
     let gathered = |all: &[ClusterRole]| {
         let has = |role: &&ClusterRole| {
             role.rules.iter().flatten().any(|rule| things.rules.iter().flatten().any(|r| r == rule))

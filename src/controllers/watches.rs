@@ -1,11 +1,15 @@
-//! One informer a kind for all controllers and the scheduler: each object is decoded once and shared. Of very many objects the informer lets go of
-//! those that nobody else holds, and decodes them again for who asks.
+//! One informer per kind, shared by all controllers and the scheduler, so that each object is decoded once. With very
+//! many objects, the informer drops the decoded form of those that are not in use, and decodes them again on demand.
 //!
-//! A hub passes each event to all subscribers, in order. Queues are bounded ([`QUEUE_EVENTS`]); a full one makes the hub
-//! wait, and behind it the informer, whose buffer is the store's history. A subscriber that is gone is dropped. A new
-//! one is first told everything there is, then `Resynced`, then what happens. New ones take turns in the order in which they came, so on a new leader
-//! the scheduler knows all pods before the controllers do; meanwhile the others hear what happens. Made for one term of leadership: dropping
-//! [`Watches`] and all receivers ends its tasks. What a server [reads ahead](read_ahead) of that term is not decoded in it.
+//! A hub passes each event to all subscribers, in order. Queues are bounded; a full one blocks the hub and behind it
+//! the informer, whose buffer is the store's history. A closed subscriber is dropped.
+//!
+//! A new subscriber first gets all existing objects, then `Resynced`, then each change. New subscribers are served one
+//! at a time in order of arrival, so on a new leader the scheduler has all pods before the controllers do; existing
+//! subscribers keep getting events meanwhile.
+//!
+//! [`Watches`] lasts for one term: dropping it and all receivers ends its tasks. Objects that a server has
+//! [preloaded](read_ahead) are not decoded again in that term.
 
 use std::any::{Any, TypeId};
 use std::collections::{HashMap, VecDeque};
@@ -44,15 +48,16 @@ use phalanx_objects::{
 };
 use phalanx_scheduler::profiles;
 
-/// Events that wait for one subscriber.
+/// The capacity of one subscriber's queue.
 const QUEUE_EVENTS: usize = 1_024;
-/// Events that a new subscriber has missed while it was told what there is. With more of them everybody waits until it has caught up.
+/// How many events are buffered for a new subscriber during its initial list. Beyond that, all subscribers wait until
+/// it has caught up.
 const MISSED_EVENTS_MAX: usize = 65_536;
-/// Events that a feed takes at a time.
+/// The number of events that a feed reads in one batch.
 const BATCH_EVENTS: usize = 256;
 
-/// What is watched from the first moment of a term, since several wait for it, or pods do. All else is watched when somebody asks for it:
-/// [`Watches::of`].
+/// The kinds that are watched from the start of a term, because several controllers or pods depend on them. Others are
+/// watched on demand, through [`Watches::of`].
 #[derive(Clone)]
 pub struct Watches {
     pub pods: Hub<Pod>,
@@ -69,13 +74,13 @@ pub struct Watches {
     pub namespaces: Hub<Namespace>,
     pub services: Hub<Service>,
     pub endpoint_slices: Hub<EndpointSlice>,
-    /// Endpoints that no controller of this cluster has written.
+    /// The Endpoints that users wrote, as opposed to this cluster's controllers.
     pub manual_endpoints: Hub<Endpoints>,
     pub claims: Hub<PersistentVolumeClaim>,
     pub volumes: Hub<PersistentVolume>,
     pub classes: Hub<StorageClass>,
     pub attachments: Hub<VolumeAttachment>,
-    /// Drivers of volumes, which of them nodes have, and how much room they tell of.
+    /// CSI drivers, the nodes that have them, and their reported capacity.
     pub csi_drivers: Hub<CSIDriver>,
     pub csi_nodes: Hub<CSINode>,
     pub csi_capacities: Hub<CSIStorageCapacity>,
@@ -86,27 +91,27 @@ pub struct Watches {
     pub ingresses: Hub<Ingress>,
     pub ingress_classes: Hub<IngressClass>,
     pub accounts: Hub<ServiceAccount>,
-    /// Secrets with tokens of accounts, and no others.
+    /// Only the Secrets with service account tokens.
     pub account_tokens: Hub<Secret>,
-    /// Secrets with bootstrap tokens, where these count.
+    /// Only the bootstrap token Secrets in `kube-system`.
     pub bootstrap_tokens: Hub<Secret>,
-    /// Of each namespace the account of this name.
+    /// The default ServiceAccount of each namespace.
     pub default_accounts: Hub<ServiceAccount>,
-    /// Of each namespace the ConfigMap with the API's root certificate.
+    /// The ConfigMap with the CA certificate in each namespace.
     pub root_certificates: Hub<ConfigMap>,
-    /// The ConfigMap with the addresses for load balancers, and others of its name.
+    /// The ConfigMap with the addresses for load balancers, and any others with its name.
     pub balancer_pools: Hub<ConfigMap>,
     /// The ConfigMap with the scheduler's profiles, and no other.
     pub scheduler_profiles: Hub<ConfigMap>,
     /// The ConfigMap with the failover settings, and no other.
     pub failover_settings: Hub<ConfigMap>,
     pub budgets: Hub<PodDisruptionBudget>,
-    /// Tells those who were refused where there may be room now.
+    /// Wakes objects whose writes a quota rejected.
     pub(crate) room: Room,
     others: Arc<Others>,
 }
 
-/// The kinds that have no field.
+/// The hubs of the kinds that have no field in [`Watches`].
 struct Others {
     registry: Registry,
     runtime: Handle,
@@ -160,17 +165,17 @@ impl Watches {
         }
     }
 
-    /// All objects of a kind that has no field here. The first who asks begins to watch it, for all who ask later. Of kinds like Secret and ConfigMap
-    /// there are thousands: who needs a few of them has a field above that names those.
+    /// The hub of a kind that has no field here. The first call starts the watch, and later calls share it. Do not use
+    /// it for kinds with thousands of objects, such as Secret and ConfigMap; add a field with a selector instead.
     pub fn of<K: ApiObject>(&self) -> Hub<K> {
         let Others { registry, runtime, hubs } = &*self.others;
         let mut hubs = hubs.lock();
         let hub = hubs.entry(TypeId::of::<K>()).or_insert_with(|| Box::new(Hub::<K>::start(registry, runtime)));
-        hub.downcast_ref::<Hub<K>>().expect("invariant: each lies under its type").clone()
+        hub.downcast_ref::<Hub<K>>().expect("invariant: each hub is stored under its own type").clone()
     }
 }
 
-/// What a server reads while another one leads: the kinds of which a cluster has many, each watched here as a whole.
+/// The kinds that a follower preloads: those with many objects that are watched here without a selector.
 pub fn read_ahead() -> ReadAhead {
     let workloads = ReadAhead::default().and::<Pod>().and::<ReplicaSet>().and::<Deployment>().and::<Job>();
     let workloads = workloads.and::<StatefulSet>().and::<ControllerRevision>().and::<Node>().and::<Namespace>();
@@ -204,7 +209,7 @@ fn secrets(registry: &Registry, secret_type: &str) -> InformerOptions {
     InformerOptions { field, ..InformerOptions::default() }
 }
 
-/// One kind, watched once.
+/// The shared watch of one kind.
 pub struct Hub<K> {
     shared: Arc<Shared>,
     informer: Informer<K>,
@@ -212,7 +217,7 @@ pub struct Hub<K> {
 }
 
 struct Shared {
-    /// Subscribers that wait for their turn to be told what there is: at most one for each actor that starts.
+    /// The subscribers that wait for their initial list; at most one per starting actor.
     joining: Mutex<VecDeque<mpsc::Sender<AnyEvent>>>,
     joined: Notify,
 }
@@ -261,34 +266,33 @@ impl<K: ApiObject> Hub<K> {
         Hub { shared, informer, _task: task }
     }
 
-    /// Everything there is, then `Resynced`, then each change.
+    /// Subscribes to all existing objects, then `Resynced`, then each change.
     pub fn subscribe(&self) -> InformerEvents<K> {
         InformerEvents::of(self.shared.join())
     }
 
-    /// The copy itself.
+    /// The underlying cache.
     pub fn informer(&self) -> &Informer<K> {
         &self.informer
     }
 }
 
-// From here on events are passed on by code that does not know their type, and so is compiled once, not for each kind. Only `feed` gives it back to
-// them, for who looks at them.
+// The code below passes events on without knowing their type. `feed` restores it.
 
-/// Begins to tell subscribers what an informer tells.
+/// Starts forwarding an informer's events to subscribers.
 fn begin(informer: &AnyInformer, events: mpsc::Receiver<AnyEvent>, runtime: &Handle) -> (Arc<Shared>, Arc<Abort>) {
     let shared = Arc::new(Shared { joining: Mutex::default(), joined: Notify::new() });
     let task = phalanx_actors::spawn_linked(runtime, spread(informer.clone(), events, Arc::clone(&shared)));
     (shared, Arc::new(Abort(task.abort_handle())))
 }
 
-/// A new subscriber that is being told something. It comes back when it has taken all of it, unless it is gone.
+/// The delivery of events to a new subscriber. Yields its sender when it has received them all, unless it is closed.
 type Newcomer = BoxFuture<'static, Option<mpsc::Sender<AnyEvent>>>;
 
-/// What it is told, each event made when its turn comes.
-type Tale = Box<dyn Iterator<Item = AnyEvent> + Send>;
+/// The events for a new subscriber, produced lazily.
+type Replay = Box<dyn Iterator<Item = AnyEvent> + Send>;
 
-fn tell(newcomer: mpsc::Sender<AnyEvent>, events: Tale) -> Newcomer {
+fn tell(newcomer: mpsc::Sender<AnyEvent>, events: Replay) -> Newcomer {
     Box::pin(async move {
         for event in events {
             newcomer.send(event).await.ok()?;
@@ -305,8 +309,8 @@ async fn spread(informer: AnyInformer, mut events: mpsc::Receiver<AnyEvent>, sha
         if newcomer.is_none() && informer.is_synced() {
             let next = shared.joining.lock().pop_front();
             newcomer = next.map(|next| {
-                // Events that are still queued repeat what this copy holds already; receivers compare revisions. In this order the scheduler is
-                // spared a look at all nodes for each of many pods that are alike.
+                // Events that are still queued repeat what the cache already has; receivers compare revisions. This
+                // order groups similar pods, which spares the scheduler a scan of all nodes for each.
                 let present = informer.in_order().map(|new| AnyEvent::Applied { new, old: None });
                 tell(next, Box::new(present.chain([AnyEvent::Resynced])))
             });
@@ -321,7 +325,7 @@ async fn spread(informer: AnyInformer, mut events: mpsc::Receiver<AnyEvent>, sha
             event = events.recv(), if missed.len() < MISSED_EVENTS_MAX => {
                 let Some(event) = event else { return };
                 for subscriber in &subscribers {
-                    // One that is gone is dropped below.
+                    // A closed subscriber is dropped below.
                     let _ = subscriber.send(event.clone()).await;
                 }
                 subscribers.retain(|subscriber| !subscriber.is_closed());
@@ -345,7 +349,7 @@ async fn spread(informer: AnyInformer, mut events: mpsc::Receiver<AnyEvent>, sha
     }
 }
 
-/// Turns events into keys to look at. `on` brings indices up to date first.
+/// Turns events into keys to reconcile. `on` must update the indexes before it adds a key.
 pub fn feed<K: ApiObject>(
     events: InformerEvents<K>,
     mut on: impl FnMut(&InformerEvent<K>, &mut Vec<Key>) + 'static,
@@ -353,7 +357,7 @@ pub fn feed<K: ApiObject>(
     fed(events.untyped(), Box::new(move |event, keys| on(&event.typed(), keys)))
 }
 
-/// What names the keys that an event is about.
+/// Maps an event to the keys that it affects.
 type Keys = Box<dyn FnMut(AnyEvent, &mut Vec<Key>)>;
 
 fn fed(receiver: mpsc::Receiver<AnyEvent>, on: Keys) -> Feed {
@@ -373,15 +377,15 @@ fn fed(receiver: mpsc::Receiver<AnyEvent>, on: Keys) -> Feed {
     .boxed_local()
 }
 
-/// Holds passes back until each feed has told everything there is: on half a picture a controller would make pods that
-/// exist.
+/// Delays passes until every feed has delivered its initial list. With an incomplete cache, a controller would create
+/// pods that already exist.
 pub struct Synced {
     feeds: u32,
     done: watch::Sender<u32>,
 }
 
 impl Synced {
-    /// Of `feeds` feeds, numbered from 0.
+    /// Waits for `feeds` feeds, numbered from 0.
     pub fn of(feeds: u32) -> Synced {
         Synced { feeds, done: watch::Sender::new(0) }
     }
@@ -399,13 +403,13 @@ impl Synced {
         until(self.done.subscribe(), self.feeds).await;
     }
 
-    /// The same, for who outlives this: it ends then, too.
+    /// Like [`Synced::wait`], but as an owned future, which also resolves if this value is dropped.
     pub fn complete(&self) -> Ready {
         until(self.done.subscribe(), self.feeds).boxed_local()
     }
 }
 
-/// Ends with all feeds complete, and when nobody can mark one any more.
+/// Resolves when all feeds are complete, or when the sender is dropped.
 async fn until(mut done: watch::Receiver<u32>, feeds: u32) {
     drop(done.wait_for(|done| *done == (1 << feeds) - 1).await);
 }
@@ -435,7 +439,7 @@ mod tests {
         try_join_all(made).await.unwrap();
     }
 
-    /// The names that a subscriber is told, up to this one. The empty one is the end of what there was.
+    /// The names that a subscriber receives up to `last`. The empty name stands for `Resynced`.
     async fn told(subscriber: &mut InformerEvents<ConfigMap>, last: &str) -> HashSet<String> {
         let mut names = HashSet::new();
         while !names.contains(last) {

@@ -1,7 +1,7 @@
-//! What is counted of a controller's work, under the names that client-go gives its work queues.
+//! The metrics of a controller's work, under the names of client-go's work queues.
 //!
-//! A controller has no queue here: each object has an actor that looks when something happened. What client-go has in a queue is an object that
-//! waits to be looked at. Called by [`reconcile`](super::reconcile).
+//! Controllers have no queue here, since each object has its own actor. An object that waits for a pass counts as
+//! queued. Used by [`reconcile`](super::reconcile).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use metrics::{Counter, Gauge, Histogram};
 use phalanx_sys::metrics::Metrics;
 
-/// Of one controller.
+/// The metrics of one controller.
 pub struct Passes {
     begun: Counter,
     depth: Gauge,
@@ -19,13 +19,16 @@ pub struct Passes {
 }
 
 impl Passes {
-    pub fn of(figures: &Metrics, name: &'static str) -> Arc<Passes> {
-        figures.record(|| {
-            metrics::describe_counter!("workqueue_adds_total", "Objects that a controller was to look at");
-            metrics::describe_gauge!("workqueue_depth", "Objects that wait to be looked at");
-            metrics::describe_histogram!("workqueue_queue_duration_seconds", "How long objects waited for that");
-            metrics::describe_histogram!("workqueue_work_duration_seconds", "How long it took to look at one");
-            metrics::describe_counter!("workqueue_retries_total", "Looks that failed and are repeated");
+    pub fn of(collector: &Metrics, name: &'static str) -> Arc<Passes> {
+        collector.record(|| {
+            metrics::describe_counter!("workqueue_adds_total", "Objects that were queued for reconciliation");
+            metrics::describe_gauge!("workqueue_depth", "Objects that are waiting for reconciliation");
+            metrics::describe_histogram!(
+                "workqueue_queue_duration_seconds",
+                "How long objects waited for reconciliation"
+            );
+            metrics::describe_histogram!("workqueue_work_duration_seconds", "How long reconciling an object took");
+            metrics::describe_counter!("workqueue_retries_total", "Reconciliations that failed and are retried");
             Arc::new(Passes {
                 begun: metrics::counter!("workqueue_adds_total", "name" => name),
                 depth: metrics::gauge!("workqueue_depth", "name" => name),
@@ -36,13 +39,13 @@ impl Passes {
         })
     }
 
-    /// An object is to be looked at.
+    /// Counts an object as queued.
     pub fn wait(self: &Arc<Self>) -> Waiting {
         self.depth.increment(1.0);
         Waiting { since: Instant::now(), of: Arc::clone(self) }
     }
 
-    /// It was looked at.
+    /// Records a finished pass.
     pub fn done(&self, took: Duration, is_retried: bool) {
         self.worked.record(took);
         if is_retried {
@@ -51,14 +54,14 @@ impl Passes {
     }
 }
 
-/// Counts for as long as it exists: also one in the mailbox of an actor that dies waits no more.
+/// Counts as queued until it is dropped, which includes the mailbox of an actor that crashes.
 pub struct Waiting {
     since: Instant,
     of: Arc<Passes>,
 }
 
 impl Waiting {
-    /// It is being looked at. Answers since when.
+    /// Records the start of the pass, and returns its start time.
     pub fn begin(self) -> Instant {
         self.of.begun.increment(1);
         self.of.waited.record(self.since.elapsed());
@@ -78,10 +81,10 @@ mod tests {
 
     #[test]
     fn an_object_waits_until_it_is_looked_at_or_given_up() {
-        let figures = Metrics::default();
-        let passes = Passes::of(&figures, "jobs");
+        let collector = Metrics::default();
+        let passes = Passes::of(&collector, "jobs");
         let (looked_at, given_up) = (passes.wait(), passes.wait());
-        assert!(figures.says(r#"workqueue_depth{name="jobs"} 2"#));
+        assert!(collector.says(r#"workqueue_depth{name="jobs"} 2"#));
         drop(given_up);
         let began = looked_at.begin();
         passes.done(began.elapsed(), true);
@@ -92,7 +95,7 @@ mod tests {
             r#"workqueue_work_duration_seconds_count{name="jobs"} 1"#,
             r#"workqueue_retries_total{name="jobs"} 1"#,
         ] {
-            assert!(figures.says(line), "{line}\n{}", figures.text());
+            assert!(collector.says(line), "{line}\n{}", collector.text());
         }
     }
 }

@@ -1,6 +1,4 @@
-//! How controllers write: the registry's operations with the options, events and error classes that they all share.
-//!
-//! Must never decide what to write. Used by the reconcilers only.
+//! The writes of controllers: the registry's operations with shared options, events and error classes.
 
 use std::time::Duration;
 
@@ -14,12 +12,12 @@ use super::replicaset::core::Failure;
 use phalanx_api::{Object, Patch, Status};
 use phalanx_objects::{ApiObject, DeleteOptions, Deleted, EventType, ObjectRef, Recorder, Registry, WriteOptions};
 
-/// Writes in the name of one controller.
+/// Writes on behalf of one controller.
 #[derive(Clone)]
 pub struct Writer {
     registry: Registry,
     recorder: Recorder,
-    /// Such as `replicaset-controller`: whom events and managed fields name.
+    /// The event source and field manager, such as `replicaset-controller`.
     component: &'static str,
 }
 
@@ -45,24 +43,24 @@ impl Writer {
         WriteOptions { field_manager: Some(self.component.to_owned()), ..WriteOptions::default() }
     }
 
-    /// Tells users what happened to `about`.
+    /// Records an event about an object.
     pub fn note<K: ApiObject>(&self, about: &K, event_type: EventType, reason: &str, message: &str) {
         self.note_of(&ObjectRef::of_typed(about), event_type, reason, message);
     }
 
-    /// As [`Writer::note`], of an object of any kind.
+    /// Like [`Writer::note`], for an object of any kind.
     pub fn note_of(&self, about: &ObjectRef, event_type: EventType, reason: &str, message: &str) {
         self.recorder.record(about, event_type, reason, message, self.component);
     }
 
-    /// The events by which users were told of `about` in the name of this controller, by whichever leader, in the order in which each was first recorded.
+    /// The events that this controller recorded about an object, under any leader, in order of creation.
     pub async fn noted<K: ApiObject>(&self, about: &K) -> Result<Vec<Object>, Status> {
         let mut events = self.registry.events_about(&ObjectRef::of_typed(about)).await?;
         events.retain(|event| event["source"]["component"] == self.component);
         Ok(events)
     }
 
-    /// Tells them of something for which they will look later: it is known for as long as `about` exists.
+    /// Records an event that is kept for as long as the object exists.
     pub fn remember<K: ApiObject>(&self, about: &K, event_type: EventType, reason: &str, message: &str) {
         self.recorder.remember_own(about, event_type, reason, message, self.component);
     }
@@ -71,13 +69,13 @@ impl Writer {
         self.registry.api::<K>().create(namespace, object, &self.options()).await
     }
 
-    /// Makes what `owner` is to have for itself, always under the same name: it may have been made before, and is left as it is then. `object` has
-    /// `owner` as its controller afterwards, and no other owner, so that [`Writer::ensure`] can go on with it.
+    /// Creates a child of `owner` with a fixed name, and leaves it alone if it already exists. Afterwards `object` has
+    /// `owner` as its controller and only owner, ready for [`Writer::ensure`].
     ///
-    /// Each call tries to write, also when there is nothing to make. Where passes are frequent, an `Index` of what is there spares that.
+    /// Every call attempts a write. If passes are frequent, check an `Index` first.
     ///
     /// # Errors
-    /// 409 where what has the name is somebody else's.
+    /// 409 if an object with this name has another owner.
     pub async fn create_own<O: ApiObject, K: ApiObject>(&self, owner: &O, object: &mut K) -> Result<(), Status> {
         let owner = owner.metadata();
         object.metadata_mut().owner_references = Some(vec![controller_reference(O::API_VERSION, O::KIND, owner)]);
@@ -106,8 +104,8 @@ impl Writer {
         self.registry.api::<K>().update_status(object, &self.options()).await
     }
 
-    /// Makes an object be as wanted, with no write when it is `same` already. Overwrites whatever has the name, whoever made it: where that may be
-    /// somebody else, [`Writer::create_own`] comes first, and refuses.
+    /// Creates or updates an object, unless the stored one is the `same`. Overwrites any object with this name; if that
+    /// may have another owner, call [`Writer::create_own`] first.
     pub async fn ensure<K: ApiObject>(&self, wanted: &K, same: impl Fn(&K, &K) -> bool) -> Result<(), Status> {
         let meta = wanted.metadata();
         let (namespace, name) = (meta.namespace.as_deref(), meta.name.as_deref().unwrap_or_default());
@@ -119,20 +117,21 @@ impl Writer {
         }
     }
 
-    /// Deletes this very object. `None` when it is gone already.
+    /// Deletes the object with this UID. Returns `None` if it is already gone, or a precondition does not hold.
     pub async fn delete<K: ApiObject>(&self, object: &K, options: DeleteOptions) -> Result<Option<Deleted>, Status> {
         let meta = object.metadata();
         let options = DeleteOptions { uid: meta.uid.clone(), ..options };
         let name = meta.name.as_deref().unwrap_or_default();
         match self.registry.api::<K>().delete(meta.namespace.as_deref(), name, &options).await {
             Ok(deleted) => Ok(Some(deleted)),
-            // Another object has the name, or none has.
+            // The object is gone, or a precondition failed.
             Err(status) if matches!(status.http_code(), 404 | 409) => Ok(None),
             Err(status) => Err(status),
         }
     }
 
-    /// Refuses when `owner` is not there any more, or is going: asked live, since what it adopts would outlive it.
+    /// Fails if `owner` is gone or being deleted. Reads the store, since adopted objects would otherwise get a dead
+    /// owner.
     pub async fn still_exists<K: ApiObject>(&self, owner: &K) -> Result<(), Status> {
         let meta = owner.metadata();
         let name = meta.name.as_deref().unwrap_or_default();
@@ -151,7 +150,7 @@ impl Writer {
         self.set_owners(object, &owners).await
     }
 
-    /// Takes `owner` out of the owners of `object`.
+    /// Removes `owner` from the owner references of `object`.
     pub async fn release<K: ApiObject>(&self, owner: &ObjectMeta, object: &K) -> Result<K, Status> {
         let mut owners = object.metadata().owner_references.clone().unwrap_or_default();
         owners.retain(|reference| Some(&reference.uid) != owner.uid.as_ref());
@@ -190,13 +189,14 @@ impl From<Failure> for ReconcileError {
     }
 }
 
-/// How long it is from `now` to `at`; nothing when that is past.
+/// The time from `now` to `at`; zero if that is in the past.
 pub fn until(at: Timestamp, now: Timestamp) -> Duration {
     Duration::try_from(at.duration_since(now)).unwrap_or(Duration::ZERO)
 }
 
-/// The namespace is being deleted: there is nothing left to do in it. A pass for an object of a namespace that ends with such an error is not tried
-/// again. So only those have to ask who would tell users of errors, and who look after what lies in no namespace.
+/// Whether a write failed because its namespace is being deleted. A pass for a namespaced object that ends with this
+/// error is not retried, so only callers that report errors to users, and controllers of cluster-scoped objects, need
+/// to check.
 pub fn is_namespace_terminating(status: &Status) -> bool {
     let causes = status.details.as_ref().map(|details| details.causes.as_slice()).unwrap_or_default();
     causes.iter().any(|cause| cause.reason == "NamespaceTerminating")

@@ -1,5 +1,5 @@
-//! Leases on the wire: drives both pure cores (`lease`, `renewal`) on the transport's own thread, where no busy actor can
-//! delay them.
+//! The driver of the lease protocol. Runs both pure cores (`lease`, `renewal`) on the transport's own thread, where no
+//! busy actor can delay them.
 //!
 //! ```text
 //!   every node                                        the leader
@@ -8,16 +8,18 @@
 //!      └────── Grant, Leader ─────────────────────────┘  ▼
 //!   prober ── Ping ──▶ suspect                        three peers, and itself
 //! ```
-//! A lease is worth as much as the server that grants it. So nodes believe only servers about who leads, and a leader grants leases only while the
-//! store says, at that moment and on this thread, that its quorum answers. There is no actor in between that a slow disk could hold up. What it
-//! grants to its own node counts from that answer.
+//! A lease is only as good as the server that grants it. Nodes therefore accept news of the leader only from servers,
+//! and a leader grants leases only while the store confirms, at that moment and on this thread, that its quorum
+//! responds. No actor sits in between, so a slow disk cannot delay the check. The lease that a leader grants to its own
+//! node counts from the quorum's last response.
 //!
-//! A node that does not reach the leader, but servers that do, has its lease through them. Where there is no leader, a majority of servers extends it
-//! (`promises`).
+//! A node that cannot reach the leader renews through a server that can. Without a leader, a majority of servers
+//! extends the lease (`promises`).
 //!
-//! A new leader tells every peer at once and grants every lease anew. A node that does not renew with it becomes a suspect like any other.
+//! A new leader announces itself to every peer at once and restarts every lease. A node that does not renew with it
+//! becomes suspect in the usual way.
 //!
-//! Must never block: handlers run inline on the transport's thread. Started once a member by `cluster`.
+//! Must never block: handlers run inline on the transport's thread. `phalanx-cluster` starts one endpoint per member.
 
 mod leading;
 mod promises;
@@ -40,30 +42,30 @@ use super::timeout::TimeoutRange;
 use super::wire::{LEASE_PATH, LeaseDatagram};
 use phalanx_store::ElectionTimings;
 
-/// Events of nodes that wait for the control plane. A cluster that loses more nodes at once than this has other troubles;
-/// what does not fit is told again with the next change of leadership, and logged.
+/// The capacity of the event queue to the control plane. An event that does not fit is logged, and is reported again
+/// after the next leader change.
 const NODE_EVENTS_MAX: usize = 16_384;
-/// Pings that wait for their answer. A prober that has more refuses (the suspect counts as not reached by it).
+/// The maximum number of unanswered pings. Beyond it, a prober reports the suspect as unreachable.
 const PINGS_MAX: usize = 4_096;
 /// How long a prober waits for an answer. The leader has its own timeout for each node.
 const PING_MS: Millis = 1_000;
 /// How often the leader updates round trips and the number of voters in its table.
 const TUNE_EVERY_MS: Millis = 500;
 
-/// The store says that a server leads only while its quorum has answered what it sent within this time, and no other is
-/// elected within this time of such an answer. In milliseconds.
+/// The leader's quorum lease, in milliseconds. A server counts as leader only while its quorum has acknowledged a
+/// message sent within this time, and no other server is elected within this time of such an acknowledgment.
 fn leader_silence_ms() -> Millis {
     ElectionTimings::default().max_ms
 }
 
-/// What a node knows of its own lease.
+/// A node's view of its own lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseStatus {
     /// The leader's node and Raft term.
     pub leader: Option<(String, u64)>,
-    /// The lease is not held (not yet, or no more): exclusive pods must not run here.
+    /// The lease is not held (not yet, or no longer), so exclusive pods must not run here.
     pub fenced: bool,
-    /// How often it has lapsed: whoever looks late sees here that it did, though it is held again.
+    /// How often the lease has lapsed. Lets a slow observer notice a lapse that is already over.
     pub lapses: u64,
 }
 
@@ -73,33 +75,33 @@ impl Default for LeaseStatus {
     }
 }
 
-/// What the leader's control plane is told.
+/// A change in a node's state, reported to the leader's control plane.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeEvent {
     /// The node's lease is over: the pods that were fenced by it have stopped.
     Lost {
-        /// Which node.
+        /// The node's name.
         node: String,
-        /// Its boot.
+        /// The node's incarnation.
         incarnation: u64,
         /// How long it had been silent, in milliseconds.
         silent_ms: Millis,
     },
     /// The node renews its lease: new, or back.
     Back {
-        /// Which node.
+        /// The node's name.
         node: String,
-        /// Its boot.
+        /// The node's incarnation.
         incarnation: u64,
     },
-    /// The node ends in order. It is lost later, or back by then, with what runs on there.
+    /// The node is shutting down gracefully and leaves its containers running. `Lost` or `Back` follows.
     Leaving {
-        /// Which node.
+        /// The node's name.
         node: String,
     },
-    /// The node is silent, and may be alive. It is lost later, or back by then.
+    /// The node is silent, but may be alive. `Lost` or `Back` follows.
     Away {
-        /// Which node.
+        /// The node's name.
         node: String,
     },
 }
@@ -107,7 +109,7 @@ pub enum NodeEvent {
 /// The lease as the leader sees it, for status displays.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseView {
-    /// Which node.
+    /// The node's name.
     pub node: String,
     /// Held, suspect or lost.
     pub state: LeaseState,
@@ -125,7 +127,7 @@ struct Shared {
     transport: Transport,
     times: LeaseTimes,
     servers: watch::Receiver<Vec<String>>,
-    /// Whether this server's quorum has answered lately, asked of the store itself; none on agents.
+    /// Queries the store for the quorum's last response. `None` on agents.
     heard: Option<Heard>,
     epoch: Instant,
     sleep: Sleep,
@@ -136,36 +138,37 @@ struct Shared {
     state: Mutex<State>,
 }
 
-/// Who ends by itself what must not outlive the lease, should this process stand still.
+/// The callback that publishes the lease's deadline to shims, which enforce it even if this process is frozen.
 struct Keeper {
     tell: Box<dyn Fn(Millis, bool) + Send>,
-    /// What was told last, but by the clock of the core.
+    /// The last deadline that was published, on the core's clock.
     told: Option<(Millis, bool)>,
 }
 
 struct State {
     renewal: Renewal,
-    /// Who leads, as this server's own Raft says; agents have none.
+    /// The leader according to this server's own Raft. `None` on agents.
     known: Option<(String, u64)>,
     leading: Option<Leading>,
-    /// Whether the quorum follows this server, so that nobody else can be leading. Without it nothing is granted and nobody
-    /// is declared lost.
+    /// Whether the quorum follows this server, so that no other can be leading. Without it, no lease is granted and no
+    /// node is declared lost.
     quorum: bool,
     pings: HashMap<u64, Ping>,
     next_ping: u64,
-    /// Nodes that are to be back: which boot has ended, 0 where nobody knows, and until when the next has time. For whoever leads next, too.
+    /// Nodes that are expected back: the incarnation that ended (0 if unknown), and the deadline for the next one.
+    /// Followers keep this too, in case they become leader.
     leaving: HashMap<String, (u64, Millis)>,
-    /// When this node, which ends in order, last said so.
+    /// When this node last announced its graceful shutdown.
     said_leaving: Option<Millis>,
     /// The newest term in which this server led.
     led: Option<u64>,
     /// What this server has promised.
     promises: Promises,
-    /// The servers that are known to wait out promises.
+    /// The servers that are known to wait for promises to expire.
     keep_promises: HashSet<String>,
     /// This node's requests for promises.
     requests: Rounds,
-    /// Until then those requests are for as long as a restart takes: the only server has announced one.
+    /// Until this time, the node requests promises that outlast a restart, because the only server has announced one.
     server_restarts_until: Millis,
     /// The configured timeouts: the cluster's, and those of nodes that have their own.
     ranges: (Option<TimeoutRange>, HashMap<String, TimeoutRange>),
@@ -176,26 +179,27 @@ struct Leading {
     term: u64,
     table: LeaseTable,
     events: mpsc::Sender<NodeEvent>,
-    /// How many of them were losses.
+    /// How many of the events were losses.
     losses: u64,
-    /// Servers that said that they follow, since the question.
+    /// The servers that have confirmed this leader since it asked.
     followers: Vec<String>,
 }
 
 struct Ping {
     node: String,
-    /// Who asked for it; this node itself when it leads.
+    /// The node that requested the ping; this node itself if it leads.
     asked_by: String,
     sent: Millis,
 }
 
-/// Tells how long ago that was sent which the quorum of this server answered last; `None` where it does not lead, or that is too long ago. Called on
-/// the transport's thread for each renewal that a server is asked for.
+/// Returns the age of the last message that this server's quorum acknowledged, or `None` if the server does not lead or
+/// the message is too old. Called on the transport's thread for each renewal that a server receives.
 pub type Heard = Arc<dyn Fn() -> Option<Duration> + Send + Sync>;
 
 impl LeaseEndpoint {
-    /// Starts renewing on the transport's thread. `servers` are the nodes that know who leads: those that may, and witnesses. `heard` is what a
-    /// server's leases depend on: asked here and not told by an actor, which a slow disk may hold up while leases run on.
+    /// Starts renewing on the transport's thread. `servers` are the nodes that know the leader: servers and witnesses.
+    /// A server's grants depend on `heard`, which is polled here because a slow disk could delay a notification from an
+    /// actor.
     pub fn start(
         transport: Transport,
         times: LeaseTimes,
@@ -265,7 +269,7 @@ impl LeaseEndpoint {
         LeaseEndpoint(shared)
     }
 
-    /// The node's own lease, and who grants it.
+    /// The state of this node's lease, and the leader that grants it.
     pub fn status(&self) -> watch::Receiver<LeaseStatus> {
         self.0.status.subscribe()
     }
@@ -275,23 +279,25 @@ impl LeaseEndpoint {
         let _ = self.0.renewing.clone().changed().await;
     }
 
-    /// Has `tell` know from now on until when this node holds its lease, and always before anybody hears that it is held again. In milliseconds of
-    /// `CLOCK_BOOTTIME`, or with `true` of `CLOCK_MONOTONIC`. It must not block: it is called on the transport's thread.
+    /// Registers `tell`, which receives every new deadline of this node's lease, always before the status shows the
+    /// lease as held again. The deadline is in milliseconds of `CLOCK_BOOTTIME`, or of `CLOCK_MONOTONIC` if the flag is
+    /// `true`. `tell` runs on the transport's thread and must not block.
     pub fn keep(&self, tell: impl Fn(Millis, bool) + Send + 'static) {
         *self.0.keeper.lock() = Some(Keeper { tell: Box::new(tell), told: None });
         self.0.tell_keeper();
     }
 
-    /// For how many milliseconds this node holds its lease if nothing more is granted: 0 where that is over, and before the first grant. By the clock of
-    /// the runtime, which may be virtual; [`LeaseEndpoint::keep`] goes by the machine's.
+    /// The remaining time of this node's lease in milliseconds; 0 after it has lapsed and before the first grant. Uses
+    /// the runtime's clock, which may be virtual, whereas [`LeaseEndpoint::keep`] uses the machine's.
     pub fn left_ms(&self) -> Millis {
         let until = self.0.state.lock().renewal.held_until();
         until.map_or(0, |until| until.saturating_sub(self.0.lease_time()))
     }
 
-    /// For how many milliseconds this node has been without its lease: 0 where it holds it. Before the first grant they count from the start.
+    /// How long this node has been without its lease, in milliseconds; 0 while it is held. Before the first grant,
+    /// counts from the start.
     pub fn lapsed_ms(&self) -> Millis {
-        // Asked for each request of a client, which must not hold up the transport's thread.
+        // Called for every client request, so avoid contending with the transport's thread.
         if !self.0.status.borrow().fenced {
             return 0;
         }
@@ -299,24 +305,26 @@ impl LeaseEndpoint {
         self.0.lease_time().saturating_sub(until.unwrap_or(0))
     }
 
-    /// Says whether all servers sleep with this machine: then the lease does not lapse meanwhile, for nobody can give away what runs here.
+    /// Sets whether all servers are suspended together with this machine. If so, the lease does not lapse during a
+    /// suspend, because no server can reassign this node's pods.
     pub fn share_sleep(&self, is_shared: bool) {
         self.0.sleep.share(is_shared);
     }
 
-    /// Says whether exclusive pods run here, or are to. Their lease is renewed more often, so that they outlast a change of the leader.
+    /// Sets whether exclusive pods are assigned to this node. If so, the lease is renewed more often, so that they
+    /// survive a leader change.
     pub fn need(&self, is_needed: bool) {
         self.0.state.lock().renewal.need(is_needed);
     }
 
-    /// Whether this node has lost contact with the leader, or has pods that cannot run for want of its lease.
+    /// Whether this node has lost contact with the leader, or has pods that cannot run because its lease has lapsed.
     pub fn is_cut_off(&self) -> bool {
         self.0.state.lock().renewal.is_cut_off(self.0.lease_time())
     }
 
-    /// Leads from now on, in this Raft term: every node of `nodes` (name, boot) is granted a lease. `lost` names those that
-    /// an earlier leader declared lost already; of those that it found away [`LeaseEndpoint::await_away`] is told before. Events end when another call
-    /// of this, or [`LeaseEndpoint::step_down`], comes.
+    /// Starts leading in this Raft term, and grants a lease to each of `nodes` (name, incarnation). `lost` names the
+    /// nodes that an earlier leader has declared lost; pass those that it found away to [`LeaseEndpoint::await_away`]
+    /// first. The returned channel closes on the next call of this method or of [`LeaseEndpoint::step_down`].
     pub fn lead(
         &self,
         term: u64,
@@ -330,7 +338,7 @@ impl LeaseEndpoint {
         {
             let mut state = self.0.state.lock();
             state.next_tune = 0;
-            // Only when nobody led in between, who might have granted that node a lease a moment ago.
+            // Only if there was no leader in between, which might have just granted that node a lease.
             if let Some((leader, _)) = state.known.as_ref().filter(|(leader, led)| *leader != me && led + 1 == term) {
                 table.deposed(leader, leader_silence_ms());
             }
@@ -341,12 +349,12 @@ impl LeaseEndpoint {
             state.leaving.retain(|_, (_, until)| *until > now);
             for (node, (incarnation, until)) in &state.leaving {
                 table.await_return(node, *incarnation, *until);
-                // The queue is new. Who is back already is told of again.
+                // The queue is new, so report again the nodes that are already back.
                 if *incarnation > 0 {
                     let _ = events.try_send(NodeEvent::Leaving { node: node.clone() });
                 }
             }
-            // Nobody has granted this node a lease since it was started, not even itself: no server has led.
+            // This node has had no lease since it started, not even from itself, so no server has led.
             if state.renewal.since().is_none() {
                 table.await_restart(&mut state.leaving, now);
             }
@@ -354,7 +362,7 @@ impl LeaseEndpoint {
             state.led = Some(term);
             state.leading = Some(Leading { term, table, events, losses: 0, followers: Vec::new() });
         }
-        // Nobody waits for its next renewal to learn it: the new leader's first question is who is still there.
+        // Announce the new leader now, instead of waiting for each node's next renewal.
         for peer in self.0.transport.peers() {
             self.0.send(&peer.node, &LeaseDatagram::Leader { leader: me.clone(), term });
         }
@@ -362,21 +370,21 @@ impl LeaseEndpoint {
         receiver
     }
 
-    /// What a leader must call right before it gives the lead away: this node takes back so much of its own lease that its successor, who waits for
-    /// no silence, need not wait for all of it.
+    /// Returns the callback that a leader must run right before it transfers leadership. The callback shortens this
+    /// node's own lease, so that the successor, which skips the election timeout, need not wait for the whole lease.
     pub fn giving_up(&self) -> Box<dyn Fn() + Send + Sync> {
-        // Weak: whoever calls it may be what this endpoint asks for its quorum.
+        // Weak, because the caller may be the store that this endpoint queries for its quorum.
         let weak = Arc::downgrade(&self.0);
         Box::new(move || {
             if let Some(shared) = weak.upgrade() {
                 shared.ask_quorum();
-                // Also where it has not granted anything yet: what its predecessor granted is too new by now.
+                // Even if this leader has granted nothing yet: its predecessor's grant may be too recent.
                 shared.renewal(RenewalEvent::Deposed { silent_ms: leader_silence_ms() });
             }
         })
     }
 
-    /// Leads no more.
+    /// Stops leading.
     pub fn step_down(&self) {
         let led = self.0.state.lock().leading.take();
         if led.is_some() {
@@ -384,18 +392,18 @@ impl LeaseEndpoint {
         }
     }
 
-    /// The leader's quorum answers, or does not answer any more. Without it nothing is granted, not even to itself.
+    /// Reports whether the leader's quorum responds. Without a quorum the leader grants no lease, not even its own.
     pub fn quorum(&self, heard: bool) {
         if self.0.heard.is_some() {
-            // Whoever tells may have stood still since.
+            // The caller may have been paused since it checked.
             self.0.ask_quorum();
         } else {
             self.0.quorum(heard);
         }
     }
 
-    /// A server's Raft says who leads. Of itself it says so before it can grant anything: that waits for
-    /// [`LeaseEndpoint::lead`].
+    /// Reports the leader according to this server's Raft. That may be this server, which still grants nothing until
+    /// [`LeaseEndpoint::lead`] is called.
     pub fn follow(&self, leader: &str, term: u64) {
         if leader == &**self.0.transport.node() {
             return;
@@ -403,7 +411,7 @@ impl LeaseEndpoint {
         {
             let mut state = self.0.state.lock();
             state.known = Some((leader.to_owned(), term));
-            // Who was silent here may have been heard there.
+            // A node that was silent here may have reached the new leader.
             state.leaving.retain(|_, (boot, _)| *boot > 0);
         }
         self.0.renewal(RenewalEvent::Leader { leader: leader.to_owned(), term, begins: false });
@@ -416,7 +424,7 @@ impl LeaseEndpoint {
         let Some(leading) = &state.leading else { return Vec::new() };
         let view = |(node, state, age_ms): (&str, _, _)| {
             let (timeout_ms, is_away) = leading.table.timeout(node, now).unwrap_or_default();
-            // A probe alone is routine, and nobody acts on it.
+            // A probe alone is routine and has no consequences.
             let state = match state {
                 LeaseState::Lost => LeaseState::Lost,
                 _ if is_away => LeaseState::Suspect,
@@ -427,7 +435,8 @@ impl LeaseEndpoint {
         leading.table.iter(now).map(view).collect()
     }
 
-    /// How often the control plane was told that a node is lost, since the last [`LeaseEndpoint::lead`]. It may not have come to all of them yet.
+    /// The number of [`NodeEvent::Lost`] events sent since the last [`LeaseEndpoint::lead`]. The control plane may not
+    /// have processed all of them yet.
     pub fn losses(&self) -> u64 {
         self.0.state.lock().leading.as_ref().map_or(0, |leading| leading.losses)
     }
@@ -438,12 +447,12 @@ impl LeaseEndpoint {
         (state.ranges, state.next_tune) = ((Some(cluster), nodes), 0);
     }
 
-    /// Nothing runs on a node that is away. This does not shorten its timeout, nor its lease.
+    /// Reports proof that nothing runs on a node that is away. This shortens neither its timeout nor its lease.
     pub fn proven_dead(&self, node: &str) {
         self.0.lease(LeaseEvent::Dead { node: node.to_owned() });
     }
 
-    /// A node has left the cluster for good.
+    /// Forgets a node that has been removed from the cluster.
     pub fn forget(&self, node: &str) {
         self.0.lease(LeaseEvent::Removed { node: node.to_owned() });
     }
@@ -454,7 +463,7 @@ async fn next(events: &mut Option<broadcast::Receiver<PeerEvent>>) -> PeerEvent 
         let Some(receiver) = events else { return std::future::pending().await };
         match receiver.recv().await {
             Ok(event) => return event,
-            // A hint that was missed is made up for by the missing renewals.
+            // A missed hint is harmless: the missing renewals reveal the failure.
             Err(broadcast::error::RecvError::Lagged(_)) => {}
             Err(broadcast::error::RecvError::Closed) => *events = None,
         }
@@ -468,7 +477,7 @@ impl Shared {
 
     fn send(&self, node: &str, datagram: &LeaseDatagram) {
         if let Err(error) = self.transport.datagram(node, LEASE_PATH, datagram.encode()) {
-            // As lost as any datagram may be; the cores count on that.
+            // Any datagram may be lost, and the cores allow for that.
             tracing::trace!(node, %error, "lease datagram not sent");
         }
     }
@@ -481,8 +490,8 @@ impl Shared {
     fn take(&self, peer: &Peer, datagram: LeaseDatagram) {
         match datagram {
             LeaseDatagram::Renew { seq } => self.renewed(peer, seq),
-            // Only servers know who leads: an agent's word must not move anybody. The leader may be so new that only the others
-            // have heard of it.
+            // Only servers are trusted to name the leader. The leader may be so new that this node knows it only from
+            // other servers.
             LeaseDatagram::Grant { term, seq } if self.is_server(&peer.node) || self.follows(&peer.node) => {
                 self.granted(peer.node.to_string(), term, seq);
             }
@@ -534,7 +543,7 @@ impl Shared {
             | LeaseDatagram::RenewFor { .. }
             | LeaseDatagram::GrantFor { .. }
             | LeaseDatagram::Passed { .. } => {
-                tracing::debug!(node = %peer.node, "who is no known server says who leads; not believed");
+                tracing::debug!(node = %peer.node, "ignoring a leader announcement from a node that is not a known server");
             }
             LeaseDatagram::Probe { node } => self.ping(node, peer.node.to_string()),
             LeaseDatagram::Probed { node, reached } => {
@@ -544,7 +553,7 @@ impl Shared {
             LeaseDatagram::Pong { id } => {
                 let ping = {
                     let mut state = self.state.lock();
-                    // Only the one who was asked may answer.
+                    // Accept the answer only from the node that was pinged.
                     match state.pings.get(&id) {
                         Some(ping) if *ping.node == *peer.node => state.pings.remove(&id),
                         _ => None,
@@ -574,7 +583,7 @@ impl Shared {
     fn quorum(&self, heard: bool) {
         let before = {
             let mut state = self.state.lock();
-            // Of a server that does not lead it says nothing.
+            // The flag is meaningless on a server that does not lead.
             if state.leading.is_none() {
                 state.quorum = true;
                 return;
@@ -588,15 +597,16 @@ impl Shared {
         }
     }
 
-    /// How long ago the quorum answered, if this server may count on that.
+    /// The age of the quorum's last response, if this server can rely on it.
     fn heard_ago(&self) -> Option<Duration> {
         let heard = self.heard.as_ref()?;
         let ago = heard()?;
-        // Who wakes up has heard of its quorum a moment ago, by its clock, and another may lead by now.
+        // After a suspend the response looks recent on this clock, although another server may lead by now.
         (!self.sleep.has_woken_within(leader_silence_ms())).then_some(ago)
     }
 
-    /// Whether this server may grant what it was asked for before this. Where there is no store to ask, that is as it was told.
+    /// Whether this server may grant the requests that it has received so far. Without a store to query, returns the
+    /// last reported value.
     fn ask_quorum(&self) -> bool {
         if self.heard.is_none() {
             return true;
@@ -606,9 +616,10 @@ impl Shared {
         is_heard
     }
 
-    /// This node was granted its lease. If by itself, that is worth as much as the quorum behind it: it may be cut off, and freeze before it knows.
+    /// Handles a grant of this node's lease. A leader's grant to itself counts only from its quorum's last response,
+    /// because the leader may be partitioned and then freeze before it notices.
     fn granted(&self, leader: String, term: u64, seq: u64) {
-        // Before the question: should this thread stand still in between, the answer seems older, and not newer.
+        // Read the clock first: a pause in between then makes the response look older, not newer.
         let now = self.lease_time();
         let is_own = self.state.lock().led.is_some_and(|led| term <= led);
         let mut heard = None;
@@ -639,7 +650,7 @@ impl Shared {
         if let Some(LeaseDatagram::Leader { leader, .. }) = &answer
             && *leader != *peer.node
         {
-            // It asks everybody when the leader says nothing: the way there may be cut.
+            // A node asks all servers when the leader is silent, so its link to the leader may be down.
             let (node, incarnation) = (peer.node.to_string(), peer.incarnation);
             self.send(leader, &LeaseDatagram::RenewFor { node, incarnation, seq });
         }
@@ -652,7 +663,7 @@ impl Shared {
         }
     }
 
-    /// As the leader, for a node that another server speaks for.
+    /// On the leader, handles a renewal that another server has relayed.
     fn renewed_for(&self, server: &str, node: String, incarnation: u64, seq: u64) {
         if !self.ask_quorum() {
             return;
@@ -694,11 +705,11 @@ impl Shared {
         }
     }
 
-    /// When something is due next, as both cores say: a node at rest has little else to wake up for.
+    /// The earliest deadline of both cores, so that an idle node rarely wakes up.
     ///
-    /// What comes in meanwhile is dealt with at once and does not change this: the end of a lease that was shortened, the time-out of a probe and a new
-    /// leader's first suspect come later than the longest rest ends. Only a leader whose quorum answers late may ask itself again a moment later than
-    /// it could.
+    /// Events that arrive meanwhile are handled at once and do not move the deadline: the end of a shortened lease, a
+    /// probe's timeout and a new leader's first suspect all come after the longest sleep. Only a leader whose quorum
+    /// responds late may renew its own lease slightly later than it could.
     fn next_tick(&self) -> Instant {
         let (now, lease_time) = (self.now(), self.lease_time());
         let state = self.state.lock();
@@ -709,12 +720,12 @@ impl Shared {
         if !state.quorum || state.said_leaving.is_some() || !state.pings.is_empty() {
             rest_ms = rest_ms.min(next_tick_ms(now));
         }
-        // From the beginning of its clock, so that the moment is met and not missed by a fraction. Always later than now.
+        // Computed from the epoch, so that the tick is not early by a fraction of a millisecond. Always later than now.
         self.epoch + Duration::from_millis(now + rest_ms.max(1))
     }
 
-    /// The time by which a node's lease runs: it lapses while its machine sleeps and others do not. The leader's table stands still meanwhile: it has
-    /// asked nobody whether they are there.
+    /// The clock of this node's lease. It keeps running while the machine is suspended and the servers are not. The
+    /// clock of the leader's table stops instead, because a suspended leader receives no renewals.
     fn lease_time(&self) -> Millis {
         self.now().saturating_add(self.sleep.slept_ms())
     }
@@ -722,7 +733,7 @@ impl Shared {
     fn tell_keeper(&self) {
         let mut keeper = self.keeper.lock();
         let Some(Keeper { tell, told }) = &mut *keeper else { return };
-        // In this order: a machine that falls asleep in between makes it earlier, and not later.
+        // In this order, a suspend in between makes the deadline earlier, not later.
         let ((clock_ms, stands_still), now) = (self.sleep.clock(), self.lease_time());
         let Some(until) = self.state.lock().renewal.held_until() else { return };
         if *told != Some((until, stands_still)) {
@@ -731,7 +742,7 @@ impl Shared {
         }
     }
 
-    /// Brings an event to the node's core and does what it says.
+    /// Feeds an event to the node's core and performs the resulting actions.
     fn renewal(&self, event: RenewalEvent) {
         let now = self.lease_time();
         let actions = self.state.lock().renewal.on_event(event, now);
@@ -751,7 +762,7 @@ impl Shared {
                 }
                 RenewalAction::Unfence => self.status.send_modify(|status| status.fenced = false),
                 RenewalAction::Follow { leader, term } => {
-                    // Two threads may come here in either order.
+                    // Two threads may get here in either order.
                     self.status.send_if_modified(|status| {
                         let newer = status.leader.as_ref().is_none_or(|(_, known)| *known < term);
                         if newer {

@@ -1,4 +1,4 @@
-//! Leases of nodes, as the leader keeps them: a pure core, driven by renewals, probe answers and ticks.
+//! The leader's table of node leases: a pure core, driven by renewals, probe results and ticks.
 //!
 //! ```text
 //!            renewal, or a probe that reached it
@@ -10,42 +10,47 @@
 //!      ▲                                 renewal (Back)            │                             │
 //!      └───────────────────────────────────────────────────────────┴─────────────────────────────┘
 //! ```
-//! *Away* is a guess, by a timeout that adapts to each node (`timeout`), and users see it as "suspect". Only reversible actions may follow from it.
-//! *Lost* is a fact: the node has stopped the pods that are fenced by its lease. It proves nothing about the node's other pods.
+//! *Away* is a guess, based on a timeout that adapts to each node (`timeout`); users see it as "suspect". Only
+//! reversible actions may follow from it. *Lost* is a fact: the node has stopped the pods that are fenced by its lease.
+//! It proves nothing about the node's other pods.
 //!
-//! Probing starts before the timeout, so that the answer is there when it ends. A node that some peer still reaches keeps its lease for
-//! [`VOUCHED_MS`]: then the link to the leader is at fault, not the node.
+//! Probing starts before the timeout, so that the result is known when the timeout expires. A node that some peer still
+//! reaches keeps its lease for [`VOUCHED_MS`], because the fault is then in the link to the leader.
 //!
-//! **Why nothing exclusive runs twice.** A node asks at `s`. Its lease ends at `s + 440`, and its shims know that by themselves, also when its agent
-//! stands still (`renewal`, `runtime/shim/bound`). A leader grants only while what its quorum answered last was sent less than 160 ms ago, at `a`,
-//! and nobody else is elected before `a + 160` (`store`). So `s < a + 160`, and a pod is replaced at the earliest:
+//! **Why an exclusive pod never runs twice.** A node sends a renewal at time `s` (in milliseconds). Its lease ends at
+//! `s + 440`, which its shims enforce even if its agent is frozen (`renewal`, and `shim::bound` in `phalanx-runtime`).
+//! Let `a` be the send time of the last message that the leader's quorum acknowledged. The leader grants only before `a
+//! + 160`, and no other leader is elected before then. So `s < a + 160`, and a pod is replaced at the earliest:
 //!
-//! | by | of | which counts from | at |
+//! | replaced by | pod on | counting from | at |
 //! |---|---|---|---|
-//! | the leader that granted | any node | when it was asked | `s + 450` |
-//! | a later leader | any node | its own beginning, `a + 160` or later | `a + 610` |
-//! | the leader of the next term | the old leader's node | 160 ms before its beginning | `a + 450` |
-//! | one that was given the lead at `h` | the old leader's node | 160 ms before `h` | `h + 290` |
+//! | the leader that granted | any node | the arrival of the renewal | `s + 450` |
+//! | a later leader | any node | its own start, `a + 160` or later | `a + 610` |
+//! | the leader of the next term | the old leader's node | 160 ms before its start | `a + 450` |
+//! | a leader that took over by transfer at `h` | the old leader's node | 160 ms before `h` | `h + 290` |
 //!
-//! For the last two, what a leader grants to its own node counts from `a` where that is before `s`, and who gives the lead away first takes back what
-//! it granted itself in the last 160 ms. The 10 ms that are left each time ([`EARLY_MS`]) are for rounding (3), a shim's look at the time (4), and
-//! clocks that run 0.05 % apart (less than 1). A shim that is frozen, too, while its container runs on ends nothing. `fencing_test` plays all
-//! of it under faults from a seed.
+//! For the last two rows, a leader's grant to its own node counts from `a` if that is before `s`, and a leader that
+//! transfers leadership first revokes its grants to itself of the last 160 ms. The remaining 10 ms ([`EARLY_MS`]) cover
+//! rounding (3), a shim's polling interval (4), and a clock drift of 0.05% (less than 1). If the shim is frozen too
+//! while its container runs, nothing stops the container. `lease/tests/fencing.rs` simulates all of this under seeded
+//! faults.
 //!
-//! **Why an election stops nothing on healthy nodes.** A node with fenced pods renews every 50 ms, and asks all servers directly when the leader is
-//! silent. So it keeps its lease while it reaches a majority of them (`promise`). Other nodes renew every 150 ms: a leader may have thousands.
+//! **Why an election stops nothing on healthy nodes.** A node with fenced pods renews every 50 ms, and asks all servers
+//! directly when the leader is silent. So it keeps its lease while it reaches a majority of them (`promise`). Other
+//! nodes renew every 150 ms, because a leader may have thousands.
 //!
-//! A node that ends in order says so, and keeps its pods until its next start is overdue: its containers run on meanwhile. That start has a moment more
-//! (`SETTLE_MS`): a new program stands still while it is read from a busy disk.
+//! **Restarts.** A node announces a graceful shutdown, and keeps its pods until its restart is overdue; its containers
+//! keep running. After its first renewal it gets some extra time (`SETTLE_MS`), because a new process stalls while it
+//! is paged in from a busy disk.
 //!
-//! After a power cut some machines start more slowly than others. So a leader that has heard of no other since its own process began gives all nodes
-//! [`RESTART_MS`] for their first renewal, and then the same moment more. Whoever has said nothing for `SETTLE_MS` is away, and nobody is sent there:
-//! nodes that ran all the time have found their new leader by then. Whoever was lost before stays so. Another leader leaves those that are away the
-//! time that they have left, and nobody else.
+//! **Power failures.** Some machines boot more slowly than others. So a leader that has seen no other leader since its
+//! process started gives all nodes [`RESTART_MS`] for their first renewal, and then the same extra time. A node that is
+//! silent for `SETTLE_MS` is away and gets no traffic: nodes that kept running have found the new leader by then. Nodes
+//! that were already lost stay lost. A later leader gives the remaining time only to the nodes that are away.
 //!
-//! Must never read a clock (time is an argument, milliseconds of any monotonic clock), and never declare lost: a node
-//! that renewed within the time to live; anybody right after the leader itself stood still; many at once before the
-//! leader's own view has been confirmed by its quorum. Called by `endpoint`.
+//! Never reads a clock: time is an argument, in milliseconds of any monotonic clock. Must never declare a node lost
+//! that renewed within the time to live, any node right after the leader itself was paused, or many nodes at once
+//! before the quorum has confirmed the leader. Driven by `endpoint`.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -55,22 +60,22 @@ use crate::timeout::{Timeout, TimeoutRange};
 /// A monotonic time, in milliseconds.
 pub type Millis = u64;
 
-/// The times of the failure detector. Defaults are the design's.
+/// The timings of the failure detector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseTimes {
-    /// A node renews this often.
+    /// The interval between a node's renewals.
     pub renew_ms: Millis,
-    /// And this often while it has something that must not run twice.
+    /// The interval while the node has exclusive pods.
     pub renew_needed_ms: Millis,
-    /// Without a renewal for this long a node on a quiet local network is away.
+    /// The silence after which a node on a quiet local network is away.
     pub suspect_ms: Millis,
-    /// The longest that this timeout grows on a slow or unreliable link.
+    /// The upper limit of that timeout on a slow or unreliable link.
     pub suspect_max_ms: Millis,
-    /// Without a renewal for this long a lease has lapsed. The node itself knows it [`EARLY_MS`] before.
+    /// The silence after which a lease lapses. The node itself treats it as lapsed [`EARLY_MS`] earlier.
     pub ttl_ms: Millis,
     /// An unanswered probe counts as failed after this long, plus the round trip to the node.
     pub probe_ms: Millis,
-    /// If the leader was not scheduled for this long it doubts its own clock and grants every lease anew.
+    /// If the leader's thread was paused for this long, the leader restarts every lease.
     pub pause_ms: Millis,
 }
 
@@ -88,20 +93,22 @@ impl Default for LeaseTimes {
     }
 }
 
-/// So much before its leader does a node take its lease for over, in milliseconds: see the module.
+/// How much earlier than the leader a node treats its lease as lapsed, in milliseconds. See the module documentation.
 pub const EARLY_MS: Millis = 10;
-/// So long the pods of a node that ended in order wait for its next start, in milliseconds, from its last word on. Enough for systemd, and for a new
-/// program.
+/// How long the pods of a node that shut down gracefully wait for its restart, in milliseconds from its last
+/// announcement. Long enough for a restart by systemd or an upgrade.
 pub const RETURN_MS: Millis = 10_000;
-/// So long nodes have for their first renewal where the whole control plane was down, in milliseconds: their machines may still be starting.
+/// The time that nodes have for their first renewal after the whole control plane was down, in milliseconds. Their
+/// machines may still be booting.
 pub const RESTART_MS: Millis = 30_000;
-/// So long after its last renewal a node keeps its lease by the word of peers that reach it, in milliseconds. Longer than the transport may wait before
-/// it dials a server again.
+/// How long after its last renewal a node keeps its lease because peers reach it, in milliseconds. Longer than the
+/// transport's maximum reconnect delay.
 pub const VOUCHED_MS: Millis = 5_000;
-/// So long a node that was awaited may still be silent after its first word, in milliseconds. A real failure just then is noticed so much later.
-/// And so long one may be silent before that word, if it has not said that it ends, until it counts as away.
+/// How long an awaited node may be silent after its first renewal, in milliseconds; a real failure at that moment is
+/// detected this much later. Also the silence before that renewal after which it is away, unless it announced a
+/// shutdown.
 const SETTLE_MS: Millis = 2_000;
-/// How often a node is looked after that is suspect, in milliseconds: it is the detector's coarseness.
+/// The tick interval while a node is suspect, in milliseconds. This is the detector's resolution.
 const TICK_MS: Millis = 15;
 /// How many peers are asked to probe a suspect node.
 pub const PROBERS_MAX: usize = 3;
@@ -110,72 +117,72 @@ const DOUBT_ONE_IN: usize = 3;
 /// Fewer nodes than this are never "many": in a cluster of three, one dead node is one in three.
 const DOUBT_NODES_MIN: usize = 2;
 
-/// For how many milliseconds to rest at this time while an answer is awaited. Such ticks come at the same times whatever is awaited, and since when: nodes
-/// that lapse almost together are found together, and are many.
+/// The milliseconds until the next tick while an answer is awaited. Ticks are aligned to fixed times, so that nodes
+/// that lapse almost together are detected together and count as many.
 pub fn next_tick_ms(now: Millis) -> Millis {
     TICK_MS - now % TICK_MS
 }
 
-/// What happens to the table.
+/// An input of the lease table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseEvent {
     /// A node renewed, or registered.
     Renewed {
-        /// Which node.
+        /// The node's name.
         node: String,
-        /// Its boot. An older boot's renewal is ignored.
+        /// The node's incarnation, which increases with each start. A renewal from an older one is ignored.
         incarnation: u64,
     },
     /// The link to a node closed: a hint that starts the probe at once.
     LinkClosed {
-        /// Which node.
+        /// The node's name.
         node: String,
     },
     /// A peer's answer to [`LeaseAction::Probe`].
     Probed {
-        /// Who was probed.
+        /// The node that was probed.
         node: String,
-        /// Who probed.
+        /// The peer that probed it.
         by: String,
-        /// Whether it answered.
+        /// Whether the node answered.
         reached: bool,
     },
-    /// The other servers confirmed that they, too, see this server as leader (or did not).
+    /// The result of [`LeaseAction::Confirm`].
     Confirmed {
-        /// Whether a majority did.
+        /// Whether a majority of servers follows this leader.
         majority: bool,
     },
     /// A server's answer to [`LeaseAction::Inquire`].
     PromiseExpired {
-        /// Whom it had promised a lease.
+        /// The node that had the promise.
         node: String,
         /// The server.
         by: String,
-        /// Of the inquiry.
+        /// The inquiry's round.
         round: Millis,
         /// How long before its answer the promise expired.
         expired_ms: Millis,
     },
-    /// Nothing runs on a node that is away, so no promise to it needs to be waited out.
+    /// A node that is away is proven dead, so the leader need not wait for promises to it to expire.
     Dead {
-        /// Which node.
+        /// The node's name.
         node: String,
     },
-    /// The node has left the cluster for good.
+    /// The node has been removed from the cluster.
     Removed {
-        /// Which node.
+        /// The node's name.
         node: String,
     },
-    /// The leader grants leases again after it could not: what nobody could renew counts as renewed now.
+    /// The leader can grant leases again. Since no node could renew meanwhile, all count as renewed now.
     Resumed,
     /// Time passed. Due after [`LeaseTable::rest_ms`] at the latest.
     Tick,
 }
 
-/// What the driver must do.
+/// An action for the driver to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseAction {
-    /// Ask each of `via` (and try yourself) whether `node` answers.
+    /// Probe `node` directly, and through each of `via`.
     Probe {
         /// The suspect.
         node: String,
@@ -184,30 +191,30 @@ pub enum LeaseAction {
     },
     /// The node is lost: its lease is over, and the pods that were fenced by it have stopped.
     Lost {
-        /// Which node.
+        /// The node's name.
         node: String,
-        /// The boot that is lost.
+        /// The incarnation that is lost.
         incarnation: u64,
-        /// How long ago it renewed for the last time.
+        /// The time since its last renewal.
         silent_ms: Millis,
     },
-    /// The node is silent, and may be alive: send nobody there.
+    /// The node is silent, but may be alive. Send it no pods and no traffic.
     Away {
-        /// Which node.
+        /// The node's name.
         node: String,
     },
     /// A node that was away or lost renews again.
     Back {
-        /// Which node.
+        /// The node's name.
         node: String,
-        /// Its boot.
+        /// The node's incarnation.
         incarnation: u64,
     },
     /// Ask the other servers whether they follow this leader; answer with [`LeaseEvent::Confirmed`].
     Confirm,
     /// Ask all servers whether their promises to a node have expired; answer with [`LeaseEvent::PromiseExpired`].
     Inquire {
-        /// Which node.
+        /// The node's name.
         node: String,
         /// To be repeated in the answers.
         round: Millis,
@@ -229,25 +236,25 @@ pub enum LeaseState {
 struct Lease {
     incarnation: u64,
     renewed: Millis,
-    /// The same without the word of peers, and later by the time for which the leader did not listen.
+    /// Like the renewal time, but ignoring probes, and shifted by the time for which the leader was paused.
     spoke: Millis,
     state: LeaseState,
-    /// Peers asked in the current round and not heard yet.
+    /// The peers that were asked in the current round and have not answered yet.
     asked: Vec<String>,
     /// When the current round began.
     round: Millis,
-    /// Whether the current round has ended with nobody reaching the node.
+    /// Whether the current round has ended without any peer reaching the node.
     unreached: bool,
-    /// Whether [`LeaseAction::Away`] was said of it.
+    /// Whether [`LeaseAction::Away`] was reported for the node.
     is_away: bool,
-    /// How often this leader has found it lost.
+    /// How often this leader has declared the node lost.
     losses: u32,
-    /// The boot that said that the next one follows, or 0 where none did, and until when the node has time to be back.
+    /// The incarnation that announced a restart (0 if none did), and the deadline for the node's return.
     returns: Option<(u64, Millis)>,
     timeout: Timeout,
     /// Inquiries about promises since its lease lapsed.
     inquiries: Rounds,
-    /// Whether no promise keeps its lease any more.
+    /// Whether all promises to the node have expired.
     is_unpromised: bool,
 }
 
@@ -258,9 +265,9 @@ pub struct LeaseTable {
     me: String,
     nodes: BTreeMap<String, Lease>,
     last_tick: Millis,
-    /// `Some` while a confirmation is awaited; what time it was asked.
+    /// When the pending confirmation was requested.
     confirming: Option<Millis>,
-    /// Until when the last confirmation counts.
+    /// When the last confirmation expires.
     confirmed_until: Millis,
     /// How many servers and witnesses may make promises.
     voters: usize,
@@ -276,7 +283,7 @@ impl LeaseTable {
         Self { times, me: me.into(), nodes: granted, last_tick: now, confirming: None, confirmed_until: 0, voters: 0 }
     }
 
-    /// Sets how many servers and witnesses may make promises. Until then none are waited out.
+    /// Sets how many servers and witnesses may make promises. Until this is called, the table ignores promises.
     pub fn set_voters(&mut self, voters: usize) {
         self.voters = voters;
     }
@@ -289,13 +296,13 @@ impl LeaseTable {
         }
     }
 
-    /// The silence after which a node is away, and whether it is.
+    /// The silence after which a node is away, and whether the node is away now.
     pub fn timeout(&self, node: &str, now: Millis) -> Option<(Millis, bool)> {
         self.nodes.get(node).map(|lease| (lease.timeout.ms(&self.times, now), lease.is_away))
     }
 
-    /// The node that led in the term right before this one has had no lease to grant itself for `silent_ms`, so that much
-    /// of its own lease is over (see [`crate::renewal::RenewalEvent::Deposed`], its counterpart).
+    /// Shortens by `silent_ms` the lease of the node that led in the previous term, which could not grant itself a
+    /// lease for that long. The counterpart of [`crate::renewal::RenewalEvent::Deposed`].
     pub fn deposed(&mut self, node: &str, silent_ms: Millis) {
         if let Some(lease) = self.nodes.get_mut(node) {
             lease.renewed = lease.renewed.saturating_sub(silent_ms);
@@ -312,7 +319,8 @@ impl LeaseTable {
         self.nodes.iter().map(move |(name, lease)| (name.as_str(), lease.state, now.saturating_sub(lease.renewed)))
     }
 
-    /// How often the node was lost, under this leader or when it began. The node may not know it.
+    /// How often the node was lost under this leader, including a loss that the leader inherited. The node may not have
+    /// noticed.
     pub fn losses(&self, node: &str) -> u32 {
         self.nodes.get(node).map_or(0, |lease| lease.losses)
     }
@@ -325,8 +333,9 @@ impl LeaseTable {
         }
     }
 
-    /// No server has led since this one was started: all machines may have been down, and nodes that are not known to be lost have time to start. Notes
-    /// in `awaited` what [`LeaseTable::await_return`] is to be told of each, should this server begin another term by then.
+    /// Gives all nodes that are not known to be lost time to boot. For use when no server has led since this one
+    /// started, so all machines may have been down. Records in `awaited` the arguments for
+    /// [`LeaseTable::await_return`], in case this server starts another term meanwhile.
     pub fn await_restart(&mut self, awaited: &mut HashMap<String, (u64, Millis)>, now: Millis) {
         for (name, lease) in &mut self.nodes {
             if *name != self.me && lease.state != LeaseState::Lost {
@@ -337,28 +346,28 @@ impl LeaseTable {
         }
     }
 
-    /// This boot of the node ends in order, and leaves its containers to the next one: the node is not lost before `until`. Where it is 0 nobody knows
-    /// of an end, and any boot is the next one.
+    /// Records that this incarnation shuts down gracefully and leaves its containers to the next one. The node is not
+    /// lost before `until`. With an `incarnation` of 0, no shutdown is known and any incarnation counts as the next.
     pub fn await_return(&mut self, node: &str, incarnation: u64, until: Millis) {
         if let Some(lease) = self.nodes.get_mut(node) {
             lease.returns = Some((incarnation, until));
         }
     }
 
-    /// For how many milliseconds no [`LeaseEvent::Tick`] is due, unless something else happens first: until the moment at which a node becomes suspect,
-    /// and while one is, see [`next_tick_ms`].
+    /// The milliseconds until the next [`LeaseEvent::Tick`] is due, unless another event comes first: until a node
+    /// becomes suspect, or [`next_tick_ms`] while one is.
     pub fn rest_ms(&self, now: Millis) -> Millis {
         let rest_ms = |lease: &Lease| match lease.state {
             LeaseState::Held => Some(lease.probe_at(&self.times, now).saturating_sub(now)),
             LeaseState::Suspect => Some(next_tick_ms(now)),
             LeaseState::Lost => None,
         };
-        // Not for longer: whoever is late for this takes it that the leader stood still.
+        // No longer, because a late tick is how the leader detects that it was paused.
         let most_ms = self.times.renew_ms.div_ceil(4);
         self.nodes.values().filter_map(rest_ms).min().map_or(most_ms, |first_ms| first_ms.min(most_ms))
     }
 
-    /// Takes one event in; what must be done comes out.
+    /// Handles one event and returns the actions to perform.
     pub fn on_event(&mut self, event: LeaseEvent, now: Millis) -> Vec<LeaseAction> {
         let mut out = Vec::new();
         match event {
@@ -367,7 +376,7 @@ impl LeaseTable {
             LeaseEvent::Probed { node, by, reached } => self.probed(&node, &by, reached, now),
             LeaseEvent::Confirmed { majority } => {
                 self.confirming = None;
-                // Without a majority nothing is replaced: somebody else may be leading already.
+                // Without a majority nothing is replaced, because another server may already lead.
                 self.confirmed_until = if majority { now + self.times.ttl_ms } else { 0 };
             }
             LeaseEvent::PromiseExpired { node, by, round, expired_ms } => {
@@ -384,7 +393,7 @@ impl LeaseTable {
             LeaseEvent::Removed { node } => {
                 self.nodes.remove(&node);
             }
-            LeaseEvent::Resumed => self.grant_anew(now),
+            LeaseEvent::Resumed => self.restart_leases(now),
             LeaseEvent::Tick => self.tick(now, &mut out),
         }
         out
@@ -430,12 +439,12 @@ impl LeaseTable {
 
     fn probed(&mut self, node: &str, by: &str, reached: bool, now: Millis) {
         let Some(lease) = self.nodes.get_mut(node) else { return };
-        // Only who was asked in this round is believed.
+        // Accept answers only from the peers that were asked in this round.
         if lease.state != LeaseState::Suspect || !lease.asked.iter().any(|peer| peer == by) {
             return;
         }
         if reached && now.saturating_sub(lease.spoke) < VOUCHED_MS {
-            // Somebody reaches it: only the link to us is at fault. The node keeps its lease from now on.
+            // A peer reaches the node, so only its link to the leader is at fault. Restart its lease.
             lease.state = LeaseState::Held;
             lease.renewed = now;
             (lease.inquiries, lease.is_unpromised) = (Rounds::default(), false);
@@ -445,11 +454,11 @@ impl LeaseTable {
         lease.unreached |= lease.asked.is_empty();
     }
 
-    fn grant_anew(&mut self, now: Millis) {
+    fn restart_leases(&mut self, now: Millis) {
         let away_ms = now.saturating_sub(self.last_tick);
         self.last_tick = now;
         for lease in self.nodes.values_mut().filter(|lease| lease.state != LeaseState::Lost) {
-            // Not anew: a busy leader stands still often.
+            // Shift instead of resetting, because a busy leader is paused often.
             let spoke = now.min(lease.spoke.saturating_add(away_ms));
             if !lease.is_away {
                 lease.timeout.interrupt();
@@ -460,8 +469,8 @@ impl LeaseTable {
 
     fn tick(&mut self, now: Millis, out: &mut Vec<LeaseAction>) {
         if now.saturating_sub(self.last_tick) > self.times.pause_ms {
-            // The renewals are waiting in a socket that nobody read: we were away, not they.
-            self.grant_anew(now);
+            // The leader was paused, not the nodes: their renewals are waiting in the socket.
+            self.restart_leases(now);
             return;
         }
         self.last_tick = now;
@@ -508,7 +517,7 @@ impl LeaseTable {
         let alive = self.nodes.values().filter(|lease| lease.state != LeaseState::Lost).count();
         let many = lapsed.len() >= DOUBT_NODES_MIN && lapsed.len() * DOUBT_ONE_IN > alive;
         if many && now >= self.confirmed_until {
-            // A question that got no answer is asked again after a time to live.
+            // Repeat an unanswered request after one time to live.
             if self.confirming.is_none_or(|asked| now.saturating_sub(asked) >= self.times.ttl_ms) {
                 self.confirming = Some(now);
                 out.push(LeaseAction::Confirm);
@@ -548,13 +557,13 @@ impl Lease {
         times.probe_ms + self.timeout.round_trip_ms
     }
 
-    /// When to probe, so that the answer is there when the timeout ends.
+    /// When to probe, so that the result is known when the timeout expires.
     fn probe_at(&self, times: &LeaseTimes, now: Millis) -> Millis {
         self.renewed + self.timeout.ms(times, now).saturating_sub(self.probe_ms(times)).max(times.renew_ms + TICK_MS)
     }
 
     fn again(&self, incarnation: u64, now: Millis) -> Self {
-        // Not by the boot that was seen last: a new leader has seen none.
+        // Do not compare with the last incarnation seen, because a new leader has seen none.
         let returns = self.returns.map(|(ended, until)| match incarnation > ended {
             true => (ended, until.min(now + SETTLE_MS)),
             false => (ended, until),

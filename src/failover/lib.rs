@@ -36,7 +36,8 @@
 //!
 //! Two parts live in lower layers, because validation and the scheduler need them: the settings and the values of
 //! `phalanx.dev/exclusive` in [`phalanx_api::failover`], and the accessors for a pod's annotations in
-//! [`phalanx_pods::failover`]. The controller `phalanx_controllers::fencing` lifts default fencing where it gains nothing.
+//! [`phalanx_pods::failover`]. The controller `phalanx_controllers::fencing` lifts default fencing where it gains
+//! nothing.
 //!
 //! This crate never reads or writes the store and never touches a container.
 #![forbid(unsafe_code)]

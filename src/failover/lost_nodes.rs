@@ -1,36 +1,36 @@
-//! Which nodes are written down as lost, where the next leader looks: it has the pods of those replaced at once.
+//! The stored record of which nodes are lost. The next leader reads it, and treats those nodes as lost at once.
 //!
 //! ```text
-//!   lost ──▶ written down, while its pods are being replaced
-//!   back ──▶ taken out ──▶ and only then may it have pods again
+//!   lost ──▶ recorded, while its pods are being replaced
+//!   back ──▶ record deleted ──▶ only then may it get pods again
 //! ```
-//! A leader that is killed between two steps leaves none that its successor would take wrongly: whoever is written down has no pods to lose. Of each
-//! node the newest word counts, whatever became of the write before. Pure; `roles` writes.
+//! If the leader is killed between two steps, its successor does no harm: a recorded node has no pods to lose. For each
+//! node the latest state wins, whatever happened to the previous write. Pure; the caller performs the writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
-/// Nodes that one write speaks of.
-const AT_ONCE: usize = 64;
+/// The maximum number of nodes in one write.
+const BATCH_NODES: usize = 64;
 
-/// A node, and the boot of it that is lost; none when it is back.
+/// A node, and its lost incarnation; `None` if the node is back.
 pub type Mark = (String, Option<u64>);
 
-/// As one leader keeps them.
+/// One leader's view of the record, and its pending writes.
 #[derive(Debug, Default)]
 pub struct Marks {
-    /// Nodes that may be written down as lost.
+    /// Nodes that may be recorded as lost.
     written: BTreeSet<String>,
-    /// The newest word on nodes, not written yet.
+    /// The latest state of nodes, not written yet.
     pending: BTreeMap<String, Option<u64>>,
-    /// What is being written: of nodes that are back, or of lost ones.
+    /// The write in flight: either nodes that are back, or lost ones.
     under_way: BTreeMap<String, Option<u64>>,
-    /// Nodes that have left the cluster meanwhile.
+    /// Nodes that were removed from the cluster during that write.
     gone: BTreeSet<String>,
 }
 
 impl Marks {
-    /// Of a leader that finds these written down.
+    /// Starts from the nodes that are recorded as lost.
     pub fn new(lost: impl IntoIterator<Item = String>) -> Marks {
         Marks { written: lost.into_iter().collect(), ..Marks::default() }
     }
@@ -39,7 +39,8 @@ impl Marks {
         self.pending.insert(node.to_owned(), Some(incarnation));
     }
 
-    /// True if nothing says that it is lost, so that it may have pods at once. Else [`Marks::done`] says when.
+    /// Reports that a node is back. Returns true if it has no record and may get pods at once; otherwise
+    /// [`Marks::done`] returns it later.
     pub fn back(&mut self, node: &str) -> bool {
         self.pending.remove(node);
         let is_marked = self.written.contains(node) || self.under_way.contains_key(node);
@@ -49,7 +50,7 @@ impl Marks {
         !is_marked
     }
 
-    /// It has left the cluster, with all that was written of it.
+    /// Forgets a node that was removed from the cluster together with its record.
     pub fn forget(&mut self, node: &str) {
         self.written.remove(node);
         self.pending.remove(node);
@@ -58,27 +59,28 @@ impl Marks {
         }
     }
 
-    /// What is to be written now. One write at a time: the next may say the opposite. Those that are back come first, and by themselves: they wait
-    /// for it, and a store that is short of room refuses what is new, with all that comes with it.
+    /// Returns the next write. Only one is in flight at a time, because the next may reverse it. Nodes that are back
+    /// are written first and separately: they wait for the write, and a nearly full store rejects any transaction that
+    /// adds data.
     pub fn begin(&mut self) -> Option<Vec<Mark>> {
         if !self.under_way.is_empty() {
             return None;
         }
         let is_any_back = self.pending.values().any(Option::is_none);
-        let now = self.pending.iter().filter(|(_, word)| word.is_none() == is_any_back).take(AT_ONCE);
-        let marks: Vec<Mark> = now.map(|(node, word)| (node.clone(), *word)).collect();
-        for (node, word) in &marks {
+        let now = self.pending.iter().filter(|(_, state)| state.is_none() == is_any_back).take(BATCH_NODES);
+        let marks: Vec<Mark> = now.map(|(node, state)| (node.clone(), *state)).collect();
+        for (node, state) in &marks {
             self.pending.remove(node);
-            self.under_way.insert(node.clone(), *word);
+            self.under_way.insert(node.clone(), *state);
         }
         (!marks.is_empty()).then_some(marks)
     }
 
-    /// What was begun is written. Gives the nodes that may have pods again.
+    /// Reports that the write succeeded. Returns the nodes that may get pods again.
     pub fn done(&mut self) -> Vec<String> {
         let (mut back, gone) = (Vec::new(), mem::take(&mut self.gone));
-        for (node, word) in mem::take(&mut self.under_way) {
-            if word.is_some() {
+        for (node, state) in mem::take(&mut self.under_way) {
+            if state.is_some() {
                 self.written.insert(node);
                 continue;
             }
@@ -90,13 +92,13 @@ impl Marks {
         back
     }
 
-    /// What was begun is written, or not: nobody knows. It is to be written again, unless there is a newer word.
+    /// Reports that the outcome of the write is unknown. It is retried unless a newer state supersedes it.
     pub fn failed(&mut self) {
         let gone = mem::take(&mut self.gone);
-        for (node, word) in mem::take(&mut self.under_way) {
+        for (node, state) in mem::take(&mut self.under_way) {
             self.written.insert(node.clone());
             if !gone.contains(&node) {
-                self.pending.entry(node).or_insert(word);
+                self.pending.entry(node).or_insert(state);
             }
         }
     }
@@ -135,7 +137,7 @@ mod tests {
         assert_eq!(begun(&mut marks), [("n3".to_owned(), Some(6))]);
         assert!(marks.done().is_empty());
 
-        // Nothing of it was begun.
+        // No write has started for this node.
         marks.lost("n4", 1);
         assert!(marks.back("n4"));
         assert_eq!(marks.begin(), None);
@@ -181,17 +183,17 @@ mod tests {
         marks.forget("n4");
         assert!(marks.done().is_empty());
 
-        // Another machine of that name.
+        // Another machine with the same name.
         assert!(marks.back("n4"));
     }
 
     #[test]
     fn many_nodes_are_written_in_several_turns() {
         let mut marks = Marks::default();
-        for node in 0..=AT_ONCE {
+        for node in 0..=BATCH_NODES {
             marks.lost(&node.to_string(), 1);
         }
-        assert_eq!(begun(&mut marks).len(), AT_ONCE);
+        assert_eq!(begun(&mut marks).len(), BATCH_NODES);
         marks.done();
         assert_eq!(begun(&mut marks).len(), 1);
     }

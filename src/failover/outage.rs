@@ -1,7 +1,7 @@
 //! Which nodes are silent and since when, and the brakes that apply when many are.
 //!
-//! Pure. Times are those at which this leader saw each change, on its monotonic clock. So no other machine's clock matters, and a new leader gives every
-//! node its full time again.
+//! Pure. Times are those at which this leader saw each change, on its monotonic clock. So no other machine's clock
+//! matters, and a new leader restarts every timer.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -15,23 +15,23 @@ use crate::taints::{UNREACHABLE, driving, is_out_of_service, is_silent};
 const ZONE: &str = "topology.kubernetes.io/zone";
 /// One silent node is never "many", however small its cluster or zone is.
 const MANY_MIN: usize = 2;
-/// For so long after a leader begins, nodes may still be looking for it, and extra replicas are rate-limited.
+/// For this long after a leader starts, nodes may still be reconnecting, so extra replicas are rate-limited.
 const NEW_LEADER: Duration = Duration::from_secs(30);
-/// For so long after a node's return, its pods can still count as displaced.
+/// For this long after a node's return, its pods can still count as displaced.
 pub const RETURNING: Duration = Duration::from_secs(60);
 
-/// What is known of one node, for [`super::verdict`].
+/// The leader's knowledge of one node: the input of [`crate::verdict::verdict`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Contact {
-    /// Since when it is silent.
+    /// When the node fell silent.
     pub silent_since: Option<Instant>,
-    /// Since when it is lost: its lease is over.
+    /// When the node was marked as lost, which means that its lease is over.
     pub lost_since: Option<Instant>,
-    /// Since when it is lost and no brake applies.
+    /// Since when the node has been lost with no brake applying.
     pub evictable_since: Option<Instant>,
-    /// It is lost, and there is proof that nothing runs there.
+    /// The node is lost, and there is proof that nothing runs on it.
     pub is_dead: bool,
-    /// When it came back, if that was recently.
+    /// When the node came back, if that was recent.
     pub back_since: Option<Instant>,
 }
 
@@ -39,7 +39,7 @@ pub struct Contact {
 struct Tracked {
     contact: Contact,
     zone: Option<String>,
-    /// Tells one loss from the next, should the return in between be missed.
+    /// Distinguishes one loss from the next, in case the return in between was missed.
     lost_at: Option<Timestamp>,
     may_surge: bool,
 }
@@ -55,7 +55,7 @@ struct Count {
 pub struct Outages {
     began: Instant,
     nodes: HashMap<String, Tracked>,
-    /// Without nodes that are known to be dead, as are the counts of zones.
+    /// Excludes nodes that are proven dead, as do the counts of zones.
     cluster: Count,
     zones: HashMap<String, Count>,
     brake_percent: usize,
@@ -74,7 +74,7 @@ impl Outages {
         }
     }
 
-    /// Takes in a node's present state. Returns the nodes whose [`Contact`] has changed.
+    /// Records a node's current state. Returns the nodes whose [`Contact`] has changed.
     pub fn observe(&mut self, node: &Node, now: Instant) -> Vec<String> {
         let name = node.metadata.name.clone().unwrap_or_default();
         let old = self.take(&name).unwrap_or_default();
@@ -101,7 +101,7 @@ impl Outages {
         changed
     }
 
-    /// A node was deleted. Returns the nodes whose [`Contact`] has changed.
+    /// Forgets a deleted node. Returns the nodes whose [`Contact`] has changed.
     pub fn forget(&mut self, node: &str, now: Instant) -> Vec<String> {
         self.take(node);
         self.apply_brakes(now)
@@ -120,15 +120,15 @@ impl Outages {
         Contact { back_since: contact.back_since.filter(|since| now < *since + RETURNING), ..contact }
     }
 
-    /// Asks to start extra replicas for the pods of a silent node.
+    /// Requests permission to start extra replicas for the pods of a silent node.
     ///
     /// # Errors
-    /// When to ask again, while the brake lets only one node through in each `interval`.
+    /// Returns when to retry, if the brake admits only one node per `interval` and another was just admitted.
     pub fn claim_surge(&mut self, node: &str, interval: Duration, now: Instant) -> Result<(), Instant> {
         let Some(tracked) = self.nodes.get(node).filter(|tracked| !tracked.may_surge) else { return Ok(()) };
         let is_limited = self.is_braked(tracked) || now < self.began + NEW_LEADER;
         let next = self.last_surge.map(|last| last + interval).filter(|next| is_limited && now < *next);
-        // Nodes that have returned add no load: their extra replicas are on their way out.
+        // Nodes that have returned add no load, because their extra replicas are about to be deleted.
         if let Some(next) = next.filter(|_| self.nodes.values().any(|other| other.may_surge)) {
             return Err(next);
         }
@@ -162,7 +162,8 @@ impl Outages {
         zone.into_iter().chain([&self.cluster]).any(is_many)
     }
 
-    /// Stops the eviction clock of braked nodes, and starts it from zero for the others. Returns those for which that is a change.
+    /// Stops the eviction clock of braked nodes, and starts it from zero for the others. Returns those for which that
+    /// is a change.
     fn apply_brakes(&mut self, now: Instant) -> Vec<String> {
         let lost = self.nodes.iter().filter(|(_, node)| node.contact.lost_since.is_some());
         let changed = lost.filter(|(_, node)| self.is_braked(node) == node.contact.evictable_since.is_some());

@@ -1,4 +1,5 @@
-//! Leases that a majority of servers grants directly, without a leader: pure cores for the node, each server, and the leader.
+//! Leases that a majority of servers grants directly, without a leader: pure cores for the node, each server, and the
+//! leader.
 //!
 //! ```text
 //!   node ── Ask ──▶ every server        the leader is silent, or the node or its only server is about to restart
@@ -6,12 +7,14 @@
 //!   leader ── Inquire ──▶ every server  before it declares a node lost
 //!          ◀─ Expired ──                from a majority: the lease is over
 //! ```
-//! **Why this is safe.** A promise only extends a lease that is still held; it never revives one. A leader that inquires at `q` needs a majority whose
-//! promises had all expired by `q`. That majority shares a server with any majority that promised, so the node's lease was over by `q`. A server that
-//! restarts has forgotten its promises, and assumes that it made the longest one to every node.
+//! **Why this is safe.** A promise only extends a lease that is still held; it never revives one. A leader that
+//! inquires at `q` needs a majority whose promises had all expired by `q`. That majority shares a server with any
+//! majority that promised, so the node's lease was over by `q`. A server that restarts has forgotten its promises, and
+//! assumes that it made the longest one to every node.
 //!
-//! Promises count only for [`BRIDGE_MS`] after a leader's last grant. So a leader that gets no majority of answers waits for [`PROMISED_MS_MAX`]
-//! instead. A server makes no promises while it is connected to one of an earlier version, which would not wait them out.
+//! Promises count only for [`BRIDGE_MS`] after a leader's last grant. So a leader that gets no majority of answers
+//! waits for [`PROMISED_MS_MAX`] instead. A server makes no promises while it is connected to a server of an earlier
+//! version, which would not honor them.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
@@ -23,10 +26,10 @@ pub const BRIDGE_MS: Millis = 5_000;
 pub const PROMISED_MS_MAX: Millis = BRIDGE_MS + RETURN_MS;
 /// The time between two requests of a node, and between two inquiries of a leader.
 const REPEAT_MS: Millis = 50;
-/// Rounds that wait for answers. A newer one replaces the oldest.
+/// The maximum number of rounds that wait for answers. A new round replaces the oldest.
 const ROUNDS_MAX: usize = 32;
 
-/// Questions to all servers, each known by the time at which it was sent, with who has agreed and how many could.
+/// Requests to all servers. Each has its send time, the servers that agreed, and the number of voters.
 #[derive(Debug, Default)]
 pub(crate) struct Rounds(VecDeque<(Millis, BTreeSet<String>, usize)>);
 
@@ -47,13 +50,13 @@ impl Rounds {
     pub fn agree(&mut self, round: Millis, server: &str, voters: usize) -> bool {
         let Some((_, agreed, most)) = self.0.iter_mut().find(|(at, ..)| *at == round) else { return false };
         agreed.insert(server.to_owned());
-        // While members change, servers differ in how many they know.
+        // During a membership change, servers disagree on the number of voters.
         *most = voters.max(*most);
         agreed.len() * 2 > *most
     }
 }
 
-/// Until when a node may count on a promise of `for_ms` that it asked for at `asked`. Allows for clocks that drift by 0.1 %.
+/// Until when a node may rely on a promise of `for_ms` that it requested at `asked`. Allows for a clock drift of 0.1%.
 pub(crate) fn counts_until(asked: Millis, for_ms: Millis) -> Millis {
     (asked + for_ms).saturating_sub(EARLY_MS + for_ms / 1_000)
 }
@@ -61,19 +64,19 @@ pub(crate) fn counts_until(asked: Millis, for_ms: Millis) -> Millis {
 /// What one server has promised.
 #[derive(Debug, Default)]
 pub(crate) struct Promises {
-    /// Until when it may have promised before it was started.
+    /// The latest expiry of a promise that the server may have made before it restarted.
     forgotten_until: Millis,
     /// One entry for each node that has asked.
     until: HashMap<String, Millis>,
 }
 
 impl Promises {
-    /// Assumes that every node has a promise until then.
+    /// Assumes that every node has a promise until `until`.
     pub fn assume(&mut self, until: Millis) {
         self.forgotten_until = self.forgotten_until.max(until);
     }
 
-    /// Promises a node its lease. Returns for how long.
+    /// Promises a node its lease. Returns the promise's duration.
     pub fn promise(&mut self, node: &str, for_ms: Millis, now: Millis) -> Millis {
         let for_ms = for_ms.min(RETURN_MS);
         let until = self.until.entry(node.to_owned()).or_default();

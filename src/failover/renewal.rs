@@ -1,85 +1,88 @@
-//! The node's side of its lease: a pure core that says when to renew, whom to ask, and when the node must take itself
-//! for lost.
+//! The node's side of its lease: a pure core that decides when to renew, with which server, and when the node must
+//! fence itself.
 //!
-//! Must never read a clock. Its fence is the reason that stateful pods can be replaced safely: a node that was not
-//! granted its lease for the time to live stops its exclusive pods by itself, before the leader may replace them. The
-//! time to live runs from when the *request* was sent, not from when the grant arrived, since the leader's clock started
-//! no earlier than that. The whole chain of bounds is in the header of `lease`. Driven by `endpoint`.
+//! Fencing is what makes it safe to replace exclusive pods: a node that gets no grant for the time to live stops them
+//! itself, before the leader may replace them. The time to live counts from when the *request* was sent, not from when
+//! the grant arrived, since the leader's timer started no earlier than that. [`crate::lease`] has the whole argument.
+//! Never reads a clock. Driven by `endpoint`.
 
 use std::collections::VecDeque;
 
 use crate::lease::{EARLY_MS, LeaseTimes, Millis};
 use crate::promise::BRIDGE_MS;
 
-/// Requests remembered while their answers are out: those of 1.3 s while there is one each [`EAGER_MS`], and else those of more than a lease lasts.
+/// The number of unanswered requests to remember. Covers 1.3 s at one request every [`EAGER_MS`], and otherwise more
+/// than a whole lease.
 const OUTSTANDING_MAX: usize = 64;
-/// The least time between two renewals, in milliseconds, while nothing was granted yet: at the start of the node, or by a new leader.
+/// The minimum interval between renewals, in milliseconds, until the first grant after the node's start or from a new
+/// leader.
 const EAGER_MS: Millis = 20;
-/// So long a node may leave its lease alone at most, in milliseconds: the timers of a machine stand still while it sleeps, and a lease that lapsed
-/// meanwhile is to be noticed as soon as shims notice it (`runtime/shim/bound`). And one that is needed from now on is renewed no later than this.
+/// The longest interval between ticks, in milliseconds. Timers stop while a machine is suspended, and the node must
+/// notice a lapse as soon as its shims do. Also bounds the delay of the first renewal after the lease becomes needed.
 const REST_MS_MAX: Millis = 50;
 
-/// What happens to the node's side.
+/// An input of the node's core.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RenewalEvent {
     /// The leader granted request `seq`.
     Granted {
         /// The leader's node.
         leader: String,
-        /// Its Raft term: an older term's grant does not count.
+        /// The leader's Raft term. A grant from an older term is ignored.
         term: u64,
-        /// Which request.
+        /// The request's sequence number.
         seq: u64,
-        /// Where this node leads by itself: since when its quorum may have said nothing. It counts from then, for its successor does.
+        /// If this node is the leader: the time of its quorum's last response. The lease counts from then, because the
+        /// next leader assumes so.
         heard: Option<Millis>,
     },
-    /// The leader granted request `seq`, and another server has passed that on.
+    /// The leader granted request `seq`, and another server relayed the grant.
     Passed {
         /// The leader's node.
         leader: String,
-        /// Its Raft term.
+        /// The leader's Raft term.
         term: u64,
-        /// Which request.
+        /// The request's sequence number.
         seq: u64,
     },
-    /// The leader has declared this node lost in this term, so many times. By its own clock the lease may have been held all the time: those of a
-    /// virtual machine stand still while it is paused.
+    /// The leader has declared this node lost. The node's own clock may show no lapse, because a virtual machine's
+    /// clocks stop while it is paused.
     Lapsed {
         /// The leader's Raft term.
         term: u64,
-        /// At least once.
+        /// How often in this term; at least 1.
         times: u32,
     },
-    /// A server says that it leads (or whom it follows).
+    /// A server names the leader: itself, or the one that it follows.
     Leader {
         /// The leader's node.
         leader: String,
-        /// Its Raft term.
+        /// The leader's Raft term.
         term: u64,
-        /// It says so itself, and grants leases from now on.
+        /// The message comes from the leader itself, which grants leases from now on.
         begins: bool,
     },
-    /// This node led, and leads no more. What it granted itself in the last `silent_ms` does not count: its quorum may have
-    /// left it by then, and its successor counts on that (see [`crate::lease::LeaseTable::deposed`]).
+    /// This node has stopped leading. Its grants to itself in the last `silent_ms` are void: it may already have lost
+    /// its quorum, and its successor assumes so (see [`crate::lease::LeaseTable::deposed`]).
     Deposed {
-        /// The time, in milliseconds, for which a leader may go on without hearing from its quorum.
+        /// How long a leader may continue without a response from its quorum, in milliseconds.
         silent_ms: Millis,
     },
-    /// A majority of servers has promised the lease. That extends one that is still held, and revives none.
+    /// A majority of servers has promised the lease. This extends a lease that is still held, but never revives one.
     Promised {
-        /// Until when.
+        /// When the promise expires.
         until: Millis,
     },
     /// The node's previous process left a lease.
     Inherited {
-        /// Until when it is held.
+        /// When that lease expires.
         until: Millis,
     },
     /// Time passed.
     Tick,
 }
 
-/// What the driver must do.
+/// An action for the driver to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RenewalAction {
     /// Send a renewal to one node.
@@ -89,7 +92,7 @@ pub enum RenewalAction {
         /// To be repeated in the grant.
         seq: u64,
     },
-    /// Nobody is known to lead, or the leader is silent: send a renewal to every server.
+    /// The leader is unknown or silent: send a renewal to every server.
     RenewAll {
         /// To be repeated in the grant.
         seq: u64,
@@ -102,7 +105,7 @@ pub enum RenewalAction {
     Follow {
         /// The leader's node.
         leader: String,
-        /// Its Raft term.
+        /// The leader's Raft term.
         term: u64,
     },
 }
@@ -115,34 +118,35 @@ pub struct Renewal {
     term: u64,
     seq: u64,
     sent: VecDeque<(u64, Millis)>,
-    /// The sending time of the newest request that was granted, or what it counts from.
+    /// The time from which the newest grant counts; normally when its request was sent.
     granted: Millis,
     last_sent: Option<Millis>,
-    /// Something is here that must not outlive the lease.
+    /// The node has pods that must not outlive the lease.
     is_needed: bool,
-    /// The newest term whose leader has said itself that it begins.
+    /// The newest term whose leader has announced itself.
     begun_term: u64,
     /// The newest term in which a lease was granted.
     granted_term: u64,
-    /// When this boot of the node was first granted its lease.
+    /// When this incarnation of the node was first granted its lease.
     since: Option<Millis>,
-    /// It was granted by this node itself.
+    /// The newest grant came from this node itself.
     is_own: bool,
     fenced: bool,
-    /// Of the newest [`RenewalEvent::Lapsed`].
+    /// The term and count of the newest [`RenewalEvent::Lapsed`].
     lapsed: (u64, u32),
-    /// It has found out by itself that its lease had lapsed, and had one grant since at most: what the leader says of that is no news.
+    /// The node noticed the lapse itself and has had at most one grant since, so the leader's report of it is
+    /// redundant.
     noticed: bool,
-    /// Until when the lease is held whatever a leader grants.
+    /// Until when promises hold the lease, regardless of grants.
     promised_until: Millis,
     /// When the last grant arrived, however late.
     answered: Option<Millis>,
-    /// The newest grant came by way of another server.
+    /// The newest grant was relayed by another server.
     is_passed: bool,
 }
 
 impl Renewal {
-    /// A node that starts has its lease to win: what must not run twice waits for the first grant.
+    /// Starts without a lease: exclusive pods wait for the first grant.
     pub fn new(times: LeaseTimes, now: Millis) -> Self {
         Self {
             times,
@@ -166,22 +170,23 @@ impl Renewal {
         }
     }
 
-    /// Says whether something that must not run twice runs here, or is to. Counts from the next tick on.
+    /// Sets whether exclusive pods are assigned to this node. Takes effect at the next tick.
     pub fn need(&mut self, is_needed: bool) {
         self.is_needed = is_needed;
     }
 
-    /// Whether promises of the servers would be of use now, and would count.
+    /// Whether promises from the servers are needed now, and would be valid.
     pub fn may_ask_servers(&self, now: Millis) -> bool {
         self.is_needed && !self.fenced && self.since.is_some() && now.saturating_sub(self.granted) < BRIDGE_MS
     }
 
-    /// Whether the leader has missed several renewals of a node that needs its lease.
+    /// Whether the node needs its lease and several renewals have gone unanswered.
     pub fn is_overdue(&self, now: Millis) -> bool {
         now.saturating_sub(self.granted) >= self.times.renew_ms
     }
 
-    /// Whether the lease has lapsed, and that matters. On a distant node every grant arrives too late, which does no harm while no pod needs it.
+    /// Whether the lease has lapsed in a way that matters. On a distant node every grant arrives too late, which is
+    /// harmless while no pod needs the lease.
     pub fn is_cut_off(&self, now: Millis) -> bool {
         self.fenced
             && (self.is_needed || self.answered.is_none_or(|at| now.saturating_sub(at) >= self.times.suspect_ms))
@@ -192,7 +197,7 @@ impl Renewal {
         self.leader.as_deref()
     }
 
-    /// When this boot of the node was first granted its lease, if it ever was.
+    /// When this incarnation of the node was first granted its lease, if ever.
     pub fn since(&self) -> Option<Millis> {
         self.since
     }
@@ -211,17 +216,18 @@ impl Renewal {
         self.times.ttl_ms.saturating_sub(EARLY_MS)
     }
 
-    /// How often to renew. On a fenced node nothing is left that a lapse could end, and there may be no leader for long.
+    /// The renewal interval. A fenced node uses the long one: its exclusive pods have already stopped, and there may be
+    /// no leader for a long time.
     fn period_ms(&self) -> Millis {
         if self.is_needed && !self.fenced { self.times.renew_needed_ms } else { self.times.renew_ms }
     }
 
-    /// Whether the node must take itself for lost.
+    /// Whether the node must assume that it has been declared lost.
     pub fn fenced(&self) -> bool {
         self.fenced
     }
 
-    /// For how many milliseconds a [`RenewalEvent::Tick`] would change nothing, unless something else happens first.
+    /// The milliseconds until the next [`RenewalEvent::Tick`] is due, unless another event comes first.
     pub fn rest_ms(&self, now: Millis) -> Millis {
         let Some(sent) = self.last_sent else { return 0 };
         let eager = sent.saturating_add(EAGER_MS);
@@ -235,20 +241,21 @@ impl Renewal {
         due.saturating_sub(now).min(REST_MS_MAX)
     }
 
-    /// Takes one event in; what must be done comes out.
+    /// Handles one event and returns the actions to perform.
     pub fn on_event(&mut self, event: RenewalEvent, now: Millis) -> Vec<RenewalAction> {
         let mut out = Vec::new();
-        // First of all: a grant that comes after the lapse must not hide it.
+        // Check this first: a grant that arrives after the lapse must not hide it.
         if !self.fenced && !self.is_held(now) {
             (self.fenced, self.noticed) = (true, true);
             out.push(RenewalAction::Fence);
         }
         match event {
             RenewalEvent::Leader { leader, term, begins } => {
-                // A follower hears of its leader from Raft before that leader grants anything; it asks again when told so by the
-                // leader itself, and not only when the next renewal is due.
+                // Raft tells a follower about a new leader before that leader grants anything. So renew again when the
+                // leader announces itself, without waiting for the next interval.
                 let ungranted = term == self.term && self.granted_term < term;
-                // At its first word at once, whatever was asked a moment ago. Not at each: an answer must not lead to the next question without a rest.
+                // Renew at once on its first announcement only. Otherwise each response would trigger the next request
+                // without a pause.
                 let is_first = begins && self.begun_term < term;
                 if is_first {
                     self.begun_term = term;
@@ -260,7 +267,7 @@ impl Renewal {
             }
             RenewalEvent::Granted { term, .. } | RenewalEvent::Passed { term, .. } if term < self.term => {}
             RenewalEvent::Passed { leader, term, seq } => {
-                // Not where the leader's own answer, or another server's, was first.
+                // Unless the leader's direct answer, or another server's, arrived first.
                 let is_passed = self.is_passed || self.sent.iter().any(|(sent, _)| *sent == seq);
                 out.extend(self.on_event(RenewalEvent::Granted { leader, term, seq, heard: None }, now));
                 self.is_passed = is_passed;
@@ -295,7 +302,7 @@ impl Renewal {
             RenewalEvent::Deposed { silent_ms } => {
                 let heard = now.saturating_sub(silent_ms);
                 self.granted = self.granted.min(heard);
-                // A grant of its own that is still on its way must not undo this.
+                // A grant to itself that is still in flight must not undo this.
                 self.sent.clear();
             }
             RenewalEvent::Promised { until } => {
@@ -312,7 +319,7 @@ impl Renewal {
                 }
             }
             RenewalEvent::Tick => {
-                // A node that starts has no connection yet, most likely.
+                // A node that is starting probably has no connection yet.
                 let is_eager = self.since.is_none() || self.is_late(now);
                 let period = if is_eager { EAGER_MS } else { self.period_ms() };
                 if self.last_sent.is_none_or(|at| now.saturating_sub(at) >= period) {
@@ -323,14 +330,14 @@ impl Renewal {
         out
     }
 
-    /// Whether a leader should ask itself again before its time: what it granted itself may count from long before the request, where its quorum
-    /// answers late. Without this, one request in a moment without the quorum would cost a busy leader its lease. By the longer period: the answer
-    /// that counts is often as old as the shorter one.
+    /// Whether a leader should renew its own lease early. If its quorum responds late, its grant to itself counts from
+    /// well before the request, and a single request during a gap in the quorum would cost a busy leader its lease.
+    /// Compares with the long interval, because the quorum's response is often as old as the short one.
     fn is_late(&self, now: Millis) -> bool {
         self.is_own && !self.fenced && now.saturating_sub(self.granted) >= self.times.renew_ms
     }
 
-    /// Whether the leader is a new one.
+    /// Follows `leader`. Returns whether it is a new leader.
     fn follow(&mut self, leader: String, term: u64, out: &mut Vec<RenewalAction>) -> bool {
         if term < self.term || (term == self.term && self.leader.is_some()) {
             return false;
@@ -348,9 +355,10 @@ impl Renewal {
             self.sent.pop_front();
         }
         self.sent.push_back((self.seq, now));
-        // One unanswered renewal may be a lost datagram; the second means that the leader may be gone. By the longer period also where the shorter one
-        // holds: on a slow network some are always on their way, and each that goes to every server costs a dozen datagrams.
-        // While the lease is passed on, each goes that way: else one late answer would end it.
+        // One unanswered renewal may be a lost datagram; a second suggests that the leader is gone. Use the long
+        // interval even when renewing at the short one: on a slow network some renewals are always in flight, and each
+        // broadcast costs a dozen datagrams. While grants are relayed, broadcast every renewal, or one late answer
+        // would end the lease.
         let silent = self.is_passed || now.saturating_sub(self.granted) >= self.times.renew_ms * 2;
         match &self.leader {
             Some(leader) if !silent => out.push(RenewalAction::Renew { to: leader.clone(), seq: self.seq }),
@@ -369,7 +377,7 @@ mod tests {
         RenewalEvent::Granted { leader: format!("n{term}"), term, seq, heard: None }
     }
 
-    /// Ticks each 25 ms; grants each request after `delay`.
+    /// Ticks every 25 ms until `to`, and grants each request.
     fn settle(r: &mut Renewal, to: Millis) {
         for now in (0..=to).step_by(25) {
             for action in r.on_event(RenewalEvent::Tick, now) {
@@ -380,15 +388,16 @@ mod tests {
         }
     }
 
-    /// What a node does, and when, whose leader is cut off at `cut` and whose next one begins at `begins`. Each message takes `way`.
-    fn change(is_needed: bool, way: Millis, cut: Millis, begins: Millis) -> Vec<(Millis, RenewalAction)> {
+    /// The timed actions of a node whose leader is partitioned at `cut` and whose next leader starts at `begins`. `latency`
+    /// is the one-way latency.
+    fn change(is_needed: bool, latency: Millis, cut: Millis, begins: Millis) -> Vec<(Millis, RenewalAction)> {
         let mut r = Renewal::new(LeaseTimes::default(), 0);
         r.need(is_needed);
         let mut answers: BTreeMap<Millis, RenewalEvent> = BTreeMap::new();
         let (mut next_tick, mut done) = (0, Vec::new());
         for now in 0..begins + 500 {
             let mut events: Vec<RenewalEvent> = answers.remove(&now).into_iter().collect();
-            if now == begins + way {
+            if now == begins + latency {
                 events.push(RenewalEvent::Leader { leader: "n2".into(), term: 2, begins: true });
             }
             let is_due = now >= next_tick;
@@ -397,10 +406,10 @@ mod tests {
             }
             for event in events {
                 for action in r.on_event(event, now) {
-                    let answered = now + 2 * way;
+                    let answered = now + 2 * latency;
                     let term = if answered < cut { 1 } else { 2 };
                     if let RenewalAction::Renew { seq, .. } | RenewalAction::RenewAll { seq } = action
-                        && (term == 1 || now >= begins + way)
+                        && (term == 1 || now >= begins + latency)
                     {
                         answers.insert(answered, granted(term, seq));
                     }
@@ -447,14 +456,14 @@ mod tests {
         let mut r = Renewal::new(LeaseTimes::default(), 0);
         settle(&mut r, 300);
         let leads = |begins| RenewalEvent::Leader { leader: "n2".into(), term: 2, begins };
-        // Others say so before it can grant anything.
+        // Other servers announce the leader before it can grant anything.
         assert_eq!(r.on_event(leads(false), 310).len(), 2, "followed, and asked");
         assert_eq!(r.on_event(leads(false), 311), []);
         assert!(matches!(r.on_event(leads(true), 312)[..], [RenewalAction::Renew { .. }]));
         assert_eq!(r.on_event(leads(true), 313), [], "an answer does not lead to the next question");
     }
 
-    /// The request that is made at this time, and whether every server gets it.
+    /// The request that is sent at `now`, and whether it goes to every server.
     fn ask(r: &mut Renewal, now: Millis) -> (u64, bool) {
         match r.on_event(RenewalEvent::Tick, now).last() {
             Some(RenewalAction::RenewAll { seq }) => (*seq, true),
@@ -467,7 +476,7 @@ mod tests {
         RenewalEvent::Passed { leader: "n1".into(), term: 1, seq }
     }
 
-    /// A node that was granted its lease at 0, and again by way of another server at this time.
+    /// A node that got a direct grant at 0, and a relayed one at `now`.
     fn passed_at(now: Millis) -> Renewal {
         let mut r = Renewal::new(LeaseTimes::default(), 0);
         settle(&mut r, 0);
@@ -551,7 +560,8 @@ mod tests {
             let mut r = Renewal::new(LeaseTimes::default(), 0);
             r.need(is_needed);
             let mut ticks = 0;
-            // Granted at once; then by itself, as a leader whose quorum answers late; then by nobody, until it is fenced and beyond.
+            // First granted at once; then by itself, as a leader whose quorum responds late; then not at all, until
+            // after it is fenced.
             for now in 0..3_000 {
                 let rest_ms = r.rest_ms(now);
                 ticks += u64::from(rest_ms == 0);
@@ -588,7 +598,7 @@ mod tests {
         let times = LeaseTimes::default();
         let mut r = Renewal::new(times.clone(), 0);
         settle(&mut r, 900);
-        // Its quorum is gone since 700; it notices at 900, when its successor may have been elected already.
+        // It lost its quorum at 700 and notices at 900, when its successor may already have been elected.
         r.on_event(RenewalEvent::Deposed { silent_ms: 200 }, 900);
         r.on_event(granted(1, 7), 901);
         let mut table = LeaseTable::new("n2", times, [("n1".to_owned(), 1), ("n2".to_owned(), 1)], 900);
@@ -641,7 +651,7 @@ mod tests {
         let mut r = Renewal::new(LeaseTimes::default(), 0);
         settle(&mut r, 900);
         assert_eq!(r.held_until(), Some(1_340));
-        // It was paused for a minute after this, and knows nothing of it.
+        // After this the node is paused for a minute, without noticing.
         let [RenewalAction::Renew { seq, .. }] = r.on_event(RenewalEvent::Tick, 1_050)[..] else {
             panic!("no renewal")
         };
@@ -650,7 +660,7 @@ mod tests {
         assert_eq!(r.on_event(granted(1, seq), 1_061), [RenewalAction::Unfence]);
         assert_eq!(r.on_event(lapsed(1), 1_200), [], "told with each grant");
 
-        // Cut off for a second, which it sees by itself, whatever comes first then.
+        // Partitioned for a second. The node notices that itself, whichever event comes first.
         r.on_event(RenewalEvent::Tick, 2_200);
         assert!(r.fenced());
         assert_eq!(r.on_event(granted(1, r.seq), 2_201), [RenewalAction::Unfence]);

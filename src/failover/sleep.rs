@@ -1,8 +1,9 @@
-//! How long the machine has slept. The clock that programs measure time by stands still meanwhile (`CLOCK_MONOTONIC`, see clock_gettime(2)), and the
-//! cluster's does not: a node that wakes up would take its lease for held, and run what others run by now. Where all servers sleep with the machine
-//! nobody was awake who could have given away what it runs, and no sleep counts.
+//! Measures how long the machine was suspended. `CLOCK_MONOTONIC` stops during a suspend (see clock_gettime(2)) while
+//! the cluster goes on, so a node that resumes would assume that it holds its lease, and run pods that have been
+//! replaced. If all servers are suspended with the machine, none can have replaced its pods, and the suspend does not
+//! count.
 //!
-//! Must never say more than it was: a node that believes that it slept ends its exclusive pods. Used by `endpoint`.
+//! Must never overestimate: a node that believes it was suspended stops its exclusive pods. Used by `endpoint`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -12,50 +13,51 @@ use parking_lot::Mutex;
 
 use super::lease::Millis;
 
-/// Whoever is interrupted between its two clocks finds too little, so several looks are taken at first.
-const FIRST_LOOKS: usize = 3;
-/// No machine sleeps for less, and no two clocks that are read one after the other differ by so much.
+/// A thread that is preempted between reading the two clocks measures too little, so the baseline takes several
+/// samples.
+const BASELINE_SAMPLES: usize = 3;
+/// Shorter than any suspend, and longer than the gap between two consecutive clock reads.
 const SLEEP_MS_MIN: Millis = 100;
 
-/// Counts from when it was made.
+/// The time spent suspended since this value was created.
 #[derive(Debug)]
 pub struct Sleep {
-    /// The most that the machine has slept since it was started, as far as seen; and how much of it counts.
+    /// The highest total suspend time seen since boot, and the part of it that counts.
     seen: Mutex<(Millis, Millis)>,
-    /// All servers sleep with this machine.
+    /// All servers are suspended together with this machine.
     is_shared: AtomicBool,
-    /// How long it had slept when it was last seen to have woken up, and when that was.
+    /// The total suspend time at the last observed resume, and when that was.
     woke: Mutex<(Millis, Option<Instant>)>,
 }
 
 impl Sleep {
     pub fn begin() -> Self {
-        Self::after((0..FIRST_LOOKS).map(|_| all_sleep_ms()).max().unwrap_or_default())
+        Self::after((0..BASELINE_SAMPLES).map(|_| all_sleep_ms()).max().unwrap_or_default())
     }
 
     fn after(all_ms: Millis) -> Self {
         Self { seen: Mutex::new((all_ms, 0)), is_shared: AtomicBool::default(), woke: Mutex::default() }
     }
 
-    /// Says whether all servers sleep with this machine. Until somebody says so, others count as awake.
+    /// Sets whether all servers are suspended together with this machine. The default is false.
     pub fn share(&self, is_shared: bool) {
         self.is_shared.store(is_shared, Ordering::SeqCst);
     }
 
-    /// The time of this machine, which is the same for all of its processes, and whether it stands still while the machine sleeps: it does where no
-    /// sleep counts.
+    /// The machine's time, which all its processes share, and whether that clock stops during a suspend. It does if
+    /// suspends do not count.
     pub fn clock(&self) -> (Millis, bool) {
         let stands_still = self.is_shared.load(Ordering::SeqCst);
         let clock = if stands_still { ClockId::CLOCK_MONOTONIC } else { ClockId::CLOCK_BOOTTIME };
         (u64::try_from(time_of(clock).as_millis()).unwrap_or(u64::MAX), stands_still)
     }
 
-    /// How long the machine has slept since, as far as it counts.
+    /// The suspend time that counts against the lease.
     pub fn slept_ms(&self) -> Millis {
-        self.look(all_sleep_ms())
+        self.observe(all_sleep_ms())
     }
 
-    /// Whether it was seen to have woken up within the last `ms`. What was heard before the sleep seems to be that recent.
+    /// Whether the machine resumed within the last `ms`. Messages from before the suspend then look recent.
     pub fn has_woken_within(&self, ms: Millis) -> bool {
         let slept_ms = self.slept_ms();
         let mut woke = self.woke.lock();
@@ -65,8 +67,8 @@ impl Sleep {
         woke.1.is_some_and(|at| at.elapsed() < Duration::from_millis(ms))
     }
 
-    /// `all_ms` is how long the machine has slept since it was started.
-    fn look(&self, all_ms: Millis) -> Millis {
+    /// `all_ms` is the total suspend time since boot.
+    fn observe(&self, all_ms: Millis) -> Millis {
         let (most_ms, counted_ms) = &mut *self.seen.lock();
         let more_ms = all_ms.saturating_sub(*most_ms);
         *most_ms += more_ms;
@@ -79,7 +81,7 @@ impl Sleep {
     #[cfg(test)]
     pub fn pretend(&self, slept_ms: Millis) {
         let before_ms = self.seen.lock().0;
-        self.look(before_ms + slept_ms);
+        self.observe(before_ms + slept_ms);
     }
 }
 
@@ -88,7 +90,7 @@ fn time_of(clock: ClockId) -> Duration {
 }
 
 fn all_sleep_ms() -> Millis {
-    // In this order: time that passes in between makes it less.
+    // In this order, a delay in between makes the result smaller.
     let [with_sleep, awake] = [ClockId::CLOCK_BOOTTIME, ClockId::CLOCK_MONOTONIC].map(time_of);
     u64::try_from(with_sleep.saturating_sub(awake).as_millis()).unwrap_or_default()
 }
@@ -100,11 +102,11 @@ mod tests {
     #[test]
     fn sleep_is_counted_once_and_a_late_look_takes_nothing_back() {
         let sleep = Sleep::after(100);
-        assert_eq!([100, 5_100, 4_000, 5_101].map(|all_ms| sleep.look(all_ms)), [0, 5_000, 5_000, 5_001]);
+        assert_eq!([100, 5_100, 4_000, 5_101].map(|all_ms| sleep.observe(all_ms)), [0, 5_000, 5_000, 5_001]);
         sleep.share(true);
-        assert_eq!(sleep.look(9_101), 5_001, "nobody was awake");
+        assert_eq!(sleep.observe(9_101), 5_001, "nobody was awake");
         sleep.share(false);
-        assert_eq!(sleep.look(9_102), 5_002);
+        assert_eq!(sleep.observe(9_102), 5_002);
         assert!(Sleep::begin().slept_ms() < 1_000, "this machine is awake");
     }
 

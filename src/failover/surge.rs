@@ -1,7 +1,8 @@
 //! Extra replicas for pods on silent nodes.
 //!
-//! An original pod and the extra pods that stand in for it form a *slot*, which counts as one replica. The node controller marks the pods that need a
-//! stand-in as displaced, and removes the mark when their node is back. Pure. Called by `core`.
+//! An original pod and the extra pods that stand in for it form a *slot*, which counts as one replica. The node
+//! controller marks the pods that need an extra one as displaced, and removes the mark when their node is back. Pure.
+//! Called by the ReplicaSet controller.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,12 +17,13 @@ use phalanx_pods::node_name;
 pub struct Extra {
     /// The name of the original.
     pub replaces: String,
-    /// The silent nodes of its slot. An extra pod that waits for room must not start beside the original when that is back.
+    /// The silent nodes of the slot. An extra pod that is still pending must not start beside the original when its
+    /// node returns.
     pub avoids: Vec<String>,
 }
 
 impl Extra {
-    /// Makes a pod of the set's template this extra pod.
+    /// Turns a pod from the ReplicaSet's template into this extra pod.
     pub fn apply(&self, mut pod: Pod) -> Pod {
         pod.metadata.annotations.get_or_insert_default().insert(REPLACES.to_owned(), self.replaces.clone());
         let affinity = pod.spec.get_or_insert_default().affinity.get_or_insert_default();
@@ -42,7 +44,7 @@ impl Extra {
     }
 }
 
-/// The active pods of one replica, the original or else the oldest first.
+/// The active pods of one replica: the original first, then the extra pods from oldest to newest.
 pub struct Slot(Vec<Arc<Pod>>);
 
 impl Slot {
@@ -66,7 +68,7 @@ impl Slot {
         &self.0
     }
 
-    /// The extra pod that it lacks.
+    /// The extra pod to create, if all pods of the slot are displaced.
     pub fn missing(&self) -> Option<Extra> {
         self.0.iter().all(|pod| is_displaced(pod)).then(|| Extra {
             replaces: original(self.first()).to_owned(),
@@ -74,7 +76,7 @@ impl Slot {
         })
     }
 
-    /// The extra pods that it no longer needs: all that came after the first one in place.
+    /// The extra pods to delete: all that follow the first pod that is not displaced.
     pub fn surplus(&self) -> &[Arc<Pod>] {
         match self.0.iter().position(|pod| !is_displaced(pod)) {
             // The original is gone, so its node need not be avoided any more. A plain replica replaces the extra pod.

@@ -15,20 +15,21 @@ pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 pub const NO_SCHEDULE: &str = "NoSchedule";
 pub const NO_EXECUTE: &str = "NoExecute";
 
-/// Conditions that nobody can vouch for once a node is lost, or away.
+/// The conditions that become `Unknown` when a node is away or lost.
 const CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 
-/// The node as it is written when it is declared lost. `None` when it already says so.
+/// Returns the node marked as lost, or `None` if it already is.
 pub fn marked_lost(node: &Node, now: Timestamp) -> Option<Node> {
     marked_silent(node, &[NO_SCHEDULE, NO_EXECUTE], "Node stopped renewing its lease.", now)
 }
 
-/// The same of a node that is away, and may yet come back to what it ran: nobody is sent there, and its pods stay.
+/// Returns the node marked as away, or `None` if it already is. Such a node gets no new pods and keeps those that it
+/// has.
 pub fn marked_away(node: &Node, now: Timestamp) -> Option<Node> {
     marked_silent(node, &[NO_SCHEDULE], "Node stopped renewing its lease.", now)
 }
 
-/// A lost node as it is written when there is proof of its death. `None` when it already says so, or is not lost.
+/// Returns a lost node marked as proven dead, or `None` if it already is or is not lost.
 pub fn marked_dead(node: &Node, now: Timestamp) -> Option<Node> {
     let mut marked = Some(node).filter(|node| is_lost(node) && !is_out_of_service(node))?.clone();
     marked.spec.get_or_insert_default().taints.get_or_insert_default().push(Taint {
@@ -78,7 +79,7 @@ fn marked_silent(node: &Node, effects: &[&str], why: &str, now: Timestamp) -> Op
     (marked != *node).then_some(marked)
 }
 
-/// The node as it is written when it is back. `None` when nothing says that it was lost, or away.
+/// Returns the node without the marks of being away, lost or dead, or `None` if it has none.
 pub fn marked_back(node: &Node, now: Timestamp) -> Option<Node> {
     let mut marked = node.clone();
     if let Some(spec) = &mut marked.spec
@@ -104,8 +105,9 @@ pub fn marked_back(node: &Node, now: Timestamp) -> Option<Node> {
     (marked != *node).then_some(marked)
 }
 
-/// The pod with this doubt about its readiness and this mark for its ReplicaSet. `None` when it has both. When its node is back a pod is as ready as it
-/// was, until the node reports otherwise, unless it was fenced.
+/// Returns the pod with `doubt` in its Ready condition and with or without the `displaced` annotation, or `None` if
+/// nothing changes. When its node is back, a pod regains its previous readiness until the node reports otherwise,
+/// unless it was fenced.
 pub fn judged(pod: &Pod, doubt: Option<Doubt>, displaced: bool, now: Timestamp) -> Option<Pod> {
     let was = Doubt::of(pod);
     let is_open = !pods::is_finished(pod) && (pods::is_ready(pod) || was.is_some_and(|was| was != Doubt::Fenced));
@@ -132,34 +134,35 @@ pub fn judged(pod: &Pod, doubt: Option<Doubt>, displaced: bool, now: Timestamp) 
     Some(judged)
 }
 
-/// Whether [`judged`] has left something on a pod that it takes back when the node returns.
+/// Whether the pod has a mark from [`judged`] that must be removed when its node returns.
 pub fn is_marked(pod: &Pod) -> bool {
     is_displaced(pod) || Doubt::of(pod).is_some_and(|doubt| doubt != Doubt::Fenced)
 }
 
-/// The taints that drive pods away.
+/// The node's NoExecute taints.
 pub fn driving(node: &Node) -> impl Iterator<Item = &Taint> {
     let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     taints.filter(|taint| taint.effect == NO_EXECUTE)
 }
 
-/// Whether it is written that the node is lost.
+/// Whether the node is marked as lost.
 pub fn is_lost(node: &Node) -> bool {
     driving(node).any(|taint| taint.key == UNREACHABLE)
 }
 
-/// Whether it is written that the node is away.
+/// Whether the node is marked as away, but not as lost.
 pub fn is_away(node: &Node) -> bool {
     is_silent(node) && !is_lost(node)
 }
 
-/// Whether it is written that nobody hears of the node: it is lost, or away.
+/// Whether the node is marked as away or lost.
 pub fn is_silent(node: &Node) -> bool {
     let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     taints.any(|taint| taint.key == UNREACHABLE)
 }
 
-/// Whether it is written that nothing runs on the node. That counts only while it is lost.
+/// Whether the node has the `out-of-service` taint, which states that nothing runs on it. The taint counts only while
+/// the node is lost.
 pub fn is_out_of_service(node: &Node) -> bool {
     node.spec.iter().flat_map(|spec| spec.taints.iter().flatten()).any(|taint| taint.key == OUT_OF_SERVICE)
 }

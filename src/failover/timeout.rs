@@ -1,15 +1,16 @@
 //! How long a node may be silent before it is suspect: a pure estimator, one for each node.
 //!
-//! The timeout is the configured minimum plus two round trips and four times the jitter of renewals, like TCP's retransmission timeout. A long gap
-//! between two renewals raises it further, so that the same gap is no alarm next time; that fades over [`FADE_MS`]. Used by `lease`.
+//! The timeout is the configured minimum plus two round trips and four times the jitter of renewals, like TCP's
+//! retransmission timeout. A long gap between two renewals raises it further, so that the same gap causes no second
+//! alarm; that increase fades over five minutes. Used by `lease`.
 
 use crate::lease::{LeaseTimes, Millis};
 
 /// A raised timeout falls back to zero over this time.
 const FADE_MS: Millis = 300_000;
-/// Until so many gaps were measured, the timeout is at least a whole lease.
+/// Until this many gaps have been measured, the timeout is at least a whole lease.
 const SAMPLES_MIN: u8 = 8;
-/// Each sample is one part in this many of the smoothed jitter.
+/// Each sample has a weight of `1 / SMOOTHING` in the smoothed jitter.
 const SMOOTHING: Millis = 8;
 
 /// The configured range of a node's timeout.
@@ -17,13 +18,13 @@ const SMOOTHING: Millis = 8;
 pub struct TimeoutRange {
     /// The timeout on a quiet local network.
     pub min_ms: Millis,
-    /// The most that adaptation makes of it. A larger `min_ms` wins.
+    /// The upper limit of adaptation. A larger `min_ms` takes precedence.
     pub max_ms: Millis,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Timeout {
-    /// `None`: that of [`LeaseTimes`].
+    /// `None` selects the range of [`LeaseTimes`].
     pub range: Option<TimeoutRange>,
     pub round_trip_ms: Millis,
     /// How late renewals are on average, times [`SMOOTHING`].
@@ -47,7 +48,7 @@ impl Timeout {
         let Some(last) = self.last_renewal.replace(now) else { return };
         let (gap, max_ms) = (now.saturating_sub(last), self.range(times).max_ms);
         let wanted = match was_suspect {
-            // No allowed timeout would have covered it, so it says little about the next one.
+            // No allowed timeout would have covered this gap, so it predicts little about the next one.
             true if gap >= max_ms => 2 * self.ms(times, now),
             true => 2 * gap,
             false => gap * 3 / 2,
@@ -61,7 +62,7 @@ impl Timeout {
         }
     }
 
-    /// The present gap is not the link's fault: the leader was not listening, or the node restarts.
+    /// Discards the current gap, which is not the link's fault: the leader was paused, or the node is restarting.
     pub fn interrupt(&mut self) {
         (self.last_renewal, self.samples) = (None, 0);
     }

@@ -19,16 +19,17 @@ use crate::taints::{NO_EXECUTE, UNREACHABLE};
 use phalanx_pods::failover::{Doubt, Fencing, fencing, is_displaced};
 use phalanx_pods::{self as pods, is_exclusive};
 
-/// How long a node must be back before its replicas count again. After a reboot it needs a moment to report that they are not running yet.
+/// How long a node must be back before its replicas count again. After a reboot it needs a moment to report that they
+/// are not running yet.
 const STEADY_AFTER: Duration = Duration::from_secs(1);
 
-/// What is to happen to a pod.
+/// The action to take on a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     Keep,
-    /// Delete it with its grace period.
+    /// Delete the pod with its grace period.
     Evict,
-    /// Delete its object at once, which lets a successor take its name and volumes.
+    /// Delete the pod's object at once, which lets a successor take its name and volumes.
     Remove,
 }
 
@@ -36,9 +37,9 @@ pub enum Action {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Verdict {
     pub action: Action,
-    /// Why it does not count as ready, whatever its node said last.
+    /// Why the pod is not Ready, regardless of its node's last report.
     pub doubt: Option<Doubt>,
-    /// Whether an extra replica should stand in for it, if its workload allows that.
+    /// Whether an extra replica should stand in for the pod, if its workload allows that.
     pub is_displaced: bool,
     /// When the verdict changes without any event.
     pub until: Option<Instant>,
@@ -72,7 +73,7 @@ pub fn verdict(pod: &Pod, node: &Contact, settings: &Settings, now: Instant) -> 
     let lease = match fencing(pod) {
         Fencing::Off => None,
         Fencing::NodeLease => Some(Duration::ZERO),
-        // It was last renewed before the node was marked as lost.
+        // The lease was last renewed before the node was marked as lost.
         Fencing::Lease(length) => Some(length),
     };
     let is_fenced = clock.has_passed(node.lost_since, lease);
@@ -105,7 +106,7 @@ pub fn verdict(pod: &Pod, node: &Contact, settings: &Settings, now: Instant) -> 
     Verdict { action, doubt: Some(doubt), is_displaced, until: clock.next }
 }
 
-/// For how long the pod itself tolerates an unreachable node: `None` if it does not say, `Some(None)` if for ever.
+/// How long the pod tolerates an unreachable node: `None` without a matching toleration, `Some(None)` if forever.
 fn toleration(pod: &Pod) -> Option<Option<Duration>> {
     let all = pod.spec.iter().flat_map(|spec| spec.tolerations.iter().flatten());
     let mut matching =
@@ -143,7 +144,8 @@ mod tests {
         pod
     }
 
-    /// The first action other than keeping the pod, and after how many seconds, when each verdict is asked for again at the time that it names.
+    /// The first action other than `Keep`, and after how many seconds, when each verdict is recomputed at its own
+    /// deadline.
     fn fate(pod: &Pod, change: impl Fn(&mut Contact)) -> Option<(Action, u64)> {
         let began = Instant::now();
         let since = Some(began);

@@ -1,6 +1,6 @@
-//! What nodes say to each other about leases: datagrams, so that nothing queues behind a lost one.
+//! The messages of the lease protocol. They are datagrams, so that nothing queues behind a lost one.
 //!
-//! Plain data. Sent and taken by `endpoint` only.
+//! Only `endpoint` sends and receives them.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -8,39 +8,39 @@ use serde::{Deserialize, Serialize};
 /// The transport's path of these datagrams.
 pub const LEASE_PATH: &str = "lease";
 
-/// One datagram. Variants are told apart by name, so that a neighbouring version may add some.
+/// One datagram. Variants are encoded by name, so that a later version can add more.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseDatagram {
-    /// A node asks for its lease.
+    /// A node renews its lease.
     Renew {
         /// To be repeated in the grant.
         seq: u64,
     },
-    /// The leader grants it.
+    /// The leader grants a renewal.
     Grant {
         /// The leader's Raft term.
         term: u64,
         /// Of the renewal.
         seq: u64,
     },
-    /// The leader has declared this node lost, so many times in this term. Goes before each grant: the node may not know it, if all of its clocks
-    /// stood still meanwhile.
+    /// The leader has declared this node lost. Precedes each grant, because a node whose clocks were stopped cannot
+    /// notice the lapse itself.
     Lapsed {
         /// The leader's Raft term.
         term: u64,
-        /// At least once.
+        /// How often in this term; at least 1.
         times: u32,
     },
-    /// A node that does not reach the leader has asked a server that does.
+    /// A server relays to the leader the renewal of a node that cannot reach it.
     RenewFor {
         /// The node.
         node: String,
-        /// Its boot.
+        /// The node's incarnation.
         incarnation: u64,
         /// Of its renewal.
         seq: u64,
     },
-    /// The leader's answer to that.
+    /// The leader's answer to [`LeaseDatagram::RenewFor`].
     GrantFor {
         /// The node.
         node: String,
@@ -49,86 +49,86 @@ pub enum LeaseDatagram {
         /// Of the renewal.
         seq: u64,
     },
-    /// The same on its way to the node.
+    /// A server relays [`LeaseDatagram::GrantFor`] to the node.
     Passed {
         /// The leader's node.
         leader: String,
-        /// Its Raft term.
+        /// The leader's Raft term.
         term: u64,
         /// Of the renewal.
         seq: u64,
     },
-    /// Who leads, from a server.
+    /// A server names the leader.
     Leader {
-        /// Its node.
+        /// The leader's node.
         leader: String,
-        /// Its Raft term.
+        /// The leader's Raft term.
         term: u64,
     },
-    /// The leader asks a peer to try a node.
+    /// The leader asks a peer to ping a node.
     Probe {
         /// The suspect.
         node: String,
     },
-    /// What came of it.
+    /// The result of a probe.
     Probed {
         /// The suspect.
         node: String,
         /// Whether it answered.
         reached: bool,
     },
-    /// Are you there?
+    /// A liveness check.
     Ping {
         /// To be repeated in the answer.
         id: u64,
     },
-    /// Yes.
+    /// The answer to a ping.
     Pong {
-        /// Of the ping.
+        /// The ping's id.
         id: u64,
     },
-    /// A leader that doubts itself asks another server: do you follow me?
+    /// The leader asks another server to confirm that it follows this leader.
     Confirm {
         /// The leader's Raft term.
         term: u64,
     },
-    /// The answer.
+    /// The answer to [`LeaseDatagram::Confirm`].
     Confirmed {
-        /// Of the question.
+        /// The request's term.
         term: u64,
-        /// Whether it does.
+        /// Whether the sender follows that leader.
         follows: bool,
     },
-    /// The sender ends in order, and its containers run on for its next start. Earlier versions do not know this.
+    /// The sender is shutting down gracefully and leaves its containers running. Earlier versions ignore this.
     Leaving {
-        /// Within how many milliseconds it will be back, at most.
+        /// The maximum time until the sender is back, in milliseconds.
         back_ms: u64,
     },
-    /// [`LeaseDatagram::Lapsed`] by way of another server: from the leader to that server, and from there to the node.
+    /// A relayed [`LeaseDatagram::Lapsed`]: from the leader to a server, and from there to the node.
     LapsedFor {
         /// The node.
         node: String,
         /// The leader's Raft term.
         term: u64,
-        /// At least once.
+        /// How often in this term; at least 1.
         times: u32,
     },
     /// A node asks a server to extend its lease directly (see `promise`). Earlier versions ignore this and all that follow.
     Ask {
-        /// The node's boot, to be repeated in the promise.
+        /// The node's incarnation, to be repeated in the promise.
         boot: u64,
         /// To be repeated in the promise.
         round: u64,
-        /// For how many milliseconds.
+        /// The requested duration in milliseconds.
         for_ms: u64,
     },
-    /// The answer.
+    /// The answer to [`LeaseDatagram::Ask`].
     Promise {
-        /// Of the request.
+        /// The request's incarnation.
         boot: u64,
-        /// Of the request.
+        /// The request's round.
         round: u64,
-        /// For how many milliseconds.
+        /// The promised duration in milliseconds.
         for_ms: u64,
         /// How many servers and witnesses the sender knows.
         voters: usize,
@@ -140,18 +140,18 @@ pub enum LeaseDatagram {
         /// To be repeated in the answer.
         round: u64,
     },
-    /// They have. There is no answer while one holds.
+    /// The sender's promises to the node have expired. A server does not answer while one holds.
     Expired {
         /// The node.
         node: String,
-        /// Of the inquiry.
+        /// The inquiry's round.
         round: u64,
-        /// How many milliseconds ago.
+        /// The milliseconds since the last promise expired.
         expired_ms: u64,
     },
-    /// Between servers: the sender waits out promises when it leads.
+    /// Between servers: the sender honors promises when it leads.
     KeepsPromises {
-        /// Whether it wants to know the same of the receiver.
+        /// Whether the receiver should answer with the same message.
         asks: bool,
     },
     /// The only server is about to restart: nodes should ask for a promise that outlasts this.
@@ -159,13 +159,13 @@ pub enum LeaseDatagram {
 }
 
 impl LeaseDatagram {
-    /// As bytes. A few dozen.
+    /// Encodes the datagram in a few dozen bytes.
     pub fn encode(&self) -> Bytes {
         // Strings and integers always encode.
         rmp_serde::to_vec(self).map(Bytes::from).unwrap_or_default()
     }
 
-    /// From a peer's bytes; `None` for what is not one of ours.
+    /// Decodes a datagram; `None` if it is malformed or unknown.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         rmp_serde::from_slice(bytes).ok()
     }

@@ -1,7 +1,7 @@
-//! How much room drivers have for volumes that are still to be made, and where (CSIStorageCapacity).
+//! The capacity that CSI drivers have for new volumes, by topology (CSIStorageCapacity).
 //!
-//! Pure. The rules are those of Kubernetes' volume binder: only a driver that says that it tells of its room (CSIDriver, `storageCapacity`) is taken
-//! at its word. Part of [`VolumeView`](super::volumes::VolumeView).
+//! Pure. Follows Kubernetes' volume binder: capacity is checked only for drivers whose CSIDriver sets
+//! `storageCapacity`. Part of [`VolumeView`](super::volumes::VolumeView).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,30 +13,32 @@ use super::volumes::VolumeView;
 
 #[derive(Debug, Default)]
 pub(super) struct Capacities {
-    /// Drivers that tell of their room.
-    telling: BTreeSet<String>,
+    /// The drivers that report their capacity.
+    reporting: BTreeSet<String>,
     /// By `namespace/name`.
-    rooms: BTreeMap<String, Room>,
+    by_key: BTreeMap<String, Capacity>,
 }
 
 #[derive(Debug, PartialEq)]
-struct Room {
+struct Capacity {
     class: String,
-    /// Of the largest volume that can be made.
+    /// The size of the largest volume that can be provisioned.
     bytes: i64,
-    /// Labels of the nodes that reach it; none are all nodes.
+    /// The labels of the nodes that can access it; empty means all nodes.
     place: Vec<Requirement>,
 }
 
 impl Capacities {
-    /// Where a volume of a class can be made, as alternatives; `None`: everywhere, or nobody says.
+    /// Where a volume of a class can be provisioned, as alternatives; `None` if everywhere, or if the driver reports no
+    /// capacity.
     pub fn places(&self, class: &str, driver: &str, bytes: i64) -> Option<Vec<Term>> {
-        if !self.telling.contains(driver) {
+        if !self.reporting.contains(driver) {
             return None;
         }
-        let rooms: Vec<&Room> = self.rooms.values().filter(|room| room.class == class && room.bytes >= bytes).collect();
-        let term = |room: &&Room| Term { labels: room.place.clone(), fields: Vec::new() };
-        (!rooms.iter().any(|room| room.place.is_empty())).then(|| rooms.iter().map(term).collect())
+        let capacities: Vec<&Capacity> =
+            self.by_key.values().filter(|entry| entry.class == class && entry.bytes >= bytes).collect();
+        let term = |entry: &&Capacity| Term { labels: entry.place.clone(), fields: Vec::new() };
+        (!capacities.iter().any(|entry| entry.place.is_empty())).then(|| capacities.iter().map(term).collect())
     }
 }
 
@@ -46,36 +48,36 @@ fn key(capacity: &CSIStorageCapacity) -> String {
 }
 
 impl VolumeView {
-    /// Whether this changes anything for pods.
+    /// Returns whether the change can affect scheduling.
     pub fn upsert_driver(&mut self, driver: &CSIDriver) -> bool {
         let name = driver.metadata.name.clone().unwrap_or_default();
         match driver.spec.storage_capacity {
-            Some(true) => self.capacities.telling.insert(name),
-            _ => self.capacities.telling.remove(&name),
+            Some(true) => self.capacities.reporting.insert(name),
+            _ => self.capacities.reporting.remove(&name),
         }
     }
 
-    /// Whether this changes anything for pods.
+    /// Returns whether the change can affect scheduling.
     pub fn remove_driver(&mut self, driver: &CSIDriver) -> bool {
-        self.capacities.telling.remove(driver.metadata.name.as_deref().unwrap_or_default())
+        self.capacities.reporting.remove(driver.metadata.name.as_deref().unwrap_or_default())
     }
 
-    /// Whether this changes anything for pods.
+    /// Returns whether the change can affect scheduling.
     pub fn upsert_capacity(&mut self, capacity: &CSIStorageCapacity) -> bool {
         let bytes = capacity.maximum_volume_size.as_ref().or(capacity.capacity.as_ref()).map(whole);
-        // Without a topology no node reaches it.
+        // Without a topology, no node can access the capacity.
         let (Some(bytes), Some(topology)) = (bytes, &capacity.node_topology) else {
             return self.remove_capacity(capacity);
         };
-        let room = Room { class: capacity.storage_class_name.clone(), bytes, place: requirements(topology) };
-        let is_news = self.capacities.rooms.get(&key(capacity)) != Some(&room);
-        self.capacities.rooms.insert(key(capacity), room);
+        let entry = Capacity { class: capacity.storage_class_name.clone(), bytes, place: requirements(topology) };
+        let is_news = self.capacities.by_key.get(&key(capacity)) != Some(&entry);
+        self.capacities.by_key.insert(key(capacity), entry);
         is_news
     }
 
-    /// Whether this changes anything for pods.
+    /// Returns whether the change can affect scheduling.
     pub fn remove_capacity(&mut self, capacity: &CSIStorageCapacity) -> bool {
-        self.capacities.rooms.remove(&key(capacity)).is_some()
+        self.capacities.by_key.remove(&key(capacity)).is_some()
     }
 }
 
@@ -103,18 +105,18 @@ mod tests {
             let labels = BTreeMap::from([("zone".to_owned(), zone.to_owned())]);
             view.needs(&pod).affinity.iter().all(|places| places.iter().any(|place| place.matches("n", &labels)))
         };
-        let room = |zone: &str, size: &str| -> CSIStorageCapacity {
+        let entry = |zone: &str, size: &str| -> CSIStorageCapacity {
             let capacity = json!({"metadata": {"name": zone}, "storageClassName": "disks", "capacity": size,
                 "nodeTopology": {"matchLabels": {"zone": zone}}});
             serde_json::from_value(capacity).unwrap()
         };
-        assert!(view.upsert_capacity(&room("a", "1Gi")) && view.upsert_capacity(&room("b", "9Gi")));
+        assert!(view.upsert_capacity(&entry("a", "1Gi")) && view.upsert_capacity(&entry("b", "9Gi")));
         assert!(may_go(&view, "a") && may_go(&view, "b"), "the driver does not say that it tells");
         let driver =
             serde_json::from_value(json!({"metadata": {"name": "d"}, "spec": {"storageCapacity": true}})).unwrap();
         assert!(view.upsert_driver(&driver) && !view.upsert_driver(&driver));
         assert!(!may_go(&view, "a") && may_go(&view, "b"));
-        assert!(view.remove_capacity(&room("b", "9Gi")));
+        assert!(view.remove_capacity(&entry("b", "9Gi")));
         assert!(!may_go(&view, "a") && !may_go(&view, "b"), "there is none left");
         assert_eq!(view.needs(&pod).makers, ["d"]);
     }

@@ -1,15 +1,15 @@
-//! The claims of devices (`resource.k8s.io`) that a pod has.
+//! A pod's ResourceClaims (`resource.k8s.io`).
 //!
-//! Pure. A claim is the pod's own where it is made from a template; what it is called then stands in the pod's status. Asked by the scheduler, by the
-//! controller that makes and frees claims, and by nodes.
+//! Pure. A claim that is generated from a template belongs to the pod, and the pod's status holds its name. Used by the
+//! scheduler, the ResourceClaim controller and nodes.
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 
-/// Keeps a claim from vanishing while a pod may have its devices, as in Kubernetes.
+/// The finalizer that keeps a claim while a pod may use its devices, as in Kubernetes.
 pub const PROTECTION: &str = "resource.kubernetes.io/delete-protection";
 
-/// What each claim is called in the pod, and in its namespace; `None` while it is still to be made.
+/// Each claim's name in the pod, and the name of its object; `None` until it has been generated.
 pub fn device_claims(pod: &Pod) -> impl Iterator<Item = (&str, Option<&str>)> {
     let made = pod.status.as_ref().and_then(|status| status.resource_claim_statuses.as_deref()).unwrap_or_default();
     let claims = pod.spec.as_ref().and_then(|spec| spec.resource_claims.as_deref()).unwrap_or_default();
@@ -19,7 +19,7 @@ pub fn device_claims(pod: &Pod) -> impl Iterator<Item = (&str, Option<&str>)> {
     })
 }
 
-/// Whether the claim's devices are kept for the pod with this uid.
+/// Whether the claim is reserved for the pod with this UID.
 pub fn is_reserved_for(claim: &ResourceClaim, uid: &str) -> bool {
     let reserved = claim.status.as_ref().and_then(|status| status.reserved_for.as_deref()).unwrap_or_default();
     reserved.iter().any(|pod| pod.uid == uid)

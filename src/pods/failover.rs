@@ -46,7 +46,8 @@ impl Doubt {
     }
 }
 
-/// Whether a pod belongs to a StatefulSet, or did before the set was deleted with `--cascade=orphan`: another set may adopt it.
+/// Whether a pod belongs to a StatefulSet, or did before the set was deleted with `--cascade=orphan`: another set may
+/// adopt it.
 pub fn is_stateful(pod: &Pod) -> bool {
     let meta = &pod.metadata;
     let named = meta.labels.as_ref().and_then(|labels| labels.get(STATEFUL_NAME));

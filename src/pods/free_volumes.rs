@@ -1,10 +1,10 @@
-//! The volumes that no claim has yet, and where pods find one for each of their claims.
+//! Unclaimed volumes, and the nodes on which a pod can get a volume for each of its claims.
 //!
-//! A claim of a class that binds late gets its volume only when a pod has its node. So that has to be a node where there is a volume to be had, or
-//! where its class has one made (`allowedTopologies`): on any other the pod would wait for ever.
+//! A `WaitForFirstConsumer` claim is bound only after its pod has a node. That must be a node with a free volume, or
+//! one where the class can provision one (`allowedTopologies`); on any other, the pod would wait forever.
 //!
-//! Pure. The rules are those of Kubernetes' volume binder. Called by [`volumes`](super::volumes) only; the volume controllers choose by the same
-//! [`suits`].
+//! Pure. Follows Kubernetes' volume binder. Called only by [`volumes`](super::volumes); the volume controllers use the
+//! same [`suits`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,32 +15,32 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use super::peers::requirements;
 use super::requests::{Operator, Requirement, Term, whole};
 
-/// The provisioner of a class whose volumes are made by people.
+/// The provisioner of a class whose volumes are created manually.
 pub const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
-/// How much a volume holds, in bytes.
+/// A volume's capacity in bytes.
 pub fn capacity(volume: &PersistentVolume) -> i64 {
     let capacity = volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref());
     capacity.and_then(|capacity| capacity.get("storage")).map_or(0, whole)
 }
 
-/// How much a claim asks for, in bytes.
+/// A claim's requested size in bytes.
 pub(super) fn requested(claim: &PersistentVolumeClaimSpec) -> i64 {
     let requests = claim.resources.as_ref().and_then(|resources| resources.requests.as_ref());
     requests.and_then(|requests| requests.get("storage")).map_or(0, whole)
 }
 
-/// Whether the `volumeMode` of a volume, or of a claim, says that it is a block device. Else it has a file system.
+/// Whether the `volumeMode` of a volume or claim is `Block`.
 pub fn is_block(mode: Option<&str>) -> bool {
     mode == Some("Block")
 }
 
-/// Whether a volume is what a claim asks for, wherever it lies and whoever has it.
+/// Whether a volume satisfies a claim, regardless of its topology and of whether it is bound.
 pub fn suits(volume: &PersistentVolume, claim: &PersistentVolumeClaimSpec) -> bool {
     is_as_asked(volume, claim) && capacity(volume) >= requested(claim)
 }
 
-/// The same without a look at how much it holds.
+/// Like [`suits`], but ignores the capacity.
 fn is_as_asked(volume: &PersistentVolume, claim: &PersistentVolumeClaimSpec) -> bool {
     let Some(spec) = &volume.spec else { return false };
     let [class, asked_class] =
@@ -52,20 +52,20 @@ fn is_as_asked(volume: &PersistentVolume, claim: &PersistentVolumeClaimSpec) -> 
     let has = |want: Requirement| want.holds(labels.and_then(|labels| labels.get(&want.key)).map(String::as_str));
     class == asked_class
         && is_block(spec.volume_mode.as_deref()) == is_block(claim.volume_mode.as_deref())
-        // Volumes that no driver has cannot have any: for them the name means nothing.
+        // Only CSI volumes can have an attributes class, so ignore it for others.
         && (attributes == asked_attributes || spec.csi.is_none())
         && volume.metadata.deletion_timestamp.is_none()
         && claim.access_modes.iter().flatten().all(|mode| offered.contains(mode))
         && claim.selector.iter().flat_map(requirements).all(has)
 }
 
-/// What a class that binds late says of volumes that are still to be made.
+/// How a `WaitForFirstConsumer` class provisions new volumes.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct LateClass {
     pub provisioner: String,
-    /// Whether somebody makes them.
+    /// Whether the class has a provisioner.
     makes: bool,
-    /// Where they can be, as alternatives; none are everywhere.
+    /// The allowed topologies, as alternatives; empty means everywhere.
     places: Vec<Term>,
 }
 
@@ -78,7 +78,7 @@ impl LateClass {
         }
     }
 
-    /// The same where volumes can be made in `rooms` alone; `None`: nobody says where there is room.
+    /// This class restricted to the topologies in `rooms`; `None` means that no capacity is reported.
     pub fn within(&self, rooms: Option<Vec<Term>>) -> LateClass {
         let Some(rooms) = rooms else { return self.clone() };
         let both = |place: &Term| -> Vec<Term> {
@@ -100,17 +100,17 @@ fn place(topology: &TopologySelectorTerm) -> Term {
     Term { labels: labels.collect(), fields: Vec::new() }
 }
 
-/// By name.
+/// The unclaimed volumes by name.
 #[derive(Debug, Default)]
 pub(super) struct FreeVolumes(BTreeMap<String, Free>);
 
 #[derive(Debug, PartialEq)]
 struct Free {
-    /// No more of it than [`suits`] reads.
+    /// Only the fields that [`suits`] reads.
     volume: PersistentVolume,
-    /// What it holds: read once, for every waiting pod asks.
+    /// The capacity, parsed once because every pending pod needs it.
     bytes: i64,
-    /// Where it lies, as alternatives; `None` where that is everywhere.
+    /// The volume's node affinity, as alternatives; `None` if it is accessible everywhere.
     places: Option<Vec<Term>>,
 }
 
@@ -121,7 +121,7 @@ impl Free {
     }
 }
 
-/// What a claim asks for.
+/// A claim's requirements.
 #[derive(Clone, Copy)]
 struct Wanted<'a> {
     spec: &'a PersistentVolumeClaimSpec,
@@ -129,7 +129,7 @@ struct Wanted<'a> {
 }
 
 impl FreeVolumes {
-    /// Takes over a volume as it is now, free or not. Returns whether that changes anything.
+    /// Records a volume's current state, free or not. Returns whether anything changed.
     pub fn upsert(&mut self, volume: &PersistentVolume, places: Option<&Vec<Term>>) -> bool {
         let name = volume.metadata.name.clone().unwrap_or_default();
         if volume.spec.as_ref().is_none_or(|spec| spec.claim_ref.is_some()) {
@@ -151,12 +151,12 @@ impl FreeVolumes {
         self.0.remove(name).is_some()
     }
 
-    /// Where one pod finds a volume for each of these claims: all of the lists hold, and each is of alternatives. A claim that gets one everywhere
-    /// has no list.
+    /// Where one pod can get a volume for each of these claims. A node must match every list, and a list holds
+    /// alternatives. A claim that can get a volume anywhere has no list.
     pub fn places(&self, claims: &[(&PersistentVolumeClaimSpec, &LateClass)]) -> Vec<Vec<Term>> {
         let (mut all, mut found) = (Vec::new(), Vec::new());
         for (spec, class) in claims {
-            // So it is with most, and then nobody looks through the volumes.
+            // The common case, which needs no search through the volumes.
             if class.makes && class.places.is_empty() {
                 continue;
             }
@@ -177,8 +177,8 @@ impl FreeVolumes {
         all
     }
 
-    /// Where several claims find a volume each. `None` where volumes do not lie in one place each, as those do that are on a node's own disks: then
-    /// this is not known before they are bound.
+    /// Where several claims can each get their own volume. `None` unless every volume is tied to one location, as local
+    /// disks are; otherwise this is unknown until the claims are bound.
     fn side_by_side(&self, mut claims: Vec<Wanted<'_>>) -> Option<Vec<Term>> {
         let mut suiting: Vec<&Free> = self.0.values().collect();
         suiting.retain(|free| claims.iter().any(|claim| free.suits(claim)));
@@ -192,7 +192,7 @@ impl FreeVolumes {
             }
             by_place.entry(value).or_default().push(free);
         }
-        // Each takes the smallest that is large enough, as it will when it is bound.
+        // Each claim takes the smallest volume that is large enough, as it will when it is bound.
         let has_all = |volumes: &[&Free]| {
             let mut left = volumes.to_vec();
             claims.iter().all(|claim| {
@@ -207,7 +207,7 @@ impl FreeVolumes {
     }
 }
 
-/// The label and its value that say where something lies, if that is all there is to say.
+/// The label and value that identify a location, if the terms consist of nothing else.
 fn only_place(places: &[Term]) -> Option<(&str, &str)> {
     let [Term { labels, fields }] = places else { return None };
     let [Requirement { key, operator: Operator::In, values }] = labels.as_slice() else { return None };
@@ -215,7 +215,8 @@ fn only_place(places: &[Term]) -> Option<(&str, &str)> {
     fields.is_empty().then_some((key.as_str(), value.as_str()))
 }
 
-/// The same alternatives in few words: of those that each name a value of one label a single one is made, so that a node is asked once.
+/// Merges the alternatives that each require one value of the same label into a single term, so that a node is matched
+/// once.
 fn merged<'a>(places: impl Iterator<Item = &'a Term>) -> Vec<Term> {
     let (mut others, mut values) = (Vec::<Term>::new(), BTreeMap::<&str, BTreeSet<&str>>::new());
     for place in places {
@@ -252,7 +253,7 @@ mod tests {
         LateClass::of(&serde_json::from_value(class).unwrap())
     }
 
-    /// Volumes by name and size, each on the node that its name begins with; those of `any` are everywhere.
+    /// Volumes by name and size, each on the node that its name starts with; `any` volumes are accessible everywhere.
     fn volumes(all: &[(&str, &str)]) -> FreeVolumes {
         let mut free = FreeVolumes::default();
         for (name, size) in all {
@@ -267,7 +268,7 @@ mod tests {
         free
     }
 
-    /// Those of the nodes `a`, `b` and `c` where all claims get a volume.
+    /// Which of the nodes `a`, `b` and `c` have a volume for every claim.
     fn nodes(free: &FreeVolumes, claims: &[&str], class: &LateClass) -> String {
         let claims: Vec<_> = claims.iter().map(|size| claim(size)).collect();
         let asked: Vec<_> = claims.iter().map(|claim| (claim, class)).collect();

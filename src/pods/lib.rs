@@ -1,7 +1,7 @@
-//! Facts about pods that follow from their objects alone: what state one is in, what it asks of a node, what its claims say.
+//! Facts that follow from a pod's object alone: its state, its resource requests and constraints, and its volumes.
 //!
-//! Pure. Whoever asks whether a pod has ended, is ready or fits asks here: the scheduler, the controllers and the nodes must agree.
-//! Must never read a clock or do I/O.
+//! Pure: no clock and no I/O. The scheduler, the controllers and the nodes all use these functions, so that they agree
+//! on whether a pod has ended, is ready or fits.
 #![forbid(unsafe_code)]
 
 mod capacities;

@@ -1,29 +1,30 @@
-//! What pods need beyond room, and not every node can give: only root has all of a machine to give away.
+//! Capabilities that a pod needs and that some nodes lack, mostly because their agent does not run as root.
 //!
-//! Pure. Nodes say as conditions what their agent's user may not do; a pod that needs it waits for another node.
+//! Pure. Nodes report what they lack as conditions, and a pod that needs it is scheduled elsewhere.
 use k8s_openapi::api::core::v1::{NodeCondition, Pod, PodSpec};
 
 use phalanx_api::{landlock, runtime_class};
 
-/// The runtime whose containers this is about: the others keep nothing apart.
+/// The runtime to which these needs apply. The other runtimes do not isolate containers.
 const ISOLATING: &str = "oci";
 
-/// Ports below are root's.
+/// Lower ports are privileged.
 const PORTS_FROM: i32 = 1024;
 
-/// The name of the runtime that a pod asks for: that of its class, unless the control plane has found another in the class.
+/// The runtime handler of a pod: the name of its RuntimeClass, unless the control plane has resolved the class to
+/// another handler.
 pub fn handler(pod: &Pod) -> Option<&str> {
     let found = pod.metadata.annotations.as_ref().and_then(|all| all.get(runtime_class::HANDLER));
     let handler = found.or(pod.spec.as_ref()?.runtime_class_name.as_ref())?;
     Some(handler.as_str()).filter(|handler| !handler.is_empty())
 }
 
-/// Something that a node may lack.
+/// A capability that a node may lack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Need {
     /// Containers whose user is not root.
     Users,
-    /// A part of the machine itself: its devices, namespaces or ports.
+    /// Access to the host: its devices, namespaces or privileged ports.
     Machine,
     /// Containers confined by Landlock.
     Landlock,
@@ -41,7 +42,7 @@ impl Need {
         }
     }
 
-    /// Why a pod does not fit, after the number of nodes.
+    /// The reason in a FailedScheduling message. It follows the number of nodes.
     pub fn refusal(self) -> &'static str {
         match self {
             Self::Users => "node(s) had no user but root for containers (condition PodsHaveUsers)",
@@ -52,13 +53,13 @@ impl Need {
         }
     }
 
-    /// What a node with these conditions lacks.
+    /// The capabilities that a node with these conditions lacks.
     pub fn lacking(conditions: &[NodeCondition]) -> Vec<Self> {
         let lacks = |need: &Self| conditions.iter().any(|of| of.type_ == need.condition() && of.status == "False");
         Self::ALL.into_iter().filter(lacks).collect()
     }
 
-    /// What a pod needs.
+    /// The capabilities that a pod needs.
     pub fn of(pod: &Pod) -> Vec<Self> {
         let Some(spec) = &pod.spec else { return Vec::new() };
         if !matches!(handler(pod), None | Some(ISOLATING)) {

@@ -1,7 +1,7 @@
-//! What a pod says of other pods: beside whom it wants to run, beside whom not, and how evenly it is spread among its like.
+//! A pod's inter-pod affinity, anti-affinity and topology spread constraints.
 //!
-//! Pure. `matchLabelKeys` and `mismatchLabelKeys` are read as more requirements of the selector, as Kubernetes' API server writes
-//! them down. The scheduler counts pods by what is told here, and pods that are equal here are counted as one sort.
+//! Pure. `matchLabelKeys` and `mismatchLabelKeys` become additional requirements of the selector, as in Kubernetes' API
+//! server. The scheduler counts pods with equal [`Peer`]s as one group.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,36 +13,36 @@ use super::requests::{Operator, Requirement};
 /// The labels of each namespace, by its name.
 pub type Namespaces = HashMap<String, BTreeMap<String, String>>;
 
-/// A pod as other pods see it, and what it says of them.
+/// A pod's namespace and labels, and its constraints on other pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Peer {
     pub namespace: String,
     pub labels: BTreeMap<String, String>,
-    /// It is being deleted: who spreads counts on it no more.
+    /// The pod is being deleted, so it no longer counts for topology spread.
     pub leaving: bool,
-    /// It runs only where a pod runs that all of these are about.
+    /// Required affinity: the pod runs only near a pod that matches all of these terms.
     pub near: Vec<PeerTerm>,
-    /// It runs nowhere where a pod runs that any of these is about.
+    /// Required anti-affinity: the pod never runs near a pod that matches any of these terms.
     pub apart: Vec<PeerTerm>,
-    /// By weight, which is below 0 for pods that it avoids.
+    /// Preferred terms with their weights; negative for anti-affinity.
     pub preferred: Vec<(i32, PeerTerm)>,
     pub spread: Vec<Spread>,
 }
 
-/// Some pods, and how near is near: on nodes with the same value of a label.
+/// A selection of pods, and the topology key that defines "near".
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PeerTerm {
     pub whom: Selection,
     pub topology_key: String,
 }
 
-/// Pods by their namespace and labels.
+/// Selects pods by namespace and labels.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Selection {
     pub namespaces: Vec<String>,
-    /// More namespaces, by their labels; without any requirement all.
+    /// Additional namespaces, selected by their labels. An empty list selects all.
     pub of_namespaces: Option<Vec<Requirement>>,
-    /// `None` selects nobody.
+    /// `None` selects no pod.
     pub labels: Option<Vec<Requirement>>,
 }
 
@@ -52,13 +52,13 @@ pub struct Spread {
     pub whom: Selection,
     pub topology_key: String,
     pub max_skew: u32,
-    /// `DoNotSchedule`; else uneven places are merely avoided.
+    /// True for `DoNotSchedule`; otherwise skew only lowers the score.
     pub required: bool,
-    /// With fewer domains than these, the emptiest counts as empty.
+    /// With fewer domains than this, the global minimum counts as zero.
     pub min_domains: usize,
-    /// Only nodes count that the pod's selector and affinity admit.
+    /// Count only the nodes that match the pod's node selector and affinity.
     pub honors_affinity: bool,
-    /// Only nodes count whose taints the pod tolerates.
+    /// Count only the nodes whose taints the pod tolerates.
     pub honors_taints: bool,
 }
 
@@ -87,7 +87,8 @@ impl Peer {
         peer
     }
 
-    /// Whether a newer state of the pod is still the same to others. What a pod says of others never changes once it has a node.
+    /// Whether a newer state of the pod looks the same to other pods. Its own constraints never change once it has a
+    /// node.
     pub fn is_still(&self, pod: &Pod) -> bool {
         let labels = pod.metadata.labels.as_ref();
         self.leaving == pod.metadata.deletion_timestamp.is_some()
@@ -167,7 +168,7 @@ pub fn requirements(selector: &LabelSelector) -> Vec<Requirement> {
     labels.chain(expressions).collect()
 }
 
-/// Requirements with the pod's own values of these labels, as far as it has them.
+/// Requirements on the pod's own values of these labels. Labels that it lacks are skipped.
 fn own(of: &Peer, keys: Option<&[String]>, operator: Operator) -> Vec<Requirement> {
     let keys = keys.unwrap_or_default().iter();
     keys.filter_map(|key| {

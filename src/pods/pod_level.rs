@@ -1,12 +1,12 @@
-//! Resources that a pod has as a whole (`spec.resources`, KEP-2837). Its containers share them; what they say for themselves divides them up.
+//! Pod-level resources (`spec.resources`, KEP-2837). The containers share them, and their own resources subdivide them.
 //!
-//! Pure. Whoever counts what a pod asks for, or limits it, asks here: the scheduler, the nodes and their kernels must agree.
+//! Pure. The scheduler and the nodes both use these functions, so that requests and cgroup limits agree.
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-/// Whether a pod as a whole may have it: processor time, memory and huge pages.
+/// Whether a resource can be set at pod level: CPU, memory and huge pages.
 fn is_shared(resource: &str) -> bool {
     matches!(resource, "cpu" | "memory") || is_huge_pages(resource)
 }
@@ -15,13 +15,14 @@ fn is_huge_pages(resource: &str) -> bool {
     resource.starts_with("hugepages-")
 }
 
-/// What of `spec.resources` says anything.
+/// `spec.resources`, unless it is empty.
 pub fn resources(spec: &PodSpec) -> Option<&ResourceRequirements> {
     let said = |of: &Option<BTreeMap<String, Quantity>>| of.as_ref().is_some_and(|amounts| !amounts.is_empty());
     spec.resources.as_ref().filter(|of| said(&of.requests) || said(&of.limits))
 }
 
-/// What the pod as a whole asks for. It counts instead of what its containers ask for; of a resource that is not in here, theirs counts.
+/// The pod-level requests. They replace the sum of the containers' requests; for a resource that is not listed, that
+/// sum counts.
 pub fn requests(spec: &PodSpec) -> BTreeMap<&str, &Quantity> {
     let Some(resources) = resources(spec) else { return BTreeMap::new() };
     let containers = || spec.containers.iter().chain(spec.init_containers.iter().flatten());
@@ -29,14 +30,14 @@ pub fn requests(spec: &PodSpec) -> BTreeMap<&str, &Quantity> {
         let requests = of.resources.as_ref().and_then(|resources| resources.requests.as_ref());
         requests.is_some_and(|requests| requests.contains_key(name))
     };
-    // A limit is a request, too, where nobody asks for less.
+    // A limit is also the request, unless a lower one is given.
     let limits = resources.limits.iter().flatten();
     let limits = limits.filter(|(name, _)| is_huge_pages(name) || !containers().any(|of| asks(of, name)));
     let all = limits.chain(resources.requests.iter().flatten());
     all.filter(|(name, _)| is_shared(name)).map(|(name, amount)| (&**name, amount)).collect()
 }
 
-/// The limits of the pod as a whole. A container without a limit of its own has them.
+/// The pod-level limits. They apply to containers that have no limit of their own.
 pub fn limits(spec: &PodSpec) -> BTreeMap<&str, &Quantity> {
     let limits = resources(spec).and_then(|resources| resources.limits.as_ref()).into_iter().flatten();
     limits.filter(|(name, _)| is_shared(name)).map(|(name, amount)| (&**name, amount)).collect()

@@ -1,7 +1,7 @@
-//! What a pod asks of a node, reduced to numbers and interned constraints, so that placing compares integers.
+//! A pod's requirements on a node, reduced to numbers and interned constraints, so that scheduling compares integers.
 //!
-//! Pure. Must never hold on to a whole `Pod`: a million pods are accounted for in the snapshot. Called by the scheduler's
-//! actor for every pod that comes by, and by the snapshot for pods that already have a node.
+//! Pure. Must never keep a whole `Pod`, because the snapshot may account for a million. The scheduler's actor calls it
+//! for every pending pod, and the snapshot for pods that already have a node.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -18,18 +18,18 @@ use super::pod_level;
 use super::volumes::{VolumeNeeds, claims_in_use};
 use phalanx_api as api;
 
-/// What a container without a request counts for when nodes are scored (never when they are filtered), as in Kubernetes.
+/// What a container without a request counts for when nodes are scored (never when they are filtered), as in
+/// Kubernetes.
 const DEFAULT_CPU_MILLI: i64 = 100;
 const DEFAULT_MEMORY_BYTES: i64 = 200 * 1024 * 1024;
 
-/// No pod counts for more of anything, and no node has more, so that nothing overflows that is worked out of them: 8 PiB, where it is memory.
+/// The upper limit of any request or capacity (8 PiB of memory), so that no calculation overflows.
 pub const AMOUNT_MAX: i64 = 1 << 53;
 
-/// The taint of a node that is short of memory. Whoever has said what it needs copes with that (Kubernetes' rule): only pods of the
-/// class BestEffort keep away.
+/// The taint of a node under memory pressure. As in Kubernetes, it repels only BestEffort pods.
 pub const MEMORY_PRESSURE: &str = "node.kubernetes.io/memory-pressure";
 
-/// A pod that waits for a node: everything that placing needs to know.
+/// Everything that the scheduler needs to know about a pending pod.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PodInfo {
     pub uid: Arc<str>,
@@ -39,16 +39,16 @@ pub struct PodInfo {
     pub constraints: Arc<Constraints>,
     /// Pods of one group are spread over nodes and zones. See [`spread_group`].
     pub group: Option<u64>,
-    /// What it is to other pods, and what it says of them.
+    /// The pod's labels, and its constraints on other pods.
     pub peer: Arc<Peer>,
     pub priority: i32,
-    /// Whether pods of less priority may have to go for it.
+    /// Whether the pod may preempt pods of lower priority.
     pub preempts: bool,
-    /// The images of its containers, as the pod writes them.
+    /// The images of its containers, as written in the spec.
     pub images: Arc<[String]>,
-    /// What its claims still need. Where its volumes lie is among the constraints.
+    /// The state of its claims. The node affinity of its volumes is in the constraints.
     pub volumes: VolumeNeeds,
-    /// Which of the scheduler's profiles it asks for. The scheduler fills it in.
+    /// The index of its scheduler profile. Set by the scheduler.
     pub profile: usize,
 }
 
@@ -63,7 +63,8 @@ pub struct Requests {
     /// All other resources by name, such as `ephemeral-storage` and `example.com/gpu`. Sorted.
     pub extended: Box<[(Arc<str>, i64)]>,
     pub host_ports: Box<[HostPort]>,
-    /// The PersistentVolumeClaims that it uses beside others, as `namespace/name`. None where only a pod's spec was read.
+    /// The PersistentVolumeClaims that the pod may share with others, as `namespace/name`. Empty if only the spec was
+    /// read.
     pub claims: Box<[Arc<str>]>,
 }
 
@@ -84,8 +85,8 @@ impl HostPort {
     }
 }
 
-/// What depends on a node's own description alone, not on what runs there. Pods of one template share it, and the
-/// snapshot remembers its verdict on each node.
+/// The constraints that depend only on a node's own properties, not on its pods. Pods of one template share them, and
+/// the snapshot caches the result for each node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Constraints {
     pub node_selector: Vec<(String, String)>,
@@ -94,9 +95,9 @@ pub struct Constraints {
     pub preferred: Vec<(i32, Term)>,
     pub tolerations: Vec<Tolerates>,
     pub needs: Vec<Need>,
-    /// Alternatives of each volume that lies somewhere; all volumes must be reachable.
+    /// The node affinity of each volume that has one, as alternatives. All volumes must be accessible.
     pub volumes: Vec<Vec<Term>>,
-    /// What single rules of placing read of the pod for themselves, by their names. The scheduler fills it in.
+    /// Values that scheduler plugins extract from the pod, by plugin name. Set by the scheduler.
     pub notes: BTreeMap<&'static str, String>,
 }
 
@@ -160,9 +161,9 @@ impl PodInfo {
         }
     }
 
-    /// Whether placing sees no difference between the two.
+    /// Whether the two pods are equivalent for scheduling.
     pub fn is_like(&self, other: &PodInfo) -> bool {
-        // A new field does not compile until it is decided here.
+        // Destructured, so that a new field does not compile until it is handled here.
         let PodInfo {
             uid: _,
             name: _,
@@ -188,7 +189,7 @@ impl PodInfo {
             && *profile == other.profile
     }
 
-    /// Has the two hold together what they say alike: a million pods that wait are of a few templates.
+    /// Makes the two pods share their equal parts in memory: a million pending pods come from a few templates.
     pub fn share(&mut self, other: &PodInfo) {
         fn hold<T: PartialEq + ?Sized>(own: &mut Arc<T>, other: &Arc<T>) {
             if !Arc::ptr_eq(own, other) && **own == **other {
@@ -211,8 +212,9 @@ impl PodInfo {
     }
 }
 
-/// The pods that are spread against each other: those with the same controller, else those with the same labels.
-/// A hash: two groups that collide are merely spread together. Those that say themselves how they are spread are in none, as in Kubernetes.
+/// The group within which a pod is spread by default: pods with the same controller, or else with the same labels. This
+/// is a hash; groups that collide are merely spread together. As in Kubernetes, a pod with its own spread constraints
+/// has no group.
 pub fn spread_group(pod: &Pod) -> Option<u64> {
     let said = pod.spec.as_ref().and_then(|spec| spec.topology_spread_constraints.as_ref());
     if said.is_some_and(|constraints| !constraints.is_empty()) {
@@ -232,13 +234,14 @@ pub fn spread_group(pod: &Pod) -> Option<u64> {
 }
 
 impl Requests {
-    /// Kubernetes' rule: the sum over the containers and sidecars, or the largest that any init container needs beside
-    /// the sidecars started before it, whichever is more; instead of it what is asked for the pod as a whole; plus the pod's overhead.
+    /// Computes a pod's requests as Kubernetes does: the sum over containers and sidecars, or the largest need of any
+    /// init container plus the sidecars started before it, whichever is more. Pod-level requests replace that, and the
+    /// overhead is added.
     pub fn of(spec: &PodSpec) -> Requests {
         Self::sum(spec, Amounts::of, Amounts::of_shared(spec))
     }
 
-    /// The same for a pod that has a node: while it is resized, the larger of what its containers want and what they hold.
+    /// The requests of a pod that has a node. During a resize, the larger of the desired and the allocated resources.
     pub fn held(pod: &Pod) -> Requests {
         let Some(spec) = &pod.spec else { return Requests::default() };
         let status = pod.status.as_ref();
@@ -249,8 +252,8 @@ impl Requests {
             .filter(|of| of.allocated_resources.is_some() || of.resources.is_some())
             .collect();
         let conditions = status.and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-        // What the node will never give takes no room there.
-        let in_vain = conditions.iter().any(|condition| {
+        // An infeasible resize takes no capacity.
+        let is_infeasible = conditions.iter().any(|condition| {
             condition.type_ == "PodResizePending" && condition.reason.as_deref() == Some("Infeasible")
         });
         let enacted =
@@ -258,19 +261,19 @@ impl Requests {
         let mut shared = Amounts::of_shared(spec);
         if let Some(held) = enacted.filter(|_| pod_level::resources(spec).is_some()) {
             let held = Amounts::of_quantities(held);
-            if in_vain { shared = held } else { shared.raise_to(&held) }
+            if is_infeasible { shared = held } else { shared.raise_to(&held) }
         }
         let asks = |container: &Container| {
             let wanted = container.resources.as_ref().and_then(|resources| resources.requests.as_ref());
             let mut amounts = Amounts::of(container);
             let Some(status) = statuses.iter().find(|status| status.name == container.name) else { return amounts };
             let enacted = status.resources.as_ref().and_then(|resources| resources.requests.as_ref());
-            if in_vain && status.allocated_resources.is_some() {
+            if is_infeasible && status.allocated_resources.is_some() {
                 amounts = Amounts::default();
             }
             for held in [status.allocated_resources.as_ref(), enacted].into_iter().flatten() {
-                // Nearly always the same, and then there is nothing to compute.
-                if in_vain || Some(held) != wanted {
+                // They are nearly always equal, which needs no computation.
+                if is_infeasible || Some(held) != wanted {
                     amounts.raise_to(&Amounts::of_quantities(held));
                 }
             }
@@ -279,7 +282,7 @@ impl Requests {
         Requests { claims: claims_in_use(pod), ..Self::sum(spec, asks, shared) }
     }
 
-    /// `shared`: what counts instead of the containers' sum.
+    /// `shared` are the pod-level requests, which replace the containers' sum.
     fn sum(spec: &PodSpec, asks: impl Fn(&Container) -> Amounts, shared: Amounts) -> Requests {
         let mut total = Amounts::default();
         for container in &spec.containers {
@@ -338,8 +341,8 @@ fn host_ports(spec: &PodSpec) -> Box<[HostPort]> {
         .collect()
 }
 
-/// Whether a pod is of a better class than BestEffort: any container has a request or a limit of processor or memory.
-fn says_what_it_needs(spec: &PodSpec) -> bool {
+/// Whether a pod's QoS class is above BestEffort: some container has a CPU or memory request or limit.
+fn has_requests_or_limits(spec: &PodSpec) -> bool {
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
     let resources = containers.filter_map(|container| container.resources.as_ref()).chain(&spec.resources);
     let said = resources.flat_map(|of| of.requests.iter().chain(&of.limits).flatten());
@@ -385,7 +388,7 @@ impl Amounts {
         amounts
     }
 
-    /// What is asked for the pod as a whole; zero where nothing is.
+    /// The pod-level requests; zero where none is set.
     fn of_shared(spec: &PodSpec) -> Amounts {
         let asked = pod_level::requests(spec);
         if asked.is_empty() {
@@ -431,12 +434,12 @@ impl Amounts {
     }
 }
 
-/// In thousandths, rounded up. What cannot be read counts as nothing: validation refused it at the door.
+/// A quantity in thousandths, rounded up. An invalid one counts as zero; validation rejects those.
 pub fn milli(quantity: &Quantity) -> i64 {
     api::quantity::Quantity::parse(&quantity.0).map_or(0, |quantity| quantity.milli())
 }
 
-/// In whole units, rounded up.
+/// A quantity in whole units, rounded up.
 pub fn whole(quantity: &Quantity) -> i64 {
     api::quantity::Quantity::parse(&quantity.0).map_or(0, |quantity| quantity.value())
 }
@@ -452,7 +455,7 @@ impl Constraints {
             .and_then(|affinity| affinity.preferred_during_scheduling_ignored_during_execution.as_ref())
             .map(|terms| terms.iter().map(|term| (term.weight, Term::of(&term.preference))).collect());
         let mut tolerations: Vec<Tolerates> = spec.tolerations.iter().flatten().map(Tolerates::of).collect();
-        if says_what_it_needs(spec) {
+        if has_requests_or_limits(spec) {
             let (key, effect) = (Some(MEMORY_PRESSURE.to_owned()), Some("NoSchedule".to_owned()));
             tolerations.push(Tolerates { key, value: None, effect });
         }
@@ -467,7 +470,7 @@ impl Constraints {
         }
     }
 
-    /// Whether a pod may be on a node of this name with these labels: its selector and its required affinity.
+    /// Whether a node with this name and these labels matches the pod's node selector and required affinity.
     pub fn selects(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
         let required = |terms: &Vec<Term>| terms.iter().any(|term| term.matches(name, labels));
         self.node_selector.iter().all(|(key, value)| labels.get(key) == Some(value))
@@ -487,7 +490,7 @@ impl Term {
         Term { labels: parse(&term.match_expressions), fields: parse(&term.match_fields) }
     }
 
-    /// The node of this name, and no other.
+    /// A term that matches only the node with this name.
     pub fn of_node(name: &str) -> Term {
         let named =
             Requirement { key: "metadata.name".to_owned(), operator: Operator::In, values: vec![name.to_owned()] };
@@ -502,7 +505,7 @@ impl Term {
             && self.admits_name(node_name)
     }
 
-    /// Whether a node of this name will do, if it has the right labels.
+    /// Whether a node with this name can match, given the right labels.
     pub fn admits_name(&self, node_name: &str) -> bool {
         let field = |key: &str| (key == "metadata.name").then_some(node_name);
         self.fields.iter().all(|want| want.holds(field(&want.key)))
@@ -516,7 +519,7 @@ impl Requirement {
         Requirement { key: requirement.key.clone(), operator, values }
     }
 
-    /// Whether a label, or a field, has a value that is asked for.
+    /// Whether the value of a label or field satisfies this requirement.
     pub fn holds(&self, actual: Option<&str>) -> bool {
         let listed = |actual: &str| self.values.iter().any(|value| value == actual);
         let numbers = || Some((actual?.parse::<i64>().ok()?, self.values.first()?.parse::<i64>().ok()?));

@@ -1,4 +1,4 @@
-//! What controllers ask about a pod: is it active, ready, available, and which goes first when one must go.
+//! A pod's state as controllers see it: whether it is active, ready or available, and which pods to delete first.
 //!
 //! Pure. The rules and the order of deletion are those of Kubernetes' controllers.
 
@@ -26,22 +26,24 @@ pub fn is_terminating(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_some()
 }
 
-/// Deleted with no grace left: its node has ended it or is lost, or it never had one. It is there for its finalizers alone.
+/// Whether a pod is deleted with no grace period left: its node has stopped it or is lost, or it never had a node. Only
+/// finalizers keep the object.
 pub fn is_given_up(pod: &Pod) -> bool {
     is_terminating(pod) && pod.metadata.deletion_grace_period_seconds == Some(0)
 }
 
-/// Counts as a replica: neither ended nor being deleted.
+/// Whether a pod counts as a replica: it has not finished and is not being deleted.
 pub fn is_active(pod: &Pod) -> bool {
     !is_finished(pod) && !is_terminating(pod)
 }
 
-/// Whether its node ends it for reasons of its own. It counts for a workload no more than one that is being deleted, though it is still there.
+/// Whether the pod's node is terminating it on its own initiative. Like a pod that is being deleted, it no longer
+/// counts for its workload.
 pub fn is_leaving(pod: &Pod) -> bool {
     disruption(pod).is_some_and(|told| told.reason.as_deref() == Some("TerminationByKubelet"))
 }
 
-/// Whether containers of a pod have failed, or never began, only since their node was stopped with all that it ran.
+/// Whether a pod's containers failed, or never started, only because their node was stopped.
 pub fn is_stopped(status: &PodStatus) -> bool {
     let containers = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
     let reasons = containers.filter_map(|container| {
@@ -54,7 +56,7 @@ pub fn is_stopped(status: &PodStatus) -> bool {
     reasons.peek().is_some() && reasons.all(|reason| reason == Some(NODE_STOPPED))
 }
 
-/// What is said of its end, if somebody ends it who is not its owner.
+/// The pod's `DisruptionTarget` condition, if something other than its owner is terminating it.
 pub fn disruption(pod: &Pod) -> Option<&PodCondition> {
     condition(pod, DISRUPTION_TARGET).filter(|told| told.status == "True")
 }
@@ -93,8 +95,8 @@ pub fn is_available(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -> bool {
     available_at(pod, min_ready_seconds).is_some_and(|at| at <= now)
 }
 
-/// The `count` pods of `pods` that go first. `related` are all pods of the same workload, by which nodes are counted as
-/// crowded.
+/// The `count` pods of `pods` to delete first. `related` are all pods of the same workload; nodes with more of them
+/// lose theirs first.
 pub fn to_delete(pods: &[Arc<Pod>], related: &[Arc<Pod>], count: usize) -> Vec<Arc<Pod>> {
     let mut crowd: HashMap<&str, usize> = HashMap::new();
     for pod in related.iter().filter(|pod| is_active(pod)) {
@@ -108,8 +110,8 @@ pub fn to_delete(pods: &[Arc<Pod>], related: &[Arc<Pod>], count: usize) -> Vec<A
     order.into_iter().take(count).cloned().collect()
 }
 
-/// Kubernetes' order: unassigned, pending, not ready, cheap to delete, on a crowded node, ready for less time, restarted
-/// more often, younger.
+/// Kubernetes' order: unassigned, pending, not ready, cheap to delete, on a crowded node, ready for less time,
+/// restarted more often, younger.
 fn goes_before(a: &Pod, rank_a: usize, b: &Pod, rank_b: usize) -> Ordering {
     let assigned = |pod: &Pod| node_name(pod).is_some();
     let phase_rank = |pod: &Pod| match phase(pod) {
@@ -126,7 +128,7 @@ fn goes_before(a: &Pod, rank_a: usize, b: &Pod, rank_b: usize) -> Ordering {
         statuses.unwrap_or_default().iter().map(|status| status.restart_count).max().unwrap_or(0)
     };
     let created = |pod: &Pod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
-    // Without a time something is as young as can be.
+    // A missing time counts as the youngest.
     let younger_first = |a: Option<Timestamp>, b: Option<Timestamp>| match (a, b) {
         (None, None) => Ordering::Equal,
         (None, _) => Ordering::Less,

@@ -1,12 +1,13 @@
-//! What a pod's claims say of where it can run.
+//! How a pod's PersistentVolumeClaims constrain where it can run.
 //!
 //! ```text
-//!   claim bound ─────────────────▶ its volume's node affinity is the pod's
-//!   claim unbound, class late ───▶ the pod is placed where there is a volume for it, and the node written on the claim; once that is bound
-//!                                  the pod is placed again, as are others that use it: there alone
-//!   claim unbound otherwise, or missing ─▶ the pod waits
+//!   bound                          ─▶ the volume's node affinity applies to the pod
+//!   unbound, WaitForFirstConsumer  ─▶ a node with a suitable volume is chosen and recorded on the claim; once the
+//!                                     claim is bound, all pods that use it are scheduled by its node affinity
+//!   unbound otherwise, or missing  ─▶ the pod waits
 //! ```
-//! Pure. Annotations and messages are Kubernetes'. Fed by the scheduler's actor; the volume controllers use the same rules.
+//! Pure. Annotations and messages are Kubernetes'. Fed by the scheduler's actor; the volume controllers use the same
+//! rules.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -19,16 +20,17 @@ use super::free_volumes::{FreeVolumes, LateClass, requested};
 pub use super::free_volumes::{NO_PROVISIONER, capacity, is_block, suits};
 use super::requests::Term;
 
-/// By which the scheduler tells where a volume is needed.
+/// The claim annotation by which the scheduler selects the node for a volume.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// By which a volume tells who made it.
+/// The volume annotation that names its provisioner.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// The provisioner that this cluster has: a directory on the node of the claim's first pod.
+/// The built-in provisioner, which creates a directory on the node of the claim's first pod.
 pub const LOCAL_PATH: &str = "phalanx.dev/local-path";
-/// By which such a volume tells that its directory was made. It is made once: a machine that lacks it lacks the data, whatever its name.
+/// The annotation of a local-path volume whose directory has been created. It is created only once: a machine without
+/// it lacks the data, even if it has the same node name.
 pub const MADE: &str = "phalanx.dev/directory-made";
 
-/// Whether volumes of a class are bound only when a pod needs them.
+/// Whether a class has the binding mode `WaitForFirstConsumer`.
 pub fn is_late(class: &StorageClass) -> bool {
     class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
 }
@@ -38,12 +40,12 @@ fn affinity(volume: &PersistentVolume) -> Option<Vec<Term>> {
     Some(required.node_selector_terms.iter().map(Term::of).collect())
 }
 
-/// Whether a volume is a directory that was made for a claim, on one node.
+/// Whether a volume is a directory that the built-in provisioner created on one node.
 pub fn is_provisioned(volume: &PersistentVolume) -> bool {
     volume.metadata.annotations.as_ref().and_then(|all| all.get(PROVISIONED_BY)).is_some_and(|by| by == LOCAL_PATH)
 }
 
-/// Whether its directory was made, on the machine that had its node's name then.
+/// Whether the volume's directory has been created (see [`MADE`]).
 pub fn is_made(volume: &PersistentVolume) -> bool {
     volume.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(MADE))
 }
@@ -53,26 +55,27 @@ pub fn fits_node(volume: &PersistentVolume, node: &str, labels: &BTreeMap<String
     affinity(volume).is_none_or(|terms| terms.iter().any(|term| term.matches(node, labels)))
 }
 
-/// What a pod's claims ask of placing.
+/// The scheduling requirements of a pod's claims.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VolumeNeeds {
-    /// Why no node will do yet.
+    /// Why the pod cannot be scheduled on any node yet.
     pub waits: Option<String>,
-    /// Alternatives of each volume that lies somewhere, and then those of claims that have none yet.
+    /// The node affinity of each bound volume that has one, followed by that of each unbound claim. Each entry holds
+    /// alternatives.
     pub affinity: Vec<Vec<Term>>,
-    /// The claims of those volumes that lie somewhere, in the same order.
+    /// The claims of those bound volumes, in the same order.
     pub placed: Vec<String>,
-    /// How many of `affinity`, from its end, are of claims that have no volume yet.
+    /// How many entries at the end of `affinity` belong to unbound claims.
     pub open: usize,
-    /// Claims that are bound once a node is written on them, with the node that is.
+    /// The claims that wait for a selected node, each with the node if one is selected.
     pub unbound: Vec<(String, Option<String>)>,
-    /// Who makes a volume for each of these, or has one that is free.
+    /// The provisioner that will supply the volume of each of those claims.
     pub makers: Vec<String>,
     /// Claims that one pod may use at a time (`ReadWriteOncePod`), as `namespace/name`.
     pub exclusive: Vec<Arc<str>>,
 }
 
-/// All claims and volumes, as far as placing is concerned.
+/// The scheduler's view of all claims and volumes.
 #[derive(Debug, Default)]
 pub struct VolumeView {
     /// By `namespace/name`.
@@ -88,15 +91,15 @@ pub struct VolumeView {
 #[derive(Debug, PartialEq)]
 struct Claim {
     class: String,
-    /// Once it is bound.
+    /// The volume's name, once the claim is bound.
     volume: Option<String>,
     selected_node: Option<String>,
-    /// The uid of its controller.
+    /// The UID of the claim's controller.
     owner: Option<String>,
     terminating: bool,
-    /// One pod may use it at a time.
+    /// The claim is `ReadWriteOncePod`.
     exclusive: bool,
-    /// What it asks for, while it is neither bound nor names its volume.
+    /// The claim's spec, while it is unbound and names no volume.
     wants: Option<Box<PersistentVolumeClaimSpec>>,
 }
 
@@ -105,7 +108,7 @@ pub fn claims_of(pod: &Pod) -> impl Iterator<Item = String> + '_ {
     claims(pod).map(|(name, _)| name)
 }
 
-/// As `namespace/name`, without those that are made for the pod alone: what other pods may use, too.
+/// The claims that a pod may share with other pods, as `namespace/name`. Excludes its ephemeral volumes.
 pub fn claims_in_use(pod: &Pod) -> Box<[Arc<str>]> {
     let shared = claims(pod).filter(|(_, is_own)| !is_own);
     let mut keys: Vec<Arc<str>> =
@@ -115,17 +118,17 @@ pub fn claims_in_use(pod: &Pod) -> Box<[Arc<str>]> {
     keys.into()
 }
 
-/// The names of the claims that a pod uses, each with whether it is made for this pod alone.
+/// The names of the claims that a pod uses, each with whether it is an ephemeral volume.
 fn claims(pod: &Pod) -> impl Iterator<Item = (String, bool)> + '_ {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     volumes.iter().filter_map(|volume| Some((claim_of(pod, volume)?, volume.persistent_volume_claim.is_none())))
 }
 
-/// The claim that a volume of a pod is.
+/// The name of the claim behind a pod's volume.
 pub fn claim_of(pod: &Pod, volume: &Volume) -> Option<String> {
     match (&volume.persistent_volume_claim, &volume.ephemeral) {
         (Some(claim), _) => Some(claim.claim_name.clone()),
-        // It is made for the pod and named after it.
+        // An ephemeral volume's claim is named after the pod.
         (None, Some(_)) => Some(format!("{}-{}", pod.metadata.name.as_deref().unwrap_or_default(), volume.name)),
         (None, None) => None,
     }
@@ -136,7 +139,7 @@ fn key(namespace: Option<&str>, name: &str) -> String {
 }
 
 impl VolumeView {
-    /// Whether this changes anything for pods.
+    /// Returns whether the change can affect scheduling.
     pub fn upsert_claim(&mut self, claim: &PersistentVolumeClaim) -> bool {
         let (meta, spec) = (&claim.metadata, claim.spec.as_ref());
         let bound = claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
@@ -160,12 +163,12 @@ impl VolumeView {
         changed
     }
 
-    /// The node where the volume of a claim is to be.
+    /// The node that was selected for a claim's volume.
     pub fn chosen_node(&self, namespace: &str, claim: &str) -> Option<&str> {
         self.claims.get(&key(Some(namespace), claim))?.selected_node.as_deref()
     }
 
-    /// Notes where the volume of a claim is to be before that is written, or with `None` that it was not.
+    /// Records the selected node of a claim before it is written, or clears it with `None` if the write failed.
     pub fn choose_node(&mut self, namespace: &str, claim: &str, node: Option<&str>) {
         if let Some(claim) = self.claims.get_mut(&key(Some(namespace), claim)) {
             claim.selected_node = node.map(str::to_owned);
@@ -177,7 +180,7 @@ impl VolumeView {
         self.claims.remove(&key(meta.namespace.as_deref(), meta.name.as_deref().unwrap_or_default()));
     }
 
-    /// Whether this changes anything for pods.
+    /// Returns whether the change can affect scheduling.
     pub fn upsert_volume(&mut self, volume: &PersistentVolume) -> bool {
         let name = volume.metadata.name.clone().unwrap_or_default();
         let affinity = affinity(volume);
@@ -193,7 +196,7 @@ impl VolumeView {
         self.free.remove(name);
     }
 
-    /// Whether this changes anything for pods.
+    /// Returns whether the change can affect scheduling.
     pub fn upsert_class(&mut self, class: &StorageClass) -> bool {
         let name = class.metadata.name.clone().unwrap_or_default();
         if !is_late(class) {
@@ -219,7 +222,7 @@ impl VolumeView {
             }
             match claim {
                 None => needs.waits = Some(format!("persistentvolumeclaim {name:?} not found")),
-                // That of a pod which had its name before, for one: this one does not get its data.
+                // For example, the claim of an earlier pod with the same name. This pod must not get its data.
                 Some(claim) if is_own && claim.owner != pod.metadata.uid => {
                     let text = |part: &Option<String>| part.clone().unwrap_or_default();
                     let (place, pod) = (text(&pod.metadata.namespace), text(&pod.metadata.name));
@@ -244,7 +247,7 @@ impl VolumeView {
                     };
                     needs.makers.push(class.provisioner.clone());
                     match (&claim.selected_node, &claim.wants) {
-                        // Its volume is being made there.
+                        // The claim's volume is being provisioned on that node.
                         (Some(node), _) => {
                             needs.affinity.push(vec![Term::of_node(node)]);
                             needs.placed.push(name.clone());
@@ -253,7 +256,7 @@ impl VolumeView {
                             let rooms = self.capacities.places(&claim.class, &class.provisioner, requested(wants));
                             open.push((&**wants, class.within(rooms)));
                         }
-                        // It names its volume, and is about to have that.
+                        // The claim names its volume, and is about to be bound.
                         (None, None) => {}
                     }
                     needs.unbound.push((name, claim.selected_node.clone()));
@@ -310,7 +313,7 @@ mod tests {
         assert_eq!((late.waits, late.affinity.len(), late.unbound), (None, 0, vec![("data".to_owned(), None)]));
         let mut selected = claim(json!({"storageClassName": "late"}), "Pending");
         selected["metadata"]["annotations"] = json!({(SELECTED_NODE): "a"});
-        // Who shares the claim is told before that is written.
+        // Pods that share the claim see the selection before it is written.
         chosen.choose_node("default", "data", Some("a"));
         assert_eq!(chosen.chosen_node("default", "data"), Some("a"));
         for view in [&view(selected), &chosen] {

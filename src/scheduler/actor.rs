@@ -1,4 +1,4 @@
-//! The scheduler's actor: feeds core and queue from watches, and writes what they decide.
+//! The scheduler's actor: feeds the core and the queue from watches, and writes their decisions.
 //!
 //! ```text
 //!   pods, nodes --events--> Snapshot, Queue --place--> bind_many (up to BINDINGS_IN_FLIGHT batches under way)
@@ -7,8 +7,8 @@
 //!                               +------ refused: forget ---+
 //! ```
 //!
-//! What it hears is in `feeds`. Must never decide where a pod goes; must never wait in a handler. A pod that fits nowhere gets a
-//! FailedScheduling event and the condition PodScheduled=False, both only when the reason is new.
+//! Events are handled in `feeds`. Never decides where a pod goes, and must never block in a handler. A pod that fits
+//! nowhere gets a FailedScheduling event and the condition PodScheduled=False, both only when the reason changes.
 
 use std::collections::HashMap;
 use std::mem;
@@ -37,39 +37,39 @@ use super::preemption::{Fruitless, Preemption, Victim};
 pub use super::profiles::SCHEDULER_NAME;
 use super::profiles::{Profile, Profiles};
 use super::queue::Queue;
-use super::reports::{Outcome, Reports, Word};
+use super::reports::{Outcome, Report, Reports};
 use super::requests::PodInfo;
 use super::volumes::{SELECTED_NODE, VolumeView};
 use phalanx_api::{Patch, Status};
 use phalanx_objects::{Binding, EventType, InformerEvents, ObjectRef, Recorder, Registry, WriteOptions};
 
-/// Pods that are placed in one turn and bound in one call.
+/// The maximum number of pods that are placed in one turn and bound in one call.
 const BATCH_PODS: usize = 1_024;
-/// Batches whose bindings are under way; more wait in the queue.
+/// The maximum number of concurrent binding batches; further pods wait in the queue.
 const BINDINGS_IN_FLIGHT: usize = 4;
-/// Pods that are bound and have not come by with their nodes: while there are as many, no others are bound. The store tells only what is not long
-/// ago, and who falls too far behind has to read all pods anew.
+/// The maximum number of bound pods whose binding the watch has not reported yet. At the limit, binding pauses: the
+/// store's history is limited, and a watch that falls too far behind must relist all pods.
 const UNSEEN_MAX: usize = 8_192;
-/// So many pods that are being bound are many: they come by soon, one after another.
+/// With this many bindings in flight, their events are about to arrive in quick succession.
 const MANY_PODS: usize = 256;
-/// Pods for which others are being evicted; more are tried again a little later.
+/// The maximum number of concurrent preemptions; further ones are retried shortly.
 const EVICTIONS_IN_FLIGHT: usize = 16;
 
-/// What may be kept free for a pod.
+/// The kinds of capacity that can be reserved for a nominated pod.
 const PROMISED: Causes = Causes::RESOURCES.with(Causes::PORTS).with(Causes::CLAIMS);
 
-/// Makes the receivers of one kind: everything there is, `Resynced`, then changes.
+/// Subscribes to one kind: all existing objects, `Resynced`, then changes.
 pub type Subscribe<K> = Arc<dyn Fn() -> InformerEvents<K> + Send + Sync>;
 
 /// The scheduler's access to pods and ResourceClaims. Implemented by [`Registry`].
 pub trait Objects: Send + Sync {
-    /// A pod as this server has it now.
+    /// Reads a pod from this server's replica.
     fn pod(&self, namespace: &str, name: &str) -> Option<Pod>;
 
     /// Writes the status of a pod.
     fn write_status(&self, pod: Pod) -> Writing<()>;
 
-    /// Writes a claim, first what keeps it and then its status. Gives what is written.
+    /// Writes a claim's finalizer and then its status. Returns the written claim.
     fn write_claim(&self, claim: &ResourceClaim) -> Writing<ResourceClaim>;
 }
 
@@ -97,7 +97,7 @@ fn as_scheduler() -> WriteOptions {
     WriteOptions { field_manager: Some(SCHEDULER_NAME.to_owned()), ..WriteOptions::default() }
 }
 
-/// An object on its way to the store.
+/// A write in progress.
 pub type Writing<T> = Pin<Box<dyn Future<Output = Result<T, Status>>>>;
 
 #[derive(Clone)]
@@ -105,7 +105,7 @@ pub struct SchedulerDeps {
     pub registry: Registry,
     pub objects: Arc<dyn Objects>,
     pub recorder: Recorder,
-    /// Where bindings are written.
+    /// The runtime on which bindings are written.
     pub runtime: Handle,
     pub pods: Subscribe<Pod>,
     pub nodes: Subscribe<Node>,
@@ -122,7 +122,7 @@ pub struct SchedulerDeps {
     pub budgets: Subscribe<PodDisruptionBudget>,
     /// The ConfigMap with the profiles.
     pub configs: Subscribe<ConfigMap>,
-    /// Those that the program around the cluster brings along.
+    /// The profiles of the embedding program.
     pub profiles: Vec<Profile>,
 }
 
@@ -131,35 +131,36 @@ pub fn scheduler_child(deps: SchedulerDeps) -> ChildSpec {
     ChildSpec::actor("scheduler", move || Scheduler::new(deps.clone()))
 }
 
-/// What came of one batch of pods.
+/// The result of one batch of pods.
 struct Turn {
     began: Instant,
     /// Pods that are to be bound, each with its node.
     placed: Vec<(PodInfo, String)>,
 }
 
-/// The actor.
+/// The scheduler's actor.
 pub struct Scheduler {
     pub(super) deps: SchedulerDeps,
     pub(super) snapshot: Snapshot,
     pub(super) queue: Queue,
-    /// Of the pods in the queue those with claims, in their newest version: what they need changes with these.
+    /// The newest version of the queued pods that use claims. Their requirements change with the claims.
     pub(super) claimants: HashMap<Arc<str>, Arc<Pod>>,
-    /// Pods that wait for a scheduler that is not known here, by their uids, with their namespaces and names: a profile for them may come.
-    pub(super) strangers: HashMap<Arc<str>, (Arc<str>, Arc<str>)>,
-    /// Pods for which a leader before this one has had others go, by their uids, each with the node. Taken up as soon as all is heard.
+    /// The namespace and name of pods with an unknown `schedulerName`, by UID. A profile for them may be added later.
+    pub(super) unknown_scheduler: HashMap<Arc<str>, (Arc<str>, Arc<str>)>,
+    /// The pods for which an earlier leader preempted others, by UID, with their nominated node. Restored once the
+    /// feeds are synced.
     pub(super) nominated: Vec<(Arc<str>, String)>,
     started: Instant,
     pub(super) volumes: VolumeView,
     pub(super) devices: DeviceView,
-    /// Pods that wait have not been looked at since.
+    /// Volumes have changed since the pending pods were last read.
     pub(super) volumes_changed: bool,
-    /// Pods, or gangs, whose claims are being written.
+    /// The number of pods or gangs whose claims are being written.
     pub(super) granting: usize,
-    /// Feeds that have told everything there is.
+    /// The number of feeds that have delivered their initial list.
     pub(super) synced: usize,
     in_flight: usize,
-    /// In these batches.
+    /// The number of pods in those batches.
     pods_in_flight: usize,
     evicting: usize,
     reports: Reports,
@@ -177,7 +178,7 @@ impl Scheduler {
             snapshot,
             queue: Queue::new(),
             claimants: HashMap::new(),
-            strangers: HashMap::new(),
+            unknown_scheduler: HashMap::new(),
             nominated: Vec::new(),
             started: Instant::now(),
             volumes: VolumeView::default(),
@@ -197,18 +198,19 @@ impl Scheduler {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// The pod waits no more. Returns what that eases for others: room may have been kept free for it.
+    /// Removes a pod that is no longer pending. Returns the causes that this eases, since capacity may have been
+    /// reserved for it.
     pub(super) fn leave(&mut self, uid: &str) -> Causes {
         self.claimants.remove(uid);
-        self.strangers.remove(uid);
+        self.unknown_scheduler.remove(uid);
         self.queue.remove(uid);
         self.reports.forget(uid);
         if self.snapshot.renounce(uid) { PROMISED } else { Causes::NONE }
     }
 
-    /// Places what can be placed and has it bound.
+    /// Places and binds as many queued pods as possible.
     pub(super) fn work(&mut self, ctx: &mut Ctx<Self>) {
-        if !self.has_heard_all() {
+        if !self.is_synced() {
             return;
         }
         for (uid, node) in mem::take(&mut self.nominated) {
@@ -244,7 +246,7 @@ impl Scheduler {
         self.set_timer(ctx);
     }
 
-    /// Whether another batch may be on its way. If not, something is about to come that has the scheduler go on: an answer, or pods with their nodes.
+    /// Whether another batch may be bound. If not, a response or a watch event is due, which resumes the scheduler.
     fn may_bind(&self) -> bool {
         self.in_flight < BINDINGS_IN_FLIGHT && self.snapshot.unseen() < UNSEEN_MAX
     }
@@ -261,7 +263,7 @@ impl Scheduler {
         if pod.volumes.waits.is_some() {
             return self.wait_for_claims(&pod, turn);
         }
-        // Its place was kept while its volumes were made.
+        // Its capacity was reserved while its volumes were provisioned.
         let kept = self.snapshot.forget(&pod.uid);
         match self.snapshot.try_place(&pod) {
             Ok(node) => {
@@ -276,7 +278,7 @@ impl Scheduler {
         }
     }
 
-    /// All of them get a node, or none does.
+    /// Places all pods of a gang, or none.
     fn place_gang(&mut self, pods: Vec<PodInfo>, turn: &mut Turn, ctx: &mut Ctx<Self>) {
         if pods.iter().any(|pod| self.has_to_queue(pod)) {
             let now_ms = self.now_ms();
@@ -314,19 +316,19 @@ impl Scheduler {
         }
     }
 
-    /// Others may have to go for all of the gang. Else it waits, and leaves to others what was kept for it.
+    /// Tries preemption for the whole gang. Otherwise the gang waits and releases its reservations.
     fn gang_waits(&mut self, pods: Vec<PodInfo>, waits: &GangWaits, turn: &Turn, ctx: &mut Ctx<Self>) {
         if self.give_back(&pods, ctx) {
             return;
         }
         let now_ms = self.now_ms();
-        // Those first for whom others have gone, in whatever order they came: for another choice of them still more would have to go.
+        // Prefer the pods that have already preempted others, since another choice would need more victims.
         let (mut pods, others): (Vec<_>, Vec<_>) =
             pods.into_iter().partition(|pod| self.snapshot.nominated(&pod.uid).is_some());
         pods.extend(others);
         let plans = match waits.needs {
             0 => Err(Fruitless::Nowhere),
-            // Nobody has to go for another's device.
+            // Devices are not freed by preemption.
             _ if waits.causes == Causes::DEVICES => Err(Fruitless::Nowhere),
             _ if pods.iter().any(|pod| self.snapshot.waits_for_victims(&pod.uid)) => Err(Fruitless::Nowhere),
             _ if self.evicting >= EVICTIONS_IN_FLIGHT => Err(Fruitless::Busy),
@@ -347,7 +349,7 @@ impl Scheduler {
                 others.iter().for_each(|pod| self.queue.failed(&pod.uid, causes, now_ms));
                 self.make_room(pods.into_iter().zip(plans).collect(), causes, ctx);
             }
-            // The first that is tried again brings the others along.
+            // Retrying the first pod brings the others along.
             Err(Fruitless::Unfinished | Fruitless::Busy) => {
                 pods.iter().for_each(|pod| self.queue.refused(&pod.uid, now_ms));
             }
@@ -357,8 +359,8 @@ impl Scheduler {
         }
     }
 
-    /// The pod has its place, and is bound there. Where its volumes have to be made first, or its claims get their devices, it keeps the room
-    /// meanwhile: they do not move.
+    /// Binds a placed pod. If its volumes must be provisioned or its devices allocated first, its capacity stays
+    /// reserved meanwhile, because those cannot move.
     fn give(&mut self, pod: PodInfo, node: NodeIndex, turn: &mut Turn, ctx: &mut Ctx<Self>) {
         if self.grant(&pod, node, ctx) {
             return;
@@ -370,7 +372,7 @@ impl Scheduler {
         }
     }
 
-    /// No node will do before its claims change, and then it comes back.
+    /// Parks a pod that cannot be scheduled until its claims change.
     fn wait_for_claims(&mut self, pod: &PodInfo, turn: &Turn) {
         self.attempts.unschedulable.count(turn.began);
         self.queue.failed(&pod.uid, Causes::NONE, self.now_ms());
@@ -379,7 +381,7 @@ impl Scheduler {
         self.say(pod, reasons, String::new());
     }
 
-    /// A pod fits nowhere. Others may have to go for it; else it waits for a change that helps.
+    /// Handles a pod that fits nowhere: tries preemption, or else waits for a change that may help.
     fn unplaced(&mut self, pod: PodInfo, why: &Unschedulable, ctx: &mut Ctx<Self>) {
         if self.give_back(slice::from_ref(&pod), ctx) {
             return;
@@ -402,7 +404,7 @@ impl Scheduler {
         }
     }
 
-    /// Has pods go that are worth less than one pod, or than a gang. It is tried again when they are gone, and soon if one of them may not go.
+    /// Evicts the victims of a pod or gang. It is retried when they are gone, or soon if an eviction is rejected.
     fn make_room(&mut self, plans: Vec<(PodInfo, Preemption)>, causes: Causes, ctx: &mut Ctx<Self>) {
         self.evicting += 1;
         let victims: Vec<Victim> = plans.iter().flat_map(|(_, plan)| plan.victims.iter().cloned()).collect();
@@ -415,7 +417,7 @@ impl Scheduler {
             match &evicted {
                 Ok(()) => plans.iter().for_each(|(pod, plan)| scheduler.tell_victims(pod, plan)),
                 Err((victim, status)) => {
-                    tracing::debug!(victim = &*victim.name, %status, "a pod may not go for another one");
+                    tracing::debug!(victim = &*victim.name, %status, "the eviction of a preemption victim was rejected");
                     if status.http_code() == 429 {
                         scheduler.snapshot.spare(&victim.uid);
                     }
@@ -424,7 +426,7 @@ impl Scheduler {
                     }
                 }
             }
-            // They may have gone so fast that nothing will come that wakes the pod.
+            // The victims may already be gone, and then no event would wake the pod.
             let waits = plans.iter().any(|(pod, _)| scheduler.snapshot.waits_for_victims(&pod.uid));
             for (pod, _) in &plans {
                 match waits {
@@ -447,8 +449,8 @@ impl Scheduler {
         }
     }
 
-    /// Writes on the pod's claims where their volumes are needed. The pod keeps its place there, and is placed again when they are bound. What was said
-    /// of it before, such as that a claim is missing, is true no more.
+    /// Writes the selected node on the pod's claims. The pod keeps its capacity there, and is placed again once they
+    /// are bound. Its earlier failure reason, such as a missing claim, is cleared.
     fn select(&mut self, pod: PodInfo, node: String, ctx: &mut Ctx<Self>) {
         self.say(&pod, String::new(), String::new());
         let claims: Vec<String> = pod
@@ -461,7 +463,7 @@ impl Scheduler {
         if claims.is_empty() {
             return self.queue.failed(&pod.uid, Causes::NONE, self.now_ms());
         }
-        // Pods that share claims are placed at the same time, and have to meet on one node.
+        // Pods that share claims may be placed at the same time, and must end up on one node.
         let is_elsewhere =
             |claim: &String| self.volumes.chosen_node(&pod.namespace, claim).is_some_and(|chosen| *chosen != *node);
         if claims.iter().any(is_elsewhere) {
@@ -492,7 +494,7 @@ impl Scheduler {
                         scheduler.volumes.choose_node(&pod.namespace, claim, None);
                     }
                     scheduler.volumes_changed = true;
-                    tracing::debug!(pod = &*pod.name, %status, "the node of a claim was not written; trying again");
+                    tracing::debug!(pod = &*pod.name, %status, "cannot write the selected node of a claim; retrying");
                     scheduler.queue.refused(&pod.uid, now_ms);
                 }
             }
@@ -513,7 +515,8 @@ impl Scheduler {
         let steps: Vec<Step> = placed.iter().filter_map(|(pod, node)| Step::of_uuid(&pod.uid, "bind", node)).collect();
         let (registry, count) = (self.deps.registry.clone(), placed.len());
         self.pods_in_flight += count;
-        // Beside this actor, which places the next ones meanwhile. It ends with the actor: a set that is dropped ends its tasks.
+        // In a separate task, so that the actor can place the next batch. Dropping the `JoinSet` with the actor aborts
+        // it.
         let mut writing = JoinSet::new();
         writing.spawn_on(async move { registry.bind_many(bindings).await }, &self.deps.runtime);
         let written = async move {
@@ -551,42 +554,43 @@ impl Scheduler {
         let now_ms = self.now_ms();
         self.queue.refused(&pod.uid, now_ms);
         if matches!(status.http_code(), 404 | 409) {
-            // Gone, going, or somebody else's by now: the watch tells which.
-            tracing::debug!(pod = &*pod.name, node, %status, "a binding was refused");
+            // The pod is gone, terminating or already bound; the watch will report which.
+            tracing::debug!(pod = &*pod.name, node, %status, "a binding was rejected");
             let eased = self.snapshot.forget(&pod.uid);
             self.queue.eased(eased, now_ms);
         } else {
-            // It may have been written all the same: nobody else gets the room before the pod is tried again.
-            tracing::warn!(pod = &*pod.name, node, %status, "a binding failed; the pod is tried again");
+            // The binding may have been written anyway, so keep the capacity reserved until the retry.
+            tracing::warn!(pod = &*pod.name, node, %status, "a binding failed; retrying the pod");
         }
     }
 
-    /// Notes why a pod waits, or, without reasons, that no node refuses it any more; written when that is news.
+    /// Records why a pod is pending; empty `reasons` mean that no node rejects it any more. Written only if it has
+    /// changed.
     fn say(&mut self, pod: &PodInfo, reasons: String, advice: String) {
         let nominated = self.snapshot.nominated(&pod.uid).cloned();
-        self.reports.say(&pod.uid, Word { reasons, advice, nominated });
+        self.reports.say(&pod.uid, Report { reasons, advice, nominated });
     }
 
-    /// Notes why no node takes a pod. What would help is sought only where that is told.
+    /// Records why no node accepts a pod. The advice is computed only if the report will be written.
     fn say_refused(&mut self, pod: &PodInfo, why: &Unschedulable) {
         let nominated = self.snapshot.nominated(&pod.uid).cloned();
-        let mut word = Word { reasons: why.to_string(), advice: String::new(), nominated };
-        if self.reports.is_news(&pod.uid, &word) {
-            word.advice = self.snapshot.advice(pod);
-            self.reports.say(&pod.uid, word);
+        let mut report = Report { reasons: why.to_string(), advice: String::new(), nominated };
+        if self.reports.is_news(&pod.uid, &report) {
+            report.advice = self.snapshot.advice(pod);
+            self.reports.say(&pod.uid, report);
         }
     }
 
     fn report(&mut self, ctx: &mut Ctx<Self>) {
-        while let Some((uid, word)) = self.reports.take_next() {
+        while let Some((uid, report)) = self.reports.take_next() {
             let Some(pod) = self.waiting(&uid) else { continue };
-            let (recorder, about, why) = (self.deps.recorder.clone(), ObjectRef::of_typed(&pod), word.message());
+            let (recorder, about, why) = (self.deps.recorder.clone(), ObjectRef::of_typed(&pod), report.message());
             let warn = move || {
                 if !why.is_empty() {
                     recorder.record(&about, EventType::Warning, "FailedScheduling", &why, SCHEDULER_NAME);
                 }
             };
-            let Some(update) = word.on(pod, Timestamp::now()) else {
+            let Some(update) = report.on(pod, Timestamp::now()) else {
                 warn();
                 continue;
             };
@@ -594,7 +598,7 @@ impl Scheduler {
             let tried = update.metadata.resource_version.clone();
             let write = self.deps.objects.write_status(update);
             ctx.pipe(write, move |scheduler, written, ctx| {
-                // A webhook may say so, too, and would again.
+                // A webhook may return a conflict too, and would do so again.
                 let has_changed = || scheduler.waiting(&uid).is_some_and(|pod| pod.metadata.resource_version != tried);
                 let outcome = match &written {
                     Ok(()) => Outcome::Written,
@@ -602,19 +606,19 @@ impl Scheduler {
                     Err(_) => Outcome::Refused,
                 };
                 if outcome != Outcome::Outrun {
-                    // Only now: who sees the event looks at the pod, and finds the same there.
+                    // Only now, so that a user who sees the event finds the same message on the pod.
                     warn();
                 }
-                scheduler.reports.end(&uid, word, outcome);
+                scheduler.reports.end(&uid, report, outcome);
                 if let Err(status) = written {
-                    tracing::debug!(%status, "the condition of an unschedulable pod was not written");
+                    tracing::debug!(%status, "cannot write the condition of an unschedulable pod");
                 }
                 scheduler.report(ctx);
             });
         }
     }
 
-    /// Wakes up for backoffs and flushes; everything else comes as an event.
+    /// Sets the timer for backoffs and flushes; everything else is triggered by events.
     fn set_timer(&mut self, ctx: &mut Ctx<Self>) {
         if let Some(timer) = self.timer.take() {
             timer.cancel();

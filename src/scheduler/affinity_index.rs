@@ -1,15 +1,15 @@
-//! Who runs where, counted as affinity and spread ask for it.
+//! Counts of running pods for inter-pod affinity and topology spread.
 //!
 //! ```text
-//!   pods ──▶ sorts (equal to others: counted as one, by node)
+//!   pods ──▶ sorts: groups of equivalent pods, counted by node
 //!              │  each knows the tallies that it counts in
 //!              ▼
-//!   tallies: how many pods of whom, by domain (nodes with one value of a label) ◀── view: which tallies matter to the pod at hand
+//!   tallies: matching pods by topology domain ◀── view: the tallies that matter to the pod being placed
 //! ```
 //!
-//! A pod that comes or goes changes a number in each tally that is about it; nothing walks over pods to place one. Tallies are made when
-//! a pod first asks for them, and all are forgotten when nodes are described differently. Pure. Part of the snapshot; the rules
-//! [`super::plugins::inter_pod_affinity`] and [`super::plugins::spread`] read the view.
+//! Adding or removing a pod changes one number in each matching tally, so placing a pod never iterates over pods. A
+//! tally is built when a pod first needs it, and all are dropped when a node's properties change. Pure. Part of the
+//! snapshot; the plugins [`super::plugins::inter_pod_affinity`] and [`super::plugins::spread`] read the view.
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem;
@@ -20,13 +20,13 @@ use super::ranking::mixed;
 use super::requests::Constraints;
 use super::state::{NodeFacts, NodeIndex};
 
-/// Tallies that are kept. With more all are forgotten, and found anew as pods ask.
+/// The maximum number of tallies. Beyond it all are dropped, and rebuilt on demand.
 const TALLIES_MAX: usize = 512;
 
-/// What a pod that must be near another counts for that one, in Kubernetes' default profile.
+/// The score weight of a running pod's required affinity, as in Kubernetes' default profile.
 const NEAR_WEIGHT: i32 = 1;
 
-/// The place of a sort of pods.
+/// The index of a group of equivalent pods.
 pub type SortId = u32;
 
 #[derive(Debug, Default)]
@@ -34,20 +34,20 @@ pub struct Crowd {
     namespaces: Namespaces,
     ids: HashMap<Arc<Peer>, SortId>,
     sorts: Vec<Sort>,
-    /// Places of sorts that are gone.
+    /// The free indexes of removed sorts.
     free: Vec<SortId>,
-    /// What sorts that run say of others, and how many sorts say it.
+    /// The affinity terms of running pods, with the number of sorts that have each.
     said: HashMap<Said, u32>,
     questions: HashMap<Arc<Question>, usize>,
     tallies: Vec<Tally>,
-    /// For whom `view` is.
+    /// The pod that `view` was built for.
     studied: Option<(Arc<Peer>, Arc<Constraints>)>,
     pub view: View,
-    /// Views that there have been.
+    /// The number of views built so far.
     views: u64,
 }
 
-/// Pods that are the same to others.
+/// A group of pods that are equivalent for other pods' constraints.
 #[derive(Debug, Default)]
 struct Sort {
     peer: Arc<Peer>,
@@ -56,15 +56,15 @@ struct Sort {
     tallies: Vec<usize>,
 }
 
-/// What a running pod says of pods that come.
+/// A running pod's affinity term, which applies to incoming pods.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Said {
-    /// 0 where they may not come at all.
+    /// 0 for required anti-affinity.
     weight: i32,
     term: PeerTerm,
 }
 
-/// Which pods to count, and by what.
+/// Which pods a tally counts, and by which topology key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Question {
     whom: Whom,
@@ -74,7 +74,7 @@ struct Question {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Whom {
-    /// Those that all of these select.
+    /// The pods that match all of these selections.
     Selected {
         by: Vec<Selection>,
         staying: bool,
@@ -88,37 +88,37 @@ struct Within {
     constraints: Arc<Constraints>,
     affinity: bool,
     taints: bool,
-    /// Labels that they must have.
+    /// The labels that a node must have.
     keys: Vec<String>,
 }
 
-/// How many pods there are around each node.
+/// The number of matching pods in each node's domain.
 #[derive(Debug)]
 struct Tally {
     question: Arc<Question>,
-    /// By node; 0 for those that have none.
+    /// The domain of each node; 0 for a node without one.
     domain_of: Vec<u32>,
-    /// By domain. The first is none, and stays 0.
+    /// The count of each domain. Index 0 means no domain, and stays 0.
     counts: Vec<u32>,
-    /// By domain: it has one node and no more.
+    /// Whether each domain has exactly one node.
     single: Vec<bool>,
     total: u64,
 }
 
-/// What matters to one waiting pod, by the places of tallies.
+/// The tallies that matter to one pending pod, by index.
 #[derive(Debug, Default)]
 pub struct View {
     near: Vec<usize>,
-    /// The pod is one of those that it wants to be near: the first of them may go anywhere.
+    /// The pod matches its own affinity terms, so the first such pod may go anywhere.
     is_own_neighbour: bool,
     apart: Vec<usize>,
-    /// Of pods that run and want it elsewhere.
+    /// The tallies of running pods whose anti-affinity matches this pod.
     unwelcome: Vec<usize>,
     liked: Vec<(i64, usize)>,
     pub even: Vec<Even>,
 }
 
-/// A constraint on how evenly pods are spread.
+/// A topology spread constraint.
 #[derive(Clone, Copy, Debug)]
 pub struct Even {
     tally: usize,
@@ -127,11 +127,11 @@ pub struct Even {
     min_domains: usize,
     /// 1 if the pod itself counts.
     own: u32,
-    /// In the domain that has fewest, when the view was made.
+    /// The smallest count of any domain when the view was built.
     least: u32,
 }
 
-/// Why a node will not do.
+/// Why a node is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     Near,
@@ -140,12 +140,12 @@ pub enum Refusal {
 }
 
 impl Crowd {
-    /// Nobody is counted.
+    /// Whether no pod is counted.
     pub fn is_empty(&self) -> bool {
         self.ids.is_empty() && self.said.is_empty()
     }
 
-    /// Counts a pod on a node. `peer` becomes the copy that all of its sort share.
+    /// Counts a pod on a node. Replaces `peer` with the copy that its sort shares.
     pub fn add(&mut self, peer: &mut Arc<Peer>, node: NodeIndex) -> SortId {
         let id = self.ids.get(&*peer).copied().unwrap_or_else(|| self.admit(Arc::clone(peer)));
         let sort = &mut self.sorts[id as usize];
@@ -175,7 +175,7 @@ impl Crowd {
         }
     }
 
-    /// Nodes are described differently, or there are more.
+    /// Drops all tallies, because nodes have changed or been added.
     pub fn look_anew(&mut self) {
         self.studied = None;
         if self.tallies.is_empty() {
@@ -188,7 +188,7 @@ impl Crowd {
         }
     }
 
-    /// Takes over the labels of a namespace; `None` when it is gone. Returns whether they are news.
+    /// Sets the labels of a namespace; `None` if it was deleted. Returns whether they changed.
     pub fn set_namespace(&mut self, name: &str, labels: Option<&BTreeMap<String, String>>) -> bool {
         let changed = self.namespaces.get(name) != labels;
         if changed {
@@ -201,7 +201,7 @@ impl Crowd {
         changed
     }
 
-    /// Finds what matters to a pod, unless the last one was its like.
+    /// Builds the view for a pod, unless the current one was built for an equivalent pod.
     pub fn study(&mut self, peer: &Arc<Peer>, constraints: &Arc<Constraints>, nodes: &[NodeFacts]) {
         let known = self
             .studied
@@ -214,7 +214,7 @@ impl Crowd {
             self.view = self.view_of(peer, constraints, nodes);
             self.views += 1;
         }
-        // The very ones, which are equal at a glance when the next rule asks.
+        // Keep these very `Arc`s, so that the next plugin's comparison is a pointer check.
         self.studied = Some((Arc::clone(peer), Arc::clone(constraints)));
         for even in &mut self.view.even {
             even.least = self.tallies[even.tally].least(even.min_domains);
@@ -239,7 +239,7 @@ impl Crowd {
             topology_key: topology_key.to_owned(),
             within: None,
         };
-        // One pod must be all that is asked for.
+        // A single pod must match all terms.
         let all: Vec<Selection> = peer.near.iter().map(|term| term.whom.clone()).collect();
         view.is_own_neighbour = all.iter().all(|whom| whom.selects(peer, &self.namespaces));
         view.near = peer.near.iter().map(|term| self.tally(selected(all.clone(), &term.topology_key), nodes)).collect();
@@ -292,7 +292,7 @@ impl Crowd {
         at
     }
 
-    /// Takes in the first pod of its sort.
+    /// Adds a sort for its first pod.
     fn admit(&mut self, peer: Arc<Peer>) -> SortId {
         let says = said_by(&peer);
         let about = |tally: &Tally| tally.question.is_about(&peer, &says, &self.namespaces);
@@ -319,14 +319,14 @@ impl Crowd {
         id
     }
 
-    /// The last pod of a sort is gone.
+    /// Removes a sort after its last pod is gone.
     fn dismiss(&mut self, id: SortId) {
         let Sort { peer, says, .. } = mem::take(&mut self.sorts[id as usize]);
         for said in &says {
             if let Some(sorts) = self.said.get_mut(said) {
                 *sorts -= 1;
                 if *sorts == 0 {
-                    // A view that looks at its tally sees nobody there.
+                    // A view that still refers to its tally finds it empty.
                     self.said.remove(said);
                 }
             }
@@ -335,7 +335,7 @@ impl Crowd {
         self.free.push(id);
     }
 
-    /// Why other pods keep the one at hand from a node, if they do.
+    /// Why other pods keep the current pod off a node, if they do.
     pub fn refuses(&self, node: NodeIndex) -> Option<Refusal> {
         let view = &self.view;
         let around = |tally: &usize| self.tallies[*tally].around(node);
@@ -355,7 +355,8 @@ impl Crowd {
         view.unwelcome.iter().any(|tally| around(tally) > 0).then_some(Refusal::Unwelcome)
     }
 
-    /// Whether a node could take the pod at hand if pods of these sorts left it. Others that keep it away would still be around.
+    /// Whether a node could take the current pod if pods of the `leaving` sorts left it. Pods on other nodes of the
+    /// domain still count.
     pub fn could_take(&self, node: NodeIndex, leaving: &[SortId]) -> bool {
         let View { apart, unwelcome, even, .. } = &self.view;
         let counted = |tally: usize| {
@@ -371,23 +372,24 @@ impl Crowd {
             })
     }
 
-    /// How gladly the pod and those that run would have it on a node; below 0 if they rather would not.
+    /// A node's affinity score, from the preferences of both the current pod and the running pods. May be negative.
     pub fn liking(&self, node: NodeIndex) -> i64 {
         self.view.liked.iter().map(|(weight, tally)| weight * i64::from(self.tallies[*tally].around(node))).sum()
     }
 
-    /// How much fuller than the emptiest domain the node's would be with the pod; `None` where it is in none.
+    /// The skew of the node's domain if it got the pod; `None` if the node has no domain.
     pub fn skew(&self, even: &Even, node: NodeIndex) -> Option<u32> {
         let tally = &self.tallies[even.tally];
         tally.has_domain(node).then(|| (tally.around(node) + even.own).saturating_sub(even.least))
     }
 
-    /// Another number for each view that was made.
+    /// A number that changes with each new view.
     pub fn views(&self) -> u64 {
         self.views
     }
 
-    /// The same for nodes around which the same pods are, as far as the view goes. Changes only with what runs on the node itself.
+    /// A hash that is equal for nodes whose domains hold the same pods, as far as the view is concerned. It changes
+    /// only with the node's own pods.
     pub fn surroundings(&self, node: NodeIndex) -> u64 {
         let View { near, apart, unwelcome, liked, even, .. } = &self.view;
         let tallies = near.iter().chain(apart).chain(unwelcome).copied();
@@ -395,7 +397,7 @@ impl Crowd {
         tallies.fold(0, |sum, tally| mixed(sum, self.tallies[tally].surroundings(node)))
     }
 
-    /// How many pods are in the node's domain; `None` where it is in none.
+    /// The number of matching pods in the node's domain; `None` if the node has no domain.
     pub fn fullness(&self, even: &Even, node: NodeIndex) -> Option<u32> {
         let tally = &self.tallies[even.tally];
         tally.has_domain(node).then(|| tally.around(node))
@@ -407,7 +409,7 @@ impl Crowd {
 }
 
 impl View {
-    /// Whether any pod can keep this one away.
+    /// Whether other pods can make a node unsuitable for the current pod.
     pub fn is_bound(&self) -> bool {
         !(self.near.is_empty() && self.apart.is_empty() && self.unwelcome.is_empty())
     }
@@ -417,7 +419,8 @@ impl View {
     }
 }
 
-/// What a pod says of those that come after it: symmetry is Kubernetes' rule for all but required affinity, which counts as a wish.
+/// The terms of a pod that apply to later pods. As in Kubernetes, all terms are symmetric, but required affinity then
+/// counts only as a preference.
 fn said_by(peer: &Peer) -> Vec<Said> {
     let apart = peer.apart.iter().map(|term| (0, term));
     let near = peer.near.iter().map(|term| (NEAR_WEIGHT, term));
@@ -493,7 +496,7 @@ impl Tally {
         self.domain_of[node as usize] != 0
     }
 
-    /// See [`Crowd::surroundings`]: how many pods there are where the node is alone in its domain, else which domain it is.
+    /// See [`Crowd::surroundings`]: the count if the node is alone in its domain, or else the domain's number.
     fn surroundings(&self, node: NodeIndex) -> u64 {
         match self.domain_of[node as usize] {
             0 => 0,
@@ -506,7 +509,7 @@ impl Tally {
         self.counts[self.domain_of[node as usize] as usize]
     }
 
-    /// In the domain that has fewest; 0 as long as there are too few domains.
+    /// The smallest count of any domain; 0 while there are fewer than `min_domains`.
     fn least(&self, min_domains: usize) -> u32 {
         let domains = &self.counts[1..];
         if domains.len() < min_domains { 0 } else { domains.iter().copied().min().unwrap_or(0) }

@@ -1,6 +1,6 @@
-//! What is counted of the scheduler's work, under kube-scheduler's names.
+//! The scheduler's metrics, under kube-scheduler's names.
 //!
-//! Called by the scheduler's actor. Without one, as on a server that leads no more, no pod is shown as waiting.
+//! Used by the scheduler's actor. Without one, as on a server that has stopped leading, no pod is reported as pending.
 
 use std::time::Instant;
 
@@ -10,13 +10,13 @@ use phalanx_sys::metrics::Metrics;
 use super::actor::SCHEDULER_NAME;
 use super::queue::Queue;
 
-/// See the module.
+/// The metrics of scheduling attempts.
 pub struct Attempts {
     /// A pod was bound.
     pub scheduled: Outcome,
-    /// It fits nowhere.
+    /// A pod fit nowhere.
     pub unschedulable: Outcome,
-    /// It has a place, and the binding failed.
+    /// A pod was placed, but its binding failed.
     pub error: Outcome,
     active: Gauge,
     backoff: Gauge,
@@ -25,14 +25,14 @@ pub struct Attempts {
     victims: Histogram,
 }
 
-/// Of the attempts that ended in the same way.
+/// The metrics of the attempts with one result.
 pub struct Outcome {
     count: Counter,
     took: Histogram,
 }
 
 impl Attempts {
-    pub fn of(figures: &Metrics) -> Attempts {
+    pub fn of(collector: &Metrics) -> Attempts {
         let outcome = |result: &'static str| Outcome {
             count: metrics::counter!("scheduler_schedule_attempts_total", "profile" => SCHEDULER_NAME, "result" => result),
             took: metrics::histogram!(
@@ -40,7 +40,7 @@ impl Attempts {
             ),
         };
         let pending = |queue: &'static str| metrics::gauge!("scheduler_pending_pods", "queue" => queue);
-        figures.record(|| {
+        collector.record(|| {
             metrics::describe_counter!(
                 "scheduler_schedule_attempts_total",
                 "Attempts to schedule pods, by their result"
@@ -50,8 +50,8 @@ impl Attempts {
                 "How long an attempt took, with the binding"
             );
             metrics::describe_gauge!("scheduler_pending_pods", "Pods that wait for a node, by queue");
-            metrics::describe_counter!("scheduler_preemption_attempts_total", "Attempts to make room for a pod");
-            metrics::describe_histogram!("scheduler_preemption_victims", "Pods that had to go for another one");
+            metrics::describe_counter!("scheduler_preemption_attempts_total", "Preemption attempts");
+            metrics::describe_histogram!("scheduler_preemption_victims", "Pods that were evicted by a preemption");
             Attempts {
                 scheduled: outcome("scheduled"),
                 unschedulable: outcome("unschedulable"),
@@ -65,13 +65,13 @@ impl Attempts {
         })
     }
 
-    /// Who waits now.
+    /// Records the current numbers of pending pods.
     pub fn pending(&self, queue: &Queue) {
         let (backoff, unschedulable) = (queue.backoff_len(), queue.unschedulable_len());
         self.show(queue.len().saturating_sub(backoff + unschedulable), backoff, unschedulable);
     }
 
-    /// So many pods are to go for another one.
+    /// Records a preemption with this many victims.
     pub fn preempts(&self, victims: usize) {
         self.preemptions.increment(1);
         self.victims.record(victims as f64);
@@ -85,7 +85,7 @@ impl Attempts {
 }
 
 impl Outcome {
-    /// Of an attempt that began then.
+    /// Records an attempt that started at `began`.
     pub fn count(&self, began: Instant) {
         self.count.increment(1);
         self.took.record(began.elapsed());
@@ -104,8 +104,8 @@ mod tests {
 
     #[test]
     fn attempts_are_counted_by_their_result_and_nobody_waits_without_a_scheduler() {
-        let figures = Metrics::default();
-        let attempts = Attempts::of(&figures);
+        let collector = Metrics::default();
+        let attempts = Attempts::of(&collector);
         attempts.scheduled.count(Instant::now());
         attempts.preempts(3);
         attempts.show(2, 0, 1);
@@ -115,9 +115,9 @@ mod tests {
             r#"scheduler_pending_pods{queue="unschedulable"} 1"#,
             "scheduler_preemption_victims_sum 3",
         ] {
-            assert!(figures.says(line), "{line}\n{}", figures.text());
+            assert!(collector.says(line), "{line}\n{}", collector.text());
         }
         drop(attempts);
-        assert!(figures.says(r#"scheduler_pending_pods{queue="unschedulable"} 0"#));
+        assert!(collector.says(r#"scheduler_pending_pods{queue="unschedulable"} 0"#));
     }
 }

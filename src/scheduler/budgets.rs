@@ -1,7 +1,7 @@
-//! Whose pods may go for others, and how many, by their PodDisruptionBudgets.
+//! How many pods preemption may evict under each PodDisruptionBudget.
 //!
-//! Pure. A budget's own count is taken from its status; one that nobody has counted gives one pod at a time. The registry counts anew
-//! before it evicts a pod, so nothing here can break a budget: it keeps the scheduler from asking in vain.
+//! Pure. The allowance comes from a budget's status; a budget without one allows one pod at a time. The registry
+//! recounts before each eviction, so nothing here can violate a budget: this module only avoids futile requests.
 
 use std::collections::HashMap;
 
@@ -19,16 +19,16 @@ pub struct Budgets {
 #[derive(Debug, PartialEq)]
 struct Budget {
     namespace: String,
-    /// `None` is for no pod.
+    /// `None` matches no pod.
     selector: Option<Vec<Requirement>>,
     allowed: u32,
 }
 
-/// What a plan has taken from budgets so far.
+/// The evictions that a plan has charged to each budget so far.
 pub type Spent = HashMap<String, u32>;
 
 impl Budgets {
-    /// Takes over a budget as it is now. Returns whether it may let more pods go than before.
+    /// Records a budget's current state. Returns whether it may allow more evictions than before.
     pub fn upsert(&mut self, budget: &PodDisruptionBudget) -> bool {
         let (meta, status) = (&budget.metadata, budget.status.as_ref());
         let counted = status.filter(|status| status.observed_generation == meta.generation);
@@ -49,7 +49,8 @@ impl Budgets {
         self.all.remove(&key(budget));
     }
 
-    /// Takes a pod off its budget. Returns whether it may go: one with several budgets never may, as in Kubernetes.
+    /// Charges a pod's eviction to its budget. Returns whether it is allowed. As in Kubernetes, it never is for a pod
+    /// with several budgets.
     pub fn spend(&self, pod: &Peer, spent: &mut Spent) -> bool {
         let mut own = self.all.iter().filter(|(_, budget)| budget.is_for(pod));
         let Some((name, budget)) = own.next() else { return true };
@@ -61,7 +62,7 @@ impl Budgets {
         true
     }
 
-    /// The registry has counted, and let the pod not go. Holds until the budget is written again.
+    /// Records that the registry rejected a pod's eviction. Applies until the budget is next updated.
     pub fn refused(&mut self, pod: &Peer) {
         for budget in self.all.values_mut().filter(|budget| budget.is_for(pod)) {
             budget.allowed = 0;

@@ -1,11 +1,11 @@
-//! What people have written into a configuration, field by field. Refused is what would mean nothing, as Kubernetes' own scheduler refuses it.
+//! Reads and validates the fields of a scheduler configuration. Like kube-scheduler, it rejects unknown fields.
 //!
-//! A name with nothing behind it is as if it were left out. Pure. Called by [`super::profiles`] and [`super::strategy`].
+//! A null value counts as missing. Pure. Used by [`super::profiles`] and `strategy`.
 
 use serde_json::{Map, Value};
 
 /// # Errors
-/// It is no map, or has other fields than these.
+/// If the value is not a map, or has other fields than these.
 pub(super) fn only(of: &Value, known: &[&str]) -> Result<(), String> {
     match of {
         Value::Null => Ok(()),
@@ -13,12 +13,12 @@ pub(super) fn only(of: &Value, known: &[&str]) -> Result<(), String> {
             None => Ok(()),
             Some(name) => Err(format!("there is no field {name:?}, only {}", known.join(", "))),
         },
-        _ => Err(format!("{of} stands where a map must be, with {}", known.join(", "))),
+        _ => Err(format!("{of} must be a map with the fields {}", known.join(", "))),
     }
 }
 
 /// # Errors
-/// The field is no map.
+/// If the field is not a map.
 pub(super) fn map<'a>(of: &'a Value, field: &str) -> Result<Option<&'a Map<String, Value>>, String> {
     match &of[field] {
         Value::Null => Ok(None),
@@ -28,7 +28,7 @@ pub(super) fn map<'a>(of: &'a Value, field: &str) -> Result<Option<&'a Map<Strin
 }
 
 /// # Errors
-/// The field is no list.
+/// If the field is not a list.
 pub(super) fn list<'a>(of: &'a Value, field: &str) -> Result<&'a [Value], String> {
     match &of[field] {
         Value::Null => Ok(&[]),
@@ -38,11 +38,11 @@ pub(super) fn list<'a>(of: &'a Value, field: &str) -> Result<&'a [Value], String
 }
 
 /// # Errors
-/// The field is no text.
+/// If the field is not a string.
 pub(super) fn text<'a>(of: &'a Value, field: &str) -> Result<&'a str, String> {
     match &of[field] {
         Value::Null => Ok(""),
         Value::String(text) => Ok(text),
-        _ => Err(format!("{field} must be a text; put it in quotes")),
+        _ => Err(format!("{field} must be a string; put it in quotes")),
     }
 }

@@ -1,14 +1,14 @@
-//! Placement: which node a pod goes to, and why to none.
+//! Placement: chooses a pod's node, or explains why there is none.
 //!
 //! ```text
-//!   verdicts by description ──▶ nodes left ──filters──▶ nodes left ──scores──▶ the best
-//!   (remembered for each pair                 (each plugin sees the whole list at once)
-//!    of constraints and node)
+//!   static verdicts ──▶ remaining nodes ──filters──▶ remaining nodes ──scores──▶ the best
+//!   (cached per pair of                  (each plugin gets the whole list at once)
+//!    constraints and node)
 //! ```
 //!
-//! Pure, and without a rule of its own: those are in [`super::plugins`]. What a plugin says of a node's description is found
-//! once for each set of constraints; what remains for every pod is a few passes over arrays of integers, which allocate
-//! nothing, and not even these for one of many that are alike: see [`super::ranking`]. Called by the scheduler's actor only.
+//! Pure. All rules are in [`super::plugins`]. A plugin's verdict on a node's static properties is computed once per set
+//! of constraints. What remains for each pod is a few allocation-free passes over integer arrays, and
+//! [`super::ranking`] skips even those for a run of equivalent pods.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,24 +20,24 @@ use super::requests::{Constraints, PodInfo};
 use super::state::NodeFacts;
 pub use super::state::{Eased, NodeIndex, Snapshot};
 
-/// Distinct constraints that are remembered. When full all are forgotten and found anew: a cluster has as many as it has
-/// pod templates in use at one time.
+/// The maximum number of cached constraint sets; a full cache is cleared. A cluster has as many as it has pod templates
+/// in use at one time.
 const CLASSES_MAX: usize = 512;
 
-/// Nodes whose descriptions a plugin reads before the next one does: as many as stay near the processor.
+/// The number of nodes that one plugin reads before the next plugin runs, chosen to fit the CPU cache.
 const BLOCK_NODES: usize = 64;
 
-/// What plugins say of nodes' descriptions, by the constraints that they were asked for.
+/// The plugins' cached verdicts on nodes' static properties, by set of constraints.
 #[derive(Debug, Default)]
 pub struct Verdicts {
     classes: HashMap<Arc<Constraints>, Class>,
 }
 
-/// What one set of constraints says of every node.
+/// The verdicts of one set of constraints on every node.
 #[derive(Debug, Default)]
 pub(super) struct Class {
     verdicts: Vec<Verdict>,
-    /// For each plugin in its place. Empty while it leans to no node and from none.
+    /// The static scores, by plugin index and node. Empty for a plugin whose scores are all zero.
     pub leanings: Vec<Vec<i64>>,
 }
 
@@ -45,11 +45,11 @@ pub(super) struct Class {
 enum Verdict {
     Fits,
     Absent,
-    /// By the first plugin that does, in its place.
+    /// Holds the index of the first plugin that rejects the node.
     Refused(u8),
 }
 
-/// What lives between calls, so that placing a pod allocates nothing.
+/// Buffers that are reused between calls, so that placing a pod allocates nothing.
 #[derive(Debug, Default)]
 pub struct Buffers {
     left: Vec<NodeIndex>,
@@ -57,13 +57,14 @@ pub struct Buffers {
 }
 
 impl Snapshot {
-    /// As [`Snapshot::try_place`]. Where no node will do it also says what would help.
+    /// Like [`Snapshot::try_place`], but a failure includes advice on what would help.
     pub fn place(&mut self, pod: &PodInfo) -> Result<NodeIndex, Unschedulable> {
         self.try_place(pod).map_err(|why| Unschedulable { help: self.advice(pod), ..why })
     }
 
-    /// The best node for a pod. Of equals the one with fewest pods, then the first by name. What would help where there is none says
-    /// [`Snapshot::advice`], to whoever tells it: pods that wait are tried all the time, and mostly there is nothing new to tell.
+    /// The best node for a pod. Ties go to the node with the fewest pods, then to the first by name. A failure has no
+    /// advice, because pending pods are retried often and rarely have anything new to report; call [`Snapshot::advice`]
+    /// for that.
     pub fn try_place(&mut self, pod: &PodInfo) -> Result<NodeIndex, Unschedulable> {
         self.number_names();
         self.verdicts.classify(self.rules, &pod.constraints, &self.nodes);
@@ -71,7 +72,7 @@ impl Snapshot {
         let mut ranking = mem::take(&mut self.ranking);
         let first = ranking.best(self, pod);
         self.ranking = ranking;
-        // Tests compare it with a look at all nodes.
+        // Tests compare the ranking's choice with a full scan.
         if let Some(first) = first
             && !cfg!(test)
         {
@@ -86,20 +87,20 @@ impl Snapshot {
         best.ok_or_else(|| self.explain(pod))
     }
 
-    /// Has the rules count what they are going to look at for a pod.
+    /// Lets the plugins precompute what they need for a pod.
     pub(super) fn prepare(&mut self, pod: &PodInfo) {
         for prepare in self.rules.all().iter().filter_map(|plugin| plugin.prepare) {
             prepare(self, pod);
         }
     }
 
-    /// The nodes that would take the pod by their descriptions. The pod was placed, or refused, just before.
+    /// The nodes whose static properties admit the pod. Call it right after trying to place that pod.
     pub(super) fn admitting(&self, pod: &PodInfo) -> Vec<NodeIndex> {
         let Some(class) = self.verdicts.classes.get(&pod.constraints) else { return Vec::new() };
         (0..).zip(&class.verdicts).filter(|(_, verdict)| **verdict == Verdict::Fits).map(|(node, _)| node).collect()
     }
 
-    /// Whether a node that would take the pod by its description has a place for it now.
+    /// Whether a node that statically admits the pod has capacity for it now.
     pub(super) fn fits_on(&mut self, pod: &PodInfo, node: NodeIndex) -> bool {
         self.prepare(pod);
         let mut left = vec![node];
@@ -131,7 +132,7 @@ impl Snapshot {
         self.best(left, scores)
     }
 
-    /// The node with the highest score, of equals the one with fewest pods, then the first by name.
+    /// The node with the highest score. Ties go to the node with the fewest pods, then to the first by name.
     pub(super) fn best(&self, left: &[NodeIndex], scores: &[i64]) -> Option<NodeIndex> {
         let rank = |node: NodeIndex| {
             let room = &self.room[node as usize];
@@ -146,7 +147,7 @@ impl Snapshot {
         best.map(|(_, node)| node)
     }
 
-    /// Counts, node by node, what the first plugin that refuses it has to say.
+    /// Counts, for each node, the reasons of the first plugin that rejects it.
     fn explain(&self, pod: &PodInfo) -> Unschedulable {
         if self.present == 0 {
             return Unschedulable { causes: Causes::ALL, ..Unschedulable::default() };
@@ -174,7 +175,7 @@ impl Snapshot {
     }
 }
 
-/// Adds what a plugin says of the descriptions of the nodes that are left: the strongest leaning among them counts 100.
+/// Adds a plugin's static scores for the remaining nodes, normalized so that the strongest counts 100.
 pub(super) fn lean(weight: i64, leanings: &[i64], left: &[NodeIndex], scores: &mut [i64]) {
     let most = left.iter().map(|&node| leanings[node as usize].abs()).max().unwrap_or(0);
     if most > 0 {
@@ -185,7 +186,7 @@ pub(super) fn lean(weight: i64, leanings: &[i64], left: &[NodeIndex], scores: &m
 }
 
 impl Verdicts {
-    /// Those on a pod that is being placed.
+    /// The verdicts for a pod that is being placed.
     pub(super) fn of(&self, pod: &PodInfo) -> &Class {
         &self.classes[&pod.constraints]
     }
@@ -206,14 +207,14 @@ impl Verdicts {
         self.classes.insert(Arc::clone(constraints), class);
     }
 
-    /// A node is described differently, or gone.
-    pub(super) fn judge_anew(&mut self, rules: Rules, node: NodeIndex, facts: &NodeFacts) {
+    /// Recomputes the verdicts on a node that has changed or was deleted.
+    pub(super) fn rejudge(&mut self, rules: Rules, node: NodeIndex, facts: &NodeFacts) {
         for (constraints, class) in &mut self.classes {
             class.judge(rules, constraints, node as usize, slice::from_ref(facts));
         }
     }
 
-    /// There is one more node, of which nothing is known yet.
+    /// Adds a slot for a node that is not known yet.
     pub(super) fn add_absent(&mut self) {
         for class in self.classes.values_mut() {
             class.verdicts.push(Verdict::Absent);
@@ -225,12 +226,12 @@ impl Verdicts {
 }
 
 impl Class {
-    /// Whether a node will do by its description.
+    /// Whether a node's static properties admit the pod.
     pub fn admits(&self, node: NodeIndex) -> bool {
         self.verdicts[node as usize] == Verdict::Fits
     }
 
-    /// Asks plugin by plugin about some nodes, of which the first is the one at `first`.
+    /// Runs each plugin on a block of nodes that starts at index `first`.
     fn judge(&mut self, rules: Rules, constraints: &Constraints, first: usize, nodes: &[NodeFacts]) {
         let count = self.verdicts.len();
         let verdicts = &mut self.verdicts[first..first + nodes.len()];

@@ -1,16 +1,16 @@
-//! What Kubernetes' scheduler writes into its own configuration, since it holds by default: all of its plugins by name, and their arguments. Who
-//! says so here, too, changes nothing and has made no mistake.
+//! The defaults that kube-scheduler writes into its own configuration: its plugin names and their arguments. A
+//! configuration that repeats them is accepted and changes nothing.
 //!
-//! Pure. Called by [`super::profiles`].
+//! Pure. Used by [`super::profiles`].
 
 use serde_json::{Map, Value, json};
 
-/// The plugin that has an argument of one's own.
+/// The only plugin with a configurable argument.
 pub(super) const FIT: &str = "NodeResourcesFit";
-/// That argument.
+/// The name of that argument.
 pub(super) const STRATEGY: &str = "scoringStrategy";
 
-/// Its plugins, of which some have another name here, and some are no rules of placing.
+/// kube-scheduler's plugins. Some have another name here, and some do not affect placement.
 pub(super) const PLUGINS: [&str; 20] = [
     "DefaultBinder",
     "DefaultPreemption",
@@ -48,10 +48,10 @@ fn arguments(plugin: &str) -> Value {
     }
 }
 
-/// Whether a plugin's arguments are those that it has by default.
+/// Checks that a plugin's arguments have their default values.
 ///
 /// # Errors
-/// The first that is another one, for people.
+/// A message that names the first argument that differs.
 pub(super) fn check(plugin: &str, given: Option<&Map<String, Value>>) -> Result<(), String> {
     let usual = arguments(plugin);
     let is_own = |field: &str, value: &Value| {

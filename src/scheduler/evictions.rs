@@ -1,7 +1,6 @@
-//! Has pods go that a waiting pod is worth more than.
+//! Evicts the victims that [`super::preemption`] has chosen.
 //!
-//! Through the registry, which counts their budgets anew in the same turn: all are asked before the first one goes. Must never decide who
-//! goes: that is for [`super::preemption`]. Called by the scheduler's actor.
+//! Evictions go through the registry, which recounts the budgets. All victims are checked before the first is evicted.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
@@ -12,15 +11,15 @@ use phalanx_api::{Patch, Status, meta};
 use phalanx_objects::{Api, DeleteOptions, Registry, WriteOptions};
 use phalanx_pods::DISRUPTION_TARGET;
 
-/// Evicts pods with their own grace.
+/// Evicts pods with their own grace periods.
 ///
 /// # Errors
-/// The first that may not go, and why: 429 by its budget. Those before it may be gone then.
+/// The first victim whose eviction was rejected, and why: 429 for its budget. Earlier victims may have been evicted.
 pub async fn evict(registry: &Registry, victims: &[Victim], manager: &str) -> Result<(), (Victim, Status)> {
     for dry_run in [true, false] {
         for victim in victims {
             match evict_one(registry, victim, dry_run, manager).await {
-                // Gone already, or another pod by now.
+                // The pod is already gone, or was replaced.
                 Err(status) if matches!(status.http_code(), 404 | 409) => {}
                 result => result.map_err(|status| (victim.clone(), status))?,
             }
@@ -32,14 +31,15 @@ pub async fn evict(registry: &Registry, victims: &[Victim], manager: &str) -> Re
 async fn evict_one(registry: &Registry, victim: &Victim, dry_run: bool, manager: &str) -> Result<(), Status> {
     let pods = registry.api::<Pod>();
     if !dry_run {
-        // First: who sees the pod end knows why, and a Job does not count it as failed. On a pod that stays after all it is taken back.
+        // Write the condition first, so that observers know why the pod ends and a Job does not count it as failed. If
+        // the pod stays after all, a controller clears it.
         note(&pods, victim, manager).await;
     }
     let options = DeleteOptions { uid: Some(victim.uid.to_string()), dry_run, ..DeleteOptions::default() };
     registry.evict(pods.kind()?, &victim.namespace, &victim.name, &options).await.map(drop)
 }
 
-/// Writes on a pod for whom it goes.
+/// Writes the `DisruptionTarget` condition on a victim.
 async fn note(pods: &Api<Pod>, victim: &Victim, manager: &str) {
     let condition = json!({
         "type": DISRUPTION_TARGET,
@@ -52,6 +52,6 @@ async fn note(pods: &Api<Pod>, victim: &Victim, manager: &str) {
     let options = WriteOptions { field_manager: Some(manager.to_owned()), ..WriteOptions::default() };
     if let Err(status) = pods.write_patch(Some(&victim.namespace), &victim.name, Some("status"), &patch, &options).await
     {
-        tracing::debug!(pod = &*victim.name, %status, "why a pod is evicted was not written on it");
+        tracing::debug!(pod = &*victim.name, %status, "cannot record why a pod is evicted");
     }
 }

@@ -1,8 +1,8 @@
-//! What the scheduler hears: pods, nodes and all else that placing goes by, each kind from its own informer.
+//! The scheduler's inputs: pods, nodes and everything else that placement depends on, each kind from its own informer.
 //!
-//! Events are taken in batches, and each batch is followed by one round of work. Nothing is placed before every kind has told all there is: with
-//! half a picture pods would get room that is taken. A million pods may wait, so no more is held of one than placing goes by. Part of the scheduler's
-//! actor.
+//! Events are read in batches, each followed by one round of scheduling. Nothing is placed until every kind has
+//! delivered its initial list, or pods would get capacity that is already taken. A million pods may be pending, so only
+//! the fields that placement needs are kept. Part of the scheduler's actor.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,12 +20,12 @@ use super::grants::uses_claims;
 use super::profiles::{CONFIG, CONFIG_KEY, CONFIG_NAMESPACE, Profiles, SCHEDULER_NAME, read};
 use phalanx_objects::{AnyEvent, ApiObject, EventType, InformerEvent, InformerEvents, ObjectRef};
 
-/// Events that are taken in one turn.
+/// The maximum number of events in one batch.
 const BATCH_EVENTS: usize = 1_024;
-/// How long events gather while many pods are being bound. To be woken for each of them costs more than to look at it.
+/// How long events accumulate while many pods are being bound. Waking up for each would cost more than handling it.
 const GATHER: Duration = Duration::from_millis(1);
 
-/// What is followed. Nobody is placed before each of them has told everything there is.
+/// The watched kinds. No pod is placed until all are synced.
 #[derive(Clone, Copy)]
 enum Feed {
     Pods,
@@ -38,7 +38,7 @@ enum Feed {
     CsiCapacities,
     Namespaces,
     Budgets,
-    /// Among them the one with the profiles.
+    /// ConfigMaps, including the one with the profiles.
     Configs,
     DeviceClaims,
     DeviceClasses,
@@ -65,8 +65,8 @@ impl Scheduler {
         pump((self.deps.pods)(), Scheduler::on_pod, ctx);
     }
 
-    /// Whether each feed has told everything there is.
-    pub(super) fn has_heard_all(&self) -> bool {
+    /// Whether every feed has delivered its initial list.
+    pub(super) fn is_synced(&self) -> bool {
         self.synced == (1 << FEEDS) - 1
     }
 
@@ -85,11 +85,11 @@ impl Scheduler {
         let Some(uid) = pod.metadata.uid.as_deref() else { return Causes::NONE };
         let waits = is_waiting(&pod);
         if waits && self.snapshot.is_for(&pod) {
-            // One that is on its way to a node is shown without it until the binding comes by.
+            // A pod that is being bound appears without its node until the watch reports the binding.
             if !self.snapshot.is_accounted(uid) {
                 let info = self.read(&pod);
                 let nominated = pod.status.as_ref().and_then(|status| status.nominated_node_name.as_ref());
-                if let Some(node) = nominated.filter(|_| !self.has_heard_all()) {
+                if let Some(node) = nominated.filter(|_| !self.is_synced()) {
                     self.nominated.push((Arc::clone(&info.uid), node.clone()));
                 }
                 if uses_claims(&pod) {
@@ -104,26 +104,26 @@ impl Scheduler {
         let eased = self.leave(uid).with(self.snapshot.upsert_pod(&pod));
         if waits {
             let text = |part: &Option<String>| Arc::from(part.as_deref().unwrap_or_default());
-            self.strangers.insert(Arc::from(uid), (text(&pod.metadata.namespace), text(&pod.metadata.name)));
+            self.unknown_scheduler.insert(Arc::from(uid), (text(&pod.metadata.namespace), text(&pod.metadata.name)));
         }
         eased
     }
 
-    /// A pod as this server has it now, if it still waits.
+    /// Reads a pod from this server's replica, if it is still pending.
     pub(super) fn waiting(&self, uid: &str) -> Option<Pod> {
         let (namespace, name) = match self.queue.get(uid) {
             Some(pod) => (&pod.namespace, &pod.name),
             None => {
-                let (namespace, name) = self.strangers.get(uid)?;
+                let (namespace, name) = self.unknown_scheduler.get(uid)?;
                 (namespace, name)
             }
         };
         let pod = self.deps.objects.pod(namespace, name)?;
-        // Another one may have its name by now.
+        // Another pod may have taken its name.
         (pod.metadata.uid.as_deref() == Some(uid) && is_waiting(&pod)).then_some(pod)
     }
 
-    /// There may be other profiles. What is wrong with them is told in an event, and those before hold.
+    /// Reloads the profiles. If they are invalid, records an event and keeps the previous ones.
     fn on_config(&mut self, event: InformerEvent<ConfigMap>) -> Causes {
         let (map, text) = match &event {
             InformerEvent::Applied { new, .. } => (new, new.data.as_ref().and_then(|data| data.get(CONFIG_KEY))),
@@ -143,7 +143,7 @@ impl Scheduler {
         };
         let own = self.deps.profiles.iter().cloned();
         self.snapshot.set_profiles(Profiles::of(configured.into_iter().chain(own)));
-        let uids: Vec<Arc<str>> = self.queue.uids().chain(self.strangers.keys()).cloned().collect();
+        let uids: Vec<Arc<str>> = self.queue.uids().chain(self.unknown_scheduler.keys()).cloned().collect();
         uids.iter().fold(Causes::NONE, |eased, uid| match self.waiting(uid) {
             Some(pod) => eased.with(self.see(Arc::new(pod))),
             None => eased,
@@ -190,7 +190,7 @@ impl Scheduler {
             }
             InformerEvent::Resynced => return self.heard_all(Feed::Claims),
         };
-        self.look_at_volumes(changed)
+        self.reread_volumes(changed)
     }
 
     fn on_volume(&mut self, event: InformerEvent<PersistentVolume>) -> Causes {
@@ -206,7 +206,7 @@ impl Scheduler {
             }
             InformerEvent::Resynced => return self.heard_all(Feed::Volumes),
         };
-        self.look_at_volumes(changed)
+        self.reread_volumes(changed)
     }
 
     fn on_class(&mut self, event: InformerEvent<StorageClass>) -> Causes {
@@ -218,7 +218,7 @@ impl Scheduler {
             }
             InformerEvent::Resynced => return self.heard_all(Feed::Classes),
         };
-        self.look_at_volumes(changed)
+        self.reread_volumes(changed)
     }
 
     fn on_csi_driver(&mut self, event: InformerEvent<CSIDriver>) -> Causes {
@@ -227,7 +227,7 @@ impl Scheduler {
             InformerEvent::Deleted(old) => self.volumes.remove_driver(&old),
             InformerEvent::Resynced => return self.heard_all(Feed::CsiDrivers),
         };
-        self.look_at_volumes(changed)
+        self.reread_volumes(changed)
     }
 
     fn on_csi_capacity(&mut self, event: InformerEvent<CSIStorageCapacity>) -> Causes {
@@ -236,7 +236,7 @@ impl Scheduler {
             InformerEvent::Deleted(old) => self.volumes.remove_capacity(&old),
             InformerEvent::Resynced => return self.heard_all(Feed::CsiCapacities),
         };
-        self.look_at_volumes(changed)
+        self.reread_volumes(changed)
     }
 
     fn on_csi_node(&mut self, event: InformerEvent<CSINode>) -> Causes {
@@ -255,8 +255,8 @@ impl Scheduler {
         Causes::NONE
     }
 
-    /// Pods that wait may need something else of their volumes. Looked at once for all events of a batch.
-    fn look_at_volumes(&mut self, changed: bool) -> Causes {
+    /// Rereads the volume requirements of pending pods, once per batch of events.
+    fn reread_volumes(&mut self, changed: bool) -> Causes {
         self.volumes_changed |= changed;
         Causes::NONE
     }
@@ -289,7 +289,7 @@ impl Scheduler {
     }
 }
 
-/// Takes events in batches, each followed by one round of work.
+/// Reads events in batches, each followed by one round of scheduling.
 fn pump<K: ApiObject>(
     events: InformerEvents<K>,
     on: fn(&mut Scheduler, InformerEvent<K>) -> Causes,
@@ -299,10 +299,10 @@ fn pump<K: ApiObject>(
     pump_after(Duration::ZERO, K::KIND, events.untyped(), on, ctx);
 }
 
-/// What the scheduler does with an event.
+/// The handler of a feed's events.
 type On = Box<dyn Fn(&mut Scheduler, AnyEvent) -> Causes>;
 
-/// Compiled once, not for each kind.
+/// The part of `pump` that does not depend on the kind.
 fn pump_after(
     pause: Duration,
     kind: &'static str,
@@ -334,7 +334,7 @@ fn pump_after(
     });
 }
 
-/// Without a node, neither ended nor going, and not held back by a gate.
+/// Whether a pod is pending: it has no node and no scheduling gate, and is neither finished nor terminating.
 fn is_waiting(pod: &Pod) -> bool {
     let Some(spec) = &pod.spec else { return false };
     spec.node_name.as_deref().is_none_or(str::is_empty)

@@ -1,14 +1,15 @@
-//! Why a pod fits on no node, in Kubernetes' words.
+//! Why a pod fits on no node, with Kubernetes' messages.
 //!
-//! Pure. The text goes into the FailedScheduling event and the PodScheduled condition; the set of causes tells the queue
-//! which changes of the cluster are worth another try.
+//! Pure. The text goes into the FailedScheduling event and the PodScheduled condition. The set of causes determines
+//! which cluster changes make the queue retry the pod.
 
 use std::collections::HashMap;
 use std::fmt;
 
 use super::plugins::PLUGINS;
 
-/// A set of plugins that refused a pod, as bits by their place in the list; and whether a budget may keep others from going for it.
+/// The set of plugins that rejected a pod, with one bit per plugin index, and one bit for a budget that blocks
+/// preemption.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Causes(u32);
 
@@ -16,35 +17,35 @@ const _: () = assert!(PLUGINS.len() < u32::BITS as usize, "a bit for each plugin
 
 impl Causes {
     pub const NONE: Causes = Causes(0);
-    /// Requests that do not fit beside what runs there.
+    /// Insufficient resources.
     pub const RESOURCES: Causes = Causes::of("NodeResourcesFit");
     pub const PORTS: Causes = Causes::of("NodePorts");
-    /// Claims that one pod may use at a time.
+    /// `ReadWriteOncePod` claims that are in use.
     pub const CLAIMS: Causes = Causes::of("VolumeRestrictions");
-    /// As many volumes as their driver can have on a node.
+    /// A CSI driver's volume limit per node.
     pub const VOLUMES: Causes = Causes::of("NodeVolumeLimits");
-    /// Claims of devices that others have, or that are not there.
+    /// Devices that are in use or do not exist.
     pub const DEVICES: Causes = Causes::of("DynamicResources");
-    /// Where a node is, and what it is able to.
+    /// A node's location and capabilities.
     pub const AFFINITY: Causes =
         Causes::of("NodeAffinity").with(Causes::of("NodeNeeds")).with(Causes::of("VolumeBinding"));
-    /// What a node says of itself, or others of it.
+    /// A node's labels.
     pub const LABELS: Causes = Causes::of("NodeAffinity");
-    /// Pods that are to be near, or are not.
+    /// Inter-pod affinity and anti-affinity.
     pub const PEERS: Causes = Causes::of("InterPodAffinity");
     pub const TAINT: Causes = Causes::of("TaintToleration");
     pub const UNSCHEDULABLE: Causes = Causes::of("NodeUnschedulable");
     pub const NOT_READY: Causes = Causes::of("NodeReady");
-    /// The pod is worth more than others, and has room as soon as enough of them may go.
+    /// The pod can preempt others as soon as their budgets allow it.
     pub const BUDGETS: Causes = Causes(1 << 31);
     pub const ALL: Causes = Causes(u32::MAX);
 
-    /// The plugin in this place.
+    /// The plugin with this index.
     pub(super) const fn by(place: usize) -> Causes {
         Causes(1 << place)
     }
 
-    /// The plugin of this name. Found while compiling: a name that is none does not compile.
+    /// The plugin with this name. Evaluated at compile time, so an unknown name does not compile.
     const fn of(name: &str) -> Causes {
         let mut place = 0;
         while !is_same(PLUGINS[place].name.as_bytes(), name.as_bytes()) {
@@ -62,7 +63,7 @@ impl Causes {
         self.0 & other.0 != 0
     }
 
-    /// Whether there is none that the other has not.
+    /// Whether this is a subset of `other`.
     pub fn is_within(self, other: Causes) -> bool {
         self.0 & !other.0 == 0
     }
@@ -76,7 +77,7 @@ impl Causes {
     }
 }
 
-/// `==`, which no constant can use yet.
+/// `==`, which is not available in a `const fn` yet.
 const fn is_same(one: &[u8], other: &[u8]) -> bool {
     let mut at = 0;
     while at < one.len() && at < other.len() && one[at] == other[at] {
@@ -90,21 +91,21 @@ const fn is_same(one: &[u8], other: &[u8]) -> bool {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unschedulable {
     pub nodes: usize,
-    /// How many nodes were refused for which reason. One node may count for several resources.
+    /// How many nodes were rejected for each reason. One node may count for several resources.
     pub reasons: HashMap<String, usize>,
     pub causes: Causes,
-    /// What people could do about it, as a sentence or two. See [`super::remedies`].
+    /// A sentence or two on what a user could do. See [`super::remedies`].
     pub(super) help: String,
 }
 
 impl Unschedulable {
-    /// What would help, as far as any rule knows, to be read after what `Display` says.
+    /// What would help, if known. Meant to follow the `Display` text.
     pub fn advice(&self) -> String {
         self.help.clone()
     }
 }
 
-/// Counts reasons, node by node. Nodes that follow one another mostly have the same, so a reason is looked up once for all of them.
+/// Counts reasons, node by node. Consecutive nodes usually have the same reason, which is then looked up only once.
 #[derive(Default)]
 pub(super) struct Count {
     why: Unschedulable,
@@ -132,7 +133,7 @@ impl Count {
         self.times = 0;
     }
 
-    /// All of it, for a cluster of so many nodes.
+    /// The result for a cluster of `nodes` nodes.
     pub fn of(mut self, nodes: usize) -> Unschedulable {
         self.write_down();
         Unschedulable { nodes, ..self.why }

@@ -1,13 +1,13 @@
-//! Gangs: pods that begin together or not at all, as those of a computation do that cannot go on without each other.
+//! Gang scheduling: pods that start together or not at all, such as the workers of a distributed computation.
 //!
 //! ```text
-//!   waiting pods with one label ──queue: out together──▶ place_gang: each gets its place beside the others ──▶ all are bound
-//!                                                             │ too few pods, or too few places
-//!                                                             └──▶ all places are given back, and the event says what is missing
+//!   pending pods with one label ──popped together──▶ place_gang: places each beside the others ──▶ all are bound
+//!                                                         │ too few pods, or too little capacity
+//!                                                         └──▶ all placements are undone; an event gives the reason
 //! ```
 //!
-//! Places are taken and given back within one call, so no gang ever holds what another one waits for, and two of them cannot lock each other out. Who
-//! runs already, or has done its work, counts: a pod that takes the place of a lost one begins alone. Pure. Called by the scheduler's actor.
+//! Capacity is taken and released within one call, so no gang holds what another waits for, and gangs cannot deadlock.
+//! Pods that are running or have succeeded count toward the size, so the replacement of a lost pod starts alone. Pure.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -22,16 +22,16 @@ use super::state::{NodeIndex, Snapshot};
 
 /// Pods of one namespace with the same value of this label are a gang.
 pub const GANG: &str = "phalanx.dev/gang";
-/// With how many pods at once it begins.
+/// The label with the number of pods that must start together.
 pub const GANG_SIZE: &str = "phalanx.dev/gang-size";
-/// By which the pods of a Job tell its uid.
+/// The label with the UID of a pod's Job.
 const JOB: &str = "batch.kubernetes.io/controller-uid";
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct GangId {
     namespace: String,
     name: String,
-    /// Each run of a CronJob has the same labels but this.
+    /// Distinguishes the runs of a CronJob, whose other labels are the same.
     job: Option<String>,
 }
 
@@ -47,16 +47,16 @@ impl GangId {
     }
 }
 
-/// How many pods of each gang have a node, or have done their work.
+/// How many pods of each gang have a node or have succeeded.
 #[derive(Debug, Default)]
 pub struct Gangs {
     begun: HashMap<GangId, usize>,
-    /// By uid, those that have done their work.
+    /// The succeeded pods, by UID.
     done: HashMap<Arc<str>, GangId>,
 }
 
 impl Gangs {
-    /// A pod has a node. One that is to go counts no more: the next one of its name may be of another computation.
+    /// Counts a pod that has a node. A terminating pod does not count, since its successor may belong to another run.
     pub fn add(&mut self, pod: &Peer) {
         if let Some(gang) = GangId::of(pod).filter(|_| !pod.leaving) {
             *self.begun.entry(gang).or_default() += 1;
@@ -69,7 +69,7 @@ impl Gangs {
         }
     }
 
-    /// A pod has ended, and well.
+    /// Counts a pod that has succeeded.
     pub fn finish(&mut self, pod: &Pod) {
         let ObjectMeta { labels, namespace, uid, deletion_timestamp, .. } = &pod.metadata;
         let gang = labels.as_ref().and_then(|labels| GangId::told_by(labels, namespace.as_deref().unwrap_or_default()));
@@ -79,7 +79,7 @@ impl Gangs {
         }
     }
 
-    /// A pod that may have ended is there no more.
+    /// Forgets a deleted pod that may have succeeded.
     pub fn forget(&mut self, uid: &str) {
         if let Some(gang) = self.done.remove(uid) {
             self.subtract(&gang);
@@ -96,14 +96,14 @@ impl Gangs {
     }
 }
 
-/// Why no pod of a gang begins.
+/// Why a gang cannot start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GangWaits {
     pub reasons: String,
-    /// Read after the reasons.
+    /// Advice that follows the reasons.
     pub advice: String,
     pub causes: Causes,
-    /// So many of its pods need places at once; 0 where it is not places that are missing.
+    /// How many of its pods must be placed at once; 0 if capacity is not the problem.
     pub needs: usize,
 }
 
@@ -111,16 +111,16 @@ pub struct GangWaits {
 pub type Places = Vec<Result<NodeIndex, Unschedulable>>;
 
 impl Snapshot {
-    /// Gives the pods of a gang that are ready to begin their places, and takes them: each answer in its place. Some may have none where the gang is
-    /// large enough without them, and one that alone is missing.
+    /// Places the pending pods of a gang and takes their capacity. Returns one result per pod, in order. A pod may stay
+    /// unplaced if the gang is large enough without it, or if it is the only one missing.
     ///
     /// # Errors
-    /// Too few have one. Then nothing is taken.
+    /// If too few pods can be placed. No capacity is taken then.
     pub fn place_gang(&mut self, pods: &[PodInfo]) -> Result<Places, GangWaits> {
         self.place_gang_by(pods, &mut Snapshot::place)
     }
 
-    /// The same, where a pod's place hangs on more than what the snapshot knows.
+    /// Like [`Snapshot::place_gang`], for pods whose placement depends on more than the snapshot.
     ///
     /// # Errors
     /// As [`Snapshot::place_gang`].
@@ -135,7 +135,7 @@ impl Snapshot {
         let all = self.node_count();
         let sizes = pods.iter().filter_map(|pod| pod.peer.labels.get(GANG_SIZE)?.parse::<usize>().ok());
         let Some(size) = sizes.max().filter(|size| *size > 0) else {
-            let why = format!("0/{all} nodes are available: its label {GANG_SIZE} is no number above 0.");
+            let why = format!("0/{all} nodes are available: its label {GANG_SIZE} is not a number above 0.");
             let help =
                 format!(" What would help: give it the label {GANG_SIZE} with the number of pods that begin together.");
             return Err(waits(why, help));
@@ -149,9 +149,9 @@ impl Snapshot {
             let more = if missing == 1 { "one more pod".to_owned() } else { format!("{missing} more pods") };
             return Err(waits(why, format!(" What would help: start {more} with the label {GANG}={name}.")));
         }
-        // So many may stay without a place.
+        // This many pods may stay unplaced.
         let spare = there - size;
-        // Who has a place on trial gives up what others are going for.
+        // A tentative placement releases the pod's preemption reservation, so save those.
         let promised = self.promised_to(pods);
         let mut places = Places::with_capacity(pods.len());
         let mut without = 0;
@@ -161,7 +161,7 @@ impl Snapshot {
                 Ok(node) => self.assume(pod, *node),
                 Err(why) => {
                     without += 1;
-                    // One that is alone holds up nobody: it is as any pod.
+                    // A single pod blocks no other, and is treated like any pod.
                     if without > spare && pods.len() > 1 {
                         let found = there - pods.len() + places.iter().filter(|place| place.is_ok()).count();
                         let of_all = format!(
@@ -215,7 +215,7 @@ mod tests {
         assert_eq!(snapshot.place_gang(&members("train", 4, 4)), Ok(vec![Ok(0); 4]));
         let unsized_one = with(asking("p", "1"), "/metadata/labels", json!({(GANG): "x"}));
         let waits = snapshot.place_gang(&[info(&unsized_one)]).unwrap_err();
-        assert!(waits.reasons.contains("its label phalanx.dev/gang-size is no number above 0"), "{}", waits.reasons);
+        assert!(waits.reasons.contains("its label phalanx.dev/gang-size is not a number above 0"), "{}", waits.reasons);
     }
 
     #[test]
@@ -233,7 +233,7 @@ mod tests {
         assert!(snapshot.place_gang(&other).is_ok());
     }
 
-    /// Two full nodes, and a gang that is worth more and needs both.
+    /// Two full nodes, and a gang of higher priority that needs both.
     fn crowded(allowed: i32) -> (Snapshot, Vec<PodInfo>) {
         let mut snapshot = cluster(&[node("a", "1", 9), node("b", "1", 9)]);
         for on in ["a", "b"] {
@@ -322,7 +322,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever comes in whatever order: a gang has as many pods as it begins with, or none, and what is refused leaves nothing behind.
+        /// In any order of events, a gang has at least its minimum size or no pods, and a rejected gang leaves no
+        /// state.
         #[test]
         fn no_gang_is_ever_half_there(
             nodes in prop::collection::vec(0u32..5, 1..5),

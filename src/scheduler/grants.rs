@@ -1,6 +1,6 @@
-//! Has the claims of pods get their devices, before the pods are bound.
+//! Writes the device allocations of pods' claims before the pods are bound.
 //!
-//! What they get is decided by [`super::devices`], and written here. Part of the scheduler's actor.
+//! [`super::devices`] decides the allocations. Part of the scheduler's actor.
 
 use std::mem;
 use std::sync::Arc;
@@ -19,16 +19,16 @@ use super::requests::PodInfo;
 use super::volumes::{VolumeView, claims_of};
 use phalanx_pods::devices::device_claims;
 
-/// Pods, or gangs, whose claims are being written. More of those with claims are tried a moment later.
+/// The maximum number of pods or gangs whose claims are being written. Further pods with claims are retried shortly.
 const GRANTS_IN_FLIGHT: usize = 256;
 
 impl Scheduler {
-    /// A pod that waits, with all that its claims say.
+    /// Reads a pending pod, including the requirements of its claims.
     pub(super) fn read(&mut self, pod: &Pod) -> PodInfo {
         read(&self.snapshot, &self.volumes, &mut self.devices, pod)
     }
 
-    /// The same of a pod whose turn it is: others may have taken devices since it was looked at.
+    /// Rereads a pod just before it is placed, since other pods may have taken devices meanwhile.
     pub(super) fn read_again(&mut self, pod: PodInfo) -> PodInfo {
         if !has_claims(&pod) {
             return pod;
@@ -39,7 +39,7 @@ impl Scheduler {
         pod
     }
 
-    /// Pods that wait and use claims: the queue tries those again whose needs have changed, and those that lacked devices when some are free.
+    /// Requeues the pending pods whose claims have changed and, if devices were freed, those that lacked devices.
     pub(super) fn follow_claims(&mut self) {
         let (volumes_changed, news) = (mem::take(&mut self.volumes_changed), self.devices.take_news());
         if volumes_changed || news.is_about_claims() {
@@ -56,12 +56,13 @@ impl Scheduler {
         }
     }
 
-    /// Whether a pod has claims, and too many are being written to begin with those.
+    /// Whether a pod with claims must wait because too many claims are being written.
     pub(super) fn has_to_queue(&self, pod: &PodInfo) -> bool {
         self.granting >= GRANTS_IN_FLIGHT && has_claims(pod)
     }
 
-    /// Has the claims of a pod that was placed get their devices, while it keeps its place. False when they have them, and keep them for it.
+    /// Allocates the claims of a placed pod, whose capacity stays reserved meanwhile. Returns false if they are already
+    /// allocated and reserved for it.
     pub(super) fn grant(&mut self, pod: &PodInfo, node: NodeIndex, ctx: &mut Ctx<Self>) -> bool {
         if !has_claims(pod) {
             return false;
@@ -79,8 +80,8 @@ impl Scheduler {
         true
     }
 
-    /// Gives the pods of a gang their places, each where its claims can be met beside those of the others. What these are to have is written before
-    /// any of the pods is bound, and comes with the places: nothing when all have it.
+    /// Places the pods of a gang so that all their claims can be satisfied together. Also returns the claims to write
+    /// before any pod is bound, which is none if all are allocated.
     pub(super) fn place_together(&mut self, pods: &[PodInfo]) -> (Result<Places, GangWaits>, Vec<ResourceClaim>) {
         let (claimants, volumes, devices) = (&self.claimants, &self.volumes, &mut self.devices);
         let mut place = |snapshot: &mut Snapshot, pod: &PodInfo| {
@@ -106,8 +107,8 @@ impl Scheduler {
         (placed, claims)
     }
 
-    /// Pods that fit nowhere give back what their claims have, if they have it for these alone: their nodes may be full by now, or gone. False when
-    /// there is nothing of that kind.
+    /// Deallocates the claims that are reserved only for these unschedulable pods, whose nodes may be full or gone by
+    /// now. Returns false if there are none.
     pub(super) fn give_back(&mut self, pods: &[PodInfo], ctx: &mut Ctx<Self>) -> bool {
         let with_claims = pods.iter().filter(|pod| has_claims(pod));
         let known: Vec<Arc<Pod>> = with_claims.filter_map(|pod| self.claimants.get(&pod.uid)).cloned().collect();
@@ -119,7 +120,7 @@ impl Scheduler {
         has_some
     }
 
-    /// The pods are tried again when they are written.
+    /// Writes claims, and then retries the pods.
     pub(super) fn write_claims(&mut self, pods: Vec<Arc<str>>, claims: Vec<ResourceClaim>, ctx: &mut Ctx<Self>) {
         self.granting += 1;
         let objects = Arc::clone(&self.deps.objects);
@@ -137,7 +138,7 @@ impl Scheduler {
             for (claim, result) in written {
                 if let Err(status) = &result {
                     let claim = claim.metadata.name.as_deref().unwrap_or_default();
-                    tracing::debug!(claim, %status, "the devices of a claim were not written; trying again");
+                    tracing::debug!(claim, %status, "cannot write the allocation of a claim; retrying");
                     is_done = false;
                 }
                 scheduler.devices.settle(&claim, result.ok());
@@ -166,7 +167,7 @@ fn place_of(snapshot: &Snapshot, node: NodeIndex) -> Place<'_> {
     (&*facts.name, &facts.labels)
 }
 
-/// Whether placing a pod goes by more than the pod itself: claims of volumes, or of devices.
+/// Whether a pod's placement depends on volume claims or ResourceClaims.
 pub(super) fn uses_claims(pod: &Pod) -> bool {
     claims_of(pod).next().is_some() || device_claims(pod).next().is_some()
 }

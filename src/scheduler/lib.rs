@@ -1,19 +1,25 @@
-//! The scheduler: gives every waiting pod a node.
+//! The scheduler: assigns a node to every pending pod.
 //!
 //! ```text
 //!   informers ──▶ actor ──▶ queue: when ──▶ core: where ──▶ actor ──▶ bindings
 //!                                            │ no node is left
 //!                                            ├──▶ fit: why; remedies: what would help ──▶ reports: event and condition
-//!                                            └──▶ preemption: who is worth less ──▶ evictions
+//!                                            └──▶ preemption: choose victims ──▶ evictions
 //! ```
 //!
-//! [`core`] goes by the rules in [`plugins`], by what [`state`] says of the nodes, and by what [`crowd`] says of the pods on them; [`ranking`]
-//! spares it a look at all nodes for pods that are alike, and [`profiles`] say how pods choose among the nodes that will do (`strategy`: by what is
-//! taken of these; `usual`: what Kubernetes itself writes into profiles; `written`: what people do). Pods of one of the [`gangs`] begin together or
-//! not at all. [`preemption`] keeps to the PodDisruptionBudgets in [`budgets`]. [`devices`] says what claims of devices get, and `grants` writes it.
-//! What a pod asks for, and what its privileges, affinity and claims say of it, is in [`requests`], [`needs`], [`peers`] and [`volumes`].
+//! | module | provides |
+//! |---|---|
+//! | [`core`], [`plugins`] | filtering and scoring, and their rules |
+//! | [`state`], [`affinity_index`] | the snapshot of nodes and their pods |
+//! | [`ranking`] | a shortcut that avoids a scan of all nodes for equivalent pods |
+//! | [`profiles`] | the scoring configuration of each `schedulerName` |
+//! | [`gangs`] | pods that start together or not at all |
+//! | [`preemption`], [`budgets`] | the choice of victims, within PodDisruptionBudgets |
+//! | [`devices`] | the allocation of ResourceClaims |
+//! | [`requests`], [`needs`], [`peers`], [`volumes`] | a pod's requirements |
 //!
-//! It runs on the leader only, under `control/scheduler`, and rebuilds itself from the informers when it is restarted. `attempts` counts what it does.
+//! The scheduler runs only on the leader, as `control/scheduler`, and rebuilds its state from the informers when it
+//! restarts.
 #![forbid(unsafe_code)]
 
 pub mod actor;

@@ -1,13 +1,14 @@
-//! Who has to go so that a pod of more priority can run.
+//! Chooses the pods to evict so that a pod of higher priority can run.
 //!
 //! ```text
-//!   nodes that would do by their description ─▶ where somebody worth less is in the way ─▶ without all of those: does it fit?
-//!        ─▶ who can stay after all, the worthiest first ─▶ the node where least is lost
-//!        ─▶ its room is promised to the pod (`status.nominatedNodeName`)
+//!   statically suitable nodes ─▶ those with lower-priority pods in the way ─▶ does the pod fit without all of them?
+//!        ─▶ reprieve victims, highest priority first ─▶ the node with the smallest loss
+//!        ─▶ its capacity is reserved ("promised") for the pod (`status.nominatedNodeName`)
 //! ```
 //!
-//! Pure: it tries on the snapshot itself, with the rules of placing, and puts everything back. As Kubernetes' plugin DefaultPreemption,
-//! but that no budget is ever broken: there, one may be as a last resort. The actor evicts through the registry, which counts once more.
+//! Pure: it simulates on the snapshot itself with the normal plugins, and then restores it. Follows Kubernetes'
+//! DefaultPreemption, except that it never violates a budget, which Kubernetes does as a last resort. The actor evicts
+//! through the registry, which checks the budgets again.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -18,33 +19,34 @@ use super::plugins::node_resources;
 use super::requests::{PodInfo, Requests};
 use super::state::{NodeIndex, Room, Snapshot};
 
-/// Nodes on which a pod could take somebody's place that are compared.
+/// The maximum number of candidate nodes that are compared.
 const CANDIDATES_MAX: usize = 32;
-/// Nodes from which pods are taken away on trial in one turn of the scheduler, which does nothing else meanwhile. Kubernetes compares as many.
+/// The maximum number of nodes that are simulated in one turn, during which the scheduler does nothing else. Kubernetes
+/// compares as many.
 const TRIALS_MAX: usize = 100;
-/// For each pod of a gang, however large that is.
+/// The minimum number of simulations for each pod of a gang, however large the gang is.
 const TRIALS_LEAST: usize = 2;
-/// Searches that are remembered to go on in the next turn.
+/// The maximum number of unfinished searches that are kept for the next turn.
 const SEARCHES_MAX: usize = 16;
-/// Pods that are remembered as those for which nobody can go; of more the oldest is looked at anew.
+/// The maximum number of pods that are remembered as having no victims. Beyond it, the oldest is forgotten.
 const HOPELESS_MAX: usize = 16;
 
-/// Room that is made for a pod.
+/// A plan to free capacity for a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Preemption {
     pub node: NodeIndex,
-    /// Empty when all that is needed is leaving already.
+    /// Empty if enough pods are already terminating.
     pub victims: Vec<Victim>,
 }
 
-/// Why no room is made for a pod.
+/// Why preemption found no plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fruitless {
-    /// Nothing would help, it may not have others go, or it waits for some already.
+    /// No eviction would help, the pod may not preempt, or it is already waiting for victims.
     Nowhere,
-    /// There are nodes on which nobody has looked yet: the search goes on there.
+    /// Some nodes have not been searched yet; the search continues in the next turn.
     Unfinished,
-    /// Others have had all trials of this turn.
+    /// Other pods have used up this turn's simulations.
     Busy,
 }
 
@@ -55,34 +57,34 @@ pub struct Victim {
     pub uid: Arc<str>,
 }
 
-/// Room that waits for the pods that others had to go for. Pods of less priority leave it alone.
+/// The capacity that is reserved for pods that have preempted others. Pods of lower priority cannot use it.
 #[derive(Debug, Default)]
 pub struct Promises {
     by_node: HashMap<NodeIndex, Vec<Promise>>,
-    /// By pod.
+    /// The nominated node of each pod.
     nodes: HashMap<Arc<str>, NodeIndex>,
-    /// Where the next search begins, so that not all look at the same few nodes.
+    /// Where the next search starts, so that searches do not all examine the same few nodes.
     from: NodeIndex,
     trials: usize,
-    /// What the pods of a gang that were looked at before have taken from budgets.
+    /// The budget allowances that earlier pods of the same gang have used.
     spent: Spent,
     searches: VecDeque<Search>,
-    /// Pods for which nobody can go as things are, one of each sort.
+    /// The pods that currently have no possible victims, one per group of equivalent pods.
     hopeless: VecDeque<PodInfo>,
-    /// What would help pods that fit nowhere as things are, one of each sort. See [`super::remedies`].
+    /// The cached advice for unschedulable pods, one per group of equivalent pods. See [`super::remedies`].
     pub(super) advised: VecDeque<(PodInfo, String)>,
 }
 
-/// One that is to go on.
+/// An unfinished search.
 #[derive(Debug)]
 struct Search {
-    /// It is for all that are like this one.
+    /// The search applies to all pods that are equivalent to this one.
     pod: PodInfo,
     next: NodeIndex,
     nodes_left: usize,
 }
 
-/// Room on one node, for one pod.
+/// A reservation on one node for one pod.
 #[derive(Clone, Debug)]
 pub(super) struct Promise {
     uid: Arc<str>,
@@ -96,7 +98,7 @@ impl Promises {
         self.nodes.is_empty()
     }
 
-    /// Something has changed that may let others go, or have something else help.
+    /// Drops the cached results after a change that may allow other victims or other advice.
     pub fn look_anew(&mut self) {
         self.hopeless.clear();
         self.advised.clear();
@@ -126,7 +128,7 @@ impl Promises {
         true
     }
 
-    /// What is promised to a pod, and on which node.
+    /// A pod's reservation and its node.
     fn of(&self, uid: &str) -> Option<(NodeIndex, &Promise)> {
         let node = *self.nodes.get(uid)?;
         let promise = self.by_node.get(&node)?.iter().find(|promise| &*promise.uid == uid)?;
@@ -135,21 +137,21 @@ impl Promises {
 }
 
 impl Snapshot {
-    /// What is promised on a node to others that are worth as much as the pod, or more. It counts as if they ran.
+    /// The reservations on a node for other pods of equal or higher priority. They count as if those pods were running.
     pub(super) fn promised<'a>(&'a self, pod: &'a PodInfo, node: NodeIndex) -> impl Iterator<Item = &'a Requests> {
         let promises = self.promises.by_node.get(&node).into_iter().flatten();
         let others = promises.filter(move |promise| promise.priority >= pod.priority && promise.uid != pod.uid);
         others.map(|promise| &promise.requests)
     }
 
-    /// The same on all nodes.
+    /// Like [`Snapshot::promised`], on all nodes.
     pub(super) fn promised_anywhere<'a>(&'a self, pod: &'a PodInfo) -> impl Iterator<Item = &'a Requests> {
         let promises = self.promises.by_node.values().flatten();
         let others = promises.filter(move |promise| promise.priority >= pod.priority && promise.uid != pod.uid);
         others.map(|promise| &promise.requests)
     }
 
-    /// What a node has and what is taken of it, as far as this pod may see it: room that is promised to others is taken.
+    /// A node's capacity and usage as this pod sees it: reservations for other pods count as used.
     pub(super) fn room_for(&self, pod: &PodInfo, node: NodeIndex) -> Room {
         let mut room = self.room[node as usize];
         for requests in self.promised(pod, node) {
@@ -160,12 +162,13 @@ impl Snapshot {
         room
     }
 
-    /// The name of the node where room is being made for the pod.
+    /// The name of the pod's nominated node.
     pub fn nominated(&self, uid: &str) -> Option<&Arc<str>> {
         self.promises.nodes.get(uid).map(|&node| self.node_name(node))
     }
 
-    /// Whether pods that have to go for this one are still there, or others that leave its node anyway. As long as any are, nobody else has to go.
+    /// Whether the pod's victims, or other terminating pods, are still on its nominated node. Until they are gone, it
+    /// preempts no others.
     pub fn waits_for_victims(&self, uid: &str) -> bool {
         let Some((node, promise)) = self.promises.of(uid) else { return false };
         let leaves =
@@ -174,8 +177,8 @@ impl Snapshot {
             || self.residents[node as usize].iter().any(leaves)
     }
 
-    /// Takes up the promise of a leader before this one, which the pod's status tells. While those leave that had to go for it, nobody else has to:
-    /// a search may end before it comes to their node.
+    /// Restores an earlier leader's reservation from the pod's status. Otherwise a new search might end before it
+    /// reaches that node, and evict more pods while the earlier victims are still terminating.
     pub fn promise_as_told(&mut self, pod: &PodInfo, node: &str) {
         let Some(&node) = self.by_name.get(node).filter(|&&node| self.nodes[node as usize].present) else { return };
         self.renounce(&pod.uid);
@@ -185,18 +188,18 @@ impl Snapshot {
         }
     }
 
-    /// The pod needs the room no more that was promised to it. Returns whether there was any.
+    /// Releases a pod's reservation. Returns whether it had one.
     pub fn renounce(&mut self, uid: &str) -> bool {
         self.promises.take_back(uid)
     }
 
-    /// What is promised to some pods, each with its node, for [`Snapshot::promise_again`].
+    /// The reservations of these pods with their nodes, for [`Snapshot::promise_again`].
     pub(super) fn promised_to(&self, pods: &[PodInfo]) -> Vec<(NodeIndex, Promise)> {
         let promised = pods.iter().filter_map(|pod| self.promises.of(&pod.uid));
         promised.map(|(node, promise)| (node, promise.clone())).collect()
     }
 
-    /// Pods that had places on trial wait for their room as before.
+    /// Restores the reservations of pods after a tentative placement.
     pub(super) fn promise_again(&mut self, promised: Vec<(NodeIndex, Promise)>) {
         for (node, promise) in promised {
             self.promises.take_back(&promise.uid);
@@ -205,12 +208,12 @@ impl Snapshot {
         }
     }
 
-    /// Whether any pod is worth less than this one and would have to go for it.
+    /// Whether this pod may preempt, and some pod has a lower priority.
     pub fn may_preempt(&self, pod: &PodInfo) -> bool {
         pod.preempts && self.priorities.first_key_value().is_some_and(|(&least, _)| least < pod.priority)
     }
 
-    /// A pod that was to go may not: its budget is not asked again until that is written anew.
+    /// Records that a victim's eviction was rejected. Its budget is not tried again until it is updated.
     pub fn spare(&mut self, uid: &str) {
         self.promises.look_anew();
         if let Some(pod) = self.pods.get(uid) {
@@ -218,15 +221,16 @@ impl Snapshot {
         }
     }
 
-    /// The scheduler has done something else meanwhile: there may be trials again.
+    /// Starts a new turn, which resets the limit on simulations.
     pub fn next_turn(&mut self) {
         self.promises.trials = 0;
     }
 
-    /// Finds the node where least has to go for a pod that [`Snapshot::place`] has just refused, and promises it the room.
+    /// Finds the node with the smallest loss for a pod that [`Snapshot::place`] has just rejected, and reserves the
+    /// capacity.
     ///
     /// # Errors
-    /// There is none, or none yet.
+    /// If there is no such node, or none has been found yet.
     pub fn preempt(&mut self, pod: &PodInfo) -> Result<Preemption, Fruitless> {
         if !self.may_preempt(pod) || self.waits_for_victims(&pod.uid) {
             return Err(Fruitless::Nowhere);
@@ -280,7 +284,8 @@ impl Snapshot {
         Ok(plan)
     }
 
-    /// The same for pods that begin together, which [`Snapshot::place_gang`] has just refused: a plan for each of them, or for none.
+    /// Like [`Snapshot::preempt`], for a gang that [`Snapshot::place_gang`] has just rejected: a plan for every pod, or
+    /// for none.
     ///
     /// # Errors
     /// As [`Snapshot::preempt`].
@@ -311,12 +316,12 @@ impl Snapshot {
                         self.budgets.spend(&other.peer, &mut self.promises.spent);
                         gone.push((uid, other));
                     }
-                    // Also takes the promise back, which counts when all have one.
+                    // This also releases the reservation, which is restored once all pods have a plan.
                     self.assume(pod, plan.node);
                     plans.push(plan);
                 }
                 Err(why) => {
-                    // Its mates had no other places to begin with: next time all of them are sought anew.
+                    // The other pods' nodes were not searched either, so start the whole search again next time.
                     self.promises.searches.retain(|search| !search.pod.is_like(pod));
                     fruitless = Some(why);
                     break;
@@ -348,8 +353,8 @@ impl Snapshot {
         searches.push_back(search);
     }
 
-    /// Who is worth less than the pod on a node, if it might fit there without them. Told from what is counted: most nodes are left out
-    /// without touching anything. The pod must be prepared for.
+    /// The lower-priority pods on a node, if the pod might fit there without them. Uses only the counts, so most nodes
+    /// are excluded cheaply. Call `prepare` for the pod first.
     fn in_the_way(&self, pod: &PodInfo, node: NodeIndex) -> Option<Vec<(i32, Arc<str>)>> {
         let residents = &self.residents[node as usize];
         let lower: Vec<(i32, Arc<str>)> =
@@ -364,7 +369,7 @@ impl Snapshot {
         if lower.is_empty() || !node_resources::has_room(&room, &pod.requests) {
             return None;
         }
-        // There is no such device, or others of as much worth have it.
+        // The node has no such resource, or pods of equal or higher priority use it.
         let lacks = |(resource, amount): &(Arc<str>, i64)| {
             let held = lower.iter().flat_map(|(_, uid)| self.pods[uid].requests.extended.iter());
             let freed: i64 = held.filter(|(name, _)| name == resource).map(|(_, amount)| amount).sum();
@@ -395,7 +400,7 @@ impl Snapshot {
         Some(lower)
     }
 
-    /// Who has to go from a node so that the pod fits there, of those that are worth less.
+    /// The lower-priority pods that must be evicted from a node so that the pod fits.
     fn victims_on(
         &mut self,
         pod: &PodInfo,
@@ -434,20 +439,20 @@ impl Snapshot {
         for (uid, other) in victims.into_iter().chain(leaving) {
             self.account(uid, other);
         }
-        // The next node is compared with all that run again.
+        // Restore the counts for the next node.
         self.prepare(pod);
         fits.then_some((loss, told))
     }
 }
 
-/// What is lost on a node; the least is taken. In Kubernetes' order.
+/// The cost of preempting on a node, compared in Kubernetes' order. The smallest wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Loss {
-    /// The priority of the worthiest victim; `None`, where there is none, is least.
+    /// The highest priority of any victim. `None`, for no victims, is the smallest.
     highest: Option<i32>,
-    /// Of all priorities, from the lowest that there is: more pods are more.
+    /// The sum of the victims' priorities, each offset from the minimum so that more victims cost more.
     sum: i64,
-    /// The node's place among the names.
+    /// The node's rank by name.
     number: u32,
 }
 

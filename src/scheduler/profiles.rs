@@ -1,8 +1,8 @@
-//! Schedulers side by side: each `schedulerName` has a profile that says which nodes its pods prefer.
+//! Scheduler profiles: each `schedulerName` has its own preferences among nodes.
 //!
-//! Which nodes will do at all is the same for every pod, and all profiles work on one picture of the cluster, so no room is given twice. They come
-//! from the ConfigMap [`CONFIG`], in the form of Kubernetes' own scheduler (`KubeSchedulerConfiguration`), and from a program that embeds the
-//! cluster, which may choose by a function of its own.
+//! The filters are the same for every pod, and all profiles share one snapshot, so no capacity is assigned twice.
+//! Profiles come from the ConfigMap [`CONFIG`], in kube-scheduler's format (`KubeSchedulerConfiguration`), and from an
+//! embedding program, which may supply its own scoring function.
 //!
 //! Pure. Part of the snapshot.
 
@@ -22,7 +22,7 @@ use super::state::{NodeFacts, Room, Special};
 use super::strategy::Strategy;
 use phalanx_api::yaml;
 
-/// The name under which pods ask for this scheduler, and events are written.
+/// The default `schedulerName`, and the source of events.
 pub const SCHEDULER_NAME: &str = "default-scheduler";
 
 /// The ConfigMap with the profiles, under [`CONFIG_KEY`].
@@ -30,10 +30,10 @@ pub const CONFIG: &str = "scheduler-profiles";
 pub const CONFIG_NAMESPACE: &str = "kube-system";
 pub const CONFIG_KEY: &str = "config.yaml";
 
-/// What the configuration is to Kubernetes. Neither need be said.
+/// The API group and kind of the configuration. Both are optional.
 const GROUP: &str = "kubescheduler.config.k8s.io/";
 const KIND: &str = "KubeSchedulerConfiguration";
-/// What Kubernetes knows in it. All but the profiles is about its own process.
+/// The top-level fields that Kubernetes defines. All except `profiles` concern kube-scheduler's own process.
 const FIELDS: [&str; 13] = [
     "apiVersion",
     "kind",
@@ -50,13 +50,13 @@ const FIELDS: [&str; 13] = [
     "profiles",
 ];
 
-/// More than that makes no difference, and no sum of scores overflows.
+/// The upper limit of a weight. More would make no difference, and no sum of scores overflows.
 const WEIGHT_MAX: i64 = 1_000_000;
 
-/// What a function of an embedding program says of a node: `None` that the pod may not go there, else how gladly it goes, up to 100.
+/// An embedding program's scoring function: `None` rejects the node, and otherwise the score is 0 to 100.
 pub type Choice = Arc<dyn Fn(&Offer<'_>) -> Option<u8> + Send + Sync>;
 
-/// A node that would do for a pod, as a function of an embedding program sees both.
+/// A pod and a candidate node that has passed all filters, as a [`Choice`] function sees them.
 #[derive(Clone, Copy, Debug)]
 pub struct Offer<'a> {
     pub(super) pod: &'a PodInfo,
@@ -86,40 +86,40 @@ impl Offer<'_> {
         &self.node.labels
     }
 
-    /// Pods that the node runs or was given.
+    /// The number of pods that run on the node or are assigned to it.
     pub fn node_pods(&self) -> u32 {
         self.room.pods
     }
 
-    /// What nobody has requested yet, in thousandths of a processor.
+    /// The node's unrequested CPU, in millicores.
     pub fn free_cpu_milli(&self) -> i64 {
         self.room.cpu_milli - self.room.cpu_used_milli
     }
 
-    /// What nobody has requested yet.
+    /// The node's unrequested memory, in bytes.
     pub fn free_memory_bytes(&self) -> i64 {
         self.room.memory_bytes - self.room.memory_used_bytes
     }
 
-    /// The same of any other resource, such as `nvidia.com/gpu`; 0 where there is none.
+    /// The unrequested amount of another resource, such as `nvidia.com/gpu`; 0 if the node has none.
     pub fn free(&self, resource: &str) -> i64 {
         self.special.amount(resource).map_or(0, |(used, all)| all - used)
     }
 
-    /// How much the pod asks for of such a resource.
+    /// The pod's request for such a resource.
     pub fn asked(&self, resource: &str) -> i64 {
         let asked = self.pod.requests.extended.iter().find(|(name, _)| &**name == resource);
         asked.map_or(0, |(_, amount)| *amount)
     }
 }
 
-/// How the pods of one `schedulerName` choose among the nodes that will do.
+/// How the pods of one `schedulerName` choose among the suitable nodes.
 #[derive(Clone)]
 pub struct Profile {
     name: Arc<str>,
-    /// Of rules whose weight is another one than theirs; 0 for those that do not count.
+    /// The plugin weights that differ from the defaults; 0 disables a plugin's score.
     weights: Vec<(&'static str, i64)>,
-    /// How `NodeResourcesFit` scores, where that is not by the share of processor and memory that is free.
+    /// The scoring strategy of `NodeResourcesFit`, if it is not the default.
     pub(super) strategy: Option<Strategy>,
     choice: Option<Choice>,
 }
@@ -132,13 +132,13 @@ impl fmt::Debug for Profile {
 }
 
 impl Profile {
-    /// As Kubernetes' default profile.
+    /// A profile with the settings of Kubernetes' default profile.
     pub fn new(name: &str) -> Profile {
         Profile { name: Arc::from(name), weights: Vec::new(), strategy: None, choice: None }
     }
 
-    /// Pods with this `schedulerName` go where a function says. Nodes that it likes the same are told apart as by the default profile. It is asked
-    /// about each node that will do, and has to be quick and to answer the same of the same.
+    /// A profile whose pods are placed by the function `choice`. Ties are broken as in the default profile. The
+    /// function is called for every suitable node, and must be fast and deterministic.
     pub fn choosing(name: &str, choice: Choice) -> Profile {
         Profile { choice: Some(choice), ..Profile::new(name) }
     }
@@ -151,11 +151,16 @@ impl Profile {
         self.choice.is_some()
     }
 
-    /// What its function says, if it has one. A panic there is a refusal, and no end of the scheduler.
+    /// The result of the profile's function, if it has one. A panic rejects the node and does not crash the scheduler.
     pub(super) fn choose(&self, offer: &Offer<'_>) -> Option<u8> {
         let Some(choice) = &self.choice else { return Some(0) };
         catch_unwind(AssertUnwindSafe(|| choice(offer))).unwrap_or_else(|_| {
-            tracing::error!(scheduler = &*self.name, node = offer.node(), pod = offer.pod(), "its function panicked");
+            tracing::error!(
+                scheduler = &*self.name,
+                node = offer.node(),
+                pod = offer.pod(),
+                "the scoring function of a scheduler profile panicked"
+            );
             None
         })
     }
@@ -184,15 +189,13 @@ impl Profile {
             let is_everywhere = point == "multiPoint" && disabled.is_empty();
             if point != "score" && !is_everywhere {
                 if !enabled.is_empty() || !disabled.is_empty() {
-                    return Err(format!(
-                        "plugins.{point} cannot be set: which nodes will do is the same for every pod"
-                    ));
+                    return Err(format!("plugins.{point} cannot be set: the filters are the same for every pod"));
                 }
                 continue;
             }
             for plugin in disabled {
                 let (name, _) = plugin_of(plugin).map_err(at)?;
-                // What is not there does not count already.
+                // Disabling an unknown plugin has no effect.
                 scoring()
                     .filter(|plugin| name == "*" || plugin.name == name)
                     .for_each(|plugin| self.set_weight(plugin.name, 0));
@@ -223,7 +226,7 @@ impl Profile {
     }
 }
 
-/// The name of a plugin, and its weight. None, and 0, is that by default.
+/// Reads a plugin's name and weight. A missing weight, or 0, means the default.
 fn plugin_of(plugin: &Value) -> Result<(&str, i64), String> {
     only(plugin, &["name", "weight"])?;
     let (name, weight) = (text(plugin, "name")?, &plugin["weight"]);
@@ -232,10 +235,10 @@ fn plugin_of(plugin: &Value) -> Result<(&str, i64), String> {
     Ok((name, weight?.max(1)))
 }
 
-/// The profiles of a configuration.
+/// Parses the profiles of a configuration.
 ///
 /// # Errors
-/// What is wrong with it, for people.
+/// A message that describes what is invalid.
 pub fn read(config: &str) -> Result<Vec<Profile>, String> {
     let config = yaml::value(config).map_err(|error| error.to_string())?;
     only(&config, &FIELDS)?;
@@ -244,7 +247,7 @@ pub fn read(config: &str) -> Result<Vec<Profile>, String> {
         return Err(format!("it must be a {KIND} of {GROUP}v1"));
     }
     if !list(&config, "extenders")?.is_empty() {
-        return Err("extenders cannot be set: no other program is asked where pods go".to_owned());
+        return Err("extenders cannot be set: scheduler extenders are not supported".to_owned());
     }
     let mut profiles: Vec<Profile> = Vec::new();
     for profile in list(&config, "profiles")? {
@@ -257,7 +260,7 @@ pub fn read(config: &str) -> Result<Vec<Profile>, String> {
     Ok(profiles)
 }
 
-/// All of them. The first is the default one, which is always there.
+/// All profiles. The first is the default profile, which always exists.
 #[derive(Clone, Debug)]
 pub struct Profiles(Vec<Profile>);
 
@@ -268,7 +271,7 @@ impl Default for Profiles {
 }
 
 impl Profiles {
-    /// Of two with one name the later one counts.
+    /// Of two profiles with the same name, the later one wins.
     pub fn of(profiles: impl IntoIterator<Item = Profile>) -> Profiles {
         let mut all = Profiles::default();
         for profile in profiles {
@@ -280,7 +283,7 @@ impl Profiles {
         all
     }
 
-    /// The place of the one that a pod asks for; `None` where that is somebody else's scheduler.
+    /// The index of a pod's profile; `None` if the pod is for another scheduler.
     pub fn place_of(&self, pod: &Pod) -> Option<usize> {
         let name = pod.spec.as_ref().and_then(|spec| spec.scheduler_name.as_deref()).filter(|name| !name.is_empty());
         self.0.iter().position(|profile| &*profile.name == name.unwrap_or(SCHEDULER_NAME))
@@ -350,7 +353,7 @@ profiles:
         assert_eq!(place(&mut snapshot, "other", SCHEDULER_NAME), Ok("a".to_owned()));
     }
 
-    /// As `kube-scheduler --write-config-to` has it.
+    /// The configuration that `kube-scheduler --write-config-to` writes.
     #[test]
     fn what_kubernetes_has_by_default_may_be_said() {
         let config = r"
@@ -406,7 +409,7 @@ profiles:
     #[test]
     fn what_cannot_be_set_is_named() {
         let fault = |profile: &str| read(&format!("profiles: [{profile}]")).expect_err("refused");
-        let says = "the profile \"x\": plugins.filter cannot be set: which nodes will do is the same for every pod";
+        let says = "the profile \"x\": plugins.filter cannot be set: the filters are the same for every pod";
         assert_eq!(fault("{schedulerName: x, plugins: {filter: {disabled: [{name: NodePorts}]}}}"), says);
         assert!(fault("{plugins: {score: {enabled: [{name: Nope}]}}}").contains("there is no \"Nope\", only"));
         assert!(fault("{pluginConfig: [{name: NodeResourcesFit}]}").contains("LeastAllocated, MostAllocated or"));
@@ -425,19 +428,19 @@ profiles:
         for (config, says) in [
             ("profiles: {a: b}", "profiles must be a list"),
             ("profile: []", "there is no field \"profile\", only apiVersion, kind, "),
-            ("packing", "\"packing\" stands where a map must be"),
+            ("packing", "\"packing\" must be a map"),
             ("kind: ConfigMap", "it must be a KubeSchedulerConfiguration of kubescheduler.config.k8s.io/v1"),
             ("extenders: [{urlPrefix: 'http://localhost'}]", "extenders cannot be set"),
             ("profiles: [{schedulerName: a}, {schedulerName: a}]", "there are two profiles \"a\""),
-            ("profiles: [{schedulerName: 5}]", "schedulerName must be a text"),
-            ("profiles: [packing]", "\"packing\" stands where a map must be"),
+            ("profiles: [{schedulerName: 5}]", "schedulerName must be a string"),
+            ("profiles: [packing]", "\"packing\" must be a map"),
             ("profiles: [{plugin: {}}]", "there is no field \"plugin\""),
             ("profiles: [{plugins: [score]}]", "plugins must be a map"),
             ("profiles: [{plugins: {score: {enable: []}}}]", "plugins.score: there is no field \"enable\""),
             ("profiles: [{plugins: {score: {enabled: {}}}}]", "plugins.score: enabled must be a list"),
             (
                 "profiles: [{plugins: {score: {disabled: [ImageLocality]}}}]",
-                "stands where a map must be, with name, weight",
+                "must be a map with the fields name, weight",
             ),
             (
                 "profiles: [{plugins: {score: {enabled: [{name: NodeResourcesFit, weight: '5'}]}}}]",

@@ -1,4 +1,4 @@
-//! The pods that wait for a node: which are tried now, which later, and what brings them back.
+//! The queue of pending pods: which to try now, which later, and what triggers a retry.
 //!
 //! ```text
 //!   add --> active --pop--> (tried) --placed--> gone
@@ -8,8 +8,8 @@
 //!             +-- backoff <-- eased(cause) <-- unschedulable   (also after FLUSH_AFTER_MS, whatever happens)
 //! ```
 //!
-//! Pure: time comes in as milliseconds of a monotonic clock. Holds no pod longer than the store does: the actor deletes
-//! what was bound or deleted. Bounded by the number of pods in the store that have no node.
+//! Pure: time is an argument, in milliseconds of a monotonic clock. The actor removes pods that were bound or deleted,
+//! so the queue is bounded by the number of unbound pods in the store.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, HashMap};
@@ -23,37 +23,37 @@ use super::gangs::GangId;
 use super::remedies::is_tied;
 use super::requests::PodInfo;
 
-/// Wait after the first failure; doubles with each more. Kubernetes starts at one second, which alone would break the
-/// budget for replacing a lost node.
+/// The backoff after the first failure; it doubles with each further one. Kubernetes starts at one second, which alone
+/// would exceed the time allowed for replacing a lost node.
 pub const BACKOFF_INITIAL_MS: u64 = 50;
 pub const BACKOFF_MAX_MS: u64 = 10_000;
 /// An unschedulable pod is tried again after this time even when nothing seems to have changed, as in Kubernetes.
 pub const FLUSH_AFTER_MS: u64 = 300_000;
-/// The room of the queue is given back while it is mostly empty and has more than for so many pods.
+/// The queue shrinks its allocation when it is mostly empty and has capacity for more than this many pods.
 const ROOM_PODS: usize = 4_096;
 
-/// A pod's uid.
+/// A pod's UID.
 pub type Uid = Arc<str>;
 
 #[derive(Debug, Default)]
 pub struct Queue {
     entries: HashMap<Uid, Entry>,
-    /// By priority, then first come first served. May name pods that have moved on: their ticket differs.
+    /// By priority, then in order of arrival. May contain stale entries, which have an outdated ticket.
     active: BinaryHeap<(i32, Reverse<u64>, Uid)>,
     /// By the time at which they become active.
     backoff: BTreeSet<(u64, Uid)>,
     /// By the time at which they are flushed.
     unschedulable: BTreeSet<(u64, Uid)>,
-    /// Those that are tried together.
+    /// The pods of each gang, which are tried together.
     gangs: HashMap<GangId, BTreeSet<Uid>>,
     tickets: u64,
-    /// The pod that came last. The next one is mostly of the same template.
+    /// The last pod that was added. The next one usually has the same template.
     newest: Option<Uid>,
 }
 
 #[derive(Debug)]
 struct Entry {
-    /// By itself, as the table of all has room for more than there are.
+    /// Boxed, because the table has spare capacity.
     pod: Box<PodInfo>,
     attempts: u32,
     place: Place,
@@ -72,7 +72,7 @@ enum Place {
         flush_at_ms: u64,
         backoff_until_ms: u64,
     },
-    /// Popped, and its outcome not yet told. `changed` says that the pod itself asks for something else meanwhile.
+    /// Popped, with no outcome yet. `changed` is set if the pod's requirements change meanwhile.
     InFlight {
         changed: bool,
     },
@@ -96,7 +96,7 @@ impl Queue {
         self.unschedulable.len()
     }
 
-    /// Pods that are tried again in a moment.
+    /// The number of pods in backoff.
     pub fn backoff_len(&self) -> usize {
         self.backoff.len()
     }
@@ -105,18 +105,18 @@ impl Queue {
         self.entries.contains_key(uid)
     }
 
-    /// What is known of a pod that waits.
+    /// A queued pod, by UID.
     pub fn get(&self, uid: &str) -> Option<&PodInfo> {
         self.entries.get(uid).map(|entry| &*entry.pod)
     }
 
-    /// The uids of all that wait.
+    /// The UIDs of all queued pods.
     pub fn uids(&self) -> impl Iterator<Item = &Uid> {
         self.entries.keys()
     }
 
-    /// A pod without a node, new or changed. One whose requirements are as before keeps its place: a status update of a
-    /// waiting pod, such as our own condition, is no reason to try again.
+    /// Adds or updates a pending pod. If its requirements are unchanged it keeps its place, so a status update, such as
+    /// the scheduler's own condition, causes no retry.
     pub fn add(&mut self, mut pod: PodInfo) {
         let uid = Arc::clone(&pod.uid);
         if let Some(newest) = self.newest.as_ref().and_then(|newest| self.entries.get(newest)) {
@@ -150,14 +150,14 @@ impl Queue {
         }
     }
 
-    /// Bound, deleted, or no longer ours.
+    /// Removes a pod that was bound or deleted, or belongs to another scheduler.
     pub fn remove(&mut self, uid: &str) {
         let Some((uid, _)) = self.entries.get_key_value(uid) else { return };
         let uid = Arc::clone(uid);
         self.leave(&uid);
         let entry = self.entries.remove(&uid);
         self.quit(entry.and_then(|entry| GangId::of(&entry.pod.peer)), &uid);
-        // A million pods come at once and leave for good.
+        // Release the memory after a burst of pods.
         let room = self.entries.capacity();
         if room > ROOM_PODS && self.entries.len() < room / 8 {
             self.entries.shrink_to(room / 4);
@@ -174,7 +174,7 @@ impl Queue {
         }
     }
 
-    /// What the claims of a pod ask for, read anew as its turn came. A later change is one from this.
+    /// Replaces a pod with the version that was reread before placing it. Later changes are compared with this one.
     pub fn renew(&mut self, pod: &PodInfo) {
         if let Some(entry) = self.entries.get_mut(&pod.uid) {
             entry.pod.constraints = Arc::clone(&pod.constraints);
@@ -182,8 +182,9 @@ impl Queue {
         }
     }
 
-    /// Takes up to `most` pods to try, in order. Behind the first of a gang come all others of it, wherever they wait, also beyond `most`.
-    /// Each must be answered by `remove`, [`Queue::failed`], [`Queue::refused`] or [`Queue::again`].
+    /// Takes up to `most` pods to try, in order. The first pod of a gang is followed by all the others, from any
+    /// sub-queue and even beyond `most`. Report each one's outcome with `remove`, [`Queue::failed`], [`Queue::refused`]
+    /// or [`Queue::again`].
     pub fn pop(&mut self, most: usize, now_ms: u64) -> Vec<PodInfo> {
         self.wake(now_ms);
         let mut popped = Vec::new();
@@ -209,7 +210,7 @@ impl Queue {
         popped
     }
 
-    /// It fits nowhere. Waits for one of the causes to ease.
+    /// Reports that a pod fits nowhere. It waits until one of the causes eases.
     pub fn failed(&mut self, uid: &str, causes: Causes, now_ms: u64) {
         let Some(entry) = self.entries.get_mut(uid) else { return };
         let uid = Arc::clone(&entry.pod.uid);
@@ -225,7 +226,7 @@ impl Queue {
         self.unschedulable.insert((flush_at_ms, uid));
     }
 
-    /// It was placed, but the binding was not taken: tried again after a backoff, whatever happens.
+    /// Reports that a pod's binding failed. It is retried after a backoff.
     pub fn refused(&mut self, uid: &str, now_ms: u64) {
         let Some(entry) = self.entries.get_mut(uid) else { return };
         if matches!(entry.place, Place::InFlight { .. }) {
@@ -236,7 +237,7 @@ impl Queue {
         }
     }
 
-    /// The search of who could go for it is not over: it goes on in a moment, however often it was tried.
+    /// Reports that a pod's preemption search is unfinished. It is retried shortly, without a growing backoff.
     pub fn again(&mut self, uid: &str, now_ms: u64) {
         let Some(entry) = self.entries.get(uid) else { return };
         if matches!(entry.place, Place::InFlight { .. }) {
@@ -245,19 +246,19 @@ impl Queue {
         }
     }
 
-    /// Something changed in the cluster that may lift refusals for these causes.
+    /// Reports a cluster change that may remove rejections for these causes.
     pub fn eased(&mut self, causes: Causes, now_ms: u64) {
         if !causes.is_empty() {
             self.wake_those(now_ms, |_, own| own.meets(causes));
         }
     }
 
-    /// A node is gone. Those that it alone could take fit nowhere still, but what was said of them is true no more.
+    /// Reports a deleted node. Pods that were tied to it still fit nowhere, but their failure message is outdated.
     pub fn node_gone(&mut self, node: &str, now_ms: u64) {
         self.wake_those(now_ms, |pod, _| is_tied(pod, node));
     }
 
-    /// Linear in the pods that wait; called for changes of nodes and ends of pods while some do.
+    /// Linear in the number of pending pods. Called when a node changes or a pod ends while some are pending.
     fn wake_those(&mut self, now_ms: u64, is_meant: impl Fn(&PodInfo, Causes) -> bool) {
         let mut moved = Vec::new();
         for (_, uid) in &self.unschedulable {
@@ -280,7 +281,7 @@ impl Queue {
         }
     }
 
-    /// When `pop` has something to give without any further event: at once (0), or at a time, or never.
+    /// When `pop` will return a pod without any further event: at once (0), at a given time, or never.
     pub fn next_ms(&self) -> Option<u64> {
         if !self.active.is_empty() {
             return Some(0);
@@ -323,7 +324,7 @@ impl Queue {
         }
     }
 
-    /// Takes the pod out of the timed sets. Its tickets in `active` go stale by themselves.
+    /// Removes the pod from the timed sets. Its entries in `active` become stale.
     fn leave(&mut self, uid: &Uid) {
         match self.entries.get(uid).map(|entry| entry.place) {
             Some(Place::Backoff { until_ms }) => {

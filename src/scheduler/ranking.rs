@@ -1,13 +1,14 @@
-//! Nodes in the order in which they suit pods that are alike: the next of these finds its node without a look at all of them.
+//! A ranking of the nodes for a run of equivalent pods, so that each finds its node without a scan of all nodes.
 //!
 //! ```text
-//!   sorts: nodes that are equal but for what each has and runs ──the best of each──▶ rules that compare nodes ──▶ the best of all
+//!   sorts: nodes that differ only in capacity and usage ──the best of each──▶ comparing plugins ──▶ the best of all
 //!     ▲
-//!     └── a node on which a pod came or went is put in anew
+//!     └── a node that gains or loses a pod is reinserted
 //! ```
-//! Pure. It gives the node that a look at all of them would give, or none: then all are looked at. That rests on what each rule says of itself by
-//! [`Bearing`], and tests compare both ways for each pod that they place. Whoever changes what a rule reads of the snapshot tells it here: what is on
-//! one node by [`Ranking::touch`], all else by [`Ranking::forget`].
+//! Pure. Returns the node that a full scan would choose, or none, in which case the caller scans. This relies on each
+//! plugin's [`Bearing`], and tests compare both methods for every pod that they place. Code that changes what a plugin
+//! reads from the snapshot must call [`Ranking::touch`] for a change on one node, and [`Ranking::forget`] for any
+//! other.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -17,28 +18,28 @@ use super::plugins::{Bearing, Plugin, Sort};
 use super::requests::PodInfo;
 use super::state::{NodeIndex, Snapshot};
 
-/// So many pods that are alike have to come one after another before it is worth to put the nodes in order.
+/// The number of consecutive equivalent pods after which ranking the nodes pays off.
 const STREAK: u32 = 4;
-/// With more sorts than one for so many nodes a look at all nodes is as good.
+/// With fewer nodes per sort than this, a full scan is as fast.
 const NODES_OF_A_SORT: usize = 4;
-/// In a small cluster there is nothing to gain, and nothing to lose.
+/// Up to this many sorts are always ranked; in a small cluster it makes no difference.
 const SORTS_ALWAYS: usize = 64;
-/// Places for each node, old ones included, before all are put in order anew.
+/// The number of entries per node, including stale ones, at which the ranking is rebuilt.
 const PLACES_OF_A_NODE: usize = 8;
 
 #[derive(Debug, Default)]
 pub struct Ranking {
-    /// The pod that came last, and how many like it have come since another one did.
+    /// The last pod, and the length of the current run of equivalent pods.
     last: Option<PodInfo>,
     streak: u32,
-    /// The view of the crowd for which the order is; `None` where it is out of date.
+    /// The affinity view that the ranking was built for; `None` if it is out of date.
     view: Option<u64>,
     sorts: HashMap<u64, BinaryHeap<Place>>,
-    /// Places that were given since all nodes were put in order.
+    /// The number of entries that were inserted since the last rebuild.
     places: usize,
     /// By node.
     standings: Vec<Standing>,
-    /// Nodes that may stand elsewhere by now.
+    /// The nodes whose rank may have changed.
     touched: Vec<NodeIndex>,
     left: Vec<NodeIndex>,
     scores: Vec<i64>,
@@ -46,13 +47,13 @@ pub struct Ranking {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Standing {
-    /// What the rules say that look at this node alone.
+    /// The score from the plugins that depend only on this node.
     score: i64,
-    /// Places of another age are out of date.
+    /// Entries with another age are stale.
     age: u32,
 }
 
-/// A node among those of its sort. The greatest is the best, as [`Snapshot::best`] has it.
+/// A node's entry within its sort. The greatest is the best, in the order of [`Snapshot::best`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Place {
     score: i64,
@@ -63,13 +64,13 @@ struct Place {
 }
 
 impl Ranking {
-    /// More has changed than what is on single nodes.
+    /// Invalidates the ranking after a change that affects more than single nodes.
     pub fn forget(&mut self) {
         self.view = None;
         self.touched.clear();
     }
 
-    /// A pod came to this node or left it, or it has more or less room.
+    /// Reports that a node's pods or capacity have changed.
     pub fn touch(&mut self, node: NodeIndex) {
         if self.view.is_none() {
             return;
@@ -80,7 +81,7 @@ impl Ranking {
         self.touched.push(node);
     }
 
-    /// The best node for a pod for which everything is prepared; `None` where all nodes have to be looked at.
+    /// The best node for a pod that has been prepared; `None` if a full scan is needed.
     pub fn best(&mut self, snapshot: &Snapshot, pod: &PodInfo) -> Option<NodeIndex> {
         if !self.last.as_ref().is_some_and(|last| last.is_like(pod)) {
             self.forget();
@@ -121,7 +122,7 @@ impl Ranking {
         self.choose(snapshot, pod)
     }
 
-    /// Gives those nodes in `left` a place that would take the pod.
+    /// Inserts the nodes in `left` that would accept the pod.
     fn put_in_order(&mut self, snapshot: &Snapshot, pod: &PodInfo) {
         if self.left.is_empty() {
             return;
@@ -151,7 +152,7 @@ impl Ranking {
         self.places += self.left.len();
     }
 
-    /// Compares the best of each sort. Which others of it there are changes nothing.
+    /// Compares the best node of each sort. The other nodes of a sort cannot change the result.
     fn choose(&mut self, snapshot: &Snapshot, pod: &PodInfo) -> Option<NodeIndex> {
         let Ranking { sorts, standings, left, scores, .. } = self;
         left.clear();
@@ -183,12 +184,12 @@ impl Ranking {
     }
 }
 
-/// The rules that look at each node alone.
+/// The plugins that evaluate each node independently.
 fn alone<'a>(rules: &'a [Plugin], snapshot: &'a Snapshot, pod: &'a PodInfo) -> impl Iterator<Item = &'a Plugin> {
     rules.iter().filter(move |plugin| matches!(plugin.bears(snapshot, pod), Bearing::Alone))
 }
 
-/// The rules that compare nodes, and by what they tell them apart.
+/// The plugins that compare nodes, each with its sort key.
 fn comparing<'a>(
     rules: &'a [Plugin],
     snapshot: &'a Snapshot,
@@ -200,7 +201,7 @@ fn comparing<'a>(
     })
 }
 
-/// One number of two. Where two sorts get the same, a node that is nearly as good may be chosen, and never one that will not do.
+/// Combines two keys into one. After a collision, a slightly worse node may be chosen, but never an unsuitable one.
 pub fn mixed(one: u64, other: u64) -> u64 {
     (one.rotate_left(23) ^ other).wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }

@@ -1,12 +1,13 @@
-//! What would help a pod that fits nowhere.
+//! Advice on what would help a pod that fits nowhere.
 //!
 //! ```text
-//!   each node ──all rules──▶ what is in the way there ──remedy of each──▶ one step is enough: "uncordon a"
-//!                                                       └─ nowhere ─▶ a new node, or two steps: "uncordon a and label a disk=ssd"
+//!   each node ──all plugins──▶ its obstacles ──each one's remedy──▶ one step is enough: "uncordon a"
+//!                                              └─ on no node ─▶ a new node, or two steps: "uncordon a and label a disk=ssd"
 //! ```
 //!
-//! Nothing is named after which the pod would still have no node. Where it may run on one node alone, that is told, with all that is in the way
-//! there, or that it is gone. Pure. Part of the snapshot; in which words each rule can be satisfied is in [`super::plugins`].
+//! Advice is given only if following it would let the pod be scheduled. If the pod can run on only one node, the advice
+//! names that node and all its obstacles, or states that it is gone. Pure. Part of the snapshot; the text for each
+//! plugin is in [`super::plugins`].
 
 use std::collections::BTreeMap;
 
@@ -15,38 +16,38 @@ use super::plugins::{Plugin, node_affinity, node_resources};
 use super::requests::{Operator, PodInfo, Term};
 use super::state::{NodeFacts, NodeIndex, Snapshot};
 
-/// A node that more rules refuse is better left alone.
+/// No advice is given for a node that more plugins than this reject.
 const STEPS_MAX: u32 = 2;
-/// Sorts of pods for which the advice is remembered.
+/// The number of groups of equivalent pods whose advice is cached.
 const ADVISED_MAX: usize = 16;
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
-/// What is in the way on a node now, and on no new one.
+/// The obstacles that a new node would not have.
 const PASSING: Causes = Causes::UNSCHEDULABLE.with(Causes::TAINT).with(Causes::NOT_READY).with(Causes::PORTS);
 /// What a node lacks for the pod, and a new one could have.
 const LACKING: Causes = Causes::RESOURCES.with(Causes::LABELS).with(Causes::PEERS);
 
-/// A node, and all rules that refuse it.
+/// A node, and all plugins that reject it.
 type Refused = (NodeIndex, Causes);
 
 impl Snapshot {
-    /// What would help a pod that was refused just now, to be read after the reasons. Pods that are alike are told the same until something changes.
-    /// All rules look at all nodes for it, which costs more than the refusal.
+    /// The advice for a pod that was just rejected, to follow the reasons. Equivalent pods get cached advice until
+    /// something changes, because running all plugins on all nodes costs more than the rejection.
     pub fn advice(&mut self, pod: &PodInfo) -> String {
-        // What the function of a program would say of a node that is put right, nobody knows.
+        // There is no way to predict what an embedding program's function would return for a changed node.
         if self.present == 0 || self.profiles.get(pod.profile).chooses() {
             return String::new();
         }
         if let Some((_, advice)) = self.promises.advised.iter().find(|(other, _)| other.is_like(pod)) {
             return advice.clone();
         }
-        // Others may have been placed meanwhile.
+        // Other pods may have been placed meanwhile.
         self.verdicts.classify(self.rules, &pod.constraints, &self.nodes);
         self.prepare(pod);
         let names = named(pod);
         let refused = self.refused(pod, names.as_deref());
         if refused.iter().any(|(_, by)| by.is_empty()) {
-            // It has a place by now, and gets it when it is tried again.
+            // The pod fits by now, and will be placed on its next attempt.
             return String::new();
         }
         let tie = match names.as_deref() {
@@ -62,7 +63,7 @@ impl Snapshot {
         advice
     }
 
-    /// All nodes, or those with one of these names, each with all that is in the way there.
+    /// All nodes, or those with these names, each with all its obstacles.
     fn refused(&self, pod: &PodInfo, names: Option<&[&str]>) -> Vec<Refused> {
         let (class, rules) = (self.verdicts.of(pod), self.rules.all());
         let is_one = |facts: &NodeFacts, names: &[&str]| {
@@ -100,7 +101,7 @@ impl Snapshot {
         rules.filter(|(place, _)| by.meets(Causes::by(*place))).map(|(_, plugin)| plugin).collect()
     }
 
-    /// Says which node is the only one that may take the pod, and what is in the way there.
+    /// Describes the only node that can take the pod, and its obstacles.
     fn tie(&self, pod: &PodInfo, name: &str, there: Option<&Refused>) -> String {
         let Some(&(node, by)) = there else {
             let placed = volumes_of(pod).iter().zip(&pod.volumes.placed);
@@ -143,7 +144,7 @@ impl Snapshot {
         }
     }
 
-    /// The steps after which one of some nodes takes the pod, all of which the same rules refuse.
+    /// The steps after which one of these nodes accepts the pod. The same plugins reject all of them.
     fn way(&self, pod: &PodInfo, by: Causes, mut nodes: Vec<NodeIndex>) -> Option<Vec<String>> {
         if by.is_empty() || by.count() > STEPS_MAX {
             return None;
@@ -156,22 +157,23 @@ impl Snapshot {
         if steps.len() == 1 {
             return Some(steps);
         }
-        // All of them have to be taken for one node: the first of those that each rule has left.
+        // All steps must apply to the same node: the first that every plugin's remedy has kept.
         nodes.truncate(1);
         ask(&mut nodes)
     }
 
-    /// A node like one that is there, but for what the pod lacks on that.
+    /// Advice to add a node like an existing one, plus what the pod lacks there.
     fn new_node(&self, pod: &PodInfo, refused: &[Refused]) -> Option<String> {
         let (constraints, view) = (&pod.constraints, &self.crowd.view);
-        // It would have another name, be out of reach of the pod's volumes, and have nobody who must be near.
+        // A new node would have another name, no access to the pod's volumes, and none of the pods that it must be
+        // near.
         if named(pod).is_some() || !constraints.volumes.is_empty() || !pod.peer.near.is_empty() {
             return None;
         }
         let could = |(_, by): &&Refused| by.meets(LACKING) && by.is_within(LACKING.with(PASSING));
         let &(node, by) = refused.iter().find(could)?;
         let is_crowded = by.meets(Causes::PEERS);
-        // What no words here say of it, this node has.
+        // The existing node must satisfy the requirements that the advice cannot describe.
         let is_choosy = !constraints.needs.is_empty()
             || !constraints.notes.is_empty()
             || view.is_bound()
@@ -192,7 +194,7 @@ impl Snapshot {
     }
 }
 
-/// The names of all nodes that may take a pod, in order, where it says them, or a volume that it has.
+/// The sorted names of the only nodes that can take a pod, if the pod or one of its volumes names them.
 fn named(pod: &PodInfo) -> Option<Vec<&str>> {
     let constraints = &pod.constraints;
     let selector = constraints.node_selector.iter().filter(|(key, _)| key == HOSTNAME);
@@ -200,18 +202,18 @@ fn named(pod: &PodInfo) -> Option<Vec<&str>> {
     selector.map(|(_, name)| vec![name.as_str()]).chain(listed).min_by_key(Vec::len)
 }
 
-/// Whether this node alone may take a pod.
+/// Whether only this node can take the pod.
 pub fn is_tied(pod: &PodInfo, node: &str) -> bool {
     named(pod).is_some_and(|names| names == [node])
 }
 
-/// Where the volumes lie that a pod has. Claims without a volume may have one elsewhere yet.
+/// The node affinity of a pod's bound volumes. Unbound claims may still get a volume elsewhere.
 fn volumes_of(pod: &PodInfo) -> &[Vec<Term>] {
     let volumes = &pod.constraints.volumes;
     &volumes[..volumes.len().saturating_sub(pod.volumes.open)]
 }
 
-/// The names of the only nodes that some alternatives are about, in order, if each of them has any.
+/// The sorted node names that these alternatives allow, if each of them names nodes.
 fn names_of(terms: &[Term]) -> Option<Vec<&str>> {
     let names: Option<Vec<&[String]>> = terms.iter().map(names_in).collect();
     let mut names: Vec<&str> = names?.into_iter().flatten().map(String::as_str).collect();
@@ -220,7 +222,7 @@ fn names_of(terms: &[Term]) -> Option<Vec<&str>> {
     Some(names)
 }
 
-/// The names of the only nodes that a term is about, if it has any.
+/// The node names that a term allows, if it names any.
 fn names_in(term: &Term) -> Option<&[String]> {
     let hosts = term.labels.iter().filter(|want| want.key == HOSTNAME);
     term.fields.iter().chain(hosts).find(|want| want.operator == Operator::In).map(|want| want.values.as_slice())

@@ -1,7 +1,7 @@
-//! What is to be said about pods that fit nowhere, and what has been.
+//! The pending and the written reports about unschedulable pods.
 //!
-//! Pure: the scheduler's actor writes it, as the event FailedScheduling and the condition PodScheduled=False, when it is news. One that has its place
-//! and only waits for its volumes is refused by nobody any more: then the condition is taken back.
+//! Pure. The scheduler's actor writes a changed report as a FailedScheduling event and the condition
+//! PodScheduled=False. Once a pod is placed and only waits for its volumes, the condition is removed.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -10,30 +10,30 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-/// Reports that are being written; more wait, as they are of no hurry.
+/// The maximum number of concurrent report writes. Reports are not urgent, so others wait.
 const REPORTS_IN_FLIGHT: usize = 16;
 
-/// By the uids of pods.
+/// The reports, by pod UID.
 #[derive(Default)]
 pub struct Reports {
-    /// The newest word on each pod.
-    due: HashMap<Arc<str>, Word>,
+    /// The newest unwritten report of each pod.
+    due: HashMap<Arc<str>, Report>,
     writing: HashSet<Arc<str>>,
-    /// What was said last, of those that still wait.
-    said: HashMap<Arc<str>, Word>,
+    /// The last report of each pod that is still pending.
+    said: HashMap<Arc<str>, Report>,
 }
 
-/// Why a pod waits, and on which node room is being made for it.
+/// Why a pod is pending, and its nominated node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Word {
-    /// Empty when no node refuses it any more.
+pub struct Report {
+    /// Empty once no node rejects the pod.
     pub reasons: String,
-    /// Read after the reasons. Changes with each pod that comes or goes anywhere, so it is no news by itself.
+    /// Follows the reasons. It changes with every pod in the cluster, so it does not trigger a write by itself.
     pub advice: String,
     pub nominated: Option<Arc<str>>,
 }
 
-/// What came of writing a word on its pod.
+/// The result of writing a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Written,
@@ -43,49 +43,49 @@ pub enum Outcome {
 }
 
 impl Reports {
-    /// Whether this is to be told, whatever its advice.
-    pub fn is_news(&self, uid: &str, word: &Word) -> bool {
-        self.said.get(uid).is_none_or(|before| word.is_news_after(before))
+    /// Whether this report differs from the last one, ignoring the advice.
+    pub fn is_news(&self, uid: &str, report: &Report) -> bool {
+        self.said.get(uid).is_none_or(|before| report.is_news_after(before))
     }
 
-    pub fn say(&mut self, uid: &Arc<str>, word: Word) {
-        if self.is_news(uid, &word) {
-            self.said.insert(Arc::clone(uid), word.clone());
-            self.due.insert(Arc::clone(uid), word);
+    pub fn say(&mut self, uid: &Arc<str>, report: Report) {
+        if self.is_news(uid, &report) {
+            self.said.insert(Arc::clone(uid), report.clone());
+            self.due.insert(Arc::clone(uid), report);
         }
     }
 
-    /// The pod waits no more.
+    /// Forgets a pod that is no longer pending.
     pub fn forget(&mut self, uid: &str) {
         self.due.remove(uid);
         self.said.remove(uid);
     }
 
-    /// What to write next; nothing while enough is being written.
-    pub fn take_next(&mut self) -> Option<(Arc<str>, Word)> {
+    /// The next report to write; `None` while too many writes are in flight.
+    pub fn take_next(&mut self) -> Option<(Arc<str>, Report)> {
         if self.writing.len() >= REPORTS_IN_FLIGHT {
             return None;
         }
         let uid = self.due.keys().find(|uid| !self.writing.contains(*uid)).cloned()?;
-        let word = self.due.remove(&uid)?;
-        Some((uid, word))
+        let report = self.due.remove(&uid)?;
+        Some((uid, report))
     }
 
     pub fn begin(&mut self, uid: &Arc<str>) {
         self.writing.insert(Arc::clone(uid));
     }
 
-    /// `word`: what was to be written. If the pod has changed meanwhile, it is due again at once: its next trial may be minutes away, and until then an
-    /// old reason would stand there.
-    pub fn end(&mut self, uid: &Arc<str>, word: Word, outcome: Outcome) {
+    /// Records the result of writing `report`. If the pod has changed meanwhile, the report is due again at once: the
+    /// pod's next attempt may be minutes away, and it would show an old reason until then.
+    pub fn end(&mut self, uid: &Arc<str>, report: Report, outcome: Outcome) {
         self.writing.remove(uid);
         match outcome {
             Outcome::Outrun if self.said.contains_key(uid) => {
-                // A newer one goes before it.
-                self.due.entry(Arc::clone(uid)).or_insert(word);
+                // A newer report takes precedence.
+                self.due.entry(Arc::clone(uid)).or_insert(report);
             }
             Outcome::Written | Outcome::Outrun => {}
-            // Said again with its next trial.
+            // It is reported again after the pod's next attempt.
             Outcome::Refused => {
                 self.said.remove(uid);
             }
@@ -93,8 +93,8 @@ impl Reports {
     }
 }
 
-impl Word {
-    fn is_news_after(&self, before: &Word) -> bool {
+impl Report {
+    fn is_news_after(&self, before: &Report) -> bool {
         self.reasons != before.reasons || self.nominated != before.nominated
     }
 
@@ -102,7 +102,8 @@ impl Word {
         format!("{}{}", self.reasons, self.advice)
     }
 
-    /// The pod with this as its condition PodScheduled=False, and the node where room is being made for it; `None` when it says so already.
+    /// The pod with this report as its PodScheduled=False condition and its nominated node; `None` if it already has
+    /// them.
     pub fn on(&self, mut pod: Pod, now: Timestamp) -> Option<Pod> {
         if self.reasons.is_empty() {
             return unsaid(pod);
@@ -136,7 +137,7 @@ impl Word {
     }
 }
 
-/// The pod without all that was said of it while it fit nowhere; `None` when there is nothing of that kind.
+/// The pod without the condition and nomination from when it was unschedulable; `None` if it has neither.
 fn unsaid(mut pod: Pod) -> Option<Pod> {
     let status = pod.status.as_mut()?;
     let was_nominated = status.nominated_node_name.take().is_some();
@@ -152,34 +153,34 @@ fn unsaid(mut pod: Pod) -> Option<Pod> {
 mod tests {
     use super::*;
 
-    fn word(reasons: &str, advice: &str, nominated: Option<&str>) -> Word {
-        Word { reasons: reasons.to_owned(), advice: advice.to_owned(), nominated: nominated.map(Arc::from) }
+    fn report(reasons: &str, advice: &str, nominated: Option<&str>) -> Report {
+        Report { reasons: reasons.to_owned(), advice: advice.to_owned(), nominated: nominated.map(Arc::from) }
     }
 
     #[test]
     fn only_news_are_told() {
         let (mut reports, uid) = (Reports::default(), Arc::<str>::from("a"));
-        let mut told = |word: Word| {
-            let is_news = reports.is_news(&uid, &word);
-            reports.say(&uid, word);
+        let mut told = |report: Report| {
+            let is_news = reports.is_news(&uid, &report);
+            reports.say(&uid, report);
             assert_eq!(reports.take_next().is_some(), is_news);
             is_news
         };
-        assert!(told(word("full", " Free 1 of cpu.", None)));
-        assert!(!told(word("full", " Free 2 of cpu.", None)));
-        assert!(told(word("full", "", Some("n1"))));
-        assert!(told(word("tainted", "", Some("n1"))));
+        assert!(told(report("full", " Free 1 of cpu.", None)));
+        assert!(!told(report("full", " Free 2 of cpu.", None)));
+        assert!(told(report("full", "", Some("n1"))));
+        assert!(told(report("tainted", "", Some("n1"))));
     }
 
     #[test]
     fn what_a_changed_pod_does_not_say_yet_is_due_again_at_once() {
         let (mut reports, uid) = (Reports::default(), Arc::from("a"));
         let next = |reports: &mut Reports| {
-            let (uid, word) = reports.take_next()?;
+            let (uid, report) = reports.take_next()?;
             reports.begin(&uid);
-            Some(word)
+            Some(report)
         };
-        let (old, new) = (word("claim not found", "", None), word("claim unbound", "", None));
+        let (old, new) = (report("claim not found", "", None), report("claim unbound", "", None));
         reports.say(&uid, old.clone());
         assert_eq!(next(&mut reports), Some(old.clone()));
         reports.end(&uid, old.clone(), Outcome::Outrun);
@@ -200,27 +201,27 @@ mod tests {
     #[test]
     fn a_pod_that_has_its_place_is_called_refused_no_more() {
         let (mut reports, uid) = (Reports::default(), Arc::from("a"));
-        reports.say(&uid, word("claim not found", "", Some("n1")));
+        reports.say(&uid, report("claim not found", "", Some("n1")));
         let (_, refusal) = reports.take_next().unwrap();
         let mut refused = refusal.on(Pod::default(), Timestamp::UNIX_EPOCH).unwrap();
         let ready = PodCondition { type_: "Ready".to_owned(), ..PodCondition::default() };
         refused.status.as_mut().unwrap().conditions.as_mut().unwrap().push(ready.clone());
 
-        reports.say(&uid, Word::default());
-        let (_, word) = reports.take_next().expect("news");
-        let placed = word.on(refused, Timestamp::UNIX_EPOCH).expect("a change");
+        reports.say(&uid, Report::default());
+        let (_, report) = reports.take_next().expect("news");
+        let placed = report.on(refused, Timestamp::UNIX_EPOCH).expect("a change");
         let status = placed.status.clone().unwrap();
         assert_eq!((status.nominated_node_name, status.conditions), (None, Some(vec![ready])));
-        assert_eq!(word.on(placed, Timestamp::UNIX_EPOCH), None);
-        assert_eq!(word.on(Pod::default(), Timestamp::UNIX_EPOCH), None, "nothing was ever said of it");
+        assert_eq!(report.on(placed, Timestamp::UNIX_EPOCH), None);
+        assert_eq!(report.on(Pod::default(), Timestamp::UNIX_EPOCH), None, "nothing was ever said of it");
     }
 
     #[test]
     fn a_pod_says_since_when_it_waits_and_for_which_node() {
-        let first = word("full", "", None).on(Pod::default(), Timestamp::UNIX_EPOCH).unwrap();
-        assert_eq!(word("full", "", None).on(first.clone(), Timestamp::UNIX_EPOCH), None);
+        let first = report("full", "", None).on(Pod::default(), Timestamp::UNIX_EPOCH).unwrap();
+        assert_eq!(report("full", "", None).on(first.clone(), Timestamp::UNIX_EPOCH), None);
         let later = Timestamp::from_second(9).unwrap();
-        let status = word("full", "", Some("n1")).on(first, later).unwrap().status.unwrap();
+        let status = report("full", "", Some("n1")).on(first, later).unwrap().status.unwrap();
         assert_eq!(status.nominated_node_name.as_deref(), Some("n1"));
         let conditions = status.conditions.unwrap();
         assert_eq!(conditions.len(), 1);

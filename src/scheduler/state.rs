@@ -1,4 +1,4 @@
-//! What every node says, has and runs, as the rules of placing read it.
+//! The snapshot: every node's properties, capacity and pods, in the form that the plugins read.
 //!
 //! ```text
 //!   Node, Pod events ──▶ Snapshot (numbers by node index) ──place(PodInfo)──▶ node | Unschedulable
@@ -6,8 +6,8 @@
 //!                            └───────────── assume ─────────────┘   (so that the next pod sees it taken)
 //! ```
 //!
-//! Pure: no clock, no I/O, no randomness; the same events in the same order give the same placements. Must never decide where
-//! a pod goes: that is for [`super::core`] and the rules in [`super::plugins`]. Fed by the scheduler's actor only.
+//! Pure: no clock, no I/O, no randomness; the same events in the same order give the same placements. It never decides
+//! where a pod goes; [`super::core`] and [`super::plugins`] do. Fed only by the scheduler's actor.
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem;
@@ -37,29 +37,29 @@ use phalanx_api::meta::MIRROR;
 
 pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
-/// A node's place in the arrays. Stays the same while the snapshot lives.
+/// A node's index in the arrays. Stable for the lifetime of the snapshot.
 pub type NodeIndex = u32;
 
-/// What about a node changed for the better, as causes that may be gone.
+/// The causes of rejections that a change may have removed.
 pub type Eased = Causes;
 
-/// What runs where and what is left, by node. See the module for how it is used.
+/// The pods and the remaining capacity of every node.
 #[derive(Debug, Default)]
 pub struct Snapshot {
     pub(super) rules: Rules,
     pub(super) profiles: Profiles,
     pub(super) by_name: HashMap<Arc<str>, NodeIndex>,
     pub(super) nodes: Vec<NodeFacts>,
-    /// The hot part, in step with `nodes`.
+    /// The frequently read numbers, parallel to `nodes`.
     pub(super) room: Vec<Room>,
-    /// What few pods ask for, in step with `nodes`.
+    /// The rarely requested resources, parallel to `nodes`.
     pub(super) special: Vec<Special>,
-    /// Nodes whose names have been numbered.
+    /// How many nodes have been ranked by name.
     numbered: usize,
     pub(super) zones: HashMap<String, u32>,
-    /// By uid. Each by itself, as the table of all has room for more than there are.
+    /// By UID. Boxed, because the table has spare capacity.
     pub(super) pods: HashMap<Arc<str>, Box<Accounted>>,
-    /// The pods of each node with their priorities, in step with `nodes`.
+    /// The pods of each node with their priorities, parallel to `nodes`.
     pub(super) residents: Vec<Vec<(i32, Arc<str>)>>,
     /// How many pods there are of each priority.
     pub(super) priorities: BTreeMap<i32, usize>,
@@ -76,11 +76,11 @@ pub struct Snapshot {
     pub(super) buffers: Buffers,
     pub(super) ranking: Ranking,
     pub(super) present: usize,
-    /// Pods whose bindings are written and were not yet seen.
+    /// The number of pods whose written binding the watch has not reported yet.
     unseen: usize,
 }
 
-/// A node's own description.
+/// A node's static properties.
 #[derive(Debug, Default, PartialEq)]
 pub struct NodeFacts {
     pub name: Arc<str>,
@@ -92,11 +92,11 @@ pub struct NodeFacts {
     /// Key, value, effect.
     pub taints: Vec<(String, String, String)>,
     pub lacks: Vec<Need>,
-    /// What plugins read of the node for themselves, by their names.
+    /// The values that plugins extract from the node, by plugin name.
     pub notes: BTreeMap<&'static str, String>,
 }
 
-/// How much a node has and how much of it is taken. One cache line.
+/// A node's capacity and usage. Fits in one cache line.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Room {
     pub cpu_milli: i64,
@@ -109,11 +109,11 @@ pub struct Room {
     pub pods_max: u32,
     /// 0 for no zone.
     pub zone: u32,
-    /// Its place among the names, which decides between equals.
+    /// The node's rank by name, which breaks ties.
     pub number: u32,
 }
 
-/// All other resources, and the machine's ports that pods have.
+/// A node's other resources, and its host ports in use.
 #[derive(Debug, Default)]
 pub struct Special {
     extended: Vec<(Arc<str>, Extended)>,
@@ -135,11 +135,11 @@ pub(super) struct Accounted {
     pub priority: i32,
     group: Option<u64>,
     pub peer: Arc<Peer>,
-    /// Its place in the crowd, while it is counted there.
+    /// The pod's sort in the affinity index, while it is counted there.
     pub sort: SortId,
     /// Placed here, and not yet seen with its node in the store.
     assumed: bool,
-    /// Assumed, and the binding is written: it will be seen.
+    /// The pod is assumed and its binding is written, so the watch will report it.
     bound: bool,
 }
 
@@ -148,7 +148,7 @@ impl Snapshot {
         Snapshot::default()
     }
 
-    /// Nodes that exist.
+    /// The number of nodes that exist.
     pub fn node_count(&self) -> usize {
         self.present
     }
@@ -161,12 +161,12 @@ impl Snapshot {
         self.nodes.iter().filter(|facts| facts.present).map(|facts| &facts.name)
     }
 
-    /// Pods that the named node runs or was given.
+    /// The number of pods that run on the named node or are assigned to it.
     pub fn pods_on(&self, node: &str) -> usize {
         self.by_name.get(node).map_or(0, |&at| self.room[at as usize].pods as usize)
     }
 
-    /// Pods whose bindings are written, and that have not come by with their nodes.
+    /// The number of pods whose written binding the watch has not reported yet.
     pub fn unseen(&self) -> usize {
         self.unseen
     }
@@ -175,12 +175,12 @@ impl Snapshot {
         self.pods.contains_key(uid)
     }
 
-    /// The uids of all pods that have room somewhere, for comparing with a fresh list.
+    /// The UIDs of all pods that hold capacity, for comparison with a fresh list.
     pub fn accounted(&self) -> impl Iterator<Item = &Arc<str>> {
         self.pods.keys()
     }
 
-    /// A pod that waits, with everything that the rules read of it.
+    /// Extracts everything that the plugins need from a pending pod.
     pub fn read(&self, pod: &Pod) -> PodInfo {
         let mut info = PodInfo::of(pod);
         let notes = self.rules.notes(|plugin| (plugin.pod_note)(pod));
@@ -191,18 +191,18 @@ impl Snapshot {
         info
     }
 
-    /// Takes over how pods choose among nodes. Pods that were read before have to be read again.
+    /// Replaces the profiles. Pods that were read before must be read again.
     pub fn set_profiles(&mut self, profiles: Profiles) {
         self.profiles = profiles;
         self.ranking.forget();
     }
 
-    /// Whether one of the profiles is for this pod, and no other program.
+    /// Whether one of the profiles is responsible for this pod.
     pub fn is_for(&self, pod: &Pod) -> bool {
         self.profiles.place_of(pod).is_some()
     }
 
-    /// Takes over a node as it is now. Returns which refusals of pods may no longer hold.
+    /// Records a node's current state. Returns the rejections that may no longer hold.
     pub fn upsert_node(&mut self, node: &Node) -> Eased {
         self.promises.look_anew();
         let node_index = self.index_of(node.metadata.name.as_deref().unwrap_or_default());
@@ -231,7 +231,7 @@ impl Snapshot {
                 self.runtimes.remove(&before.labels);
             }
             self.runtimes.add(&now.labels);
-            self.verdicts.judge_anew(self.rules, node_index, now);
+            self.verdicts.rejudge(self.rules, node_index, now);
             self.ranking.forget();
         }
         if !before.present {
@@ -241,7 +241,7 @@ impl Snapshot {
         self.rules.eased_by(&Event::Node { before: &before, now, grown })
     }
 
-    /// Forgets a node; what it ran stays accounted until those pods go. Returns which refusals may no longer hold.
+    /// Forgets a node; its pods stay accounted until they are removed. Returns the rejections that may no longer hold.
     pub fn remove_node(&mut self, name: &str) -> Eased {
         let Some(&node) = self.by_name.get(name) else { return Causes::NONE };
         let facts = &mut self.nodes[node as usize];
@@ -252,20 +252,20 @@ impl Snapshot {
         self.runtimes.remove(&facts.labels);
         self.promises.look_anew();
         self.present -= 1;
-        self.verdicts.judge_anew(self.rules, node, facts);
+        self.verdicts.rejudge(self.rules, node, facts);
         self.crowd.look_anew();
         self.images.set(node, &[]);
         self.ranking.forget();
         self.rules.eased_by(&Event::NodeGone)
     }
 
-    /// Takes over the labels of a namespace; `None` when it is gone. Returns which refusals may no longer hold.
+    /// Sets the labels of a namespace; `None` if it was deleted. Returns the rejections that may no longer hold.
     pub fn set_namespace(&mut self, name: &str, labels: Option<&BTreeMap<String, String>>) -> Eased {
         self.promises.look_anew();
         if self.crowd.set_namespace(name, labels) { self.rules.eased_by(&Event::Namespace) } else { Causes::NONE }
     }
 
-    /// Takes over how many pods of an application may go for others. Returns which refusals may no longer hold.
+    /// Records a PodDisruptionBudget. Returns the rejections that may no longer hold.
     pub fn upsert_budget(&mut self, budget: &PodDisruptionBudget) -> Eased {
         self.promises.look_anew();
         if self.budgets.upsert(budget) { Causes::BUDGETS } else { Causes::NONE }
@@ -277,7 +277,7 @@ impl Snapshot {
         Causes::BUDGETS
     }
 
-    /// Accounts for a pod as the store has it. Returns which refusals may no longer hold.
+    /// Accounts for a pod in its stored state. Returns the rejections that may no longer hold.
     pub fn upsert_pod(&mut self, pod: &Pod) -> Eased {
         let Some(uid) = pod.metadata.uid.as_deref() else { return Causes::NONE };
         let spec = pod.spec.as_ref();
@@ -291,7 +291,8 @@ impl Snapshot {
             return eased;
         }
         let Some(node) = node else {
-            // A pod that was assumed is still shown without its node until the binding comes by. One that is going gets none.
+            // An assumed pod appears without its node until the watch reports the binding. A terminating one will never
+            // be bound.
             return if pod.metadata.deletion_timestamp.is_some() { self.forget(uid) } else { Causes::NONE };
         };
         let node = self.index_of(node);
@@ -305,10 +306,10 @@ impl Snapshot {
             self.unseen -= usize::from(mem::take(&mut known.bound));
             return if is_news { self.rules.eased_by(&Event::PodCame) } else { Causes::NONE };
         }
-        // One that is merely seen differently by others leaves no room.
+        // A pod whose node and requests are unchanged frees no capacity.
         let gone = self.take(uid).filter(|(_, before)| before.node != node || before.requests != requests);
         let eased = gone.map_or(Causes::NONE, |(_, gone)| self.rules.eased_by(&Event::PodGone(&gone.requests)));
-        // Its node keeps a static pod running, whoever deletes what shows it here: it can make way for nobody.
+        // A node keeps a static pod running even if its mirror pod is deleted, so it cannot be preempted.
         let is_static = pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(MIRROR));
         let accounted = Accounted {
             node,
@@ -325,7 +326,7 @@ impl Snapshot {
         eased.with(self.rules.eased_by(&Event::PodCame))
     }
 
-    /// A pod is gone, or has ended: its room is free.
+    /// Frees the capacity of a pod that was deleted or has finished.
     pub fn remove_pod(&mut self, uid: &str) -> Eased {
         self.gangs.forget(uid);
         match self.take(uid) {
@@ -334,7 +335,7 @@ impl Snapshot {
         }
     }
 
-    /// Takes a pod out of all counts.
+    /// Removes a pod from all counts.
     pub(super) fn take(&mut self, uid: &str) -> Option<(Arc<str>, Accounted)> {
         let (uid, pod) = self.pods.remove_entry(uid)?;
         let pod = *pod;
@@ -375,7 +376,7 @@ impl Snapshot {
         Some((uid, pod))
     }
 
-    /// Gives a placed pod its room before the store knows, so that the next pod sees it taken.
+    /// Reserves a placed pod's capacity before its binding is written, so that the next pod sees it as used.
     pub fn assume(&mut self, pod: &PodInfo, node: NodeIndex) {
         self.take(&pod.uid);
         self.renounce(&pod.uid);
@@ -393,7 +394,7 @@ impl Snapshot {
         self.account(Arc::clone(&pod.uid), accounted);
     }
 
-    /// The binding of a pod that was assumed is written. It may have been seen before this is known.
+    /// Records that an assumed pod's binding is written. The watch may have reported it already.
     pub fn note_bound(&mut self, uid: &str) {
         if let Some(known) = self.pods.get_mut(uid)
             && known.assumed
@@ -403,7 +404,7 @@ impl Snapshot {
         }
     }
 
-    /// Takes an assumption back: the binding failed. Nothing happens when the store has shown the pod on its node.
+    /// Undoes an assumption after a failed binding. Does nothing if the watch has reported the pod on its node.
     pub fn forget(&mut self, uid: &str) -> Eased {
         match self.pods.get(uid) {
             Some(known) if known.assumed => self.remove_pod(uid),
@@ -438,7 +439,7 @@ impl Snapshot {
         self.pods.insert(uid, Box::new(pod));
     }
 
-    /// Takes over how much the node has. Returns whether that is more of anything.
+    /// Updates a node's capacity. Returns whether any resource has grown.
     fn resize(&mut self, at: usize, node: &Node) -> bool {
         let status = node.status.as_ref();
         let allocatable = status.and_then(|status| status.allocatable.as_ref().or(status.capacity.as_ref()));
@@ -454,7 +455,7 @@ impl Snapshot {
                 special.amounts(resource);
             }
         }
-        // Also those that it has no more.
+        // Including the resources that the node no longer has.
         for (resource, extended) in &mut special.extended {
             let now = amount(resource).map_or(0, whole).clamp(0, AMOUNT_MAX);
             grown |= now > extended.allocatable;
@@ -491,7 +492,7 @@ impl Snapshot {
         id
     }
 
-    /// Numbers the nodes by name, if some have come: equals are then told apart without reading names.
+    /// Ranks the nodes by name if any were added, so that ties are broken without comparing names.
     pub(super) fn number_names(&mut self) {
         if self.numbered == self.nodes.len() {
             return;
@@ -526,13 +527,14 @@ impl NodeFacts {
 }
 
 impl Special {
-    /// Whether so much is left of a resource that is neither processor nor memory; below 0 if it is to have more free than now.
+    /// Whether `amount` is left of a resource other than CPU and memory. A negative amount stands for capacity that
+    /// would be freed.
     pub fn has(&self, resource: &str, amount: i64) -> bool {
         let known = self.extended.iter().find(|(name, _)| &**name == resource);
         known.is_some_and(|(_, extended)| extended.used + amount <= extended.allocatable)
     }
 
-    /// How much of such a resource is taken, and how much there is.
+    /// The usage and the capacity of such a resource.
     pub fn amount(&self, resource: &str) -> Option<(i64, i64)> {
         let (_, known) = self.extended.iter().find(|(name, _)| &**name == resource)?;
         Some((known.used, known.allocatable))

@@ -1,10 +1,10 @@
-//! How the pods of a profile compare nodes by what is taken of them: Kubernetes' `scoringStrategy` of the rule `NodeResourcesFit`.
+//! Scores nodes by their utilization: the `scoringStrategy` of Kubernetes' plugin `NodeResourcesFit`.
 //!
 //! ```text
-//!   each resource, with its weight: how much of it would be taken with the pod ──curve──▶ 0 to 100 ──mean──▶ the node's score
+//!   each weighted resource: its utilization with the pod ──curve──▶ 0 to 100 ──mean──▶ the node's score
 //! ```
-//! Pure. Processor and memory count where a profile names no resources. Others, such as `nvidia.com/gpu`, count for pods that ask for them, so that
-//! those can fill the machines that have them one after the other. Called by [`super::plugins::node_resources`].
+//! Pure. CPU and memory count if a profile names no resources. Others, such as `nvidia.com/gpu`, count only for pods
+//! that request them, so that those pods can fill such nodes one at a time. Used by [`super::plugins::node_resources`].
 
 use std::sync::Arc;
 
@@ -14,25 +14,25 @@ use super::config_validation::{list, only};
 use super::requests::PodInfo;
 use super::state::{NodeIndex, Snapshot};
 
-/// Kubernetes' scale of the points of a curve.
+/// The maximum score of a curve's point, as in Kubernetes.
 const POINT_SCORE_MAX: i64 = 10;
 const WEIGHT_MAX: i64 = 100;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Strategy {
     curve: Curve,
-    /// With their weights.
+    /// The scored resources and their weights.
     resources: Vec<(Arc<str>, i64)>,
 }
 
-/// What a node is worth by the share that is taken of a resource.
+/// A node's score as a function of a resource's utilization.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Curve {
-    /// The less the better.
+    /// Lower utilization is better.
     LeastAllocated,
-    /// The more the better: nodes are filled one after the other.
+    /// Higher utilization is better, so nodes are filled one at a time.
     MostAllocated,
-    /// Straight lines between these points: a share in percent, and its score of 0 to 100.
+    /// Linear between these points: a utilization in percent, and its score from 0 to 100.
     Points(Vec<(i64, i64)>),
 }
 
@@ -45,7 +45,7 @@ impl Default for Strategy {
 
 impl Strategy {
     /// # Errors
-    /// What is wrong with it, for people.
+    /// A message that describes what is invalid.
     pub fn read(config: &Value) -> Result<Strategy, String> {
         only(config, &["type", "resources", "requestedToCapacityRatio"])?;
         let curve = match config["type"].as_str() {
@@ -54,7 +54,7 @@ impl Strategy {
             Some("RequestedToCapacityRatio") => Curve::Points(points(&config["requestedToCapacityRatio"]["shape"])?),
             _ => {
                 let known = "LeastAllocated, MostAllocated or RequestedToCapacityRatio";
-                return Err(format!("the type of a scoringStrategy is {known}"));
+                return Err(format!("the type of a scoringStrategy must be {known}"));
             }
         };
         let named = list(config, "resources")?;
@@ -67,19 +67,19 @@ impl Strategy {
             let weight = if resource["weight"].is_null() { Some(1) } else { resource["weight"].as_i64() };
             match (name, weight) {
                 (Some(name), Some(weight @ 1..=WEIGHT_MAX)) => Ok((Arc::<str>::from(name), weight)),
-                _ => Err(format!("each of the resources has a name, and a weight of 1 to {WEIGHT_MAX}: {resource}")),
+                _ => Err(format!("each resource must have a name and a weight of 1 to {WEIGHT_MAX}: {resource}")),
             }
         });
         Ok(Strategy { curve, resources: resources.collect::<Result<_, String>>()? })
     }
 
-    /// 0 to 100.
+    /// A node's score, from 0 to 100.
     pub fn score(&self, snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex) -> i64 {
         let (mut sum, mut weights) = (0, 0);
         for (name, weight) in &self.resources {
             let Some((taken, all)) = share(snapshot, pod, node, name).filter(|(_, all)| *all > 0) else { continue };
             let score = self.curve.at(taken, all);
-            // As in Kubernetes, a resource that a curve gives nothing for does not count against the others.
+            // As in Kubernetes, a resource that scores 0 on a custom curve is left out of the mean.
             if score > 0 || !matches!(self.curve, Curve::Points(_)) {
                 sum += score * weight;
                 weights += weight;
@@ -89,7 +89,7 @@ impl Strategy {
     }
 }
 
-/// How much of a resource is taken with the pod on that node, and how much there is. None of what the pod does not ask for.
+/// A resource's usage with the pod on that node, and its capacity. `None` for a resource that the pod does not request.
 fn share(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, resource: &str) -> Option<(i64, i64)> {
     let (room, asks) = (&snapshot.room[node as usize], &pod.requests);
     match resource {
@@ -109,14 +109,14 @@ impl Curve {
         match self {
             Curve::LeastAllocated if taken >= all => 0,
             Curve::LeastAllocated => (all - taken) * 100 / all,
-            // Pods that request nothing count for something, so more may be taken than there is.
+            // Pods without requests count with default values, so usage may exceed capacity.
             Curve::MostAllocated => taken.min(all) * 100 / all,
             Curve::Points(points) => between(points, taken.min(all) * 100 / all),
         }
     }
 }
 
-/// The score at a share in percent. Before the first point and after the last one it stays as it is there.
+/// The score at a utilization in percent. It is constant before the first point and after the last.
 fn between(points: &[(i64, i64)], percent: i64) -> i64 {
     let next = points.partition_point(|(share, _)| *share < percent);
     match (next.checked_sub(1).and_then(|before| points.get(before)), points.get(next)) {
@@ -136,7 +136,7 @@ fn points(shape: &Value) -> Result<Vec<(i64, i64)>, String> {
     let points: Option<Vec<(i64, i64)>> = listed.iter().map(point).collect();
     let points = points.filter(|points| !points.is_empty() && points.is_sorted_by(|(one, _), (next, _)| one < next));
     points.ok_or_else(|| {
-        let what = "requestedToCapacityRatio.shape has points with a utilization that rises from 0 to 100";
+        let what = "requestedToCapacityRatio.shape must have points with a utilization that rises from 0 to 100";
         format!("{what}, and a score of 0 to {POINT_SCORE_MAX}")
     })
 }

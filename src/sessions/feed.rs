@@ -1,14 +1,15 @@
-//! The feed: what every node's network must know (services, endpoints, policies), from any server.
+//! The feed: streams the objects that every node's networking needs (Services, endpoints, policies) from any server.
 //!
 //! ```text
 //!   store ── watches ──▶ Hub ── stream of frames ──▶ FeedClient ──▶ the agent's `services`
 //!   (a server's own        ▲                                          │
 //!    replica)              └───────── "applied up to revision R" ◀────┘
 //! ```
-//! Unlike assignments it needs no leader: old news of services does no harm, as long as an agent never goes back to older news than it has. A
-//! server that is behind an agent therefore tells it nothing. The servers count which node has applied what, so that the leader can say when no
-//! node sends anything to a pod any more (`server::feed`).
-//! Kubernetes' objects travel as JSON, cut down to what nodes use. Assembled by `cluster`.
+//! Unlike assignments, the feed needs no leader: stale Services do no harm, as long as an agent never goes back to an
+//! older revision. So a server that is behind an agent sends it nothing. Servers track which revision each node has
+//! applied, so that the leader can determine when no node sends traffic to a pod any more (`server::feed`).
+//!
+//! Objects are sent as JSON, reduced to the fields that nodes use.
 
 use phalanx_transport::Remote;
 use serde::{Deserialize, Serialize};
@@ -17,38 +18,38 @@ pub use super::agent::feed as client;
 pub use super::server::feed as server;
 use phalanx_network::objects::ObjectKey;
 
-/// The transport's path of the stream and of what is asked about it.
+/// The transport path of the stream and of the related requests.
 pub const FEED_PATH: &str = "feed";
-/// Largest frame, in bytes: Kubernetes' objects have at most 3 MiB as a request.
+/// The maximum frame size in bytes. A Kubernetes object is at most 3 MiB in a request.
 pub(super) const FRAME_BYTES_MAX: usize = 4 << 20;
 
-/// What the agent begins with.
+/// The header with which an agent opens the stream.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Hello {
-    /// The revision that it knows. A server that has not come so far has nothing to say to it.
+    /// The revision that the agent already has. A server that is behind it does not serve the stream.
     pub revision: u64,
 }
 
-/// One frame to the agent. What it sends back are revisions, eight bytes each, the highest first byte first.
+/// One frame to the agent. The agent sends back the revisions that it has applied, as big-endian `u64`s.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Frame<O> {
-    /// What follows, up to the next [`Frame::Upto`], is everything there is.
+    /// The frames up to the next [`Frame::Upto`] are the complete state.
     Snapshot,
     Applied {
         kind: String,
         object: O,
     },
     Removed(ObjectKey),
-    /// Everything up to this revision has been told. The agent applies it in one go.
+    /// Everything up to this revision has been sent. The agent applies it atomically.
     Upto {
         revision: u64,
-        /// The server hears from a leader. One that does not may be missing the news.
+        /// The server has a leader. Without one, its data may be stale.
         led: bool,
     },
 }
 
-/// Asks a server which of its followers go by a revision; it answers when all do, or when the time is over.
+/// Asks a server which of its subscribers have applied a revision. It answers when all have, or on timeout.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct AppliedBy {
     pub revision: u64,
@@ -60,8 +61,8 @@ impl Remote for AppliedBy {
     type Reply = Vec<String>;
 }
 
-/// Asks the leader whether all nodes have taken a pod, by its uid, out of their tables; it answers when they have, or when
-/// the time is over.
+/// Asks the leader whether all nodes have removed a pod, given by UID, from their routing tables. It answers when they
+/// have, or on timeout.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Withdrawn {
     pub uid: String,

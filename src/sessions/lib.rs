@@ -1,17 +1,18 @@
-//! How the leader and the nodes hold together: their sessions, the feed of services, failover. All of it goes by the nodes' leases (`leases`), which
-//! are found here, too.
+//! The protocols between agents and servers: sessions with the leader, and the feed of Services. Both follow the node
+//! leases of [`phalanx_failover`].
 //!
 //! ```text
-//!               on servers: server/                    on every node, servers' too: agent/
-//! session       session, assignments (on the leader)   session
-//! feed          feed, hub (on each server)             feed
+//!             on servers: server/                    on every node, including servers: agent/
+//! session     session, assignments (on the leader)   session
+//! feed        feed, hub (on each server)             feed
 //! ```
-//! What both sides say to each other lies beside the two folders: `session`, `feed`. Servers alone also have `server::node`, the actor that writes
-//! down what a node's lease says, and `server::restriction`: what a node may write.
+//! The messages are defined in [`session`] and [`feed`]. Servers also have [`server::node`], the actor that records a
+//! node's lease state on its Node object, and [`server::restriction`], which limits what a node may write.
 //!
-//! What was decided in one term is never written in a later one: the store refuses what a deposed leader still writes (`ReplicatedStore::in_term`).
+//! A decision from one term is never written in a later one: the store rejects the writes of a deposed leader
+//! (`ReplicatedStore::in_term`).
 //!
-//! Must never decide placement (that is `scheduler`) or touch containers (that is `node`). Assembled by `cluster`.
+//! This crate never schedules pods or touches containers. `phalanx-cluster` assembles it.
 #![forbid(unsafe_code)]
 
 pub mod agent;

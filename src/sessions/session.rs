@@ -1,14 +1,14 @@
-//! Sessions between agents and the leader: what the agent tells and asks, and the stream of its assignments.
+//! Sessions between agents and the leader: the agent's requests, and the stream of its assignments.
 //!
 //! ```text
 //!   agent                                   leader
 //!   RemoteControlPlane ── SessionCall ────▶ SessionServer ──▶ registry
 //!                      ◀── stream of frames ── Assignments ◀── the leader's copy of all pods
 //! ```
-//! Kubernetes' objects travel as JSON, so that neighbouring versions understand each other.
+//! Objects are sent as JSON, so that adjacent versions interoperate.
 //!
-//! Only the leader serves sessions, and each begins with everything. An agent follows its lease: it asks the server that grants it, through another server if need be. So a server
-//! that lags behind can never tell an agent to stop what it should run. Assembled by `cluster`.
+//! Only the leader serves sessions, and each starts with a snapshot. An agent uses the server that grants its lease,
+//! through another server if necessary. So a lagging server can never make an agent stop a pod that it should run.
 
 use k8s_openapi::api::core::v1::{Node, NodeStatus, Pod};
 use phalanx_transport::Remote;
@@ -26,7 +26,7 @@ pub const SESSION_PATH: &str = "session";
 pub const ASSIGNMENTS_PATH: &str = "session/assignments";
 /// The transport's path of [`Relayed`], and of a relayed stream of assignments.
 pub const RELAY_PATH: &str = "session/relay";
-/// Largest frame of the stream, in bytes: Kubernetes' objects have at most 3 MiB as a request.
+/// The maximum frame size in bytes. A Kubernetes object is at most 3 MiB in a request.
 pub const ASSIGNMENT_FRAME_BYTES_MAX: usize = 4 << 20;
 
 /// A [`Request`] as JSON.
@@ -41,10 +41,10 @@ impl Remote for SessionCall {
     type Reply = ByteBuf;
 }
 
-/// A [`SessionCall`] on its way through a server that does not lead.
+/// A [`SessionCall`] that is relayed by a server that does not lead.
 #[derive(Serialize, Deserialize)]
 pub struct Relayed {
-    /// The agent, once a server has vouched for it.
+    /// The agent, once a server has authenticated it.
     pub(super) node: Option<String>,
     pub(super) body: ByteBuf,
 }
@@ -54,12 +54,12 @@ impl Remote for Relayed {
     type Reply = ByteBuf;
 }
 
-/// The header of a stream of assignments on its way through such a server.
+/// The header of a relayed stream of assignments.
 #[derive(Serialize, Deserialize)]
 pub(super) struct RelayedStream {
-    /// The agent, once a server has vouched for it.
+    /// The agent, once a server has authenticated it.
     pub node: Option<String>,
-    /// The newest term that the agent knows. The server in between may still follow a deposed leader.
+    /// The newest term that the agent knows. The relaying server may still follow a deposed leader.
     pub term: u64,
 }
 
@@ -70,7 +70,7 @@ impl RelayedStream {
     }
 }
 
-/// What an agent says. It speaks for the node whose certificate it holds, and only for that.
+/// An agent's request. An agent acts only for the node whose certificate it holds.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Request {
@@ -78,7 +78,7 @@ pub(super) enum Request {
     Register { node: Box<Node> },
     /// Answered with a list of [`ReportOutcome`](phalanx_agent_api::ReportOutcome).
     Report { reports: Vec<PodReport> },
-    /// Answered with the uids of the pods that may run on.
+    /// Answered with the UIDs of the pods that may keep running.
     RenewLeases { pods: Vec<PodId> },
     /// Answered with a map.
     NodeLabels,
@@ -92,18 +92,19 @@ pub(super) enum Request {
     ConfigMap { namespace: String, name: String },
     /// Answered with the object, or `null`.
     Secret { namespace: String, name: String },
-    /// Kinds, namespaces and names; answered with a list of resource versions, `null` for what is not there. Who asks for `tokens`, too, finds one
-    /// more at its end: what those of service accounts begin with now. Earlier versions leave it out.
+    /// Kinds, namespaces and names. Answered with a list of resource versions, with `null` for missing objects. With
+    /// `tokens`, the list has one more entry: the current prefix of service account tokens. Earlier versions omit it.
     SourceVersions {
         of: Vec<(SourceKind, String, String)>,
         #[serde(default)]
         tokens: bool,
     },
-    /// Answered with an [`IssuedToken`](phalanx_agent_api::IssuedToken), or `null` when the pod is none of this node's.
+    /// Answered with an [`IssuedToken`](phalanx_agent_api::IssuedToken), or `null` if the pod is not assigned to this
+    /// node.
     #[serde(rename_all = "camelCase")]
     ServiceAccountToken { namespace: String, pod: String, uid: String, audience: Option<String>, seconds: Option<i64> },
-    /// Answered with the PersistentVolume that the claim is bound to, or `null`. Who says `made` has the directory of the volume on its disk, which the
-    /// volume tells from then on. Earlier versions pay no heed to that.
+    /// Answered with the PersistentVolume that the claim is bound to, or `null`. `made` reports that the node has the
+    /// volume's directory, which is then recorded on the volume. Earlier versions ignore `made`.
     ClaimedVolume {
         namespace: String,
         claim: String,
@@ -116,9 +117,9 @@ pub(super) enum Request {
     DoomedVolumes,
     /// Answered with `null`.
     VolumeRemoved { name: String },
-    /// Answered with the PersistentVolumes that were made for claims on the node's disk.
+    /// Answered with the PersistentVolumes that were provisioned on the node's disk.
     MadeVolumes,
-    /// Answered with the claims whose devices are kept for the pod, each with what it is called there.
+    /// Answered with the claims that are reserved for the pod, each with its name in the pod.
     DeviceClaims { namespace: String, pod: String, uid: String },
     /// Answered with `null`.
     StorageDrivers { drivers: Vec<StorageDriver> },
@@ -128,7 +129,7 @@ pub(super) enum Request {
     VolumeExpanded { of: VolumeOf },
 }
 
-/// An event on its way; see [`phalanx_agent_api::EventRecord`].
+/// The wire form of [`phalanx_agent_api::EventRecord`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct AgentEvent {
@@ -147,7 +148,8 @@ pub(super) struct AgentEvent {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Frame<P> {
-    /// First in every stream: so many [`Frame::Applied`] follow, and together they are all there is.
+    /// The first frame of every stream. This many [`Frame::Applied`] frames follow, and together they are the complete
+    /// state.
     Snapshot {
         pods: usize,
     },

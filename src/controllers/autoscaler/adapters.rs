@@ -1,7 +1,8 @@
-//! Metrics that nodes do not measure: of pods and other objects (`custom.metrics.k8s.io`), and of what is outside of the cluster
-//! (`external.metrics.k8s.io`). API servers of others have them, such as KEDA's or Prometheus' adapter.
+//! Custom metrics (`custom.metrics.k8s.io`) and external metrics (`external.metrics.k8s.io`). Extension API servers
+//! such as KEDA or the Prometheus adapter serve them.
 //!
-//! Pure: what to ask them for, and how many pods their answer asks for. Follows Kubernetes' metrics client and replica calculator.
+//! Pure: builds the requests, and computes replica counts from the responses. Follows Kubernetes' metrics client and
+//! replica calculator.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,19 +21,19 @@ use serde_json::Value;
 use super::metrics::{Known, Proposal, Tolerance, Unknown, counts, quantity, times};
 use crate::pods::{is_ready, requests::milli};
 
-/// What an API server of others says, or why it says nothing. `None`: there is no such server.
+/// The response of an extension API server, or its error. `None` if no such server is registered.
 pub type Answer = Result<Option<Value>, String>;
 
-/// Asks the API servers that others have registered, within a bounded time.
+/// Queries the registered extension API servers, with a timeout.
 pub type Adapters = Arc<dyn Fn(Question) -> BoxFuture<'static, Answer> + Send + Sync>;
 
-/// What to read where.
+/// A request to a metrics API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Question {
     pub group: &'static str,
-    /// The first of them that is served is asked.
+    /// The first of these versions that is served is used.
     pub versions: &'static [&'static str],
-    /// Below the version, with its query.
+    /// The path below the version, with its query.
     pub path: String,
 }
 
@@ -42,11 +43,11 @@ impl Question {
     }
 }
 
-/// What to ask for a metric; `None` for one that nodes measure. `selector`: which pods the target has. `resource_of`: `plural.group` of what an
-/// object says of its kind.
+/// The request for a metric; `None` for a metric that nodes measure. `selector` selects the target's pods.
+/// `resource_of` returns the `plural.group` of a referenced object's kind.
 ///
 /// # Errors
-/// When the object is of no kind that there is.
+/// If the referenced object's kind does not exist.
 pub fn question(
     metric: &MetricSpec,
     (namespace, selector): (&str, &str),
@@ -69,7 +70,7 @@ pub fn question(
     let query = [("metricLabelSelector", labels)];
     let is_core = !object.api_version.as_deref().unwrap_or_default().contains('/');
     if object.kind == "Namespace" && is_core {
-        // Its own one, whatever the reference says.
+        // Always the autoscaler's own namespace, whatever the reference names.
         return Some(Ok(Question::custom(path(&[namespace, "metrics", name], &query))));
     }
     Some(match resource_of(object) {
@@ -78,7 +79,7 @@ pub fn question(
     })
 }
 
-/// Below a namespace, the first of these parts. `*` stands for all objects.
+/// A path below the namespace `parts[0]`. `*` stands for all objects.
 fn path(parts: &[&str], query: &[(&str, &str)]) -> String {
     let part = |part: &&str| if *part == "*" { "*".to_owned() } else { percent::encode(part) };
     let parts: Vec<String> = parts.iter().map(part).collect();
@@ -88,16 +89,17 @@ fn path(parts: &[&str], query: &[(&str, &str)]) -> String {
     format!("namespaces/{}{mark}{}", parts.join("/"), query.join("&"))
 }
 
-/// Which of the metric's series are meant; empty for all.
+/// The selector of the metric's series; empty for all.
 fn selected(metric: &MetricIdentifier) -> String {
     let selector = metric.selector.as_ref().and_then(|selector| serde_json::to_value(selector).ok());
     selector.map(|selector| selector_text(&selector)).unwrap_or_default()
 }
 
-/// How many pods a metric asks for, after the answer to its [`question`]. `state`: as many as the target has now, and how far it may be off.
+/// The replica count that a metric proposes, given the response to its [`question`]. `state` holds the target's current
+/// replica count and the tolerance.
 ///
 /// # Errors
-/// When nobody knows it.
+/// If the metric is not available.
 pub fn propose(
     metric: &MetricSpec,
     answer: Answer,
@@ -183,8 +185,8 @@ fn of_others(
         let message = format!("unable to get external metric {name}: {why}");
         Unknown { reason: "FailedGetExternalMetric", message }
     };
-    let nobody = format!("the server could not find the requested resource (get {name}.external.metrics.k8s.io)");
-    let amounts = read(answer, "external", nobody).map_err(fail)?;
+    let unserved = format!("the server could not find the requested resource (get {name}.external.metrics.k8s.io)");
+    let amounts = read(answer, "external", unserved).map_err(fail)?;
     let amount = amounts.iter().fold(0i64, |sum, (_, amount)| sum.saturating_add(*amount));
     let (replicas, current) = asked_for(&of.target, amount, pods, state).map_err(fail)?;
     let external = Some(ExternalMetricStatus { current, metric: of.metric.clone() });
@@ -198,9 +200,10 @@ fn custom(answer: Answer) -> Result<Vec<(String, i64)>, String> {
     read(answer, "custom", "no custom metrics API (custom.metrics.k8s.io) registered".to_owned())
 }
 
-/// Of which object, and how much, in thousandths. `of`: which API it is; `nobody`: what to say when it is not served.
-fn read(answer: Answer, of: &str, nobody: String) -> Result<Vec<(String, i64)>, String> {
-    let answer = answer.and_then(|answer| answer.ok_or(nobody));
+/// The object names and values (in thousandths) of a response. `of` names the API; `unserved` is the error if it is not
+/// served.
+fn read(answer: Answer, of: &str, unserved: String) -> Result<Vec<(String, i64)>, String> {
+    let answer = answer.and_then(|answer| answer.ok_or(unserved));
     let answer = answer.map_err(|why| format!("unable to fetch metrics from {of} metrics API: {why}"))?;
     let amount = |item: &Value| {
         let amount = Quantity::from_value(&item["value"]).ok()?.milli();
@@ -210,7 +213,7 @@ fn read(answer: Answer, of: &str, nobody: String) -> Result<Vec<(String, i64)>, 
     if amounts.is_empty() { Err(format!("no metrics returned from {of} metrics API")) } else { Ok(amounts) }
 }
 
-/// How many pods one amount asks for, and how the status tells it.
+/// The replica count that one value proposes, and its representation in the status.
 fn asked_for(
     target: &MetricTarget,
     amount: i64,
@@ -225,7 +228,7 @@ fn asked_for(
     if is_whole {
         let current = MetricValueStatus { value: Some(quantity(amount)), ..MetricValueStatus::default() };
         let replicas = match replicas {
-            // Nobody shares it yet.
+            // There are no pods to average over yet.
             0 => times(ratio, 1),
             _ if tolerance.covers(ratio) => replicas,
             _ if pods.is_empty() => {

@@ -1,10 +1,10 @@
-//! What an autoscaler does with the numbers of pods that its metrics ask for.
+//! Turns the replica counts that an autoscaler's metrics propose into one decision.
 //!
 //! ```text
-//!   greatest of them ──▶ no change that the last minutes speak against ──▶ no faster than its policies ──▶ between least and most
+//!   highest proposal ──▶ stabilization window ──▶ scaling policies ──▶ minReplicas and maxReplicas
 //! ```
 //!
-//! Pure. Follows Kubernetes' horizontal controller. An autoscaler without `behavior` has the one that Kubernetes gives as default.
+//! Pure. Follows Kubernetes' horizontal controller. An autoscaler without `behavior` gets Kubernetes' default.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::autoscaling::v2::{
@@ -16,22 +16,22 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use super::metrics::{Proposal, Tolerance, Unknown};
 use crate::pods::requests::milli;
 
-/// For how long pods are kept that were wanted a moment ago, where the autoscaler does not say.
+/// The default stabilization window for scaling down.
 const KEPT_SECONDS: i32 = 300;
 const TOLERANCE: f64 = 0.1;
-/// Longest time that anything is remembered for, as validation has it: an hour of recommendations, half of it for changes.
+/// How long history is kept. Validation allows a stabilization window of an hour, and a policy period of half that.
 const MEMORY: SignedDuration = SignedDuration::from_hours(1);
 
-/// What an autoscaler has wanted and done.
+/// An autoscaler's recent recommendations and scaling events.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     recommended: Vec<(Timestamp, i32)>,
-    /// By how many pods it changed its target.
+    /// The changes of the target's replica count.
     changed: Vec<(Timestamp, i32)>,
 }
 
 impl History {
-    /// The target was given so many pods more, or less.
+    /// Records a change of the target's replica count.
     pub fn note(&mut self, now: Timestamp, change: i32) {
         self.changed.push((now, change));
     }
@@ -46,7 +46,7 @@ impl History {
         within(&self.recommended, seconds, now)
     }
 
-    /// How many there were so long ago.
+    /// The replica count `seconds` ago.
     fn before(&self, replicas: i32, seconds: i32, now: Timestamp) -> i32 {
         replicas.saturating_sub(within(&self.changed, seconds, now).sum())
     }
@@ -57,7 +57,7 @@ fn within(list: &[(Timestamp, i32)], seconds: i32, now: Timestamp) -> impl Itera
     list.iter().filter(move |(at, _)| now.duration_since(*at) < window).map(|(_, number)| *number)
 }
 
-/// What holds, and why: `ScalingActive`, `ScalingLimited` and `AbleToScale`.
+/// The value of a condition: `ScalingActive`, `ScalingLimited` or `AbleToScale`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     pub type_: &'static str,
@@ -75,12 +75,12 @@ impl Finding {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decision {
     pub replicas: i32,
-    /// Why that many, for people.
+    /// The reason for the count, for users.
     pub reason: String,
     pub findings: Vec<Finding>,
 }
 
-/// How far use may be off its target.
+/// How far usage may deviate from its target before the autoscaler acts.
 pub fn tolerance(spec: &HorizontalPodAutoscalerSpec) -> Tolerance {
     let of = |rules: Option<&HPAScalingRules>| {
         let given = rules.and_then(|rules| rules.tolerance.as_ref());
@@ -93,7 +93,7 @@ pub fn tolerance(spec: &HorizontalPodAutoscalerSpec) -> Tolerance {
     }
 }
 
-/// How many pods the target is to have, of which it has `replicas`.
+/// Decides the replica count of a target that has `replicas` now.
 pub fn decide(
     spec: &HorizontalPodAutoscalerSpec,
     replicas: i32,
@@ -121,7 +121,7 @@ pub fn decide(
     let unknown = proposals.iter().find_map(|proposal| proposal.as_ref().err());
     let greatest = proposals.iter().flatten().max_by_key(|proposal| proposal.replicas);
     let Some(greatest) = greatest.filter(|greatest| unknown.is_none() || greatest.replicas >= replicas) else {
-        // What is not known may be what needs the pods.
+        // The missing metric may be the one that needs the pods.
         let (reason, why) = unknown.map_or(("NoMetrics", ""), |unknown| (unknown.reason, unknown.message.as_str()));
         let message = format!("the HPA was unable to compute the replica count: {why}");
         let off = Finding::new("ScalingActive", false, reason, message);
@@ -129,7 +129,7 @@ pub fn decide(
     };
     let message = format!("the HPA was able to successfully calculate a replica count from {}", greatest.metric);
     let active = Finding::new("ScalingActive", true, "ValidMetricFound", message);
-    let calm = calmed(spec, replicas, greatest.replicas, history, now);
+    let calm = stabilized(spec, replicas, greatest.replicas, history, now);
     let able = match calm.cmp(&greatest.replicas) {
         std::cmp::Ordering::Equal => able("ReadyForNewScale", "recommended size matches current size"),
         std::cmp::Ordering::Greater => able(
@@ -152,8 +152,8 @@ pub fn decide(
 
 const GOT_SCALE: &str = "the HPA controller was able to get the target's current scale";
 
-/// Remembers what is wanted, and gives what all of the last time agrees on.
-fn calmed(
+/// Records a recommendation, and returns it stabilized over the window.
+fn stabilized(
     spec: &HorizontalPodAutoscalerSpec,
     replicas: i32,
     wanted: i32,
@@ -161,7 +161,7 @@ fn calmed(
     now: Timestamp,
 ) -> i32 {
     if history.recommended.is_empty() {
-        // A new leader does not know what the old one knew: the pods that there are were wanted.
+        // A new leader has no history, so it treats the current count as a recommendation.
         history.recommended.push((now, replicas));
     }
     let behavior = spec.behavior.as_ref();
@@ -176,7 +176,7 @@ fn calmed(
     replicas.max(lowest).min(highest)
 }
 
-/// As many of `wanted` as the policies and the limits allow, and what held it back.
+/// `wanted` within the policies and limits, and what limited it.
 fn limited(
     spec: &HorizontalPodAutoscalerSpec,
     replicas: i32,
@@ -224,7 +224,8 @@ fn limited(
     (wanted, finding(false, "DesiredWithinRange", "the desired count is within the acceptable range"))
 }
 
-/// How many pods there may be now, at most on the way up, and at least on the way down. Never on the other side of `replicas`.
+/// The limit that the policies set now: an upper one when scaling up, a lower one when scaling down. Never on the other
+/// side of `replicas`.
 fn bound(
     rules: Option<&HPAScalingRules>,
     defaults: &[(&str, i32)],
@@ -256,13 +257,13 @@ fn bound(
         };
         i32::try_from(limit.clamp(0, i64::from(i32::MAX))).unwrap_or(i32::MAX)
     });
-    // `Max` is the greatest change.
+    // `Max` selects the greatest change.
     let limit = if is_up == (select == "Max") { limits.max() } else { limits.min() };
     let limit = limit.unwrap_or(replicas);
     if is_up { limit.max(replicas) } else { limit.min(replicas) }
 }
 
-/// The status after a decision. `has_scaled`: the target has just been told.
+/// The status after a decision. `has_scaled` is whether the target was just scaled.
 pub fn status(
     autoscaler: &HorizontalPodAutoscaler,
     (replicas, decision, has_scaled): (i32, &Decision, bool),
@@ -270,7 +271,7 @@ pub fn status(
     now: Timestamp,
 ) -> HorizontalPodAutoscalerStatus {
     let old = autoscaler.status.clone().unwrap_or_default();
-    // Clients look for each in the place of its metric, so one that is not known has an empty one, as in Kubernetes.
+    // Clients match statuses to metrics by position, so a missing metric gets an empty entry, as in Kubernetes.
     let told = proposals.iter().map(|proposal| proposal.as_ref().map(|known| known.status.clone()).unwrap_or_default());
     let metrics: Vec<_> = told.collect();
     HorizontalPodAutoscalerStatus {
@@ -283,7 +284,7 @@ pub fn status(
     }
 }
 
-/// Those of before with what is found now.
+/// The previous conditions, updated with the new findings.
 pub fn conditions(
     mut conditions: Vec<HorizontalPodAutoscalerCondition>,
     findings: &[Finding],

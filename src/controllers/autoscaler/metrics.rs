@@ -1,7 +1,8 @@
-//! How many pods one metric of an autoscaler asks for that nodes measure. Those of others are in [`adapters`](super::adapters).
+//! The replica count that a resource metric (CPU or memory) proposes. Other metrics are in
+//! [`adapters`](super::adapters).
 //!
-//! Pure. Follows Kubernetes' replica calculator: pods that are not ready, or of which nothing is known, never make it scale further than the others
-//! justify.
+//! Pure. Follows Kubernetes' replica calculator: pods that are unready or have no metrics never cause more scaling than
+//! the other pods justify.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,12 +17,12 @@ use phalanx_agent_api::usage::{ContainerUsage, NodeUsage};
 
 use crate::pods::{self, pod_level, requests::milli};
 
-/// A pod that started less long ago counts only while it is ready: its start costs more than its work.
+/// Within this time of its start, a pod counts only while it is ready, because startup usage is not representative.
 const STARTING: SignedDuration = SignedDuration::from_mins(5);
-/// A pod that is not ready, and has not been since so shortly after its start, never was.
+/// A pod that has been unready since within this time of its start has never been ready.
 const NEVER_READY: SignedDuration = SignedDuration::from_secs(30);
 
-/// How far use may be off its target before anything happens, as a share of the target.
+/// How far usage may deviate from its target before the autoscaler acts, as a fraction of the target.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Tolerance {
     pub up: f64,
@@ -34,13 +35,13 @@ impl Tolerance {
     }
 }
 
-/// What the pods use, by uid.
+/// The usage of pods, by UID.
 #[derive(Clone, Debug, Default)]
 pub struct Usages(HashMap<String, Measured>);
 
 #[derive(Clone, Debug)]
 struct Measured {
-    /// When the measurement began: what a pod used before it was ready is not its work.
+    /// The start of the measurement window. Usage from before the pod was ready does not count.
     since: Timestamp,
     containers: Vec<ContainerUsage>,
 }
@@ -60,37 +61,37 @@ impl Usages {
     }
 }
 
-/// What one metric says.
+/// The result of one metric.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Proposal {
     pub replicas: i32,
-    /// In words.
+    /// A description of the metric.
     pub metric: String,
     pub status: MetricStatus,
 }
 
-/// Why a metric says nothing.
+/// Why a metric is unavailable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unknown {
     pub reason: &'static str,
     pub message: String,
 }
 
-/// What is measured of each pod.
+/// The resource and the containers that a metric measures.
 struct Meant<'a> {
     resource: &'a str,
-    /// All of them without it.
+    /// `None` for all containers.
     container: Option<&'a str>,
     target: &'a MetricTarget,
 }
 
-/// One pod: what it uses, and what it asked for, in thousandths.
+/// One pod's usage and request, in thousandths.
 pub(super) type Share = (i64, i64);
 
-/// `replicas`: as many as the target has now.
+/// The replica count that a resource metric proposes for a target that has `replicas` now.
 ///
 /// # Errors
-/// When nothing is known of any pod, a request is missing that the use would be compared with, or the metric is none of the nodes'.
+/// If no pod has metrics, a required resource request is missing, or the metric is not a resource metric.
 pub fn propose(
     metric: &MetricSpec,
     all: &[Arc<Pod>],
@@ -121,22 +122,22 @@ pub fn propose(
     Ok(Proposal { replicas, metric, status })
 }
 
-/// Whether a pod is one of those that do the work, or are to.
+/// Whether a pod is one of those that serve the load, or will.
 pub(super) fn counts(pod: &Pod) -> bool {
     !pods::is_terminating(pod) && !pods::is_finished(pod)
 }
 
-/// What is known of the pods of a target.
+/// The metrics of a target's pods.
 #[derive(Default)]
 pub(super) struct Known {
     pub used: Vec<Share>,
-    /// They do not work yet.
+    /// The pods that do not serve yet.
     unready: Vec<Share>,
     missing: Vec<Share>,
 }
 
 impl Known {
-    /// `amount`: what it uses, if anybody knows. `is_starting`: that is no work yet.
+    /// Adds a pod. `amount` is its usage, if known; `is_starting` is whether that is startup usage.
     pub fn add(&mut self, pod: &Pod, amount: Option<i64>, request: i64, is_starting: bool) {
         match amount {
             _ if pods::phase(pod) == "Pending" || is_starting => self.unready.push((0, request)),
@@ -145,20 +146,20 @@ impl Known {
         }
     }
 
-    /// How many pods there should be in place of `replicas`.
+    /// The desired replica count, given the current `replicas`.
     ///
     /// # Errors
-    /// When nothing is known of any of them.
+    /// If no pod has metrics.
     pub fn wanted(self, target: &MetricTarget, replicas: i32, tolerance: Tolerance) -> Result<i32, String> {
         let Known { mut used, unready, missing } = self;
         if used.is_empty() {
             return Err("did not receive metrics for targeted pods (pods might be unready)".to_owned());
         }
-        let ratio = ratio(target, &used).ok_or_else(|| "the pods request none of it".to_owned())?;
+        let ratio = ratio(target, &used).ok_or_else(|| "the pods have no request for this resource".to_owned())?;
         if missing.is_empty() && (unready.is_empty() || ratio <= 1.0) {
             return Ok(if tolerance.covers(ratio) { replicas } else { times(ratio, used.len()) });
         }
-        // As if the others did the least that speaks against it.
+        // Assume the most conservative usage for the other pods.
         if ratio < 1.0 {
             used.extend(missing.into_iter().map(|(_, request)| (full(target, request), request)));
         } else {
@@ -185,7 +186,7 @@ fn meant(metric: &MetricSpec) -> Result<Meant<'_>, Unknown> {
     Err(Unknown { reason: "InvalidMetricSourceType", message })
 }
 
-/// What the containers that are meant ask for; it is an error when one does not say.
+/// The requests of the selected containers. Fails if one has none.
 fn requested(pod: &Pod, meant: &Meant<'_>) -> Result<i64, String> {
     let spec = pod.spec.as_ref();
     let as_a_whole = |spec| pod_level::requests(spec).get(meant.resource).map(|amount| milli(amount));
@@ -207,7 +208,7 @@ fn requested(pod: &Pod, meant: &Meant<'_>) -> Result<i64, String> {
     Ok(sum)
 }
 
-/// What they use; none where one of them is not measured.
+/// The usage of the selected containers; `None` if one has no metrics.
 fn amount(measured: &Measured, meant: &Meant<'_>) -> Option<i64> {
     let of = measured.containers.iter().filter(|own| meant.container.is_none_or(|name| own.container == name));
     let amounts: Vec<u64> = of
@@ -220,7 +221,7 @@ fn amount(measured: &Measured, meant: &Meant<'_>) -> Option<i64> {
     (!amounts.is_empty()).then(|| i64::try_from(amounts.iter().sum::<u64>()).unwrap_or(i64::MAX))
 }
 
-/// Whether what the pod uses is its work, and not its start.
+/// Whether a pod's usage reflects its load, and not its startup.
 fn works(pod: &Pod, measured: Option<&Measured>, now: Timestamp) -> bool {
     let start = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
     let start = start.or(pod.metadata.creation_timestamp.as_ref()).map(|at| at.0);
@@ -233,7 +234,7 @@ fn works(pod: &Pod, measured: Option<&Measured>, now: Timestamp) -> bool {
     is_ready || changed.duration_since(start) > NEVER_READY
 }
 
-/// What is used for each that should be; none where nothing should.
+/// The ratio of usage to target; `None` if the target is zero.
 fn ratio(target: &MetricTarget, used: &[Share]) -> Option<f64> {
     let sum = |of: fn(&Share) -> i64| used.iter().map(|share| of(share) as f64).sum::<f64>();
     let (amount, request) = (sum(|share| share.0), sum(|share| share.1));
@@ -244,7 +245,7 @@ fn ratio(target: &MetricTarget, used: &[Share]) -> Option<f64> {
     (wanted > 0.0).then(|| amount / wanted)
 }
 
-/// What a pod of which nothing is known counts for when pods are to go: all that it may use.
+/// The usage that is assumed for a pod without metrics when scaling down: all that it may use.
 fn full(target: &MetricTarget, request: i64) -> i64 {
     match &target.average_value {
         Some(average) => milli(average),
@@ -255,13 +256,13 @@ fn full(target: &MetricTarget, request: i64) -> i64 {
     }
 }
 
-/// So many pods for so many, rounded up. A hair above a whole number is that number.
+/// `ratio * pods`, rounded up. A rounding error above a whole number is ignored.
 pub(super) fn times(ratio: f64, pods: usize) -> i32 {
-    // Casts between numbers end at the greatest one.
+    // The cast saturates.
     (ratio * pods as f64 - 1e-9).ceil().max(0.0) as i32
 }
 
-/// Of so many thousandths.
+/// A quantity from thousandths.
 pub(super) fn quantity(milli: i64) -> Quantity {
     Quantity(if milli % 1_000 == 0 { (milli / 1_000).to_string() } else { format!("{milli}m") })
 }

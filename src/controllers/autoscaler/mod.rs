@@ -1,13 +1,13 @@
-//! HorizontalPodAutoscalers: as many pods of a workload as their load asks for.
+//! The HorizontalPodAutoscaler controller: scales a workload with its load.
 //!
 //! ```text
-//!   what the nodes of its pods measure ----metrics---> a number of pods for each metric --core--> one number --> `scale` of the target
-//!   what API servers of others say -------adapters--┘
+//!   usage from the pods' nodes ----metrics---> a replica count per metric --core--> one count --> the target's `scale`
+//!   extension API servers --------adapters--┘
 //! ```
 //!
-//! The nodes are asked directly for CPU and memory, every few seconds; nothing else has to run for it. What was recommended in the last minutes is
-//! known to the leader alone. A new one begins with the pods that there are, so it may take pods away later than the old one would have, and never
-//! earlier.
+//! The controller polls the nodes directly for CPU and memory every few seconds, so it needs no metrics server. Only
+//! the leader keeps the history of recommendations. A new leader starts from the current replica count, so it may scale
+//! down later than the old one would have, but never earlier.
 
 pub mod adapters;
 pub mod core;
@@ -17,7 +17,7 @@ mod reconciler;
 pub use adapters::{Adapters, Answer, Question};
 pub use reconciler::{Autoscalers, Meter};
 
-/// By what name its writes are known: the managed fields of a workload tell who has set the number of its pods.
+/// The controller's field manager. A workload's managed fields thus show who set its replica count.
 pub const COMPONENT: &str = "horizontal-pod-autoscaler";
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Carries out what [`core`](super::core) decides for one HorizontalPodAutoscaler. Must never decide anything itself.
+//! Carries out what [`core`](super::core) decides for one HorizontalPodAutoscaler.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -28,14 +28,14 @@ use phalanx_api::patch::JSON_PATCH;
 use phalanx_api::{Kind, LabelSelector, Object, Patch, parse_patch};
 use phalanx_objects::{EventType, InformerEvent};
 
-/// Between two looks at one autoscaler. Kubernetes takes 15 s, and its figures are up to a minute old.
-const LOOK: Duration = Duration::from_secs(5);
-/// The same where others are asked, who may have to ask far and pay for it: as often as Kubernetes.
-const LOOK_AT_OTHERS: Duration = Duration::from_secs(15);
-/// Why an autoscaler does nothing that is not the only one for its pods.
+/// The interval between two passes over an autoscaler. Kubernetes uses 15 s, with metrics that are up to a minute old.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// The interval for custom and external metrics, whose queries may be slow or billed. The same as in Kubernetes.
+const ADAPTER_INTERVAL: Duration = Duration::from_secs(15);
+/// The reason for an autoscaler that is inactive because another one selects the same pods.
 const AMBIGUOUS: &str = "AmbiguousSelector";
 
-/// Asks a node by name what it and its containers use; `None` when it does not answer.
+/// Queries a node, by name, for its usage and that of its containers; `None` if it does not answer.
 pub type Meter = Arc<dyn Fn(String) -> BoxFuture<'static, Option<NodeUsage>> + Send + Sync>;
 
 /// The controller of HorizontalPodAutoscalers.
@@ -46,18 +46,18 @@ pub struct Autoscalers {
     adapters: Adapters,
     autoscalers: Mutex<Index<HorizontalPodAutoscaler>>,
     histories: Mutex<HashMap<Key, History>>,
-    /// Which pods each of them counts, as of its last look.
+    /// Each autoscaler's pod selector, as of its last pass.
     selectors: Mutex<BTreeMap<Key, LabelSelector>>,
-    /// Whether those that were there when this began have all been asked which pods they count.
+    /// Set once the selectors of all autoscalers that existed at the start have been loaded.
     met: OnceCell<()>,
     synced: Synced,
 }
 
-/// What an autoscaler is about.
+/// The workload that an autoscaler scales.
 struct Target {
     kind: Arc<Kind>,
     replicas: i32,
-    /// Which pods are its own, as a query has it.
+    /// The selector of its pods, as a query string.
     selector: String,
     pods: Vec<Arc<Pod>>,
 }
@@ -69,7 +69,7 @@ impl Autoscalers {
         Autoscalers { writer, watches, meter, adapters, autoscalers, histories, selectors, met, synced }
     }
 
-    /// Its own writes of the status are no reason to look again: they would be the next one's.
+    /// Ignores the controller's own status writes, or each pass would trigger the next.
     fn on_autoscaler(&self, event: &InformerEvent<HorizontalPodAutoscaler>, keys: &mut Vec<Key>) {
         match event {
             InformerEvent::Applied { new, old } => {
@@ -86,15 +86,15 @@ impl Autoscalers {
         }
     }
 
-    /// Learns which pods each of them counts, before any does something: a new leader begins with all at once, and the first would take itself for the
-    /// only one.
-    async fn meet(&self) {
+    /// Loads the selectors of all autoscalers before any acts. A new leader starts them all at once, and the first
+    /// would not see that it overlaps with others.
+    async fn load_selectors(&self) {
         let all: Vec<Arc<HorizontalPodAutoscaler>> = self.autoscalers.lock().all().cloned().collect();
         let scales = join_all(all.iter().map(|autoscaler| self.scale_of(autoscaler))).await;
         let mut selectors = self.selectors.lock();
         for (autoscaler, scale) in all.iter().zip(scales) {
             let (key, Ok((_, _, label))) = (Key::from(key_of(&autoscaler.metadata)), scale) else { continue };
-            // One that has gone meanwhile would be in the way for ever.
+            // The selector of an autoscaler that was deleted meanwhile would block others forever.
             let stays = |now: &Arc<HorizontalPodAutoscaler>| now.metadata.deletion_timestamp.is_none();
             if self.autoscalers.lock().get(&key).is_some_and(stays) {
                 selectors.insert(key, label);
@@ -102,7 +102,7 @@ impl Autoscalers {
         }
     }
 
-    /// The Scale of its target, and which pods that selects.
+    /// The Scale of the autoscaler's target, and its selector.
     async fn scale_of(
         &self,
         autoscaler: &HorizontalPodAutoscaler,
@@ -125,23 +125,23 @@ impl Autoscalers {
         Ok((kind, scale, label))
     }
 
-    /// What it scales, or why that is not to be had.
+    /// The autoscaler's target, or why it is unavailable.
     async fn target(&self, key: &Key, autoscaler: &HorizontalPodAutoscaler) -> Result<Target, Finding> {
         let (kind, scale, label) = self.scale_of(autoscaler).await?;
         let selector = scale["status"]["selector"].as_str().unwrap_or_default();
         let namespace = autoscaler.metadata.namespace.as_deref();
         let (known, unlabelled) = (self.watches.pods.informer(), BTreeMap::new());
-        // With half of its pods it would seem to need few.
+        // With an incomplete list of pods, the count would be too low.
         known.synced().await;
         let pods = known.some(|pod| {
             let labels = pod.metadata.labels.as_ref().unwrap_or(&unlabelled);
             pod.metadata.namespace.as_deref() == namespace && label.matches_map(labels)
         });
-        let rivals = self.rivals(key, label, &pods);
-        if rivals.len() > 1 {
+        let overlapping = self.overlapping(key, label, &pods);
+        if overlapping.len() > 1 {
             let message = format!(
                 "the HPA was unable to compute the replica count: pods by selector {selector} are controlled by multiple HPAs: [{}]",
-                rivals.join(" ")
+                overlapping.join(" ")
             );
             return Err(Finding::new("ScalingActive", false, AMBIGUOUS, message));
         }
@@ -149,8 +149,9 @@ impl Autoscalers {
         Ok(Target { kind, replicas: replicas.unwrap_or(0), selector: selector.to_owned(), pods })
     }
 
-    /// The autoscalers that count some of these pods, of which `label` selects all. Of several each would take back what another has done.
-    fn rivals(&self, key: &Key, label: LabelSelector, pods: &[Arc<Pod>]) -> Vec<Key> {
+    /// The autoscalers that select some of these pods, all of which match `label`. Overlapping autoscalers would undo
+    /// each other's changes.
+    fn overlapping(&self, key: &Key, label: LabelSelector, pods: &[Arc<Pod>]) -> Vec<Key> {
         let (namespace, _) = key.split_once('/').unwrap_or_default();
         let is_near = |other: &Key| other.split_once('/').is_some_and(|(near, _)| near == namespace);
         let unlabelled = BTreeMap::new();
@@ -159,15 +160,15 @@ impl Autoscalers {
         };
         let mut selectors = self.selectors.lock();
         selectors.insert(Arc::clone(key), label);
-        let rivals = selectors.iter().filter(|(other, own)| is_near(other) && counts(own));
-        rivals.map(|(other, _)| Arc::clone(other)).collect()
+        let overlapping = selectors.iter().filter(|(other, own)| is_near(other) && counts(own));
+        overlapping.map(|(other, _)| Arc::clone(other)).collect()
     }
 
     fn kind_of(&self, reference: &CrossVersionObjectReference) -> Option<Arc<Kind>> {
         self.writer.registry().kind_of(&json!({"apiVersion": version_of(reference), "kind": reference.kind}))
     }
 
-    /// What others say of a metric; `None` for one that nodes measure.
+    /// Queries a custom or external metric; `None` for a resource metric.
     async fn ask(&self, namespace: &str, metric: &MetricSpec, selector: &str) -> Option<Answer> {
         let resource_of = |object: &CrossVersionObjectReference| {
             let kind = self.kind_of(object)?;
@@ -204,8 +205,8 @@ impl Autoscalers {
         Finding::new("AbleToScale", true, "SucceededRescale", message)
     }
 
-    /// Says in an event why an autoscaler cannot tell what is needed, once for each reason.
-    fn tell(&self, autoscaler: &HorizontalPodAutoscaler, findings: &[Finding]) {
+    /// Records an event when an autoscaler cannot compute a count, once per reason.
+    fn warn(&self, autoscaler: &HorizontalPodAutoscaler, findings: &[Finding]) {
         let before = autoscaler.status.iter().flat_map(|status| status.conditions.iter().flatten());
         let known: Vec<&str> = before.filter_map(|condition| condition.reason.as_deref()).collect();
         let is_told = |reason: &str| reason.starts_with("FailedGet") || reason == AMBIGUOUS;
@@ -215,8 +216,8 @@ impl Autoscalers {
         }
     }
 
-    /// One look: the status that comes of it.
-    async fn look(&self, key: &Key, autoscaler: &HorizontalPodAutoscaler) -> HorizontalPodAutoscalerStatus {
+    /// Runs one pass, and returns the resulting status.
+    async fn evaluate(&self, key: &Key, autoscaler: &HorizontalPodAutoscaler) -> HorizontalPodAutoscalerStatus {
         let spec = &autoscaler.spec;
         let target = match self.target(key, autoscaler).await {
             Ok(target) => target,
@@ -224,7 +225,7 @@ impl Autoscalers {
                 if finding.reason != AMBIGUOUS {
                     self.selectors.lock().remove(key);
                 }
-                self.tell(autoscaler, std::slice::from_ref(&finding));
+                self.warn(autoscaler, std::slice::from_ref(&finding));
                 let mut status = autoscaler.status.clone().unwrap_or_default();
                 let known = status.conditions.take().unwrap_or_default();
                 status.conditions = Some(core::conditions(known, &[finding], Timestamp::now()));
@@ -247,7 +248,7 @@ impl Autoscalers {
             let mut histories = self.histories.lock();
             core::decide(spec, target.replicas, &proposals, histories.entry(Arc::clone(key)).or_default(), now)
         };
-        self.tell(autoscaler, &decision.findings);
+        self.warn(autoscaler, &decision.findings);
         let mut has_scaled = false;
         if decision.replicas != target.replicas {
             let finding = self.scale(autoscaler, &target, decision.replicas, &decision.reason).await;
@@ -262,7 +263,7 @@ impl Autoscalers {
     }
 }
 
-/// Whether nodes know it.
+/// Whether nodes measure this metric.
 fn is_measured(metric: &MetricSpec) -> bool {
     metric.resource.is_some() || metric.container_resource.is_some()
 }
@@ -271,8 +272,8 @@ fn version_of(reference: &CrossVersionObjectReference) -> &str {
     reference.api_version.as_deref().filter(|version| !version.is_empty()).unwrap_or("v1")
 }
 
-/// Takes a Scale from one number to another. It fits no other number: the nodes take their time to answer, and who has scaled the target
-/// meanwhile, or switched it off, is right.
+/// A patch that changes a Scale only if it still has `from` replicas. Collecting metrics takes time, and a user who
+/// scaled the target meanwhile takes precedence.
 fn rescale(from: i32, to: i32) -> Patch {
     let spec = if from == 0 { json!({}) } else { json!({"replicas": from}) };
     let operations = json!([
@@ -306,15 +307,15 @@ impl Reconciler for Autoscalers {
             self.selectors.lock().remove(&key);
             return Ok(Next::Settled);
         }
-        self.met.get_or_init(|| self.meet()).await;
-        let status = self.look(&key, &autoscaler).await;
+        self.met.get_or_init(|| self.load_selectors()).await;
+        let status = self.evaluate(&key, &autoscaler).await;
         if autoscaler.status.as_ref() != Some(&status) {
             let update = HorizontalPodAutoscaler { status: Some(status), ..(*autoscaler).clone() };
             let written = self.writer.update_status(&update).await?;
             self.autoscalers.lock().wrote(Arc::new(written), Instant::now());
         }
         let is_near = autoscaler.spec.metrics.iter().flatten().all(is_measured);
-        Ok(Next::After(if is_near { LOOK } else { LOOK_AT_OTHERS }))
+        Ok(Next::After(if is_near { INTERVAL } else { ADAPTER_INTERVAL }))
     }
 }
 

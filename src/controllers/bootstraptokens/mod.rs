@@ -1,6 +1,7 @@
-//! Removes bootstrap tokens that have ended, as Kubernetes' token cleaner does: the Secrets of that type in `kube-system`.
+//! Deletes expired bootstrap tokens, as Kubernetes' token cleaner does. They are Secrets in `kube-system`.
 //!
-//! One that has ended is not believed any more, whether it is still there or not (`registry`). Must never touch a token without an end.
+//! Authentication rejects an expired token whether or not its Secret still exists. Must never touch a token without an
+//! expiration.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use super::watches::{Watches, feed};
 use super::writer::{Writer, until};
 use phalanx_objects::{BOOTSTRAP_TOKEN_EXPIRATION, DeleteOptions, InformerEvent, bootstrap_token_end};
 
-/// The controller of these Secrets.
+/// The controller of bootstrap tokens.
 pub struct BootstrapTokens {
     writer: Writer,
     watches: Watches,
@@ -33,7 +34,7 @@ impl BootstrapTokens {
     }
 }
 
-/// When the token of a Secret ends; `None`: never, or the Secret is going already.
+/// When a Secret's token expires; `None` if never, or if the Secret is already being deleted.
 fn end(secret: &Secret) -> Option<Timestamp> {
     if secret.metadata.deletion_timestamp.is_some() {
         return None;
@@ -61,7 +62,7 @@ impl Reconciler for BootstrapTokens {
         if end > now {
             return Ok(Next::After(until(end, now)));
         }
-        // One that was given more time meanwhile stays.
+        // Keep a token that was extended meanwhile.
         let options =
             DeleteOptions { resource_version: secret.metadata.resource_version.clone(), ..DeleteOptions::default() };
         self.writer.delete(&*secret, options).await?;

@@ -1,6 +1,6 @@
-//! ClusterRoles that gather the rules of others (`aggregationRule`), as `admin`, `edit` and `view` do: their own rules follow.
+//! Keeps the rules of aggregated ClusterRoles (`aggregationRule`), such as `admin`, `edit` and `view`, up to date.
 //!
-//! What is gathered is decided in `api::rbac`. Must never touch a role that has rules of its own.
+//! `phalanx_api::rbac` computes the rules. Must never touch a role that is not aggregated.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use super::watches::{Synced, Watches, feed};
 use super::writer::Writer;
 
-/// The controller.
+/// The ClusterRole aggregation controller.
 pub struct ClusterRoles {
     writer: Writer,
     watches: Watches,
@@ -31,7 +31,7 @@ impl ClusterRoles {
         ClusterRoles { writer, watches, roles: Mutex::default(), gathering: Mutex::default(), synced: Synced::of(1) }
     }
 
-    /// Any role may be one that others gather.
+    /// Any role may be aggregated into others.
     fn on_role(&self, event: &InformerEvent<ClusterRole>, keys: &mut Vec<Key>) {
         let mut gathering = self.gathering.lock();
         match event {
@@ -74,7 +74,7 @@ impl Reconciler for ClusterRoles {
     }
 
     async fn reconcile(self: Arc<Self>, key: Key) -> Result<Next, ReconcileError> {
-        // On half a picture it would take rights away.
+        // With an incomplete cache, aggregation would revoke permissions.
         self.synced.wait().await;
         if !self.exists(&key) {
             return Ok(Next::Gone);

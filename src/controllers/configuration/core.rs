@@ -1,7 +1,7 @@
-//! When a workload rolls out anew since a ConfigMap or a Secret that its template names has changed.
+//! Decides when a workload is rolled out again because a ConfigMap or Secret that its template references has changed.
 //!
-//! Pure. What they held is on the workload, as a short name of each, so a change is noticed that happened while nobody looked. Only from one
-//! content to another is a change: pods that wait for what is not there yet are not made twice.
+//! Pure. The workload stores a digest of each, so a change is noticed even if no controller was running. Only a change
+//! from one content to another counts: pods that wait for a missing object are not recreated when it appears.
 
 use std::collections::BTreeMap;
 
@@ -13,23 +13,24 @@ use crate::deployment::template::{annotation, digest};
 use phalanx_agent_api::references::{Referred, references};
 use phalanx_api::{Object, meta};
 
-/// The workload asks for it with `"true"`.
+/// The annotation by which a workload opts in, with the value `"true"`.
 const FOLLOW_CONFIG: &str = "phalanx.dev/follow-config";
-/// On a workload: what its configuration was when it was last looked at. In its template: for which one it was last rolled out.
+/// On a workload: the digests of its configuration at the last pass. In its template: the configuration of the last
+/// rollout.
 pub const CONFIG: &str = "phalanx.dev/config";
 
-/// By kind and name, such as `ConfigMap/web`: a short name of the content.
+/// The digest of each object, by kind and name, such as `ConfigMap/web`.
 pub type Contents = BTreeMap<String, String>;
 
 pub fn follows(workload: &ObjectMeta) -> bool {
     annotation(workload, FOLLOW_CONFIG) == Some("true")
 }
 
-/// What the template's containers are configured by: kind and name.
+/// The ConfigMaps and Secrets that the template's containers use, by kind and name.
 pub fn named(template: &PodTemplateSpec) -> Vec<(&'static str, String)> {
     let mut pod = Pod { spec: template.spec.clone(), ..Pod::default() };
     if let Some(spec) = &mut pod.spec {
-        // No running pod needs them.
+        // Running pods do not need pull secrets.
         spec.image_pull_secrets = None;
     }
     let configures = |(kind, name): (Referred, String)| match kind {
@@ -40,21 +41,22 @@ pub fn named(template: &PodTemplateSpec) -> Vec<(&'static str, String)> {
     references(&pod).into_iter().filter_map(configures).collect()
 }
 
-/// A short name of what a ConfigMap or a Secret holds. That of a Secret tells nothing to who may see workloads alone: it depends on its uid, too.
+/// A digest of a ConfigMap's or Secret's data. A Secret's digest includes its UID, so it reveals nothing to users who
+/// can only read workloads.
 pub fn content(kind: &str, object: &Object) -> String {
     let salt = if kind == "Secret" { meta::uid(object) } else { "" };
     digest(&json!([object["data"], object["binaryData"], salt]))
 }
 
-/// What is to be written on a workload.
+/// The update to write on a workload.
 #[derive(Debug, PartialEq)]
 pub struct Note {
     pub patch: Value,
-    /// Which have changed, so that it rolls out anew.
+    /// The objects that have changed, which cause a rollout.
     pub changed: Vec<String>,
 }
 
-/// `found`: what there is of [`named`]. None when all is as it was.
+/// The update that a workload needs, if any. `found` has the digests of the [`named`] objects that exist.
 pub fn note(workload: &ObjectMeta, template: &PodTemplateSpec, found: &Contents) -> Option<Note> {
     let known = annotation(workload, CONFIG).and_then(|text| serde_json::from_str::<Contents>(text).ok());
     let known = known.unwrap_or_default();

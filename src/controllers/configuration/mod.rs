@@ -1,6 +1,6 @@
-//! Watches ConfigMaps and Secrets for the workloads that ask for a new rollout when theirs change, and writes on these what [`core`] decides.
+//! Rolls out workloads again when their ConfigMaps or Secrets change, if they opt in. [`core`] makes the decision.
 //!
-//! Deployments, StatefulSets and DaemonSets have an actor each for that. Nothing is watched before one of them asks.
+//! Deployments, StatefulSets and DaemonSets each have an actor for this. Nothing is watched until a workload opts in.
 
 pub mod core;
 
@@ -22,12 +22,12 @@ use crate::writer::Writer;
 use phalanx_api::{Object, Patch, Status, meta};
 use phalanx_objects::{ApiObject, EventType, InformerEvent, ObjectEvent, ObjectWatch, WatchOptions};
 
-/// Between two tries to follow what changes.
+/// The delay before a failed watch is restarted.
 const WATCH_AGAIN: Duration = Duration::from_millis(100);
 
 /// A kind whose objects may follow their configuration.
 pub trait Configured: ApiObject {
-    /// The name of the kind's actor here.
+    /// The name of this controller's actor for the kind.
     const ACTOR: &'static str;
 
     fn hub(watches: &Watches) -> &Hub<Self>;
@@ -75,12 +75,12 @@ impl Configured for DaemonSet {
 pub struct ConfigFollowers<K> {
     writer: Writer,
     watches: Watches,
-    /// Those that ask for it.
+    /// The workloads that have opted in.
     workloads: Mutex<Index<K>>,
     is_asked: watch::Sender<bool>,
 }
 
-/// What a workload's containers are configured by: kind and name.
+/// The ConfigMaps and Secrets that a workload's containers use, by kind and name.
 fn named<K: Configured>(workload: &K) -> Vec<(&'static str, String)> {
     workload.template().map(core::named).unwrap_or_default()
 }
@@ -109,7 +109,7 @@ impl<K: Configured> ConfigFollowers<K> {
         keys.push(key);
     }
 
-    /// The workloads that the next change of a kind concerns.
+    /// Waits for the next change of a kind, and returns the affected workloads.
     async fn next(&self, kind: &'static str, changes: &mut Option<ObjectWatch>) -> Vec<Key> {
         if changes.is_none() {
             // The sender is in `self`.
@@ -137,7 +137,7 @@ impl<K: Configured> ConfigFollowers<K> {
         }
     }
 
-    /// Begins with all there are, so nothing is missed between two watches.
+    /// Starts with all existing objects, so nothing is missed between two watches.
     async fn watch(&self, kind: &str) -> Result<ObjectWatch, Status> {
         let registry = self.writer.registry();
         let kind = registry.kinds().by_kind("", "v1", kind).ok_or_else(Status::unknown_resource)?;
@@ -145,7 +145,7 @@ impl<K: Configured> ConfigFollowers<K> {
     }
 
     async fn pause(&self, kind: &str, status: &Status) {
-        tracing::debug!(kind, %status, "the watch for the configuration of workloads begins anew");
+        tracing::debug!(kind, %status, "restarting the watch of workload configuration");
         tokio::time::sleep(WATCH_AGAIN).await;
     }
 
@@ -199,7 +199,7 @@ impl<K: Configured> Reconciler for ConfigFollowers<K> {
         let api = self.writer.registry().api::<K>();
         api.patch(namespace, name, None, &Patch::Merge(note.patch), &self.writer.options()).await?;
         if !note.changed.is_empty() {
-            let message = format!("{} changed: rolling out anew", note.changed.join(", "));
+            let message = format!("{} changed: starting a new rollout", note.changed.join(", "));
             self.writer.note(&*workload, EventType::Normal, "ConfigChanged", &message);
         }
         Ok(Next::Settled)

@@ -1,10 +1,10 @@
-//! What a CronJob needs next: a Job for the time that has come, and the end of those that are too old.
+//! Decides what a CronJob needs next: a Job for the time that is due, and the deletion of old Jobs.
 //!
 //! ```text
 //!   CronJob, its Jobs, the time --plan--> status, delete [..], create     (carried out by the reconciler)
 //! ```
 //!
-//! Pure. Follows Kubernetes' cronjob controller. Of several times that were missed only the last is made up for.
+//! Pure. Follows Kubernetes' cronjob controller. Of several missed times, only the last gets a Job.
 
 use std::sync::Arc;
 
@@ -19,31 +19,32 @@ use phalanx_objects::EventType;
 use crate::job::facts::over;
 use crate::ownership::{controller_reference, revision_of};
 
-/// The annotation of a Job that says which time it was made for.
+/// The annotation with a Job's scheduled time.
 pub const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
-/// More missed times than these are told of, as in Kubernetes.
+/// More missed times than this cause a warning, as in Kubernetes.
 const MISSED_MAX: usize = 100;
-/// So long after its time it is worth telling that a Job did not start. Later looks have other reasons, and would say it again.
+/// A Job that did not start is reported only within this time of its schedule, so that later passes do not repeat the
+/// event.
 const FRESH: SignedDuration = SignedDuration::from_secs(1);
 
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
-    /// To be stored first.
+    /// Must be stored first.
     pub status: CronJobStatus,
     pub notes: Vec<(EventType, &'static str, String)>,
-    /// Jobs that have to go.
+    /// The Jobs to delete.
     pub delete: Vec<Arc<Job>>,
-    /// The Job whose time has come.
+    /// The Job that is due.
     pub create: Option<Job>,
-    /// When it has to be looked at again without any event.
+    /// When to reconcile again without an event.
     pub again_at: Option<Timestamp>,
 }
 
-/// `jobs`: those that it controls. `changed`: since when its schedule is this one, if it had another. What that had missed by this one is nothing to
-/// make up for.
+/// Plans one pass. `jobs` are the CronJob's own. `changed` is when its schedule last changed, if known; earlier times
+/// do not count as missed.
 pub fn plan(cron: &CronJob, jobs: &[Arc<Job>], changed: Option<Timestamp>, now: Timestamp) -> Plan {
     let mut plan = Plan { delete: surplus(&cron.spec, jobs), ..Plan::default() };
-    // One that somebody made by hand (`kubectl create job --from`) neither holds the schedule up nor makes way for it.
+    // A Job that was created manually (`kubectl create job --from`) neither blocks the schedule nor is replaced.
     let running: Vec<&Arc<Job>> = jobs.iter().filter(|job| over(job).is_none() && made_for(job).is_some()).collect();
     plan.status = status(cron, jobs, &running);
     if cron.metadata.deletion_timestamp.is_some() || cron.spec.suspend == Some(true) {
@@ -70,7 +71,7 @@ pub fn plan(cron: &CronJob, jobs: &[Arc<Job>], changed: Option<Timestamp>, now: 
     let last = schedule.last(done, now, &zone);
     plan.again_at = schedule.next(last.unwrap_or(done), &zone);
     let start = cron.spec.starting_deadline_seconds.and_then(|seconds| {
-        // A time that lies just so far back may still be used.
+        // A time exactly at the deadline is still allowed.
         now.checked_sub(SignedDuration::from_secs(seconds.saturating_add(1))).ok()
     });
     let start = start.map_or(done, |start| start.max(done));
@@ -78,7 +79,7 @@ pub fn plan(cron: &CronJob, jobs: &[Arc<Job>], changed: Option<Timestamp>, now: 
     let is_fresh = now.duration_since(time) < FRESH;
     match cron.spec.concurrency_policy.as_deref() {
         Some("Forbid") if !running.is_empty() => {
-            // It starts as soon as the other is over.
+            // The Job starts as soon as the running one has finished.
             if is_fresh {
                 let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
                 plan.notes.push((EventType::Normal, "JobAlreadyActive", message.to_owned()));
@@ -100,7 +101,7 @@ pub fn plan(cron: &CronJob, jobs: &[Arc<Job>], changed: Option<Timestamp>, now: 
     plan
 }
 
-/// Without one, times are those of UTC: servers may stand in several zones.
+/// The CronJob's time zone. The default is UTC, because servers may be in different zones.
 fn zone(spec: &CronJobSpec) -> Result<TimeZone, String> {
     let Some(name) = &spec.time_zone else { return Ok(TimeZone::UTC) };
     time_zone(jiff::tz::db(), name).map_err(|why| format!("invalid timeZone: {name:?}: {why}"))
@@ -134,12 +135,12 @@ fn reference(job: &Job) -> ObjectReference {
     }
 }
 
-/// The time of the schedule that a Job was made for; none if somebody made it by hand.
+/// A Job's scheduled time; `None` if it was created manually.
 fn made_for(job: &Job) -> Option<Timestamp> {
     job.metadata.annotations.as_ref()?.get(SCHEDULED)?.parse().ok()
 }
 
-/// Jobs that are over, beyond those that are kept to be looked at: the oldest go.
+/// The oldest finished Jobs beyond the history limits.
 fn surplus(spec: &CronJobSpec, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
     let mut surplus = Vec::new();
     for (end, limit) in [("Complete", spec.successful_jobs_history_limit), ("Failed", spec.failed_jobs_history_limit)] {
@@ -150,7 +151,7 @@ fn surplus(spec: &CronJobSpec, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
             .collect();
         over.sort_by_key(|job| {
             let start = job.status.as_ref().and_then(|status| status.start_time.as_ref()).map(|at| at.0);
-            // What never started goes last.
+            // Jobs that never started are deleted last.
             (start.is_none(), start, revision_of(&job.metadata))
         });
         let count = over.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
@@ -159,7 +160,7 @@ fn surplus(spec: &CronJobSpec, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
     surplus
 }
 
-/// The Job for one time, named after the minute.
+/// The Job for one scheduled time, named after the minute.
 fn job(cron: &CronJob, time: Timestamp, zone: &TimeZone) -> Job {
     let template = cron.spec.job_template.clone();
     let meta = template.metadata.unwrap_or_default();
@@ -228,7 +229,7 @@ mod tests {
         assert_eq!(job.metadata.name.as_deref(), Some("c-29453770"));
         assert_eq!(job.metadata.annotations.as_ref().unwrap()[SCHEDULED], "2026-01-01T00:10:00Z");
         assert_eq!(job.metadata.labels.as_ref().unwrap()["a"], "b");
-        // The controller dies before it writes the status: the job itself says what it was made for.
+        // The controller crashes before it writes the status; the Job itself records its scheduled time.
         let next = plan(&cron, &[Arc::new(job)], at("2026-01-01T00:10:01Z"));
         assert_eq!(next.create, None);
         assert_eq!(next.status.active.as_ref().map(Vec::len), Some(1));
@@ -298,7 +299,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whenever it looks, and wherever it dies, no time has two jobs, and with Forbid no two run at once.
+        /// Whenever the controller runs or crashes, no time has two Jobs, and with `Forbid` no two run at once.
         #[test]
         fn each_time_has_at_most_one_job(steps in prop::collection::vec((1i64..1_500, 0..4, any::<bool>()), 1..40)) {
             let mut cron = cron(json!({"concurrencyPolicy": "Forbid", "successfulJobsHistoryLimit": 0}));

@@ -1,7 +1,7 @@
-//! CronJobs: a Job made anew at each time of a schedule.
+//! The CronJob controller: creates a Job at each time of a schedule.
 //!
-//! All that a CronJob's status says follows from its Jobs, each of which knows the time that it was made for. A Job is named after that time, so
-//! none is made twice when the controller dies between making it and writing the status.
+//! A CronJob's status follows entirely from its Jobs, each of which records its scheduled time. A Job is named after
+//! that time, so none is created twice if the controller crashes between creating it and writing the status.
 
 pub mod core;
 mod reconciler;

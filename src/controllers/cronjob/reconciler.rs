@@ -1,4 +1,4 @@
-//! Carries out what [`core`](super::core) decides for one CronJob. Must never decide anything itself.
+//! Carries out what [`core`](super::core) decides for one CronJob.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::watches::{Synced, Watches, feed};
 use crate::writer::{Writer, is_namespace_terminating, until};
 use phalanx_objects::{DeleteOptions, Deleted, EventType, InformerEvent, Propagation};
 
-/// Longest wait for the next time: timers do not notice that the clock was set, or that the machine slept.
+/// The longest wait for the next scheduled time, because timers do not notice a clock change or a suspend.
 const CLOCK_CHECK: Duration = Duration::from_secs(60);
 
 /// The controller of CronJobs.
@@ -25,7 +25,8 @@ pub struct CronJobs {
     watches: Watches,
     crons: Mutex<Index<CronJob>>,
     jobs: Mutex<Index<Job>>,
-    /// When somebody changed a schedule. A new leader does not know, and may make up for a time that it had before, as Kubernetes does.
+    /// When each schedule was changed. A new leader does not know that, and may start a Job for an earlier time, as
+    /// Kubernetes does.
     changed: Mutex<HashMap<Key, Timestamp>>,
     synced: Synced,
 }
@@ -116,7 +117,7 @@ impl CronJobs {
                 self.writer.note(cron, EventType::Normal, "SuccessfulCreate", &format!("Created job {name}"));
                 Ok(())
             }
-            // Made before, and not shown yet; or somebody else's, who has taken the name of this time.
+            // Either the Job was already created and is not in the cache yet, or another Job has taken its name.
             Err(status) if status.http_code() == 409 => Ok(()),
             Err(status) if is_namespace_terminating(&status) => Ok(()),
             Err(status) => {

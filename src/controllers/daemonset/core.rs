@@ -1,12 +1,11 @@
-//! One pass over a DaemonSet: which nodes need a pod, which pods go, and its status.
+//! One pass over a DaemonSet: which nodes need a pod, which pods to delete, and its status.
 //!
 //! ```text
 //!   DaemonSet, its pods, all nodes --plan--> Plan --(reconciler)--> store --events--> next pass
 //! ```
 //!
-//! Pure. Follows Kubernetes' `pkg/controller/daemon`: a pod is made for one node, which it names in its affinity, and the scheduler binds it
-//! there. First each node gets or loses what it must; only a pass that finds nothing of that kind to do takes a step of an update.
-//! Called by the reconciler of this folder only.
+//! Pure. Follows Kubernetes' `pkg/controller/daemon`: each pod names its node in its affinity, and the scheduler binds
+//! it. Missing and surplus pods are handled first; only a pass that finds none takes a step of a rolling update.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,19 +22,19 @@ use crate::replicaset::core::BURST_REPLICAS;
 use crate::revisions::core::POD_REVISION;
 use crate::revisions::rollback::{self, Rollback};
 
-/// What a pass looks at.
+/// The input of a pass.
 pub struct View<'a> {
     pub set: &'a DaemonSet,
-    /// What pods of the current template have in their label.
+    /// The revision label of pods with the current template.
     pub hash: &'a str,
-    /// Its own.
+    /// The DaemonSet's own pods.
     pub pods: &'a [Arc<Pod>],
     pub nodes: &'a [Arc<Node>],
-    /// Where it may go back to by itself.
+    /// The automatic rollback that is possible, if any.
     pub way: Option<&'a Way>,
-    /// Names that were taken when revisions were made.
+    /// The number of name collisions of revisions.
     pub collisions: i32,
-    /// When the controller began to watch.
+    /// When the controller started.
     pub since: Timestamp,
     pub now: Timestamp,
 }
@@ -45,28 +44,28 @@ pub struct Plan {
     /// Names of nodes that need a pod.
     pub create: Vec<String>,
     pub delete: Vec<Arc<Pod>>,
-    /// Pods that have ended though they should run, each with its node. They go too, but not again and again without a pause.
+    /// Pods that have finished although they should run, each with its node. They are deleted with a backoff.
     pub ended: Vec<(String, Arc<Pod>)>,
     pub status: DaemonSetStatus,
-    /// The update has failed: its template goes.
+    /// Set if the update has failed and its template is to be reverted.
     pub rollback: Option<Rollback>,
-    /// When to look again although nothing happens.
+    /// When to reconcile again without an event.
     pub again_at: Option<Timestamp>,
 }
 
-/// Decides for a set that is not being deleted.
+/// Plans one pass for a DaemonSet that is not being deleted.
 pub fn plan(view: &View<'_>) -> Plan {
     view.set.spec.as_ref().map(|spec| Pass::of(view, spec).run()).unwrap_or_default()
 }
 
-/// A node, and the set's pods that are there or on their way, by their rank.
+/// A node, and the DaemonSet's pods that are on it or meant for it, ordered by [`rank`].
 struct Place<'a> {
     name: &'a str,
     fit: Fit,
     pods: Vec<&'a Arc<Pod>>,
 }
 
-/// A pod, where there is one.
+/// An optional pod.
 type Known<'a> = Option<&'a Arc<Pod>>;
 
 struct Pass<'a> {
@@ -76,12 +75,12 @@ struct Pass<'a> {
     plan: Plan,
 }
 
-/// Whether the pod was made from the template with this hash.
+/// Whether the pod was created from the template with this hash.
 pub fn is_of(pod: &Pod, hash: &str) -> bool {
     pod.metadata.labels.as_ref().and_then(|labels| labels.get(POD_REVISION)).is_some_and(|own| own == hash)
 }
 
-/// Orders the pods of a node: those that are there first, and of them the oldest.
+/// Orders the pods of a node: bound pods first, then the oldest.
 fn rank(pod: &Pod) -> (bool, Option<Timestamp>, Option<&str>) {
     let created = pod.metadata.creation_timestamp.as_ref().map(|at| at.0);
     (pods::node_name(pod).is_none(), created, pod.metadata.name.as_deref())
@@ -91,7 +90,7 @@ fn rolling(spec: &DaemonSetSpec) -> Option<&RollingUpdateDaemonSet> {
     spec.update_strategy.as_ref()?.rolling_update.as_ref()
 }
 
-/// The pods that an update may add, and those that it may take away, for so many nodes.
+/// `maxSurge` and `maxUnavailable` for this many nodes.
 fn bounds(spec: &DaemonSetSpec, nodes: usize) -> (usize, usize) {
     let nodes = i32::try_from(nodes).unwrap_or(i32::MAX);
     let count = |value| usize::try_from(resolve(Some(value), nodes, true)).unwrap_or(0);
@@ -104,7 +103,7 @@ impl<'a> Pass<'a> {
     fn of(view: &'a View<'a>, spec: &'a DaemonSetSpec) -> Pass<'a> {
         let mut by_node: BTreeMap<&str, Vec<&Arc<Pod>>> = BTreeMap::new();
         for pod in view.pods {
-            // One that was adopted before it has a node is looked at when it has.
+            // An adopted pod without a node is handled once it has one.
             if let Some(name) = target(pod) {
                 by_node.entry(name).or_default().push(pod);
             }
@@ -117,10 +116,10 @@ impl<'a> Pass<'a> {
             pods.sort_by(|a, b| rank(a).cmp(&rank(b)));
             places.push(Place { name, fit: placement.fit(node), pods });
         }
-        // In the order of names, so that each pass takes up what the one before it began.
+        // Sorted by name, so that each pass continues where the previous one stopped.
         places.sort_by_key(|place| place.name);
         let mut plan = Plan::default();
-        // A node that does not exist gets no pod, and nobody else ends what waits for it.
+        // Nothing else deletes a pending pod whose node does not exist.
         let lost = by_node.into_values().flatten().filter(|pod| pods::node_name(pod).is_none());
         plan.delete.extend(lost.filter(|pod| !pods::is_terminating(pod)).cloned());
         Pass { view, spec, places, plan }
@@ -151,7 +150,7 @@ impl<'a> Pass<'a> {
         pods::is_available(pod, self.spec.min_ready_seconds.unwrap_or(0), self.view.now)
     }
 
-    /// The new and the old pod of a node, of those that are to stay; `None` where there are several of a kind, or one has ended.
+    /// A node's new and old pod, among those that stay; `None` if there are several of either, or one has finished.
     fn pair(&self, place: &Place<'a>) -> Option<(Known<'a>, Known<'a>)> {
         let (mut new, mut old) = (None, None);
         for &pod in place.pods.iter().filter(|pod| !pods::is_terminating(pod)) {
@@ -163,7 +162,7 @@ impl<'a> Pass<'a> {
         Some((new, old))
     }
 
-    /// Each node gets its pod, and loses what it should not have.
+    /// Creates missing pods and deletes surplus ones.
     fn manage(&mut self) {
         let wanted = self.places.iter().filter(|place| place.fit == Fit::Runs).count();
         let surges = bounds(self.spec, wanted).0 > 0;
@@ -175,9 +174,9 @@ impl<'a> Pass<'a> {
             let staying = place.pods.iter().copied().filter(|pod| !pods::is_terminating(pod));
             let (ended, mut running): (Vec<&Arc<Pod>>, Vec<&Arc<Pod>>) =
                 staying.partition(|pod| pods::is_finished(pod));
-            // Of several the one stays that serves.
+            // Of several pods, keep an available one.
             running.sort_by_key(|pod| !self.is_available(pod));
-            // Without surge a pod waits until the one before it has ended.
+            // Without surge, a new pod waits until its predecessor has ended.
             let is_free = place.pods.is_empty() || surges && ended.is_empty() && running.is_empty();
             self.plan.ended.extend(ended.into_iter().map(|pod| (place.name.to_owned(), Arc::clone(pod))));
             if is_free && place.fit == Fit::Runs {
@@ -186,7 +185,7 @@ impl<'a> Pass<'a> {
                 self.plan.delete.extend(running.into_iter().skip(1).cloned());
             } else {
                 let (new, old): (Vec<_>, Vec<_>) = running.into_iter().partition(|pod| self.is_new(pod));
-                // The old pod stays until the new one can take over, unless it does not serve itself.
+                // The old pod stays until the new one can take over, unless it is unavailable itself.
                 let is_replaced = new
                     .first()
                     .is_some_and(|new| self.is_available(new) || old.first().is_some_and(|old| !pods::is_ready(old)));
@@ -196,24 +195,25 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// One step of a rolling update. Nodes that take no new pods keep what they have: one that is away holds nothing up.
+    /// One step of a rolling update. Nodes that accept no new pods keep theirs, so an unreachable node does not block
+    /// the update.
     fn roll(&mut self) {
         let wanted = self.places.iter().filter(|place| place.fit == Fit::Runs).count();
         let (surge, unavailable) = bounds(self.spec, wanted);
-        // How many are under way, old pods that do not serve, and old pods that do.
-        let (mut busy, mut ill, mut well) = (0, Vec::new(), Vec::new());
+        // The number of updates in progress, the unavailable old pods, and the available old pods.
+        let (mut busy, mut unavailable_old, mut available_old) = (0, Vec::new(), Vec::new());
         for place in self.places.iter().filter(|place| place.fit == Fit::Runs) {
             match self.pair(place) {
-                Some((None, Some(old))) if self.is_available(old) => well.push((place.name, old)),
-                Some((None, Some(old))) => ill.push((place.name, old)),
+                Some((None, Some(old))) if self.is_available(old) => available_old.push((place.name, old)),
+                Some((None, Some(old))) => unavailable_old.push((place.name, old)),
                 Some((Some(new), None)) if surge > 0 || self.is_available(new) => {}
                 Some((None, None)) if surge > 0 => {}
                 _ => busy += 1,
             }
         }
         let most = if surge > 0 { surge } else { unavailable };
-        well.truncate(most.saturating_sub(busy + ill.len()));
-        for (name, old) in ill.into_iter().chain(well) {
+        available_old.truncate(most.saturating_sub(busy + unavailable_old.len()));
+        for (name, old) in unavailable_old.into_iter().chain(available_old) {
             if surge > 0 {
                 self.plan.create.push(name.to_owned());
             } else {
@@ -222,7 +222,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Decides whether the update has failed, by the nodes that are there: one that is away says nothing about a template.
+    /// Decides whether the update has failed. Only reachable nodes count, since others prove nothing about a template.
     fn go_back(&mut self, way: &Way) {
         let there = self.places.iter().filter(|place| place.fit == Fit::Runs);
         let new = there.flat_map(|place| &place.pods).map(|pod| &***pod).filter(|pod| self.is_new(pod));
@@ -232,7 +232,7 @@ impl<'a> Pass<'a> {
         self.plan.again_at = self.plan.again_at.into_iter().chain(later).min();
     }
 
-    /// The status of the pods as they are. Of each node the oldest pod counts.
+    /// Computes the status. On each node, the oldest pod counts.
     fn count(&mut self) {
         let (mut ready, mut available, mut updated) = (0, 0, 0);
         let (mut desired, mut current, mut misplaced) = (0, 0, 0);
@@ -257,7 +257,7 @@ impl<'a> Pass<'a> {
         let some = |count: i32| (count > 0).then_some(count);
         let before = self.view.set.status.as_ref();
         self.plan.status = DaemonSetStatus {
-            // One that was written down, though it is 0, may not be taken back.
+            // Once written, the count must not be unset, even if it is 0.
             collision_count: some(self.view.collisions).or(before.and_then(|status| status.collision_count)),
             conditions: before.and_then(|status| status.conditions.clone()),
             current_number_scheduled: current,

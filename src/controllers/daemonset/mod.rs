@@ -1,4 +1,4 @@
-//! DaemonSets: a pod on each node, or on each that the set selects.
+//! The DaemonSet controller: runs one pod on each selected node.
 
 pub mod core;
 mod placement;

@@ -1,7 +1,7 @@
-//! Which nodes a DaemonSet's pods are for, and the pod that is made for one of them.
+//! Which nodes get a DaemonSet's pod, and the pod that is created for a node.
 //!
-//! Pure. The pods tolerate what ails a node, since they are often what it needs to recover; the list is Kubernetes'. So a drain, a lost node or a
-//! short one does not drive them away. Called by the core and the reconciler of this folder.
+//! Pure. The pods tolerate the taints of unhealthy nodes, since a node often needs them to recover; the list is
+//! Kubernetes'. So a drain, a lost node or node pressure does not evict them.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::pods::requests::Constraints;
 use crate::revisions::core::POD_REVISION;
 
 const NODE_NAME: &str = "metadata.name";
-/// Counts the changes of the template, on the set and on its pods.
+/// The template's generation, recorded on the DaemonSet and on its pods.
 const GENERATION: &str = "deprecated.daemonset.template.generation";
 const POD_GENERATION: &str = "pod-template-generation";
 
@@ -29,20 +29,20 @@ const TOLERATED: [(&str, &str); 6] = [
     ("node.kubernetes.io/pid-pressure", "NoSchedule"),
     ("node.kubernetes.io/unschedulable", "NoSchedule"),
 ];
-/// Of pods that need no network of their own.
+/// An additional toleration for pods with `hostNetwork`.
 const TOLERATED_ON_HOST: (&str, &str) = ("node.kubernetes.io/network-unavailable", "NoSchedule");
 
-/// What a node is to a DaemonSet.
+/// How a node fits a DaemonSet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fit {
-    /// It has to have a pod.
+    /// The node must have a pod.
     Runs,
-    /// It gets none, and may keep the one that it has.
+    /// The node gets no new pod, but may keep the one that it has.
     Stays,
     Never,
 }
 
-/// What a template asks of nodes.
+/// A template's requirements on nodes.
 pub struct Placement {
     name: Option<String>,
     constraints: Constraints,
@@ -91,7 +91,7 @@ fn tolerate(pod: &mut PodSpec) {
     }
 }
 
-/// The node that a pod is on, or is made for.
+/// The node that a pod is on, or was created for.
 pub fn target(pod: &Pod) -> Option<&str> {
     if let Some(name) = pods::node_name(pod) {
         return Some(name);
@@ -103,16 +103,16 @@ pub fn target(pod: &Pod) -> Option<&str> {
     name.values.as_ref()?.first().map(String::as_str)
 }
 
-/// Whether the set made the pod from its template as it is now, whatever the revision of that is called by now.
+/// Whether the DaemonSet created the pod from its current template, even if the revision's hash has changed since.
 pub fn is_unchanged(set: &DaemonSet, pod: &Pod) -> bool {
     let now = set.metadata.annotations.as_ref().and_then(|annotations| annotations.get(GENERATION));
     let then = pod.metadata.labels.as_ref().and_then(|labels| labels.get(POD_GENERATION));
     let created = |meta: &ObjectMeta| meta.creation_timestamp.as_ref().map(|at| at.0);
-    // One that is older was made by another set, which counted for itself.
+    // An older pod was created by another DaemonSet, which had its own generations.
     then.is_some() && then == now && created(&pod.metadata) >= created(&set.metadata)
 }
 
-/// The pod of a node, as it is made. `hash` names the revision of the set's template.
+/// The new pod for a node. `hash` names the revision of the template.
 pub fn new_pod(set: &DaemonSet, hash: &str, node: &str) -> Pod {
     let template = set.spec.as_ref().map(|spec| spec.template.clone()).unwrap_or_default();
     let meta = template.metadata.unwrap_or_default();
@@ -128,7 +128,7 @@ pub fn new_pod(set: &DaemonSet, hash: &str, node: &str) -> Pod {
         operator: "In".to_owned(),
         values: Some(vec![node.to_owned()]),
     };
-    // In place of what the template requires: the node meets that, or there would be no pod for it.
+    // Replaces the template's required affinity, which the node is known to satisfy.
     let affinity = spec.affinity.get_or_insert_default().node_affinity.get_or_insert_default();
     affinity.required_during_scheduling_ignored_during_execution = Some(NodeSelector {
         node_selector_terms: vec![NodeSelectorTerm { match_expressions: None, match_fields: Some(vec![this]) }],

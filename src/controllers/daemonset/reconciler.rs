@@ -1,7 +1,7 @@
 //! Carries out what [`core`](super::core) decides for one DaemonSet.
 //!
-//! Reads from indices that the feeds keep, writes through the registry, and puts what it wrote into the indices at once.
-//! Must never decide anything itself.
+//! Reads from the indexes that the feeds maintain, writes through the registry, and adds its writes to the indexes at
+//! once. Makes no decisions itself.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -37,7 +37,7 @@ pub struct DaemonSets {
     pods: Members,
     revisions: Revisions,
     pauses: Mutex<Pauses>,
-    /// When it began.
+    /// When the controller started.
     since: Timestamp,
     synced: Synced,
 }
@@ -77,7 +77,8 @@ impl DaemonSets {
         }
     }
 
-    /// A node matters when it comes, when it goes, and when its labels or its spec change. Most events only say how it is.
+    /// Only a node's creation, its deletion, and changes of its labels or spec matter. Most events change only its
+    /// status.
     fn on_node(&self, event: &InformerEvent<Node>, keys: &mut Vec<Key>) {
         let is_news = match event {
             InformerEvent::Applied { new, old } => {
@@ -99,14 +100,14 @@ impl DaemonSets {
         }
     }
 
-    /// The set that controls the pod, or those that may want it.
+    /// Adds the key of the set that controls the pod, or of the sets that may adopt it.
     fn concerned(&self, pod: &Pod, keys: &mut Vec<Key>) {
         let labels = pod.metadata.labels.as_ref();
         let wants = |set: &DaemonSet| set.spec.as_ref().is_some_and(|spec| selects(&spec.selector, labels));
         concerned(&self.sets, KIND, &pod.metadata, wants, keys);
     }
 
-    /// What is to be done, and what the pods that are made now say of their revision.
+    /// Returns the plan, and the revision hash for new pods.
     async fn plan(&self, set: &DaemonSet, spec: &DaemonSetSpec) -> Result<(Plan, String), Status> {
         let candidates = self.pods.candidates(&set.metadata);
         let claimed = claimed(&set.metadata, &spec.selector, &candidates, |_| true);
@@ -130,7 +131,7 @@ impl DaemonSets {
         Ok((plan, hash))
     }
 
-    /// Pods that have ended and may be replaced now, and when others may.
+    /// The finished pods that may be replaced now, and when the next may be.
     fn due(&self, key: &Key, set: &DaemonSet, ended: &[(String, Arc<Pod>)]) -> (Vec<Arc<Pod>>, Option<Timestamp>) {
         let (mut due, mut later) = (Vec::new(), None::<Timestamp>);
         for (node, pod) in ended {
@@ -151,7 +152,7 @@ impl DaemonSets {
     }
 }
 
-/// What a revision's pods have in their label.
+/// The hash label of a revision's pods.
 fn hash_of(revision: &ControllerRevision) -> &str {
     let hash = revision.metadata.labels.as_ref().and_then(|labels| labels.get(POD_REVISION));
     hash.map_or_else(|| name(revision), String::as_str)

@@ -1,6 +1,7 @@
-//! Back to the last revision that all nodes had, when an update makes a pod that does not become ready and the set asks for that.
+//! Automatic rollback to the last revision that reached all nodes, if an updated pod does not become ready and the
+//! DaemonSet opts in.
 //!
-//! Pure. A revision says of itself that all nodes had it once, and is then never left by itself. Called by the reconciler and the core of this folder.
+//! Pure. A revision is marked once it has reached all nodes, and is never rolled back after that.
 
 use std::sync::Arc;
 
@@ -12,12 +13,12 @@ use crate::deployment::template::annotation;
 use crate::revisions::core::{name, template};
 use crate::revisions::rollback::is_wanted;
 
-/// From the newest revision to the one before that was good, both by name.
+/// A possible rollback, from the newest revision to the last good one, both by name.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Way {
     pub from: String,
     pub to: String,
-    /// That of `to`.
+    /// The template of `to`.
     pub template: PodTemplateSpec,
 }
 
@@ -25,7 +26,7 @@ fn was_complete(revision: &ControllerRevision) -> bool {
     annotation(&revision.metadata, COMPLETE).is_some()
 }
 
-/// Where the set can go back to, if it asks for that. `known`: its revisions, with or without the newest.
+/// The possible rollback, if the DaemonSet opts in. `known` are its revisions, with or without the newest.
 pub fn way(set: &DaemonSet, newest: &ControllerRevision, known: &[Arc<ControllerRevision>]) -> Option<Way> {
     if !is_wanted(&set.metadata) || was_complete(newest) {
         return None;
@@ -35,7 +36,7 @@ pub fn way(set: &DaemonSet, newest: &ControllerRevision, known: &[Arc<Controller
     Some(Way { from: name(newest).to_owned(), to: name(good).to_owned(), template: template(good)? })
 }
 
-/// Whether all nodes have the newest revision now, and it does not say so yet.
+/// Whether the newest revision has reached all nodes, and is not marked as complete yet.
 pub fn is_complete(set: &DaemonSet, newest: &ControllerRevision, status: &DaemonSetStatus) -> bool {
     let wanted = Some(status.desired_number_scheduled).filter(|wanted| *wanted > 0);
     let is_everywhere = status.updated_number_scheduled == wanted && status.number_available == wanted;

@@ -1,4 +1,5 @@
-//! Which names a definition gets. Pure; the rules and the words are Kubernetes' (`pkg/controller/status` of apiextensions-apiserver).
+//! Decides which names a CustomResourceDefinition gets. Pure; the rules and messages are Kubernetes'
+//! (`pkg/controller/status` of apiextensions-apiserver).
 
 use std::collections::HashSet;
 
@@ -7,7 +8,7 @@ use serde_json::{Value, json};
 
 use phalanx_api::{Kinds, Object, meta};
 
-/// What is needed of a definition here, and not its schemas, which are most of it.
+/// A definition without its schemas, which are most of its size and are not needed here.
 pub fn without_schemas(mut definition: Object) -> Object {
     if let Some(spec) = definition["spec"].as_object_mut() {
         spec.remove("versions");
@@ -27,7 +28,7 @@ fn short_names(names: &Value) -> impl Iterator<Item = &str> {
     names["shortNames"].as_array().into_iter().flatten().filter_map(Value::as_str)
 }
 
-/// The status of a definition with the names that are free for it, `others` being there; none if it says so already.
+/// A definition's status with the names that `others` leave free; `None` if the status is up to date.
 pub fn accepted<'a>(
     definition: &Object,
     others: impl Iterator<Item = &'a Object>,
@@ -54,7 +55,7 @@ pub fn accepted<'a>(
         .filter(|name| !known.contains(name) && resources.contains(name))
         .map(|name| format!("{name:?} is already in use"))
         .collect();
-    // Of several reasons the last is told.
+    // Of several conflicts, the last is reported.
     for (field, used, reason) in [
         ("plural", &resources, "PluralConflict"),
         ("singular", &resources, "SingularConflict"),
@@ -100,7 +101,7 @@ pub fn accepted<'a>(
     (!same).then_some(status)
 }
 
-/// Type, status, reason and message of a condition. Its time is that of the last change of its status.
+/// Sets a condition by type, status, reason and message. Its time changes only with its status.
 fn set(conditions: &mut Vec<Value>, [kind, status, reason, message]: [&str; 4], now: Timestamp) {
     let old = conditions.iter().position(|condition| condition["type"] == kind);
     let since = old.map(|at| &conditions[at]).filter(|old| old["status"] == status);

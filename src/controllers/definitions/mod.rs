@@ -1,6 +1,6 @@
-//! Custom kinds: whether a definition gets the names that it asks for, and the end of its objects when it is deleted.
+//! The CustomResourceDefinition controller: accepts a definition's names, and deletes its objects when it is deleted.
 //!
-//! Which kinds are served follows from the conditions that are written here (`registry::served`).
+//! The conditions that it writes determine which kinds `phalanx-objects` serves.
 mod core;
 
 use std::collections::BTreeMap;
@@ -18,11 +18,11 @@ use phalanx_api::custom::stored_kind_of;
 use phalanx_api::{Kind, Object, Patch, Status, meta};
 use phalanx_objects::{DeleteOptions, ListOptions, ObjectEvent, ObjectWatch, WatchOptions};
 
-/// Holds a definition until its objects are gone.
+/// The finalizer that keeps a definition until its objects are gone.
 const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
-/// Between two looks at objects that wait for their finalizers.
+/// The interval between checks for objects that wait for their finalizers.
 const SWEEP_AGAIN: Duration = Duration::from_millis(500);
-/// Between two tries to watch.
+/// The delay before a failed watch is restarted.
 const WATCH_AGAIN: Duration = Duration::from_millis(100);
 
 /// The controller of definitions.
@@ -30,7 +30,8 @@ pub struct Definitions {
     writer: Writer,
     /// By name, without their schemas.
     known: Mutex<BTreeMap<Key, Object>>,
-    /// Held while one gets its names: of two that want the same, the second has to see what the first got.
+    /// Held while a definition's names are accepted, so that of two conflicting definitions the second sees the result
+    /// of the first.
     naming: tokio::sync::Mutex<()>,
 }
 
@@ -50,7 +51,7 @@ impl Definitions {
             return match self.begin().await {
                 Ok((keys, watch)) => (keys, Some(watch)),
                 Err(status) => {
-                    tracing::warn!(%status, "the definitions of custom kinds cannot be watched");
+                    tracing::warn!(%status, "cannot watch CustomResourceDefinitions");
                     tokio::time::sleep(WATCH_AGAIN).await;
                     (Vec::new(), None)
                 }
@@ -66,7 +67,7 @@ impl Definitions {
             Some(ObjectEvent::Deleted(object)) => {
                 let name = Key::from(meta::name(&object));
                 self.known.lock().remove(&name);
-                // Others may get the names that it had.
+                // Its names are now free for other definitions.
                 let mut keys = self.of_group(&object["spec"]["group"]);
                 keys.push(name);
                 (keys, Some(watch))
@@ -79,7 +80,7 @@ impl Definitions {
         }
     }
 
-    /// Reads all definitions before any gets its names, and follows them from there.
+    /// Lists all definitions before any names are accepted, and then watches them.
     async fn begin(&self) -> Result<(Vec<Key>, ObjectWatch), Status> {
         let (registry, kind) = (self.writer.registry(), self.kind()?);
         let list = registry.list(&kind, None, &ListOptions::default()).await?;
@@ -99,7 +100,7 @@ impl Definitions {
         known.iter().filter(|(_, other)| other["spec"]["group"] == *group).map(|(name, _)| Arc::clone(name)).collect()
     }
 
-    /// The names that it gets, and whether it is served.
+    /// Writes a definition's accepted names, and whether it is established.
     async fn accept(&self, name: &str, definition: &Object) -> Result<(), Status> {
         let _turn = self.naming.lock().await;
         let status = {
@@ -108,7 +109,7 @@ impl Definitions {
             core::accepted(definition, others, self.writer.registry().kinds(), Timestamp::now())
         };
         let Some(mut status) = status else { return Ok(()) };
-        // A merge keeps what it does not name.
+        // A merge patch keeps the fields that it omits.
         for field in ["categories", "shortNames"] {
             if status["acceptedNames"].get(field).is_none() {
                 status["acceptedNames"][field] = Object::Null;
@@ -118,7 +119,7 @@ impl Definitions {
         let patch = Patch::Merge(json!({"metadata": {"resourceVersion": version}, "status": status}));
         let (registry, options) = (self.writer.registry(), self.writer.options());
         let accepted = registry.patch(&*self.kind()?, None, name, Some("status"), &patch, &options).await?;
-        // The watch tells it later, and the next one is named before.
+        // Update the cache now, because the next definition may be handled before the watch reports this write.
         let mut known = self.known.lock();
         if let Some(known) = known.get_mut(name).filter(|known| known["metadata"]["resourceVersion"] == *version) {
             *known = core::without_schemas(accepted);
@@ -126,7 +127,7 @@ impl Definitions {
         Ok(())
     }
 
-    /// Removes all objects of the kind; then the definition may go. Answers whether that is so.
+    /// Deletes all objects of the kind. Returns whether none is left, so that the definition can be removed.
     async fn clean(&self, name: &str) -> Result<bool, Status> {
         let (registry, kind) = (self.writer.registry(), self.kind()?);
         let definition = registry.get(&kind, None, name).await?;

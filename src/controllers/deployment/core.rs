@@ -1,11 +1,11 @@
-//! One pass over a deployment: which ReplicaSets to create, resize and delete, its status, and what to tell users.
+//! One pass over a Deployment: which ReplicaSets to create, resize and delete, its status, and its events.
 //!
 //! ```text
 //!   Deployment, its ReplicaSets, their pods --plan--> Plan --(reconciler)--> store --events--> next pass
 //! ```
 //!
-//! Pure. Follows Kubernetes' deployment controller: a pass never looks at its own results, it decides on a working copy,
-//! and the next pass starts from what the store then says. Called by the reconciler of this folder only.
+//! Pure. Follows Kubernetes' deployment controller: a pass decides on a working copy and never reads its own results;
+//! the next pass starts from the stored state.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -32,23 +32,23 @@ pub struct Plan {
     pub adopt: Vec<Arc<ReplicaSet>>,
     pub release: Vec<Arc<ReplicaSet>>,
     pub create: Option<ReplicaSet>,
-    /// Sets with other replicas or annotations than the store has; `resourceVersion` guards them.
+    /// The ReplicaSets whose replicas or annotations change. Their `resourceVersion` guards the writes.
     pub update: Vec<ReplicaSet>,
     pub delete: Vec<Arc<ReplicaSet>>,
     /// The deployment's revision annotation, when it must change.
     pub revision: Option<String>,
-    /// When it differs from what is stored.
+    /// The new status, if it differs from the stored one.
     pub status: Option<DeploymentStatus>,
-    /// After the status: it says why.
+    /// Applied after the status, which explains it.
     pub rollback: Option<Rollback>,
-    /// Messages of ScalingReplicaSet events, in order, for when all of the above is done.
+    /// The messages of ScalingReplicaSet events, in order, to record after all the writes above.
     pub scaled: Vec<String>,
-    /// When to look again although nothing happens.
+    /// When to reconcile again without an event.
     pub again_at: Option<Timestamp>,
 }
 
 impl Plan {
-    /// Nothing to write.
+    /// Whether there is nothing to write.
     pub fn is_settled(&self) -> bool {
         Plan { again_at: None, ..self.clone() } == Plan::default()
     }
@@ -62,7 +62,7 @@ pub(super) struct Pass<'a> {
     pub new: Option<usize>,
     scaled: Vec<String>,
     pods: &'a [Arc<Pod>],
-    /// When the controller began to watch.
+    /// When the controller started.
     pub since: Timestamp,
     pub now: Timestamp,
 }
@@ -75,8 +75,8 @@ pub(super) struct Member {
     pub changed: bool,
 }
 
-/// `candidates`: the sets that this deployment controls, and those of its namespace that nobody does. `pods`: the pods
-/// that those sets control (only Recreate looks at them). `since`: when the controller began to watch.
+/// Plans one pass. `candidates` are the Deployment's ReplicaSets and the orphans of its namespace. `pods` are the pods
+/// of those sets; only Recreate needs them. `since` is when the controller started.
 pub fn plan(
     deployment: &Deployment,
     candidates: &[Arc<ReplicaSet>],
@@ -98,7 +98,7 @@ pub fn plan(
         }
     }
     if !plan.adopt.is_empty() || !plan.release.is_empty() {
-        // What follows writes to these sets; their new versions come back as events and start the next pass.
+        // Later steps write to these sets, so wait for their new versions, whose events start the next pass.
         return plan;
     }
     let members = owned.iter().map(|set| Member { set: (**set).clone(), fresh: false, changed: false }).collect();
@@ -109,7 +109,7 @@ pub fn plan(
     } else {
         pass.note_complete(deployment.status.as_ref());
         pass.note_pause();
-        // To recreate is to scale, too, once the old pods are gone.
+        // Recreate also handles scaling, once the old pods are gone.
         if spec.paused == Some(true) || (pass.is_scaling() && !is_recreate(deployment)) {
             pass.sync_revision(false);
             pass.scale_to_desired();
@@ -131,7 +131,7 @@ pub fn plan(
             let mut status = pass.after_rollout();
             let (rollback, later) = pass.roll_back(&mut status);
             plan.rollback = rollback;
-            // Only a rollout can be late.
+            // Only a rollout can miss the deadline.
             plan.again_at = look_again_at(deployment, &status).into_iter().chain(later).min();
             status
         }
@@ -154,14 +154,14 @@ pub fn plan(
     plan
 }
 
-/// The status that makes the next pass choose another name: the one it chose is taken by a set of another template.
+/// The status after a name collision with a ReplicaSet of another template. It makes the next pass choose another name.
 pub fn after_collision(deployment: &Deployment) -> DeploymentStatus {
     let mut status = deployment.status.clone().unwrap_or_default();
     status.collision_count = Some(status.collision_count.unwrap_or(0) + 1);
     status
 }
 
-/// The status that says that the new ReplicaSet was refused.
+/// The status after the creation of the new ReplicaSet was rejected.
 pub fn after_refusal(deployment: &Deployment, why: &str, now: Timestamp) -> Option<DeploymentStatus> {
     let mut status = deployment.status.clone().unwrap_or_default();
     if !has_progress_deadline(deployment) {
@@ -205,7 +205,7 @@ impl Pass<'_> {
         self.members.iter().map(|member| replicas(&member.set)).sum()
     }
 
-    /// Resizes a set; true when that is a change.
+    /// Resizes a set. Returns whether its size changed.
     pub fn scale(&mut self, at: usize, to: i32) -> bool {
         let (wanted, surge) = (desired(&self.deployment), max_surge(&self.deployment));
         let member = &mut self.members[at];
@@ -231,7 +231,7 @@ impl Pass<'_> {
         })
     }
 
-    /// While a deployment is paused its progress is unknown, not late.
+    /// While a Deployment is paused, its progress is unknown and its deadline does not run.
     fn note_pause(&mut self) {
         if !has_progress_deadline(&self.deployment) {
             return;
@@ -253,7 +253,7 @@ impl Pass<'_> {
         }
     }
 
-    /// Gives the set of the current template the newest revision; creates it when there is none and `create` says so.
+    /// Gives the set of the current template the newest revision. With `create`, creates the set if it is missing.
     fn sync_revision(&mut self, create: bool) {
         let newest_old = self.old_by_age().into_iter().map(|at| revision(&self.members[at].set.metadata)).max();
         let next = newest_old.unwrap_or(0).saturating_add(1);
@@ -308,7 +308,7 @@ impl Pass<'_> {
         }
     }
 
-    /// Recreate: no new pod before every old one is gone.
+    /// The Recreate strategy: creates no new pod until every old one is gone.
     fn recreate(&mut self) {
         if self.new.is_some() {
             self.sync_revision(false);

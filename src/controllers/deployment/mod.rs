@@ -1,4 +1,4 @@
-//! Deployments: roll pods from one template to the next through ReplicaSets.
+//! The Deployment controller: rolls pods from one template to the next through ReplicaSets.
 
 pub mod core;
 mod reconciler;

@@ -1,7 +1,7 @@
 //! Carries out what [`core`](super::core) decides for one Deployment.
 //!
-//! Every write is guarded by the version it was decided on, so a pass on an old picture fails instead of doing harm.
-//! Must never decide anything itself.
+//! Every write is guarded by the resource version that it was decided on, so a pass with a stale cache fails instead of
+//! doing harm.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -31,7 +31,7 @@ pub struct Deployments {
     deployments: Mutex<Index<Deployment>>,
     sets: Mutex<Index<ReplicaSet>>,
     pods: Mutex<Index<Pod>>,
-    /// When it began.
+    /// When the controller started.
     since: Timestamp,
     synced: Synced,
 }
@@ -74,7 +74,8 @@ impl Deployments {
         }
     }
 
-    /// Only the end of a pod matters, and only to Recreate: all else comes through the status of the sets.
+    /// Only the end of a pod matters, and only for Recreate. Everything else arrives through the status of the
+    /// ReplicaSets.
     fn on_pod(&self, event: &InformerEvent<Pod>, keys: &mut Vec<Key>) {
         match event {
             InformerEvent::Applied { new, .. } => {
@@ -155,7 +156,8 @@ impl Deployments {
         Ok(())
     }
 
-    /// A set of that name that is ours and has the template is as good as created; any other makes us choose another name.
+    /// Creates a ReplicaSet. An existing one with this name, owner and template counts as created; any other is a name
+    /// collision.
     async fn create(&self, deployment: &Deployment, set: &ReplicaSet) -> Result<(), Status> {
         let namespace = deployment.metadata.namespace.as_deref();
         let status = match self.writer.create(namespace, set).await {
@@ -183,7 +185,7 @@ impl Deployments {
         } else {
             self.write_status(deployment, core::after_collision(deployment)).await?;
         }
-        // Either way the next pass decides anew.
+        // Either way, the next pass decides again.
         Err(status)
     }
 
@@ -238,7 +240,7 @@ impl Reconciler for Deployments {
         let deployments = self.deployments.lock();
         let Some(deployment) = deployments.get(key) else { return Urgency::Later };
         let seen = deployment.status.as_ref().and_then(|status| status.observed_generation);
-        // Somebody has changed it while nobody led.
+        // It was changed while there was no leader.
         if seen == deployment.metadata.generation { Urgency::Later } else { Urgency::Now }
     }
 

@@ -1,6 +1,7 @@
-//! Back to the last revision whose rollout was complete, when a later one misses its `progressDeadlineSeconds` and the Deployment asks for it.
+//! Automatic rollback to the last complete revision, if a later one misses its `progressDeadlineSeconds` and the
+//! Deployment opts in.
 //!
-//! Pure. It happens once: who went back to a revision that had been complete stays there, whatever becomes of it.
+//! Pure. A rollback happens once: a revision that was complete before is never rolled back itself.
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DeploymentStatus, ReplicaSet};
@@ -12,9 +13,9 @@ use super::status::{
 use super::template::{HASH_LABEL, annotate, annotation, revision};
 use crate::revisions::rollback::{Rollback, is_wanted};
 
-/// On a ReplicaSet, or the revision of a DaemonSet: its rollout was complete once.
+/// The annotation of a ReplicaSet, or of a DaemonSet's revision, whose rollout was once complete.
 pub const COMPLETE: &str = "phalanx.dev/complete";
-/// The condition of a Deployment that went back by itself.
+/// The condition of a Deployment that was rolled back automatically.
 pub const ROLLED_BACK: &str = "RolledBack";
 
 fn was_complete(set: &ReplicaSet) -> bool {
@@ -22,7 +23,7 @@ fn was_complete(set: &ReplicaSet) -> bool {
 }
 
 impl Pass<'_> {
-    /// Marks the set whose rollout is over, by the stored status.
+    /// Marks the set whose rollout is complete according to the stored status.
     pub(super) fn note_complete(&mut self, stored: Option<&DeploymentStatus>) {
         let Some(stored) = stored.filter(|_| is_wanted(&self.deployment.metadata)) else { return };
         for member in self.members.iter_mut().filter(|member| says_complete(stored, &member.set)) {
@@ -30,7 +31,7 @@ impl Pass<'_> {
         }
     }
 
-    /// A set that comes back into use has its own time: what was late was another one.
+    /// Restarts the deadline for a set that is used again, because the missed deadline was another set's.
     pub(super) fn give_time(&mut self, set: &str) {
         let (goes_back, now) = (is_wanted(&self.deployment.metadata), self.now);
         let status = self.deployment.status.get_or_insert_default();
@@ -41,7 +42,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Decides on the status after this pass, and says there what it decides. Also gives when to decide again, where it is only too early.
+    /// Decides on a rollback from the status after this pass, and records the decision there. If it is too early to
+    /// decide, returns when to try again.
     pub(super) fn roll_back(&self, status: &mut DeploymentStatus) -> (Option<Rollback>, Option<Timestamp>) {
         let new = self.new.map(|new| &self.members[new].set);
         let Some(new) = new.filter(|new| !was_complete(new)) else { return (None, None) };
@@ -57,7 +59,7 @@ impl Pass<'_> {
             return (None, None);
         };
         let deadline = progress_deadline(&self.deployment).unwrap_or_default();
-        // Before this controller began the whole cluster may have been off, and the rollout had no time.
+        // The whole cluster may have been off before this controller started, so give the rollout its full time.
         let due = self.since.checked_add(deadline).unwrap_or(Timestamp::MAX);
         if due > self.now {
             return (None, Some(due));

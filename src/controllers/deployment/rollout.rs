@@ -1,7 +1,7 @@
 //! How many pods each ReplicaSet of a deployment gets: rolling update, recreate, and scaling in proportion.
 //!
-//! Pure arithmetic on [`Pass`], a working copy of a deployment's sets; rounding rules are Kubernetes'. The invariant of a
-//! rolling update: never more than `replicas + maxSurge` pods wanted, and none taken away that would leave fewer than
+//! Pure arithmetic on `Pass`, a working copy of a Deployment's sets, with Kubernetes' rounding rules. The invariant of
+//! a rolling update: never more than `replicas + maxSurge` desired pods, and no deletion that leaves fewer than
 //! `replicas - maxUnavailable` available.
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, RollingUpdateDeployment};
@@ -28,8 +28,9 @@ fn rolling(deployment: &Deployment) -> Option<&RollingUpdateDeployment> {
     deployment.spec.as_ref()?.strategy.as_ref()?.rolling_update.as_ref()
 }
 
-/// Available pods that stay when the set has its wanted size. The status of a set that was just shrunk still counts pods
-/// that are as good as gone; Kubernetes trusts it, and can take one pod too many when the template changes at that moment.
+/// The available pods that remain once the set has its desired size. The status of a set that was just scaled down
+/// still counts pods that are about to be deleted; Kubernetes trusts it, and can delete one pod too many if the
+/// template changes at that moment.
 fn serving(set: &ReplicaSet) -> i32 {
     available(set).min(replicas(set))
 }
@@ -49,7 +50,7 @@ pub fn resolve(value: Option<&IntOrString>, total: i32, round_up: bool) -> i32 {
     }
 }
 
-/// How many pods more than desired there may be.
+/// How many pods there may be above the desired count.
 pub fn max_surge(deployment: &Deployment) -> i32 {
     if is_recreate(deployment) {
         return 0;
@@ -58,7 +59,8 @@ pub fn max_surge(deployment: &Deployment) -> i32 {
     resolve(value, desired(deployment), true).max(0)
 }
 
-/// How many of the desired pods may be missing. One at least when there is no surge, or nothing could ever move.
+/// How many of the desired pods may be unavailable. At least one if there is no surge, or the rollout could never
+/// progress.
 pub fn max_unavailable(deployment: &Deployment) -> i32 {
     let wanted = desired(deployment);
     if is_recreate(deployment) || wanted == 0 {
@@ -70,7 +72,7 @@ pub fn max_unavailable(deployment: &Deployment) -> i32 {
     most.min(wanted)
 }
 
-/// How many replicas the new set gets, given what all have.
+/// The replica count of the new set, given the total of all sets.
 pub fn new_replicas(deployment: &Deployment, total: i32, current: i32) -> i32 {
     let wanted = desired(deployment);
     if is_recreate(deployment) {
@@ -121,7 +123,7 @@ impl Pass<'_> {
         unhealthy || healthy
     }
 
-    /// Pods that are not available go first: taking them costs nothing.
+    /// Scales down unavailable pods first, since that costs no availability.
     fn drop_unhealthy(&mut self, old: &[usize], most: i32) -> bool {
         let mut dropped = 0;
         for &at in old {
@@ -136,7 +138,7 @@ impl Pass<'_> {
         dropped > 0
     }
 
-    /// Takes as many available pods as there are beyond the least that must stay.
+    /// Scales down the available pods in excess of the required minimum.
     fn drop_healthy(&mut self, old: &[usize], least: i32) -> bool {
         let available: i32 = self.members.iter().map(|member| serving(&member.set)).sum();
         let mut spare = available - least;
@@ -156,7 +158,7 @@ impl Pass<'_> {
         dropped
     }
 
-    /// Takes all pods of old sets away. True when there was something to take.
+    /// Scales all old sets to zero. Returns whether anything changed.
     pub(super) fn scale_down_old(&mut self) -> bool {
         let mut scaled = false;
         for at in self.old_by_age() {
@@ -194,7 +196,7 @@ impl Pass<'_> {
         order.sort_by(|&a, &b| {
             let (size_a, size_b) = (replicas(&self.members[a].set), replicas(&self.members[b].set));
             let age = self.member_age(a).cmp(&self.member_age(b));
-            // Of equals, grow the youngest and shrink the oldest.
+            // Among sets of equal size, grow the youngest and shrink the oldest.
             size_b.cmp(&size_a).then(if to_add > 0 { age.reverse() } else { age })
         });
         let mut added = 0;
@@ -214,7 +216,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Somebody else has given the set its size. As long as it says that it was scaled for another one, nothing but scaling would happen.
+    /// Updates the annotations of a set that was resized externally. While they name another size, every pass would
+    /// only scale.
     fn note_size(&mut self, at: usize) {
         let (wanted, surge) = (desired(&self.deployment), max_surge(&self.deployment));
         let member = &mut self.members[at];
@@ -223,7 +226,7 @@ impl Pass<'_> {
         }
     }
 
-    /// What the set gets of `to_add`, of which `added` is given out already.
+    /// The set's share of `to_add`, of which `added` is already distributed.
     fn share(&self, at: usize, to_add: i32, added: i32) -> i32 {
         let set = &self.members[at].set;
         let size = replicas(set);
@@ -247,7 +250,7 @@ impl Pass<'_> {
         if to_add > 0 { fair.min(left) } else { fair.max(left) }
     }
 
-    /// The new set alone can serve: scaled for this size, and all available.
+    /// Whether the new set alone is sufficient: it is scaled for this size, and all its pods are available.
     fn is_saturated(&self) -> bool {
         let Some(new) = self.new else { return false };
         let set = &self.members[new].set;

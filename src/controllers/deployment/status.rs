@@ -19,7 +19,7 @@ pub fn condition<'a>(status: &'a DeploymentStatus, type_: &str) -> Option<&'a De
     status.conditions.as_deref()?.iter().find(|condition| condition.type_ == type_)
 }
 
-/// Replaces the condition of the same type, unless status and reason are as before. The time of transition stays when
+/// Replaces the condition of the same type, unless its status and reason are unchanged. The transition time stays if
 /// only the reason changes.
 pub fn set_condition(
     status: &mut DeploymentStatus,
@@ -78,7 +78,7 @@ fn actual(set: &ReplicaSet) -> Option<i32> {
     set.status.as_ref().map(|status| status.replicas)
 }
 
-/// Counts, and the condition Available; the other conditions are taken over.
+/// Computes the counts and the Available condition, and keeps the other conditions.
 pub fn counted(
     deployment: &Deployment,
     sets: &[&ReplicaSet],
@@ -127,7 +127,7 @@ fn has_progressed(old: &DeploymentStatus, new: &DeploymentStatus) -> bool {
         || new.available_replicas.unwrap_or(0) > old.available_replicas.unwrap_or(0)
 }
 
-/// When the rollout counts as stuck; `None` when it is over, has no deadline, or is known to be stuck.
+/// When the rollout counts as stuck; `None` if it is complete, has no deadline, or is already marked as stuck.
 fn stuck_at(deployment: &Deployment, status: &DeploymentStatus) -> Option<Timestamp> {
     let deadline = progress_deadline(deployment)?;
     let condition = condition(status, PROGRESSING)?;
@@ -137,12 +137,12 @@ fn stuck_at(deployment: &Deployment, status: &DeploymentStatus) -> Option<Timest
     condition.last_update_time.as_ref()?.0.checked_add(deadline).ok()
 }
 
-/// The words for a rollout that is over.
+/// The message of a complete rollout.
 fn complete(subject: &str) -> String {
     format!("{subject} has successfully progressed.")
 }
 
-/// Whether the status says that the rollout of this set is over.
+/// Whether the status reports the rollout of this set as complete.
 pub fn says_complete(status: &DeploymentStatus, set: &ReplicaSet) -> bool {
     let name = set.metadata.name.as_deref().unwrap_or_default();
     condition(status, PROGRESSING).is_some_and(|condition| {
@@ -151,8 +151,8 @@ pub fn says_complete(status: &DeploymentStatus, set: &ReplicaSet) -> bool {
     })
 }
 
-/// The status after a pass of a rollout. `deployment.status` is what was known before, with the conditions that the pass
-/// itself set.
+/// The status after a pass of a rollout. `deployment.status` is what was known before, with the conditions that the
+/// pass itself set.
 pub fn after_rollout(
     deployment: &Deployment,
     sets: &[&ReplicaSet],
@@ -170,7 +170,7 @@ pub fn after_rollout(
     if !has_progress_deadline(deployment) {
         remove_condition(&mut status, PROGRESSING);
     } else if status.replicas == status.updated_replicas && reason == Some(NEW_REPLICA_SET_AVAILABLE) {
-        // The rollout is over; pods that fail later are no lack of progress.
+        // The rollout is complete; later pod failures are not a lack of progress.
     } else if is_complete(deployment, &status) {
         set_condition(&mut status, PROGRESSING, "True", NEW_REPLICA_SET_AVAILABLE, complete(&subject), now);
     } else if has_progressed(&old, &status) {
@@ -190,7 +190,7 @@ pub fn after_rollout(
     status
 }
 
-/// A failure of the new set, else of any, is the deployment's.
+/// Copies the ReplicaFailure condition of the new set, or else of any set, to the Deployment.
 fn adopt_replica_failure(
     status: &mut DeploymentStatus,
     sets: &[&ReplicaSet],
@@ -210,7 +210,7 @@ fn adopt_replica_failure(
     }
 }
 
-/// When to look again without an event, so that the deadline is noticed.
+/// When to reconcile again without an event, so that a missed deadline is noticed.
 pub fn look_again_at(deployment: &Deployment, status: &DeploymentStatus) -> Option<Timestamp> {
     if is_complete(deployment, status) {
         return None;

@@ -1,7 +1,7 @@
 //! Pod templates, their hash, and the ReplicaSet that stands for one.
 //!
-//! Pure. The hash is ours, not Kubernetes' (which hashes a Go dump): FNV-1a over canonical JSON, written in the same
-//! alphabet. It only has to be stable, since a ReplicaSet is recognised by comparing templates.
+//! Pure. The hash differs from Kubernetes', which hashes a Go dump: it is FNV-1a over canonical JSON, in the same
+//! alphabet. It only has to be stable, since a ReplicaSet is recognized by comparing templates.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ pub const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
 pub const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
 pub const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
 
-/// Annotations of a deployment that its ReplicaSets do not take over.
+/// The annotations of a Deployment that are not copied to its ReplicaSets.
 const OWN_ANNOTATIONS: [&str; 8] = [
     "kubectl.kubernetes.io/last-applied-configuration",
     "deprecated.deployment.rollback.to",
@@ -33,15 +33,15 @@ const OWN_ANNOTATIONS: [&str; 8] = [
 ];
 /// Kubernetes' bound on the text of the revision history.
 const HISTORY_LENGTH_MAX: usize = 2000;
-/// No vowels and nothing that looks like another: no word can appear in a name.
+/// No vowels and no confusable characters, so that names contain no words.
 const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 
-/// Whether two templates make the same pods. The hash that a ReplicaSet adds does not count.
+/// Whether two templates are equal, ignoring the hash label that a ReplicaSet adds.
 pub fn same_template(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
     a.spec == b.spec && bare_meta(a) == bare_meta(b)
 }
 
-/// The metadata without the hash, and with nothing where there is an empty map.
+/// The metadata without the hash label, and with empty maps removed.
 fn bare_meta(template: &PodTemplateSpec) -> ObjectMeta {
     let mut meta = template.metadata.clone().unwrap_or_default();
     if let Some(labels) = &mut meta.labels {
@@ -64,7 +64,7 @@ pub fn template_hash(template: &PodTemplateSpec, collisions: Option<i32>) -> Str
     hash.0.to_string().bytes().map(|byte| char::from(ALPHABET[usize::from(byte) % ALPHABET.len()])).collect()
 }
 
-/// A short name of a value. Equal ones have the same.
+/// A short hash of a value.
 pub fn digest(value: &Value) -> String {
     let mut hash = Fnv(0x811c_9dc5);
     hash.value(value);
@@ -81,7 +81,7 @@ impl Fnv {
         }
     }
 
-    /// Each kind of value starts with a byte of its own, and maps go by key: no two values are written alike.
+    /// Each type of value has its own prefix byte and maps are sorted by key, so no two values have the same encoding.
     fn value(&mut self, value: &Value) {
         match value {
             Value::Null => self.bytes(b"0"),
@@ -147,7 +147,7 @@ pub fn annotation<'a>(meta: &'a ObjectMeta, key: &str) -> Option<&'a str> {
     meta.annotations.as_ref()?.get(key).map(String::as_str)
 }
 
-/// Sets an annotation; true when that changed something.
+/// Sets an annotation. Returns whether it changed.
 pub fn annotate(meta: &mut ObjectMeta, key: &str, value: String) -> bool {
     if annotation(meta, key) == Some(&value) {
         return false;
@@ -165,14 +165,14 @@ pub fn replicas_annotation(meta: &ObjectMeta, key: &str) -> Option<i32> {
     annotation(meta, key)?.parse().ok()
 }
 
-/// Writes down for how many replicas the set was scaled: what proportional scaling goes by.
+/// Records the replica counts for which the set was scaled. Proportional scaling uses them.
 pub fn annotate_replicas(set: &mut ReplicaSet, desired: i32, most: i32) -> bool {
     let desired = annotate(&mut set.metadata, DESIRED_REPLICAS, desired.to_string());
     annotate(&mut set.metadata, MAX_REPLICAS, most.to_string()) || desired
 }
 
-/// Hands the deployment's annotations and the revision on to its current ReplicaSet. A set that comes back into use keeps
-/// its former revisions in a list. True when that changed something.
+/// Copies the Deployment's annotations and the revision to its current ReplicaSet. A set that is used again keeps a
+/// list of its former revisions. Returns whether anything changed.
 pub fn annotate_current(deployment: &Deployment, set: &mut ReplicaSet, new_revision: i64) -> bool {
     let mut changed = false;
     for (key, value) in deployment.metadata.annotations.iter().flatten() {
@@ -183,7 +183,7 @@ pub fn annotate_current(deployment: &Deployment, set: &mut ReplicaSet, new_revis
     let old = annotation(&set.metadata, REVISION).map(str::to_owned);
     let old_revision = match old.as_deref() {
         None | Some("") => 0,
-        // Somebody else's word is left alone.
+        // Leave a value alone that is not a number.
         Some(text) => match text.parse::<i64>() {
             Ok(revision) => revision,
             Err(_) => return changed,

@@ -1,4 +1,4 @@
-//! Frees claims whose pods have ended, and deletes those that were made for such a pod.
+//! Deallocates ResourceClaims whose pods have ended, and deletes the claims that were generated for such pods.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -16,7 +16,7 @@ use phalanx_api::Status;
 use phalanx_objects::{DeleteOptions, InformerEvent};
 use phalanx_pods::devices::device_claims;
 
-/// The controller of claims of devices.
+/// The ResourceClaim controller.
 pub struct DeviceClaims {
     writer: Writer,
     watches: Watches,
@@ -47,7 +47,8 @@ impl DeviceClaims {
         keys.extend(named.map(|claim| Key::from(format!("{namespace}/{claim}"))));
     }
 
-    /// Whether a pod is there that uses the claim, or will. Asked live: one that was just made may not have been shown, and would lose its devices.
+    /// Whether a pod exists that uses the claim, or will. Reads the store, because a new pod may not be cached yet and
+    /// would lose its devices.
     async fn is_used(&self, namespace: Option<&str>, name: &str, uid: &str) -> Result<bool, Status> {
         match self.writer.registry().api::<Pod>().get(namespace, name).await {
             Ok(pod) => Ok(pod.metadata.uid.as_deref() == Some(uid) && !core::is_done(&pod)),
@@ -60,7 +61,7 @@ impl DeviceClaims {
         let reserved = claim.status.as_ref().and_then(|status| status.reserved_for.clone()).unwrap_or_default();
         let mut users = Vec::with_capacity(reserved.len());
         for user in reserved {
-            // Others than pods look after themselves.
+            // Consumers other than pods manage their own reservations.
             let is_pod = user.resource == "pods" && user.api_group.as_deref().is_none_or(str::is_empty);
             if !is_pod || self.is_used(claim.metadata.namespace.as_deref(), &user.name, &user.uid).await? {
                 users.push(user);

@@ -1,6 +1,6 @@
-//! What becomes of claims of devices: those that a pod's templates ask for are made, and those that no pod uses any more are freed.
+//! The lifecycle of ResourceClaims: they are generated from a pod's templates, and deallocated when no pod uses them.
 //!
-//! Pure. Names and annotations are those of Kubernetes' resourceclaim controller. What claims get is for the scheduler alone.
+//! Pure. Names and annotations are those of Kubernetes' resourceclaim controller. Only the scheduler allocates devices.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +12,14 @@ use crate::ownership::controller_of;
 use crate::pods;
 use phalanx_pods::devices::PROTECTION;
 
-/// The annotation of a claim that says what it is called in its pod.
+/// The annotation with a claim's name in its pod.
 const POD_CLAIM: &str = "resource.kubernetes.io/pod-claim-name";
-/// What fits before the end of a name.
+/// The maximum length of a claim's name before its suffix.
 const PREFIX_LEN_MAX: usize = 240;
-/// So much of a pod's uid tells its claims from those of the pods that had its name before.
+/// This many characters of a pod's UID distinguish its claims from those of earlier pods with the same name.
 const END_LEN: usize = 8;
 
-/// The claims that a pod lacks: what each is called there, with its template.
+/// The claims that a pod lacks: each one's name in the pod, and its template.
 pub fn missing(pod: &Pod) -> Vec<(&str, &str)> {
     let made = pod.status.as_ref().and_then(|status| status.resource_claim_statuses.as_deref()).unwrap_or_default();
     let claims = pod.spec.as_ref().and_then(|spec| spec.resource_claims.as_deref()).unwrap_or_default();
@@ -27,7 +27,8 @@ pub fn missing(pod: &Pod) -> Vec<(&str, &str)> {
     lacks.filter_map(|claim| Some((claim.name.as_str(), claim.resource_claim_template_name.as_deref()?))).collect()
 }
 
-/// The claim of a pod, as it is made. Always under the same name, so that none is made twice when the controller dies before the pod names it.
+/// The new claim of a pod. Its name is deterministic, so none is created twice if the controller crashes before it
+/// updates the pod.
 pub fn new_claim(pod: &Pod, name: &str, template: &ResourceClaimTemplate) -> ResourceClaim {
     let of = &template.spec;
     let meta = of.metadata.clone().unwrap_or_default();
@@ -53,17 +54,17 @@ pub fn new_claim(pod: &Pod, name: &str, template: &ResourceClaimTemplate) -> Res
     }
 }
 
-/// Whether nothing of a pod runs, nor ever will.
+/// Whether none of a pod's containers runs or ever will.
 pub fn is_done(pod: &Pod) -> bool {
     pods::is_finished(pod) || (pods::is_terminating(pod) && pods::node_name(pod).is_none())
 }
 
-/// The claim with what it is to say, when only these of its users are left. `None`: it says so already.
+/// The claim with only `users` left in its reservations; `None` if it is up to date.
 pub fn freed(claim: &ResourceClaim, users: Vec<ResourceClaimConsumerReference>) -> Option<ResourceClaim> {
     let mut freed = claim.clone();
     let status = freed.status.as_mut()?;
     if users.is_empty() {
-        // Its devices go to whoever asks next, and it gets others when it is used again.
+        // Its devices become free, and it is allocated again when it is next used.
         status.allocation = None;
         status.devices = None;
     }
@@ -71,7 +72,7 @@ pub fn freed(claim: &ResourceClaim, users: Vec<ResourceClaimConsumerReference>) 
     (freed != *claim).then_some(freed)
 }
 
-/// The claim without what keeps it from vanishing, if it has no devices any more and is to go.
+/// The claim without its finalizer, if it has no devices and is to be deleted.
 pub fn unprotected(claim: &ResourceClaim) -> Option<ResourceClaim> {
     let has_devices = claim.status.as_ref().is_some_and(|status| status.allocation.is_some());
     let mut finalizers = claim.metadata.finalizers.clone().unwrap_or_default();
@@ -85,7 +86,7 @@ pub fn unprotected(claim: &ResourceClaim) -> Option<ResourceClaim> {
     Some(open)
 }
 
-/// The pod that a claim was made for, by name and uid.
+/// The name and UID of the pod that a claim was generated for.
 pub fn made_for(claim: &ResourceClaim) -> Option<(&str, &str)> {
     controller_of(&claim.metadata).filter(|owner| owner.kind == "Pod").map(|owner| (&*owner.name, &*owner.uid))
 }

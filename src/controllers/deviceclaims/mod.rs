@@ -1,7 +1,7 @@
-//! Claims of devices (`resource.k8s.io`): made for pods from templates, and freed when no pod uses them any more.
+//! ResourceClaims (`resource.k8s.io`): generated for pods from templates, and deallocated when no pod uses them.
 //!
 //! ```text
-//!   pod with a template ──PodClaims──▶ its claim ──scheduler──▶ devices, kept for the pod ──(the pod has ended)──DeviceClaims──▶ free
+//!   pod with a template ──PodClaims──▶ claim ──scheduler──▶ allocated ──(the pod ends)──DeviceClaims──▶ deallocated
 //! ```
 
 mod claims;

@@ -1,4 +1,4 @@
-//! Makes the claims that pods ask for by templates, and names them in the pods' statuses.
+//! Generates ResourceClaims from pods' templates, and records their names in the pods' statuses.
 
 use std::sync::Arc;
 
@@ -35,7 +35,7 @@ impl PodClaims {
             InformerEvent::Deleted(old) => (old, false),
             InformerEvent::Resynced => return,
         };
-        // Most have none, and there are many of them.
+        // Most pods have no claims, so skip them early.
         if device_claims(pod).next().is_none() {
             return;
         }
@@ -51,7 +51,7 @@ impl PodClaims {
         keys.push(key);
     }
 
-    /// Who waits for a template is looked at when there is one.
+    /// Requeues the pods that wait for a template when it appears.
     fn on_template(&self, event: &InformerEvent<ResourceClaimTemplate>, keys: &mut Vec<Key>) {
         if let InformerEvent::Applied { new, .. } = event {
             let pods = self.pods.lock();
@@ -60,7 +60,7 @@ impl PodClaims {
         }
     }
 
-    /// The name of the claim, which is there then.
+    /// Creates the claim unless it exists, and returns its name.
     async fn make(&self, pod: &Pod, name: &str, template: &str) -> Result<String, Status> {
         let (registry, namespace) = (self.writer.registry(), pod.metadata.namespace.as_deref());
         let template = registry.api::<ResourceClaimTemplate>().get(namespace, template).await?;
@@ -97,7 +97,7 @@ impl Reconciler for PodClaims {
                 Err(status) => {
                     let message = format!("PodResourceClaim {name}: {}", status.message);
                     self.writer.note(&*pod, EventType::Warning, "FailedResourceClaimCreation", &message);
-                    // When there is the template, this pod is looked at again.
+                    // The pod is requeued when the template appears.
                     return if status.http_code() == 404 { Ok(Next::Settled) } else { Err(status.into()) };
                 }
             }

@@ -1,7 +1,7 @@
-//! What a PodDisruptionBudget comes to, and which pods were to go and have not.
+//! Computes a PodDisruptionBudget's status, and finds pods that were evicted but not deleted.
 //!
-//! Pure. The arithmetic is that of [`disruption`], by which evictions are decided, too. Must never let a pod count again that is being evicted:
-//! what an eviction has written stays until the pod ends, or has had its time.
+//! Pure. Uses the arithmetic of [`disruption`], as evictions do. Must never count a pod again that is being evicted: an
+//! eviction's entry stays until the pod ends or the entry times out.
 
 use std::sync::Arc;
 
@@ -15,32 +15,34 @@ use crate::pods;
 use phalanx_api::disruption::{self, EVICTION_WAIT, Member};
 use phalanx_api::{Object, meta};
 
-/// Reason of the condition `DisruptionTarget` that a node itself sets: it ends the pod, however long that takes.
+/// The reason of a `DisruptionTarget` condition that the node set. The node will terminate the pod, however long that
+/// takes.
 const BY_NODE: &str = "TerminationByKubelet";
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// When it differs from what is stored.
+    /// The new status, if it differs from the stored one.
     pub status: Option<PodDisruptionBudgetStatus>,
-    /// Pods that were to be evicted, and are still there.
+    /// The pods that were evicted but have not been deleted in time.
     pub overdue: Vec<Arc<Pod>>,
-    /// When to look again although nothing happens.
+    /// When to reconcile again without an event.
     pub again_at: Option<Timestamp>,
 }
 
-/// Whether a budget is for this pod. An empty selector is for all of its namespace, none is for no pod.
+/// Whether a budget covers this pod. An empty selector matches all pods of the namespace, and a missing one matches
+/// none.
 pub fn is_for(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
     let Some(selector) = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()) else { return false };
     is_empty(selector) || selects(selector, pod.metadata.labels.as_ref())
 }
 
-/// Whether a change of a pod may change what its budgets come to.
+/// Whether a change of a pod can affect the status of its budgets.
 pub fn matters(old: &Pod, new: &Pod) -> bool {
     let counts = |pod: &Pod| (pods::is_ready(pod), pods::is_terminating(pod), pods::is_finished(pod));
     counts(old) != counts(new) || old.metadata.labels != new.metadata.labels || old.metadata.uid != new.metadata.uid
 }
 
-/// `pods`: those that the budget is for. `scale`: how many there should be.
+/// Plans one pass. `pods` are the pods that the budget covers, and `scale` is their expected number.
 pub fn plan(budget: &PodDisruptionBudget, pods: &[Arc<Pod>], scale: i64, now: Timestamp) -> Plan {
     let mut plan = Plan::default();
     let object = untyped(budget);
@@ -67,7 +69,7 @@ pub fn uncounted(budget: &PodDisruptionBudget, why: &str, now: Timestamp) -> Opt
     changed(budget, disruption::uncounted(&untyped(budget), why, now))
 }
 
-/// As evictions see it.
+/// The budget as the untyped object that evictions use.
 pub fn untyped(budget: &PodDisruptionBudget) -> Object {
     serde_json::to_value(budget).unwrap_or_default()
 }
@@ -85,8 +87,8 @@ fn member(pod: &Pod) -> Member<'_> {
     }
 }
 
-/// From when on a pod is no longer about to be disrupted, though its condition `DisruptionTarget` says so: whoever wrote that has not deleted it.
-/// One without a time counts as old, as in Kubernetes.
+/// When a pod's `DisruptionTarget` condition becomes stale because the pod has not been deleted. A condition without a
+/// time counts as old, as in Kubernetes.
 pub fn spared_at(pod: &Pod) -> Option<Timestamp> {
     if !pods::is_active(pod) {
         return None;

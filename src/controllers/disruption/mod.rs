@@ -1,6 +1,7 @@
-//! PodDisruptionBudgets: their status, for people, dashboards and the scheduler. And pods that nobody disrupts after all.
+//! Maintains the status of PodDisruptionBudgets for users and the scheduler, and clears stale `DisruptionTarget`
+//! conditions.
 //!
-//! An eviction counts anew by the same rules ([`phalanx_objects`]), so a status that is behind lets no pod go too much.
+//! Each eviction recounts by the same rules ([`phalanx_objects`]), so a stale status never allows an extra eviction.
 
 pub mod core;
 mod stale_conditions;
@@ -69,7 +70,7 @@ impl Budgets {
         keys.extend(own.map(|budget| Key::from(key_of(&budget.metadata))));
     }
 
-    /// How many pods there should be, where the budget depends on that.
+    /// The expected number of pods, if the budget depends on it.
     async fn scale(&self, budget: &PodDisruptionBudget, pods: &[Arc<Pod>]) -> Result<i64, Status> {
         if !disruption::needs_scale(&core::untyped(budget)) {
             return Ok(0);

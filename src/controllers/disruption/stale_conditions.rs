@@ -1,6 +1,7 @@
-//! Takes back the condition `DisruptionTarget` of pods that were to be disrupted and have not been: Jobs and people go by it.
+//! Clears the `DisruptionTarget` condition of pods that were not disrupted after all, because Jobs and users rely on
+//! it.
 //!
-//! The objects that this controller looks at are the pods with that condition.
+//! The controller's objects are the pods with that condition.
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
-//! The service `default/kubernetes`: how pods reach the cluster's own API, at an address that never changes.
+//! The Service `default/kubernetes`, through which pods reach the API at a stable address.
 //!
-//! Its endpoints are the servers that hold their lease. Called with each change of them.
+//! Its endpoints are the servers that hold their lease, and are updated whenever those change.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -26,10 +26,10 @@ const NAME: &str = "kubernetes";
 const KEY: &str = "default/kubernetes";
 const PORT: u16 = 443;
 
-/// Where the servers answer HTTPS.
+/// The HTTPS addresses of the servers.
 pub type Servers = watch::Receiver<BTreeSet<SocketAddr>>;
 
-/// The controller of one service.
+/// The controller of the Service `default/kubernetes`.
 pub struct ApiService {
     writer: Writer,
     watches: Watches,
@@ -74,7 +74,7 @@ impl Reconciler for ApiService {
 
     fn feeds(self: &Arc<Self>) -> Vec<Feed> {
         let changes = futures::stream::unfold((self.servers.clone(), true), |(mut servers, first)| async move {
-            // Without anybody who could tell of a change there is none to wait for.
+            // Once the sender is gone, no more changes can come.
             if !first && servers.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }

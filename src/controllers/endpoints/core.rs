@@ -1,7 +1,6 @@
-//! Which endpoints a service has, and the fewest writes that bring its slices there.
+//! Computes a Service's endpoints, and the fewest writes that bring its slices up to date.
 //!
-//! Pure. Conditions, labels and the grouping by ports are those of Kubernetes' endpoint slice controller. Called by the
-//! reconcilers of this folder only.
+//! Pure. Conditions, labels and the grouping by ports are those of Kubernetes' EndpointSlice controller.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,14 +20,14 @@ use crate::pods::{is_finished, is_ready, is_terminating, node_name};
 use phalanx_api::service::Family;
 pub use phalanx_api::service::SERVICE_NAME;
 
-/// Endpoints of one slice, as many as Kubernetes puts there.
+/// The maximum number of endpoints in a slice, as in Kubernetes.
 pub const SLICE_ENDPOINTS_MAX: usize = 100;
-/// Addresses of one Endpoints object; more are left out and said so.
+/// The maximum number of addresses in an Endpoints object. Beyond it, the object is truncated and marked as such.
 const LEGACY_ADDRESSES_MAX: usize = 1_000;
 
 pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const CONTROLLER: &str = "endpointslice-controller.k8s.io";
-/// Who manages slices that are copies of Endpoints.
+/// The manager of slices that mirror Endpoints.
 pub const MIRROR: &str = "endpointslicemirroring-controller.k8s.io";
 const HEADLESS: &str = "service.kubernetes.io/headless";
 pub const LEGACY_MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
@@ -51,7 +50,7 @@ impl Plan {
     }
 }
 
-/// The selector of a service whose endpoints are found by it.
+/// A Service's selector, if it determines the endpoints.
 pub fn selector(service: &Service) -> Option<&Labels> {
     let spec = service.spec.as_ref()?;
     if spec.type_.as_deref() == Some("ExternalName") {
@@ -60,7 +59,7 @@ pub fn selector(service: &Service) -> Option<&Labels> {
     spec.selector.as_ref().filter(|selector| !selector.is_empty())
 }
 
-/// The key of the service whose slice it is.
+/// The key of the Service that a slice belongs to.
 pub fn owner(slice: &EndpointSlice) -> Option<String> {
     let owner = controller_of(&slice.metadata).filter(|owner| owner.kind == "Service")?;
     Some(format!("{}/{}", slice.metadata.namespace.as_deref().unwrap_or_default(), owner.name))
@@ -77,7 +76,7 @@ fn address(pod: &Pod, family: Family) -> Option<&str> {
     all.into_iter().find(|ip| ip.parse().is_ok_and(|ip| Family::of(ip) == family))
 }
 
-/// The families of a service, its first one first.
+/// A Service's IP families, the primary one first.
 fn families(service: &Service) -> Vec<Family> {
     let named = service.spec.iter().flat_map(|spec| spec.ip_families.iter().flatten());
     let all = [Family::IPv4, Family::IPv6];
@@ -88,7 +87,7 @@ fn families(service: &Service) -> Vec<Family> {
     found
 }
 
-/// Everything of a pod that its endpoints show: when this stays, no service has to be looked at.
+/// The parts of a pod that appear in endpoints. While they are unchanged, no Service needs reconciling.
 pub fn shown(pod: &Pod) -> impl PartialEq + use<> {
     let spec = pod.spec.as_ref();
     (
@@ -100,7 +99,7 @@ pub fn shown(pod: &Pod) -> impl PartialEq + use<> {
     )
 }
 
-/// The port of the pod that a port of the service leads to; `None` when the pod has none of that name.
+/// The pod's port that a Service port targets; `None` if the pod has no port with that name.
 fn target(pod: &Pod, port: &ServicePort) -> Option<i32> {
     let name = match &port.target_port {
         None => return Some(port.port),
@@ -148,13 +147,13 @@ fn slice_ports(ports: &Ports) -> Vec<EndpointPort> {
         .collect()
 }
 
-/// Whether a pod was ready when its node fell silent, a short time ago.
+/// Whether a pod was ready when its node recently fell silent.
 fn is_suspect(pod: &Pod) -> bool {
     Doubt::of(pod) == Some(Doubt::NodeSuspect)
 }
 
-/// `has_ready`: the service has a ready pod. A suspect pod may well be reachable, so it stays where no other pod can answer instead: in a service without
-/// a ready pod, and under its own DNS name.
+/// Builds a pod's endpoint. `has_ready` is whether the Service has a ready pod. A suspect pod may well be reachable, so
+/// it stays where no other pod can answer instead: in a Service without a ready pod, and under its own DNS name.
 fn endpoint(
     service: &Service,
     pod: &Pod,
@@ -190,7 +189,7 @@ fn endpoint(
     }
 }
 
-/// For whom an endpoint is first of all, by the `trafficDistribution` of its service (Kubernetes' `trafficdist`).
+/// An endpoint's topology hints, from its Service's `trafficDistribution` (Kubernetes' `trafficdist`).
 fn hints(service: &Service, endpoint: &Endpoint) -> Option<EndpointHints> {
     let is_ready = endpoint.conditions.as_ref().and_then(|of| of.ready) == Some(true);
     let for_nodes = match service.spec.as_ref()?.traffic_distribution.as_deref()? {
@@ -223,7 +222,7 @@ fn is_headless(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.cluster_ip.as_deref()) == Some("None")
 }
 
-/// A slice as it will be.
+/// The planned content of a slice.
 struct Draft {
     old: Option<Arc<EndpointSlice>>,
     ports: Ports,
@@ -237,10 +236,11 @@ impl Draft {
     }
 }
 
-/// What to write for a service with a selector. `pods` are those it selects, `slices` those it owns; `zone` knows that of a node.
+/// Plans the writes for a Service with a selector. `pods` are the selected pods, `slices` are the Service's own, and
+/// `zone` returns a node's zone.
 ///
-/// Endpoints stay in the slice they are in. New ones go where something changes anyway, then where there is room. Each family of addresses has
-/// slices of its own.
+/// Endpoints stay in their slice. New ones go to slices that change anyway, then to slices with free capacity. Each IP
+/// family has its own slices.
 pub fn plan(
     service: &Service,
     pods: &[Arc<Pod>],
@@ -287,7 +287,7 @@ fn plan_family(
     finish(service, family, drafts)
 }
 
-/// What stays of a slice.
+/// The part of a slice that is still wanted.
 fn keep(slice: &Arc<EndpointSlice>, groups: &mut BTreeMap<Ports, BTreeMap<&str, Endpoint>>) -> Draft {
     let ports = ports_key(slice);
     let old = slice.endpoints.as_deref().unwrap_or_default();
@@ -302,12 +302,12 @@ fn keep(slice: &Arc<EndpointSlice>, groups: &mut BTreeMap<Ports, BTreeMap<&str, 
     Draft { changed: endpoints != old, old: Some(Arc::clone(slice)), ports, endpoints }
 }
 
-/// Finds a place for new endpoints that have these ports.
+/// Assigns new endpoints with these ports to slices.
 fn place(ports: Ports, mut new: Vec<Endpoint>, drafts: &mut Vec<Draft>) {
     while !new.is_empty() {
         let count = new.len();
         let suits = |draft: &&mut Draft| draft.room() > 0 && (draft.ports == ports || draft.endpoints.is_empty());
-        // The best place is written anyway, has these ports already, and takes them all.
+        // The best slice is written anyway, already has these ports, and can take all the endpoints.
         let best = drafts
             .iter_mut()
             .filter(suits)
@@ -330,7 +330,7 @@ fn place(ports: Ports, mut new: Vec<Endpoint>, drafts: &mut Vec<Draft>) {
 fn finish(service: &Service, family: Family, mut drafts: Vec<Draft>) -> Plan {
     let labels = labels(service);
     let mut plan = Plan::default();
-    // One slice stays, so that whoever follows slices knows the service to have nothing.
+    // Keep one slice, so that clients can see that the Service has no endpoints.
     if drafts.iter().all(|draft| draft.endpoints.is_empty()) {
         match drafts.is_empty() {
             true => drafts.push(Draft { old: None, ports: Vec::new(), endpoints: Vec::new(), changed: true }),
@@ -367,7 +367,7 @@ fn finish(service: &Service, family: Family, mut drafts: Vec<Draft>) -> Plan {
     plan
 }
 
-/// The older form of the same: one object with all addresses of the service's first family. Those that are being deleted are left out.
+/// The legacy Endpoints object, with all addresses of the Service's primary family. Terminating pods are left out.
 pub fn legacy(service: &Service, slices: &[Arc<EndpointSlice>]) -> Endpoints {
     type Addresses = BTreeMap<String, EndpointAddress>;
     let mut subsets: BTreeMap<Ports, (Addresses, Addresses)> = BTreeMap::new();
@@ -432,7 +432,8 @@ pub fn legacy(service: &Service, slices: &[Arc<EndpointSlice>]) -> Endpoints {
     }
 }
 
-/// The slices of the service `default/kubernetes`: one for each port that servers have, since a slice has one for all.
+/// The slices of the Service `default/kubernetes`: one per server port, since all endpoints of a slice share their
+/// ports.
 pub fn api_slices(service: &Service, servers: &BTreeSet<std::net::SocketAddr>) -> Vec<EndpointSlice> {
     let mut by_port: BTreeMap<u16, Vec<Endpoint>> = BTreeMap::new();
     for server in servers {
@@ -456,7 +457,7 @@ pub fn api_slices(service: &Service, servers: &BTreeSet<std::net::SocketAddr>) -
     slices.collect()
 }
 
-/// Endpoints that somebody wrote by hand, as slices.
+/// Converts user-written Endpoints to slices.
 pub fn mirrored(endpoints: &Endpoints) -> Vec<EndpointSlice> {
     let meta = &endpoints.metadata;
     let name = meta.name.as_deref().unwrap_or_default();
@@ -482,7 +483,7 @@ pub fn mirrored(endpoints: &Endpoints) -> Vec<EndpointSlice> {
         let ports = slice_ports(&ports.collect());
         let ready = subset.addresses.iter().flatten().map(copy(true));
         let all: Vec<Endpoint> = ready.chain(subset.not_ready_addresses.iter().flatten().map(copy(false))).collect();
-        // Slices are of one family.
+        // A slice has a single IP family.
         let (four, six): (Vec<Endpoint>, Vec<Endpoint>) =
             all.into_iter().partition(|endpoint| !endpoint.addresses[0].contains(':'));
         for (address_type, family) in [("IPv4", four), ("IPv6", six)] {

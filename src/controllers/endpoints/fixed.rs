@@ -1,4 +1,4 @@
-//! Slices that are known by name: those of the API and those copied from hand-written Endpoints.
+//! Slices with fixed names: those of the API Service, and the mirrors of user-written Endpoints.
 
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
@@ -6,7 +6,7 @@ use crate::writer::Writer;
 use phalanx_api::{LabelSelector, Status};
 use phalanx_objects::{DeleteOptions, ListOptions};
 
-/// Writes slices where they are not as wanted, and deletes others that `selector` finds in the namespace.
+/// Creates or updates the wanted slices, and deletes the others that `selector` matches in the namespace.
 pub async fn write(
     writer: &Writer,
     namespace: Option<&str>,

@@ -1,7 +1,7 @@
-//! Writes the Endpoints object of each service, from its slices: for clients that know nothing newer.
+//! Writes each Service's Endpoints object from its slices, for older clients.
 //!
-//! It may be late: nothing in the cluster reads it, and each write has all addresses. So what happens within [`PAUSE`] goes into
-//! one write.
+//! It may lag: nothing in the cluster reads it, and each write contains all addresses. So changes within `PAUSE` are
+//! batched.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::watches::{Synced, Watches, feed};
 use crate::writer::Writer;
 use phalanx_objects::InformerEvent;
 
-/// What happens within this time goes into one write.
+/// Changes within this time are batched into one write.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The controller of Endpoints.

@@ -1,5 +1,5 @@
-//! Copies Endpoints that somebody wrote by hand, for a service without a selector, into slices: nothing in the cluster reads
-//! anything else.
+//! Mirrors the user-written Endpoints of a Service without a selector into slices, because the cluster reads only
+//! slices.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::watches::{Synced, Watches, feed};
 use crate::writer::Writer;
 use phalanx_objects::InformerEvent;
 
-/// The controller of copied Endpoints.
+/// The EndpointSlice mirroring controller.
 pub struct MirroredEndpoints {
     writer: Writer,
     watches: Watches,
@@ -58,7 +58,7 @@ impl Reconciler for MirroredEndpoints {
 
     async fn reconcile(self: Arc<Self>, key: Key) -> Result<Next, ReconcileError> {
         self.synced.wait().await;
-        // Slices of Endpoints that are gone go with their owner.
+        // The garbage collector deletes the slices of deleted Endpoints.
         let Some(endpoints) = self.endpoints.lock().get(&key).cloned() else { return Ok(Next::Gone) };
         let service = self.services.lock().get(&key).cloned();
         let wanted = match service.filter(|service| core::selector(service).is_none()) {

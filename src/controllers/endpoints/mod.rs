@@ -1,11 +1,11 @@
-//! Where services lead: EndpointSlices from Services and Pods, and Endpoints for clients that know no slices.
+//! The endpoints of Services: EndpointSlices from Services and pods, and Endpoints for older clients.
 //!
 //! ```text
 //! pods, services ──▶ core::plan ──▶ EndpointSlices ──▶ core::legacy ──▶ Endpoints (a tenth of a second later)
 //! servers' addresses ──▶ api ──▶ the service default/kubernetes with its slices
 //! Endpoints written by hand ──▶ mirror ──▶ EndpointSlices
 //! ```
-//! A pod that is being deleted is out of service with the write that follows its mark.
+//! A terminating pod is taken out of service by the next write after its deletion timestamp is set.
 
 mod api;
 pub mod core;

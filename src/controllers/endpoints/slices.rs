@@ -1,7 +1,7 @@
 //! Writes the EndpointSlices that [`core`](super::core) plans, one service at a time.
 //!
-//! A pod's event finds its services through one label of their selectors, so that neither the number of services nor that of pods
-//! is a delay. Must never decide anything itself.
+//! A pod's event finds its Services through an index on one label of their selectors, so the cost depends on neither
+//! the number of Services nor that of pods.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use phalanx_api::Status;
 use phalanx_objects::{DeleteOptions, Deleted, InformerEvent};
 use phalanx_scheduler::state::ZONE_LABEL;
 
-/// Looks again at services whose slices the informer has not shown as written.
+/// When to reconcile a Service again whose slice writes the informer has not reported.
 const AHEAD_CHECK: Duration = Duration::from_secs(6);
 
 /// The controller of EndpointSlices.
@@ -35,7 +35,7 @@ pub struct EndpointSlices {
     synced: Synced,
 }
 
-/// Objects, and where to find them by a label.
+/// Objects with an index by label.
 struct Labelled<K> {
     index: Index<K>,
     by_label: HashMap<Label, HashSet<Key>>,
@@ -78,7 +78,7 @@ fn labels_of(pod: &Pod) -> impl Iterator<Item = Label> {
     pod.metadata.labels.iter().flatten().map(move |pair| label(namespace, pair))
 }
 
-/// One of the labels that all pods of the service have.
+/// One label that all pods of the Service have.
 fn label_of(service: &Service) -> Option<Label> {
     let first = core::selector(service)?.iter().next()?;
     Some(label(service.metadata.namespace.as_deref(), first))
@@ -192,7 +192,7 @@ impl EndpointSlices {
         for slice in updated?.into_iter().chain(created?) {
             self.slices.lock().wrote(Arc::new(slice), Instant::now());
         }
-        // Last, so that no endpoint is nowhere for a moment.
+        // Delete last, so that an endpoint that moves is always in some slice.
         let deletions = plan.delete.iter().map(|slice| self.writer.delete(&**slice, DeleteOptions::default()));
         for (slice, result) in plan.delete.iter().zip(join_all(deletions).await) {
             if matches!(result?, Some(Deleted::Removed(_)) | None) {
@@ -229,7 +229,7 @@ impl Reconciler for EndpointSlices {
         nodes.synced().await;
         let Some(service) = self.services.lock().index.get(&key).cloned() else { return Ok(Next::Gone) };
         let Some(selector) = core::selector(&service).filter(|_| service.metadata.deletion_timestamp.is_none()) else {
-            // Its endpoints are somebody else's business.
+            // Its endpoints are managed externally.
             return Ok(Next::Settled);
         };
         let pods = self.selected(&service, selector);

@@ -1,7 +1,7 @@
 //! Carries out what [`core`](super::core) decides, for one object at a time.
 //!
-//! Here an "object being reconciled" is a uid that something happened around; its actor ends as soon as there is nothing
-//! left to do. Before anything is deleted the object is read live: what the graph knows may be old.
+//! The key of a pass is the UID of an object that an event may have affected; its actor stops when nothing is left to
+//! do. The graph may be stale, so an object is read from the store before it is deleted.
 
 use std::collections::HashSet;
 use std::mem;
@@ -25,27 +25,30 @@ use phalanx_objects::{
     ApiObject, DeleteOptions, EventType, InformerEvent, ListOptions, ObjectEvent, ObjectRef, ObjectWatch, WatchOptions,
 };
 
-/// Kinds that are watched here through the hubs that others share.
+/// The kinds that are watched through the shared hubs.
 const SHARED: [&str; 5] = ["Pod", "Node", "Namespace", "ReplicaSet", "Deployment"];
-/// Kinds that own nothing and are owned by nothing that matters.
+/// The kinds that are ignored, because they own nothing and their owners do not matter.
 const LEFT_OUT: [&str; 1] = ["Event"];
-/// Events of a kind that are taken before their objects are looked at.
+/// The number of events that are read in one batch.
 pub(super) const EVENTS_AT_ONCE: usize = 256;
-/// Between two turns of taking in a list: nobody waits for this controller, and others share its thread.
+/// The pause between two batches of a list. Garbage collection is not urgent, and shares its thread with other
+/// controllers.
 const REST: Duration = Duration::from_millis(1);
-/// Between two tries to watch a kind. The webhook that turns objects of a custom kind into another version may be gone for good.
+/// The backoff for restarting a watch. A custom kind's conversion webhook may be gone for good.
 const WATCH_AGAIN: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(30));
 
-/// The controller that removes what has no owner left.
+/// The controller that deletes objects whose owners are gone.
 pub struct GarbageCollector {
     pub(super) writer: Writer,
     watches: Watches,
     graph: Mutex<Graph>,
     /// Uids that wait for their pass.
     pending: Mutex<HashSet<Key>>,
-    /// Those that lists have come upon and nobody has been told of yet. A list may be broken off, and for the next one they are no news.
+    /// The UIDs that lists have found and that are not queued yet. If a list is interrupted, the next one would not
+    /// report them as new.
     listed: Mutex<Vec<Key>>,
-    /// How many kinds that are compiled in have not been listed yet. Until all are, an owner may have dependents that nobody knows.
+    /// The number of built-in kinds that have not been listed yet. Until it is zero, an owner may have unknown
+    /// dependents.
     unlisted: watch::Sender<usize>,
 }
 
@@ -92,7 +95,7 @@ impl GarbageCollector {
         })
     }
 
-    /// A kind that only this controller watches: metadata is all that is kept of it.
+    /// The feed of a kind that only this controller watches. Only metadata is kept.
     pub(super) fn own_feed(self: &Arc<Self>, kind: Arc<Kind>) -> Feed {
         // The list of a custom kind may wait for a webhook.
         let unlisted = kind.custom.is_none().then(|| Unlisted::new(self));
@@ -105,26 +108,26 @@ impl GarbageCollector {
             let failures = if watch.is_some() { 0 } else { failures.saturating_add(1) };
             keys.sort_unstable();
             keys.dedup();
-            // One that cannot be listed holds nobody up.
+            // A kind that cannot be listed must not block the others.
             drop(unlisted);
             Some((keys, (this, kind, watch, None, failures)))
         })
         .boxed_local()
     }
 
-    /// A last look at a kind that is served no more. Its objects went with its definition, and who followed them may not have heard of all: a webhook
-    /// that turns them into another version may be gone, too.
-    pub(super) fn last_look(self: &Arc<Self>, kind: Arc<Kind>) -> Feed {
+    /// The final check of a kind that is no longer served. Its objects were deleted with its definition, but the watch
+    /// may have missed some if the conversion webhook was gone too.
+    pub(super) fn final_check(self: &Arc<Self>, kind: Arc<Kind>) -> Feed {
         let this = Arc::clone(self);
         futures::stream::once(async move { this.step(&kind, None).await.0 }).boxed_local()
     }
 
-    /// What has happened, or a whole list when there is no watch. Gives none when that has failed, or has ended.
+    /// Reads the next events, or a full list if there is no watch. Returns no watch after it has failed or ended.
     async fn step(&self, kind: &Arc<Kind>, watch: Option<ObjectWatch>) -> (Vec<Key>, Option<ObjectWatch>) {
         let Some(mut watch) = watch else {
             let watch = self.list(kind).await;
             if let Err(status) = &watch {
-                tracing::warn!(kind = kind.kind, %status, "the garbage collector cannot watch");
+                tracing::warn!(kind = kind.kind, %status, "the garbage collector cannot watch a kind");
             }
             return (mem::take(&mut *self.listed.lock()), watch.ok());
         };
@@ -143,7 +146,7 @@ impl GarbageCollector {
                 Some(ObjectEvent::Error(_)) | None => return (keys, None),
             }
             taken += 1;
-            // The actor of this controller is woken once for all of them.
+            // Wake the controller's actor once for the whole batch.
             next = if taken < EVENTS_AT_ONCE { watch.try_next() } else { None };
             if next.is_none() {
                 return (keys, Some(watch));
@@ -156,7 +159,7 @@ impl GarbageCollector {
         let options = ListOptions { resource_version: "0".to_owned(), ..ListOptions::default() };
         let list = match kind.custom {
             None => registry.outlines(kind).await?,
-            // They may have to be converted.
+            // Objects of a custom kind may need conversion.
             Some(_) => registry.list(kind, None, &options).await?,
         };
         let present: HashSet<&str> = list.items.iter().map(meta::uid).collect();
@@ -191,7 +194,7 @@ impl GarbageCollector {
         self.kind_of(&owner.api_version, &owner.kind).is_some_and(|kind| kind.namespaced)
     }
 
-    /// Whether an owner exists, asked live. One of a kind that is not served here cannot be judged and counts as existing.
+    /// Whether an owner exists in the store. An owner of a kind that is not served counts as existing.
     async fn owner_exists(&self, namespace: &str, owner: &Owner) -> Result<bool, Status> {
         let Some(kind) = self.kind_of(&owner.api_version, &owner.kind) else { return Ok(true) };
         match self.writer.registry().get(&kind, Some(namespace), &owner.name).await {
@@ -201,7 +204,8 @@ impl GarbageCollector {
         }
     }
 
-    /// The object as it is now. `None` when it is gone, or not what the graph thought it to be; the graph then knows better.
+    /// The object's current state. Returns `None`, and updates the graph, if the object is gone or differs from the
+    /// graph.
     async fn live(&self, item: &Item) -> Result<Option<(Arc<Kind>, Object)>, Status> {
         let Some(kind) = self.kind_of(&item.api_version, &item.kind) else { return Ok(None) };
         let found = match self.writer.registry().get(&kind, Some(&item.namespace), &item.name).await {
@@ -213,7 +217,7 @@ impl GarbageCollector {
         Ok(Some((kind, found)))
     }
 
-    /// One decision carried out; true when there may be another.
+    /// Carries out one decision. Returns whether there may be another.
     async fn step_object(&self, uid: &str) -> Result<bool, Status> {
         let (decision, item) = {
             let graph = self.graph.lock();
@@ -233,7 +237,7 @@ impl GarbageCollector {
         let Some((kind, object)) = self.live(&item).await? else { return Ok(false) };
         let now = item_of(&kind, &object);
         if now.as_ref() != Some(&*item) {
-            // The watch will show the same; what else it leads to is looked at then.
+            // The watch will report the same change, and its consequences are handled then.
             if let Some(now) = now {
                 self.graph.lock().observe(now);
             }
@@ -244,7 +248,7 @@ impl GarbageCollector {
         }
         match decision {
             Decision::Nothing | Decision::Warn | Decision::Verify(_) => {}
-            // An owner in a namespace cannot be that of an object in none: nobody can tell whether it exists, so the object stays.
+            // A namespaced owner of a cluster-scoped object cannot be looked up, so the object stays.
             Decision::Delete(_) if !kind.namespaced && item.owners.iter().any(|owner| self.is_namespaced(owner)) => {}
             Decision::Delete(propagation) => self.delete(&kind, &object, propagation).await?,
             Decision::DropOwners(owners) => self.drop_owners(&kind, &object, &owners).await?,
@@ -263,7 +267,8 @@ impl GarbageCollector {
         Ok(false)
     }
 
-    /// Tells users of owners that cannot own this object, since they are in a namespace and it is not in the same.
+    /// Records a warning for each namespaced owner that cannot own this object because they are not in the same
+    /// namespace.
     fn warn_of_strays(&self, item: &Item, object: &Object) {
         let (api_version, kind) = (item.api_version.to_string(), item.kind.to_string());
         let about = ObjectRef { api_version, kind, ..ObjectRef::of(object) };
@@ -364,7 +369,7 @@ impl Reconciler for GarbageCollector {
         feeds
     }
 
-    /// Whether something is left to look at: an actor of this kind ends when its work does.
+    /// Whether the key is still pending. These actors stop when their work is done.
     fn exists(&self, key: &str) -> bool {
         self.pending.lock().contains(key)
     }
@@ -374,7 +379,7 @@ impl Reconciler for GarbageCollector {
         Some(Box::pin(async move { drop(unlisted.wait_for(|kinds| *kinds == 0).await) }))
     }
 
-    /// Pods are often told of before what owns them, and there is nothing to do for them.
+    /// Pods are often listed before their owners, and need nothing.
     fn urgency(&self, key: &str) -> Urgency {
         if self.graph.lock().decide(key) != Decision::Nothing {
             return Urgency::Later;

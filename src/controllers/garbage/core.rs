@@ -1,17 +1,18 @@
-//! Who depends on whom, and what is left to do once an owner goes.
+//! The graph of owners and dependents, and the decisions after an owner is deleted.
 //!
 //! ```text
-//!   objects of all kinds --observe, gone--> Graph --> uids worth a look --decide--> Decision --(collector)--> store
+//!   objects of all kinds --observe, gone--> Graph --> UIDs to check --decide--> Decision --(collector)--> store
 //! ```
 //!
-//! Pure. Rules of Kubernetes' garbage collector: an object goes when none of its owners exists any more; an owner that is
-//! deleted in the foreground stays until the dependents that block it are gone; an orphaning owner first lets its
-//! dependents go. An owner that the graph does not know is never believed absent before it was looked up live.
+//! Pure. The rules are those of Kubernetes' garbage collector: an object is deleted when none of its owners exists; an
+//! owner that is deleted in the foreground stays until its blocking dependents are gone; an orphaning owner first
+//! releases its dependents. An owner that is not in the graph counts as absent only after a lookup in the store.
 //!
-//! What is in a namespace owns nothing outside it, whatever references say: there it is absent, and looked up live like any that is not known.
+//! A namespaced object owns nothing outside its namespace, whatever the references say. There it counts as unknown, and
+//! is looked up in the same way.
 //!
-//! Objects that own each other in a circle live as long as none of them is deleted; then each goes, since none waits for another that
-//! waits for it.
+//! Objects in an ownership cycle live until one of them is deleted. Then all are deleted, since none waits for an
+//! object that waits for it.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -27,7 +28,7 @@ pub type Uid = Arc<str>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Item {
     pub uid: Uid,
-    /// `apps/v1`, and `ReplicaSet`.
+    /// For example `apps/v1`, with the kind `ReplicaSet`.
     pub api_version: Arc<str>,
     pub kind: Arc<str>,
     pub namespace: Arc<str>,
@@ -76,7 +77,7 @@ impl Item {
         self.deleting && self.foreground
     }
 
-    /// Whether it is where the owners of `dependent` are looked for: in the same namespace, or in none.
+    /// Whether this object can own `dependent`: it is in the same namespace, or cluster-scoped.
     pub fn may_own(&self, dependent: &Item) -> bool {
         self.namespace.is_empty() || self.namespace == dependent.namespace
     }
@@ -93,16 +94,16 @@ pub enum Propagation {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     Nothing,
-    /// The object is in no namespace, and an owner is in one. It stays as it is, and users are told.
+    /// The object is cluster-scoped and has a namespaced owner. Keep it, and record a warning.
     Warn,
-    /// Look these owners up live, tell [`Graph::verified`], and decide again.
+    /// Look these owners up in the store, call [`Graph::verified`], and decide again.
     Verify(Vec<Owner>),
     Delete(Propagation),
-    /// Take these owners out of the object's references: others remain.
+    /// Remove these owners from the object's references; other owners remain.
     DropOwners(Vec<Uid>),
-    /// Every dependent that blocked is gone.
+    /// Every blocking dependent is gone.
     RemoveForegroundFinalizer,
-    /// Take this object out of the references of these, then remove its `orphan` finalizer.
+    /// Remove this object from the references of these dependents, then remove its `orphan` finalizer.
     ReleaseDependents(Vec<Uid>),
 }
 
@@ -110,16 +111,18 @@ pub enum Decision {
 pub struct Graph {
     items: HashMap<Uid, Arc<Item>>,
     dependents: HashMap<Uid, HashSet<Uid>>,
-    /// Objects that went. A uid never comes back.
+    /// Deleted objects. A UID is never reused.
     absent: HashSet<Uid>,
-    /// Whether an owner was found live, by the namespace of the dependent and its reference: what is absent there may exist elsewhere. Counts only
-    /// as long as the graph holds no such owner, and has not seen it go.
+    /// The results of lookups, by the dependent's namespace and its reference: an owner that is absent there may exist
+    /// elsewhere. Used only while the graph has neither seen that owner nor its deletion.
     looked_up: HashMap<(Arc<str>, Owner), bool>,
-    /// Owners that went, or go, without their dependents. A dependent may be seen only after its owner is gone.
+    /// The owners that were or are being deleted without their dependents. A dependent may be seen only after its owner
+    /// is gone.
     orphaning: HashSet<Uid>,
 }
 
-/// So many live look-ups are remembered, and so many objects that went, and orphaning owners. When full they are forgotten; look-ups are made again.
+/// The capacity of the caches of lookups, deleted objects and orphaning owners. A full cache is cleared, and lookups
+/// are repeated.
 const VERIFIED_MAX: usize = 4096;
 
 impl Graph {
@@ -137,7 +140,7 @@ impl Graph {
         self.items.values().filter(same).map(|item| &item.uid)
     }
 
-    /// An object is new or changed. Returns the uids that are worth a [`Graph::decide`].
+    /// Records a new or changed object. Returns the UIDs to pass to [`Graph::decide`].
     pub fn observe(&mut self, item: Item) -> Vec<Uid> {
         let uid = Arc::clone(&item.uid);
         let old = self.items.get(&uid).cloned();
@@ -169,14 +172,14 @@ impl Graph {
         if waits_now {
             look.extend(self.dependents.get(&uid).into_iter().flatten().cloned());
         }
-        // An owner that waits may have lost its last blocking dependent, or this one has let go of it.
+        // A waiting owner may have lost its last blocking dependent, or this object may have dropped its reference.
         let owners = old_owners.iter().chain(&item.owners);
         look.extend(owners.filter(|owner| self.is_waiting(&owner.uid)).map(|owner| Arc::clone(&owner.uid)));
         self.items.insert(uid, Arc::new(item));
         look
     }
 
-    /// An object no longer exists. Returns the uids that are worth a [`Graph::decide`].
+    /// Records a deletion. Returns the UIDs to pass to [`Graph::decide`].
     pub fn gone(&mut self, uid: &str) -> Vec<Uid> {
         let Some(item) = self.items.remove(uid) else { return Vec::new() };
         self.note_absent(Arc::clone(&item.uid));
@@ -190,7 +193,7 @@ impl Graph {
         look
     }
 
-    /// What a live look-up said of an owner, for dependents in `namespace`.
+    /// Records the result of an owner's lookup, for dependents in `namespace`.
     pub fn verified(&mut self, namespace: &Arc<str>, owner: &Owner, exists: bool) {
         if self.looked_up.len() >= VERIFIED_MAX {
             self.looked_up.clear();
@@ -260,9 +263,10 @@ impl Graph {
         if self.is_held_up(item) { Decision::Nothing } else { Decision::RemoveForegroundFinalizer }
     }
 
-    /// Whether something has to go before `item`. What waits for `item` itself does not count, or a circle would wait for ever.
+    /// Whether `item` must wait for a dependent. Objects that wait for `item` itself do not count, or a cycle would
+    /// wait forever.
     fn is_held_up(&self, item: &Item) -> bool {
-        // All that `item` waits for, directly or not, by what each of them is waited for by.
+        // Everything that `item` waits for, directly or not, mapped to the objects that wait for it.
         let mut behind: HashMap<&Uid, Vec<&Uid>> = HashMap::new();
         let mut open = vec![&item.uid];
         while let Some(owner) = open.pop() {
@@ -285,7 +289,7 @@ impl Graph {
         behind.keys().any(|uid| !circle.contains(uid))
     }
 
-    /// The dependents without which this owner does not go.
+    /// The dependents that block this owner's deletion.
     fn blocking<'a>(&'a self, owner: &'a Uid) -> impl Iterator<Item = &'a Arc<Item>> {
         let known = self.items.get(owner);
         let dependents = self.dependents.get(owner).into_iter().flatten().filter_map(|uid| self.items.get(uid));
@@ -309,7 +313,7 @@ impl Graph {
     fn note_absent(&mut self, uid: Uid) {
         if self.absent.len() >= VERIFIED_MAX {
             self.absent.clear();
-            // Some that were found may be among those that went.
+            // Some owners that were found may be among the deleted ones.
             self.looked_up.clear();
         }
         self.absent.insert(uid);
@@ -366,7 +370,7 @@ mod tests {
         assert_eq!(looks(&graph.observe(item("p", &["late"]))), ["p"]);
         let Decision::Verify(owners) = graph.decide("p") else { panic!("must verify") };
         assert_eq!(&*owners[0].uid, "late");
-        // Another namespace is no place to find it in.
+        // A lookup in another namespace does not count.
         graph.verified(&Arc::from("other"), &owners[0], false);
         assert_eq!(graph.decide("p"), Decision::Verify(owners.clone()));
         graph.verified(&Arc::from("default"), &owners[0], true);
@@ -443,7 +447,7 @@ mod tests {
         assert_eq!(graph.decide("b"), Decision::RemoveForegroundFinalizer);
         assert_eq!(looks(&graph.gone("b")), ["a"]);
         assert_eq!(graph.decide("a"), Decision::RemoveForegroundFinalizer);
-        // The smallest circle.
+        // The smallest cycle.
         graph.observe(waiting("self", &["self"]));
         assert_eq!(graph.decide("self"), Decision::RemoveForegroundFinalizer);
     }
@@ -471,7 +475,7 @@ mod tests {
         assert_eq!(graph.decide("d"), Decision::ReleaseDependents(Vec::new()));
         assert!(graph.gone("d").is_empty());
         assert_eq!(graph.decide("rs"), Decision::Nothing);
-        // Made just before, and seen only now.
+        // Created just before, and seen only now.
         assert_eq!(looks(&graph.observe(item("late", &["d"]))), ["late"]);
         assert_eq!(graph.decide("late"), Decision::DropOwners(vec![Arc::from("d")]));
     }

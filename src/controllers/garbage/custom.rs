@@ -1,4 +1,4 @@
-//! Follows the objects of custom kinds, which come and go while the collector runs.
+//! Watches the objects of custom kinds, which are added and removed while the collector runs.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,9 +16,9 @@ type Id = (String, String, String);
 struct Followed {
     collector: Arc<GarbageCollector>,
     served: Arc<Kinds>,
-    /// One for each custom kind that is served now, and last looks at others.
+    /// One feed per served custom kind, plus the final checks of removed kinds.
     feeds: SelectAll<Feed>,
-    /// The kinds that are followed, each with what ends that.
+    /// The watched kinds, each with the handle that stops its feed.
     ends: HashMap<Id, (Arc<Kind>, AbortHandle)>,
 }
 
@@ -47,7 +47,7 @@ impl Followed {
         followed
     }
 
-    /// Follows what is new, and leaves what is gone.
+    /// Starts watching new kinds, and stops watching removed ones.
     fn adjust(&mut self) {
         let mut wanted: HashMap<Id, &Arc<Kind>> = HashMap::new();
         for kind in self.served.iter().filter(|kind| kind.custom.is_some()) {
@@ -58,7 +58,7 @@ impl Followed {
         }
         let mut left = Vec::new();
         self.ends.retain(|id, (kind, end)| {
-            // Of a definition that has changed, another webhook may convert the objects now.
+            // After a definition has changed, another webhook may convert its objects.
             let stays = wanted.get(id).is_some_and(|&now| Arc::ptr_eq(now, kind));
             if !stays {
                 end.abort();
@@ -67,9 +67,9 @@ impl Followed {
             stays
         });
         for kind in left {
-            // Where it is followed anew all of its objects are looked at anyway.
+            // If the kind is watched again, all its objects are listed anyway.
             if !wanted.values().any(|known| known.is(&kind.group, &kind.kind)) {
-                self.feeds.push(self.collector.last_look(kind));
+                self.feeds.push(self.collector.final_check(kind));
             }
         }
         for (id, kind) in wanted {
@@ -102,7 +102,7 @@ mod tests {
     use crate::watches::Watches;
     use crate::writer::Writer;
 
-    /// Defines widgets in these versions, and has them stored in the first. Gives the kind of definitions.
+    /// Defines widgets with these versions, the first being the storage version. Returns the kind of definitions.
     async fn define_widgets(registry: &Registry, versions: &[&str], conversion: Value) -> Arc<Kind> {
         let names = json!({"plural": "widgets", "singular": "widget", "kind": "Widget", "listKind": "WidgetList"});
         let schema = json!({"openAPIV3Schema": {"type": "object"}});
@@ -129,7 +129,7 @@ mod tests {
         Arc::new(GarbageCollector::new(writer, Watches::start(registry, &Handle::current())))
     }
 
-    /// Makes a widget that is [`lost`]. Clients prefer a version of it that only a webhook could make, and none is there.
+    /// Creates a [`lost`] widget whose preferred version needs a conversion webhook that does not exist.
     async fn unconverted(registry: &Registry) -> Object {
         registry.ensure_bootstrap().await.unwrap();
         let client = json!({"url": "https://hook.example/convert"});
@@ -139,7 +139,7 @@ mod tests {
         registry.create(&kind, Some("default"), lost("w"), &WriteOptions::default()).await.unwrap()
     }
 
-    /// A widget without an owner that anybody knows.
+    /// A widget whose owner does not exist.
     fn lost(name: &str) -> Object {
         let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "gone", "uid": "gone"});
         let metadata = json!({"name": name, "ownerReferences": [owner]});
@@ -174,7 +174,7 @@ mod tests {
         registry.ensure_bootstrap().await.unwrap();
         let definitions = define_widgets(&registry, &["v1"], json!({"strategy": "None"})).await;
         let (kind, options) = (registry.kind_of(&lost("w")).unwrap(), WriteOptions::default());
-        // So many that the list rests before it is over.
+        // Enough objects that the list pauses before its end.
         let widgets = (0..EVENTS_AT_ONCE).map(|n| lost(&format!("w{n}")));
         let made = widgets.map(|widget| registry.create(&kind, Some("default"), widget, &options));
         let made = try_join_all(made).await.unwrap();

@@ -1,8 +1,9 @@
-//! Objects that count for a while. Events go an hour after they were last counted, as in Kubernetes (kube-apiserver's `--event-ttl`), unless they
-//! are remembered of an object that still exists ([`phalanx_objects::HISTORY`]); requests for certificates as [`requests`](super::requests) says;
-//! earlier versions of objects as the registry bounds them.
+//! Deletes expired objects. Events expire an hour after their last occurrence, as in Kubernetes (kube-apiserver's
+//! `--event-ttl`), unless they are in the history of an object that still exists ([`phalanx_objects::HISTORY`]).
+//! CertificateSigningRequests expire as [`requests`](super::requests) defines, and earlier versions of objects by the
+//! registry's limits.
 //!
-//! Its one "object" is the next look.
+//! The controller has a single key, which stands for the next sweep.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,22 +20,23 @@ use phalanx_objects::{DeleteOptions, ListOptions, Registry};
 
 /// How long an event is kept.
 const KEPT: SignedDuration = SignedDuration::from_hours(1);
-/// Between two looks at all of them.
-const LOOK: Duration = Duration::from_secs(300);
-/// Objects read at a time.
+/// The interval between sweeps.
+const INTERVAL: Duration = Duration::from_secs(300);
+/// The page size of lists.
 const PAGE: usize = 500;
-/// Objects of them that are being deleted at a time.
+/// The maximum number of concurrent deletions.
 const DELETIONS: usize = 64;
-/// What goes in time: group, kind, and whether one of its objects may go now.
+/// The kinds that expire: group, kind, and whether an object has expired.
 const PASSING: [(&str, &str, IsOver); 2] =
     [("", "Event", is_over), ("certificates.k8s.io", "CertificateSigningRequest", requests::is_over)];
 const ALL: &str = "all";
 
 type IsOver = fn(&Object, Timestamp) -> bool;
 
-/// The controller that removes them.
+/// The controller that deletes expired objects.
 pub struct OldEvents {
-    /// Asks no webhook: etcd forgets events without a word, and one that is kept for ever would keep all behind it.
+    /// Skips webhooks: in Kubernetes, etcd expires events without admission, and one rejected deletion would block all
+    /// later ones.
     registry: Registry,
 }
 
@@ -50,7 +52,7 @@ impl OldEvents {
         loop {
             let objects = registry.list(&kind, None, &page).await?;
             let old = objects.items.into_iter().filter(|object| is_over(object, now));
-            // Side by side, so that the store can put many into one entry of its log.
+            // Concurrently, so that the store can batch them into one log entry.
             let mut deletions = iter(old.map(|object| self.delete(&kind, object))).buffer_unordered(DELETIONS);
             while let Some(done) = deletions.next().await {
                 done?;
@@ -66,7 +68,7 @@ impl OldEvents {
         if self.registry.remembers(&object).await {
             return Ok(());
         }
-        // One that was written meanwhile stays.
+        // Keep an object that was updated meanwhile.
         let resource_version = object["metadata"]["resourceVersion"].as_str().map(str::to_owned);
         let options = DeleteOptions { resource_version, ..DeleteOptions::default() };
         match self.registry.delete(kind, Some(meta::namespace(&object)), meta::name(&object), &options).await {
@@ -76,7 +78,7 @@ impl OldEvents {
     }
 }
 
-/// Whether an event is older than they are kept, by the last time that it names.
+/// Whether an event has expired, by its latest timestamp.
 fn is_over(event: &Object, now: Timestamp) -> bool {
     let times = [
         &event["lastTimestamp"],
@@ -92,8 +94,8 @@ impl Reconciler for OldEvents {
     const NAME: &'static str = "events";
 
     fn feeds(self: &Arc<Self>) -> Vec<Feed> {
-        // Not at once: when a leader begins, others have been waiting for it, and this has not.
-        let first = tokio::time::sleep(LOOK).map(|()| vec![Key::from(ALL)]);
+        // Not at once: a new leader has more urgent work.
+        let first = tokio::time::sleep(INTERVAL).map(|()| vec![Key::from(ALL)]);
         vec![once(first).chain(pending()).boxed_local()]
     }
 
@@ -104,13 +106,13 @@ impl Reconciler for OldEvents {
     async fn reconcile(self: Arc<Self>, _: Key) -> Result<Next, ReconcileError> {
         for (group, kind, is_over) in PASSING {
             match self.sweep(group, kind, is_over, Timestamp::now()).await {
-                // A page that is too old for the history: the next look begins anew.
+                // The continue token has expired; the next sweep starts over.
                 Err(status) if status.http_code() != 410 => return Err(status.into()),
                 _ => {}
             }
         }
         self.registry.forget_old_versions(Timestamp::now()).await?;
-        Ok(Next::After(LOOK))
+        Ok(Next::After(INTERVAL))
     }
 }
 

@@ -1,4 +1,5 @@
-//! Deletes what nobody owns any more, events and requests for certificates of the past, and the oldest of too many pods that have ended.
+//! Garbage collection: deletes objects without owners, expired events and CertificateSigningRequests, and the oldest
+//! finished pods above a limit.
 
 mod collector;
 pub mod core;

@@ -1,7 +1,8 @@
-//! Pods that have ended stay to be looked at, until there are too many of them: then the oldest go, as in Kubernetes (`podgc`, by
-//! kube-controller-manager's `--terminated-pod-gc-threshold`). Whoever makes one each minute would else fill the store.
+//! Deletes the oldest finished pods when there are too many, as Kubernetes does (`podgc`, with
+//! kube-controller-manager's `--terminated-pod-gc-threshold`). Otherwise a client that creates a pod every minute would
+//! fill the store.
 //!
-//! Its one "object" is the next look.
+//! The controller has a single key, which stands for the next sweep.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,15 +18,15 @@ use crate::watches::Watches;
 use crate::writer::Writer;
 use phalanx_objects::DeleteOptions;
 
-/// So many stay.
+/// The number of finished pods to keep.
 const KEPT_MAX: usize = 12_500;
-/// Between two looks at all of them.
-const LOOK: Duration = Duration::from_secs(60);
-/// Pods that are being deleted at a time.
+/// The interval between sweeps.
+const INTERVAL: Duration = Duration::from_secs(60);
+/// The maximum number of concurrent deletions.
 const DELETIONS: usize = 64;
 const ALL: &str = "all";
 
-/// The controller that removes them.
+/// The controller that deletes old finished pods.
 pub struct OldPods {
     writer: Writer,
     watches: Watches,
@@ -37,7 +38,7 @@ impl OldPods {
     }
 }
 
-/// Those that have to go where `kept_max` may stay: evicted ones first, then those that were made first.
+/// The pods to delete so that `kept_max` remain: evicted ones first, then the oldest.
 fn surplus(mut pods: Vec<Arc<Pod>>, kept_max: usize) -> Vec<Arc<Pod>> {
     pods.retain(|pod| is_finished(pod));
     let count = pods.len().saturating_sub(kept_max);
@@ -57,7 +58,7 @@ impl Reconciler for OldPods {
     const NAME: &'static str = "endedpods";
 
     fn feeds(self: &Arc<Self>) -> Vec<Feed> {
-        let first = tokio::time::sleep(LOOK).map(|()| vec![Key::from(ALL)]);
+        let first = tokio::time::sleep(INTERVAL).map(|()| vec![Key::from(ALL)]);
         vec![once(first).chain(pending()).boxed_local()]
     }
 
@@ -76,10 +77,10 @@ impl Reconciler for OldPods {
         let mut deletions = iter(ended.into_iter().map(delete)).buffer_unordered(DELETIONS);
         let mut refusal = None;
         while let Some(done) = deletions.next().await {
-            // One that a webhook keeps does not keep the others.
+            // A webhook that rejects one deletion must not block the others.
             refusal = done.err().or(refusal);
         }
-        refusal.map_or(Ok(Next::After(LOOK)), |status| Err(status.into()))
+        refusal.map_or(Ok(Next::After(INTERVAL)), |status| Err(status.into()))
     }
 }
 

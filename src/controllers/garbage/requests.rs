@@ -1,17 +1,18 @@
-//! When a CertificateSigningRequest has served: an hour after it was denied, failed or issued, or a day after it was made if nobody has decided. One
-//! that is approved waits for its signer, who may be anybody, for as long as that takes. The times are Kubernetes' own (its `csrcleaner`).
+//! When a CertificateSigningRequest expires: an hour after it was denied, failed or issued, or a day after its creation
+//! if it is still pending. An approved request waits for its signer indefinitely. The times are those of Kubernetes'
+//! `csrcleaner`.
 //!
 //! Pure.
 
 use jiff::{SignedDuration, Timestamp};
 use phalanx_api::Object;
 
-/// How long one is kept that has had its answer.
+/// How long a denied, failed or issued request is kept.
 const DECIDED_KEPT: SignedDuration = SignedDuration::from_hours(1);
-/// How long one may wait for a decision.
+/// How long a pending request is kept.
 const PENDING_KEPT: SignedDuration = SignedDuration::from_hours(24);
 
-/// Whether the request may go.
+/// Whether the request has expired.
 pub fn is_over(request: &Object, now: Timestamp) -> bool {
     let time = |text: &serde_json::Value| text.as_str()?.parse::<Timestamp>().ok();
     let made = time(&request["metadata"]["creationTimestamp"]);

@@ -1,6 +1,7 @@
-//! Where the Ingresses of this cluster's class are reached, from what the nodes say of themselves.
+//! Computes the addresses of the Ingresses of this cluster's class from the status of the nodes.
 //!
-//! Pure. A node is named while it is ready and has its ports open, by the address that other nodes know it by.
+//! Pure. A node is listed while it is ready and listens on the ingress ports, with the address that other nodes use for
+//! it.
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Node, Secret};
@@ -11,10 +12,10 @@ use phalanx_network::ingress::{INGRESS_READY, certified};
 
 const LOOPBACK: &str = "127.0.0.1";
 
-/// What a node is for clients of Ingresses: the address that answers them, or why none does.
+/// The address on which a node serves Ingresses, or why it cannot.
 pub type Front = Result<String, String>;
 
-/// `None`: it has nothing to do with them, or nobody hears from it.
+/// A node's [`Front`]; `None` if it does not serve Ingresses, or is unreachable.
 pub fn front(node: &Node) -> Option<Front> {
     let status = node.status.as_ref()?;
     let condition = |kind: &str| status.conditions.iter().flatten().find(|of| of.type_ == kind);
@@ -24,7 +25,8 @@ pub fn front(node: &Node) -> Option<Front> {
         return Some(Err(open.message.clone().unwrap_or_default()));
     }
     let address = &status.addresses.iter().flatten().find(|of| of.type_ == "InternalIP")?.address;
-    // By the first address of its range a machine is known to its pods alone. Clients are on the machine itself.
+    // Only a machine's own pods can reach it at the first address of its pod range. Clients then run on the machine
+    // itself.
     let range = node.spec.as_ref().and_then(|spec| spec.pod_cidr.as_deref()).unwrap_or_default();
     let is_inner = range.split_once('/').is_some_and(|(first, _)| first == address.as_str());
     Some(Ok(if is_inner { LOOPBACK.to_owned() } else { address.clone() }))
@@ -41,7 +43,7 @@ pub fn status(fronts: &BTreeMap<String, Front>) -> IngressStatus {
     IngressStatus { load_balancer: Some(balancer) }
 }
 
-/// Why no node answers, if none does and one would.
+/// Why no node serves Ingresses, if none does although one is configured to.
 pub fn complaint(fronts: &BTreeMap<String, Front>) -> Option<String> {
     if fronts.values().any(Result::is_ok) {
         return None;
@@ -50,21 +52,21 @@ pub fn complaint(fronts: &BTreeMap<String, Front>) -> Option<String> {
     Some(format!("no node has its ports open for clients; {node}: {why}"))
 }
 
-/// What keeps a Secret that an Ingress names from being shown to clients as a certificate.
+/// Why a Secret that an Ingress references cannot be served as a certificate.
 pub fn certificate(name: &str, secret: Option<&Secret>) -> Option<String> {
     let Some(secret) = secret else {
         return Some(format!("the Secret {name:?} with its certificate does not exist"));
     };
     let of = |field: &str| secret.data.as_ref().and_then(|data| data.get(field)).map_or(&[][..], |data| &data.0);
     let error = certified(of("tls.crt"), of("tls.key")).err()?;
-    Some(format!("the Secret {name:?} is no certificate: {error}"))
+    Some(format!("the Secret {name:?} is not a valid certificate: {error}"))
 }
 
-/// What users were told last by an event of the reason `wrong`, if none of the reason `over` has followed. `events`: in the order in which each was first
-/// recorded.
+/// The message of the last event with the reason `wrong`, unless one with the reason `over` followed. `events` are in
+/// order of creation.
 pub fn standing(events: &[Object], [wrong, over]: [&str; 2]) -> Option<String> {
     let about = events.iter().filter(|event| event["reason"] == wrong || event["reason"] == over);
-    // Of one second the one that was recorded last.
+    // Within one second, the event that was recorded last wins.
     let last = about.max_by_key(|event| event["lastTimestamp"].as_str().unwrap_or_default())?;
     (last["reason"] == wrong).then(|| last["message"].as_str().unwrap_or_default().to_owned())
 }
@@ -116,7 +118,7 @@ mod tests {
         assert_eq!(told(&[]), None);
         assert_eq!(told(&[bad.clone(), event("NotServed", 3, "taken")]).as_deref(), Some("no Secret"));
         assert_eq!(told(&[bad, good.clone()]), None, "in the same second");
-        // It was counted on after that.
+        // The first event recurred after that.
         assert_eq!(told(&[event("Bad", 5, "no Secret"), good]).as_deref(), Some("no Secret"));
     }
 }

@@ -1,6 +1,6 @@
-//! Says in each Ingress of this cluster's class where it is reached. The nodes serve it (`network::ingress`).
+//! Writes the status of each Ingress of this cluster's class. The nodes serve the traffic (`phalanx_network::ingress`).
 //!
-//! Must never touch an Ingress of another class: its status is its own controller's.
+//! Must never touch an Ingress of another class, whose status belongs to its own controller.
 mod core;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -21,30 +21,30 @@ use super::writer::Writer;
 use phalanx_network::ingress::routes::{class_of, faults_of, is_ours, secrets_of};
 use phalanx_objects::{EventType, InformerEvent};
 
-/// How long something may be wrong before users are told: nodes find out who of them has the ports, and a certificate often comes right after
-/// its Ingress.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// The time between looks at certificates: nobody watches Secrets.
-const LOOK: Duration = Duration::from_secs(30);
-/// The same while one is missing or broken.
-const LOOK_BROKEN: Duration = Duration::from_secs(2);
+/// How long a problem must last before it is reported. Nodes need time to settle which has the ports, and a certificate
+/// is often created right after its Ingress.
+const REPORT_AFTER: Duration = Duration::from_secs(2);
+/// The interval between certificate checks. Secrets are not watched.
+const CHECK_EVERY: Duration = Duration::from_secs(30);
+/// The interval while a certificate is missing or invalid.
+const CHECK_BROKEN_EVERY: Duration = Duration::from_secs(2);
 
-/// How often people are told of what stays wrong: events go after an hour, and `phalanx why` goes by them.
+/// How often a persistent problem is reported again. Events expire after an hour, and `phalanx why` relies on them.
 const REMINDER: Duration = Duration::from_secs(30 * 60);
 
-/// By which events people hear that something is wrong, and that it is over.
+/// The event reasons for a problem and for its resolution.
 type Reasons = [&'static str; 2];
 const SERVED: Reasons = ["NotServed", "Served"];
 const CERTIFICATE: Reasons = ["BadCertificate", "GoodCertificate"];
 const ANNOTATION: Reasons = ["BadAnnotation", "GoodAnnotation"];
 const ALL: [Reasons; 3] = [SERVED, CERTIFICATE, ANNOTATION];
 
-/// Something that is wrong with an Ingress.
+/// A problem with an Ingress.
 struct Complaint {
     text: String,
     since: Instant,
-    /// What people were told last, and when they are to be told again.
-    told: Option<(String, Instant)>,
+    /// The last reported message, and when to repeat it.
+    reported: Option<(String, Instant)>,
 }
 
 /// The controller of Ingresses' status.
@@ -54,9 +54,9 @@ pub struct Ingresses {
     ingresses: Mutex<Index<Ingress>>,
     classes: Mutex<Index<IngressClass>>,
     fronts: Mutex<BTreeMap<String, Front>>,
-    /// What is wrong, by Ingress and reason, so that it is seldom told.
+    /// The current problems by Ingress and reason, used to rate-limit events.
     complaints: Mutex<HashMap<(Key, &'static str), Complaint>>,
-    /// The Ingresses of which is known what leaders before this one have told.
+    /// The Ingresses whose events from earlier leaders have been loaded.
     recalled: Mutex<HashSet<Key>>,
     synced: Synced,
 }
@@ -68,7 +68,8 @@ impl Ingresses {
         Ingresses { writer, watches, ingresses, classes, fronts, complaints, recalled, synced: Synced::of(3) }
     }
 
-    /// Takes over what leaders before this one have told and not called over: it may have been mended meanwhile, and nobody else would say so.
+    /// Loads the problems that earlier leaders reported and did not resolve, so that a fix in the meantime is reported
+    /// too.
     async fn recall(&self, ingress: &Ingress) -> Result<(), ReconcileError> {
         let key = Key::from(key_of(&ingress.metadata));
         if self.recalled.lock().contains(&key) {
@@ -79,8 +80,8 @@ impl Ingresses {
         let mut complaints = self.complaints.lock();
         for reasons in ALL {
             if let Some(text) = core::standing(&events, reasons) {
-                // Nobody here knows how long ago that was: if it is still so, people hear it again at once.
-                let complaint = Complaint { told: Some((text.clone(), now)), text, since: now };
+                // The time of that report is unknown, so repeat it at once if the problem persists.
+                let complaint = Complaint { reported: Some((text.clone(), now)), text, since: now };
                 complaints.entry((Key::clone(&key), reasons[0])).or_insert(complaint);
             }
         }
@@ -89,34 +90,36 @@ impl Ingresses {
         Ok(())
     }
 
-    /// Tells users what is wrong, once it has been for [`PATIENCE`], and when that is over. Returns when to look again.
+    /// Reports a problem once it has lasted for [`REPORT_AFTER`], and reports its resolution. Returns when to check
+    /// again.
     fn complain(&self, ingress: &Ingress, [reason, over]: Reasons, wrong: Option<String>) -> Option<Duration> {
         let key = (Key::from(key_of(&ingress.metadata)), reason);
         let mut complaints = self.complaints.lock();
         let Some(text) = wrong else {
-            // What nobody was told of needs no end.
-            let (told, _) = complaints.remove(&key)?.told?;
-            self.writer.note(ingress, EventType::Normal, over, &format!("over: {told}"));
+            // A problem that was never reported needs no resolution event.
+            let (reported, _) = complaints.remove(&key)?.reported?;
+            self.writer.note(ingress, EventType::Normal, over, &format!("over: {reported}"));
             return None;
         };
         let now = Instant::now();
-        let known = complaints.entry(key).or_insert_with(|| Complaint { text: text.clone(), since: now, told: None });
+        let known =
+            complaints.entry(key).or_insert_with(|| Complaint { text: text.clone(), since: now, reported: None });
         if known.text != text {
             (known.text, known.since) = (text, now);
         }
-        let due = match &known.told {
-            Some((told, again)) if *told == known.text => *again,
-            _ => known.since + PATIENCE,
+        let due = match &known.reported {
+            Some((reported, again)) if *reported == known.text => *again,
+            _ => known.since + REPORT_AFTER,
         };
         if now < due {
             return Some(due - now);
         }
         self.writer.note(ingress, EventType::Warning, reason, &known.text);
-        known.told = Some((known.text.clone(), now + REMINDER));
+        known.reported = Some((known.text.clone(), now + REMINDER));
         Some(REMINDER)
     }
 
-    /// What is wrong with the first certificate of an Ingress that cannot be shown.
+    /// The problem with an Ingress's first unusable certificate.
     async fn certificates(&self, ingress: &Ingress) -> Result<Option<String>, ReconcileError> {
         let secrets = self.writer.registry().api::<Secret>();
         for name in secrets_of(ingress) {
@@ -162,7 +165,7 @@ impl Ingresses {
         self.all(keys);
     }
 
-    /// Nodes report often, and seldom say anything new about this.
+    /// Nodes report often, but rarely change anything that matters here.
     fn on_node(&self, event: &InformerEvent<Node>, keys: &mut Vec<Key>) {
         let (node, front) = match event {
             InformerEvent::Applied { new, .. } => (new, core::front(new)),
@@ -207,7 +210,7 @@ impl Reconciler for Ingresses {
         }
         self.recall(&ingress).await?;
         if !class.is_some_and(|class| is_ours(&class)) {
-            // Whoever serves it now has rules of his own.
+            // Another controller serves it now, with its own rules.
             for reasons in ALL {
                 self.complain(&ingress, reasons, None);
             }
@@ -226,8 +229,8 @@ impl Reconciler for Ingresses {
         let certificate = self.certificates(&ingress).await?;
         let look = match certificate {
             _ if secrets_of(&ingress).next().is_none() => None,
-            Some(_) => Some(LOOK_BROKEN),
-            None => Some(LOOK),
+            Some(_) => Some(CHECK_BROKEN_EVERY),
+            None => Some(CHECK_EVERY),
         };
         let faults = faults_of(&ingress);
         let waits = [

@@ -1,11 +1,12 @@
-//! What a Job needs next: pods to count, to make and to end, and what its status has to say first.
+//! Decides what a Job needs next: its status, and the pods to count, create and terminate.
 //!
 //! ```text
 //!   Job, its pods --plan--> status, then: untrack [..], stop [..], withdraw [..], create [..]     (carried out by the reconciler)
 //! ```
 //!
-//! Pure. Follows Kubernetes' job controller, but for two things: a pod that was lost with its node, drained or deleted is replaced at once, and not
-//! after a pause; and what ended since its node was stopped in order counts as no failure.
+//! Pure. Follows Kubernetes' job controller, with two differences: a pod that was lost with its node, drained or
+//! deleted is replaced without a backoff, and a pod that ended because its node was stopped gracefully does not count
+//! as a failure.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,33 +28,34 @@ use super::policy::{Verdict, judge, success};
 use super::tally::Tally;
 use crate::pods;
 
-/// Most pods that one pass makes or ends for one job, as in Kubernetes.
+/// The maximum number of pods that one pass creates or deletes for a Job, as in Kubernetes.
 const BURST_PODS: usize = 500;
-/// The pauses before a pod that failed is replaced, as in Kubernetes.
+/// The backoff before a failed pod is replaced, as in Kubernetes.
 const PAUSES: Backoff = Backoff::doubling(Duration::from_secs(10), Duration::from_secs(600));
 
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
-    /// To be stored before anything else here is done.
+    /// Must be stored before the rest of the plan is carried out.
     pub status: JobStatus,
-    /// What users are told then.
+    /// The events to record after that.
     pub notes: Vec<(EventType, String, String)>,
-    /// The status has what is to be known of them: they may lose the finalizer.
+    /// The pods that the status accounts for, whose finalizer can be removed.
     pub untrack: Vec<Arc<Pod>>,
-    /// To be ended; they count as failed.
+    /// The pods to terminate. They count as failed.
     pub stop: Vec<Arc<Pod>>,
-    /// Not needed any more: they lose the finalizer, so that they never count, and are ended then.
+    /// The pods that are no longer needed. Their finalizer is removed so that they never count, and then they are
+    /// deleted.
     pub withdraw: Vec<Arc<Pod>>,
     pub create: Vec<Attempt>,
-    /// When it has to be looked at again without any event.
+    /// When to reconcile again without an event.
     pub again_at: Option<Timestamp>,
 }
 
-/// A pod to be made.
+/// A pod to create.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Attempt {
     pub index: Option<i32>,
-    /// Where each index has its own limit: how many pods of it failed before, those that count and those that the failure policy ignores.
+    /// With `backoffLimitPerIndex`: the index's earlier failures that count, and those that the failure policy ignores.
     pub failures: Option<(i32, i32)>,
 }
 
@@ -73,7 +75,7 @@ impl End {
         End { has_failed: false, ..End::failure(reason, message) }
     }
 
-    /// What was decided before.
+    /// The outcome that an earlier pass decided.
     fn known(job: &Job) -> Option<End> {
         let words = |known: &JobCondition| {
             let text = |text: &Option<String>| text.clone().unwrap_or_default();
@@ -86,7 +88,7 @@ impl End {
     }
 }
 
-/// `all`: the pods that the job controls. It must not be over.
+/// Plans one pass for a Job that has not finished. `all` are its pods.
 pub fn plan(job: &Job, all: &[Arc<Pod>], now: Timestamp) -> Plan {
     let mut plan = Plan { status: job.status.clone().unwrap_or_default(), ..Plan::default() };
     let Some(spec) = &job.spec else { return plan };
@@ -101,7 +103,7 @@ pub fn plan(job: &Job, all: &[Arc<Pod>], now: Timestamp) -> Plan {
     let mut kept = HashMap::new();
     let end = End::known(job).or_else(|| ended(spec, &tally, &running, is_late));
     if job.metadata.deletion_timestamp.is_none() {
-        // What an earlier pass did not come to end.
+        // The pods that an earlier pass did not get to delete.
         plan.withdraw = all.iter().filter(|pod| pods::is_active(pod) && !is_tracked(pod)).cloned().collect();
     }
     if end.is_some() {
@@ -131,13 +133,13 @@ pub fn plan(job: &Job, all: &[Arc<Pod>], now: Timestamp) -> Plan {
     plan
 }
 
-/// When the job has run for too long.
+/// When the Job exceeds `activeDeadlineSeconds`.
 fn deadline(spec: &JobSpec, status: &JobStatus) -> Option<Timestamp> {
     let start = status.start_time.as_ref()?.0;
     start.checked_add(SignedDuration::from_secs(spec.active_deadline_seconds?)).ok()
 }
 
-/// Whether the job is to end now.
+/// The Job's outcome, if it must end now.
 fn ended(spec: &JobSpec, tally: &Tally, running: &[Arc<Pod>], is_late: bool) -> Option<End> {
     if let Some(why) = &tally.fatal {
         return Some(End::failure("PodFailurePolicy", why));
@@ -162,14 +164,14 @@ fn ended(spec: &JobSpec, tally: &Tally, running: &[Arc<Pod>], is_late: bool) -> 
             return Some(End::success("SuccessPolicy", &met));
         }
     }
-    // Without a number of completions the first success is enough, and the others end by themselves.
+    // Without `completions` the first success is enough, and the other pods finish by themselves.
     let is_enough = tally.succeeded() >= spec.completions.unwrap_or(1);
     let is_done = is_enough && running.is_empty();
     is_done.then(|| End::success("CompletionsReached", "Reached expected number of succeeded pods"))
 }
 
-/// How often containers were started again within their pods. A limit of 0 allows none, and 1 none either, as in Kubernetes. One that was started
-/// again with its node counts only when it has failed by itself since.
+/// The number of container restarts within the pods. As in Kubernetes, limits of 0 and 1 both allow none. A container
+/// that restarted with its node counts only if it has failed by itself since.
 fn restarts(spec: &JobSpec, running: &[Arc<Pod>]) -> i32 {
     let policy = spec.template.spec.as_ref().and_then(|pod| pod.restart_policy.as_deref());
     if policy != Some("OnFailure") {
@@ -191,7 +193,7 @@ fn suspend_or_resume(plan: &mut Plan, is_suspended: bool, now: Timestamp) {
     }
 }
 
-/// Makes and ends pods until as many run as should.
+/// Creates and deletes pods until the desired number runs.
 fn manage(
     plan: &mut Plan,
     spec: &JobSpec,
@@ -248,7 +250,7 @@ fn manage(
     plan.again_at = plan.again_at.into_iter().chain(held).min();
 }
 
-/// One pod for each index, and those that are too many or have none.
+/// Splits pods into one per index, and those that are duplicates or have no index.
 fn by_index(running: &[Arc<Pod>], completions: i32) -> (Vec<Arc<Pod>>, Vec<Arc<Pod>>) {
     let mut indexes: HashMap<i32, Vec<Arc<Pod>>> = HashMap::new();
     let mut surplus = Vec::new();
@@ -269,7 +271,7 @@ fn by_index(running: &[Arc<Pod>], completions: i32) -> (Vec<Arc<Pod>>, Vec<Arc<P
     (placed, surplus)
 }
 
-/// How often the index of a failed pod has failed with it.
+/// The failures of a failed pod's index, including this pod.
 fn failures(spec: &JobSpec, pod: &Pod) -> (i32, i32) {
     let (counted, ignored) = failures_before(pod);
     if judge(spec, pod) == Verdict::Ignored {
@@ -279,7 +281,7 @@ fn failures(spec: &JobSpec, pod: &Pod) -> (i32, i32) {
     }
 }
 
-/// Until when no pod is made after those that failed since one succeeded.
+/// The end of the backoff for the failures since the last success.
 fn pause(all: &[Arc<Pod>]) -> Option<Timestamp> {
     let ends = |phase| all.iter().filter(move |pod| pods::phase(pod) == phase);
     let last_success = ends("Succeeded").filter_map(|pod| ended_at(pod)).max();
@@ -288,7 +290,7 @@ fn pause(all: &[Arc<Pod>]) -> Option<Timestamp> {
     after(failures.iter().max().copied()?, failures.len() - 1)
 }
 
-/// Until when the index of a failed pod waits.
+/// The end of the backoff for a failed pod's index.
 fn pause_of(pod: &Pod) -> Option<Timestamp> {
     let (counted, ignored) = failures_before(pod);
     let before = usize::try_from(counted.saturating_add(ignored)).unwrap_or(0);
@@ -300,7 +302,7 @@ fn after(end: Timestamp, failures_before: usize) -> Option<Timestamp> {
     end.checked_add(SignedDuration::try_from(pause).ok()?).ok()
 }
 
-/// Says how the job ends, and, once nothing of it is left to end or to count, that it has ended.
+/// Records the Job's outcome and, once no pod is left to terminate or count, that it has finished.
 fn finish(plan: &mut Plan, end: &End, is_settled: bool, now: Timestamp) {
     let (interim, last) = if end.has_failed { ("FailureTarget", "Failed") } else { ("SuccessCriteriaMet", "Complete") };
     set_condition(&mut plan.status, interim, "True", &end.reason, &end.message, now);
@@ -316,7 +318,7 @@ fn finish(plan: &mut Plan, end: &End, is_settled: bool, now: Timestamp) {
     }
 }
 
-/// Returns whether that is news. A condition that never held is not written down as not holding.
+/// Sets a condition, and returns whether it changed. A condition that was never true is not added as false.
 fn set_condition(
     status: &mut JobStatus,
     type_: &str,
@@ -348,7 +350,7 @@ fn set_condition(
     !is_same
 }
 
-/// When a job that is over is to be deleted.
+/// When a finished Job is to be deleted.
 pub fn expires_at(job: &Job) -> Option<Timestamp> {
     let ttl = job.spec.as_ref()?.ttl_seconds_after_finished?;
     let end = over(job)?.last_transition_time.as_ref()?.0;

@@ -1,15 +1,15 @@
 //! Sets of completion indexes, as a Job's status has them: `1,3-5,7`.
 //!
-//! Pure. Holds ranges, so that a job of a million indexes costs no more than its gaps.
+//! Pure. Stores ranges, so that the cost depends on the number of gaps and not on the number of indexes.
 
 use std::fmt;
 
-/// Ranges of indexes, both ends included. They rise, and do not touch.
+/// Inclusive ranges of indexes, in ascending order and not adjacent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Indexes(Vec<(i32, i32)>);
 
 impl Indexes {
-    /// Reads what is below `completions`. What is no index is left out: the text was stored by a controller.
+    /// Parses the indexes below `completions`. Invalid parts are skipped, since only a controller writes the text.
     pub fn parse(text: &str, completions: i32) -> Indexes {
         let range = |part: &str| {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
@@ -32,7 +32,7 @@ impl Indexes {
         Indexes(merged)
     }
 
-    /// These and `more`.
+    /// The union with `more`.
     pub fn with(&self, more: impl IntoIterator<Item = i32>) -> Indexes {
         let more = more.into_iter().map(|index| (index, index));
         Indexes::of(self.0.iter().copied().chain(more).collect())
@@ -47,13 +47,13 @@ impl Indexes {
         self.0.iter().map(|(first, last)| last - first + 1).sum()
     }
 
-    /// How many are in both.
+    /// The size of the intersection.
     pub fn shared(&self, other: &Indexes) -> i32 {
         let all = Indexes::of(self.0.iter().chain(&other.0).copied().collect());
         self.count() + other.count() - all.count()
     }
 
-    /// Those below `completions` that are not here, from the lowest.
+    /// The indexes below `completions` that are not in the set, in ascending order.
     pub fn missing(&self, completions: i32) -> impl Iterator<Item = i32> {
         let starts = std::iter::once(0).chain(self.0.iter().map(|(_, last)| last.saturating_add(1)));
         let ends = self.0.iter().map(|(first, _)| *first).chain(std::iter::once(completions));
@@ -62,7 +62,7 @@ impl Indexes {
 }
 
 impl fmt::Display for Indexes {
-    /// Two neighbours are written as two indexes, and more as a range, as in Kubernetes.
+    /// Two consecutive indexes are written separately, and more as a range, as in Kubernetes.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, (first, last)) in self.0.iter().enumerate() {
             let comma = if at > 0 { "," } else { "" };

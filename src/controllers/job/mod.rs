@@ -1,15 +1,15 @@
-//! Jobs: pods that run until enough of them have succeeded. Each that ends is counted once, whatever happens in between.
+//! The Job controller: runs pods until enough have succeeded. Each finished pod is counted exactly once.
 //!
-//! Each pod of a job holds the finalizer [`facts::TRACKING`], so that it cannot vanish uncounted. Counting takes these writes, in this order, and the
-//! controller may die between any two of them:
+//! Each pod of a Job has the finalizer [`facts::TRACKING`], so that it cannot disappear uncounted. Counting takes these
+//! writes, in this order, and the controller may crash between any two:
 //!
 //! ```text
-//!   1  job     status.uncountedTerminatedPods names the pod's uid (of an indexed job: status.completedIndexes has its index)
+//!   1  Job     status.uncountedTerminatedPods gets the pod's UID (indexed Job: status.completedIndexes gets its index)
 //!   2  pod     loses the finalizer
-//!   3  job     the uid leaves that list, and status.succeeded or status.failed grows by one, in one write
+//!   3  Job     the UID leaves that list, and status.succeeded or status.failed grows by one, in one write
 //! ```
 //!
-//! A pod that the job does not need any more loses its finalizer first and is deleted then: an active pod without one never counts.
+//! A pod that the Job no longer needs loses its finalizer before it is deleted: an active pod without one never counts.
 
 pub mod core;
 pub mod facts;

@@ -1,8 +1,9 @@
-//! What a Job's `podFailurePolicy` makes of a failed pod, and when its `successPolicy` is content.
+//! Evaluates a Job's `podFailurePolicy` and `successPolicy`.
 //!
-//! Pure. The rules and sentences are those of Kubernetes' job controller. A pod that was deleted, drained or lost with its node counts as a
-//! `DisruptionTarget`, whoever did it: of a lost node nobody is left who could write that condition. One that has failed only since its node was
-//! stopped does not count, where no rule says otherwise: to stop a cluster and to start it again must not end a job.
+//! Pure. The rules and messages are those of Kubernetes' job controller. A pod that was deleted, drained or lost with
+//! its node always counts as a `DisruptionTarget`, because a lost node cannot write that condition. Unless a rule
+//! matches, a pod that failed only because its node was stopped does not count: stopping and restarting a cluster must
+//! not fail a Job.
 
 use k8s_openapi::api::batch::v1::{JobSpec, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyRule};
 use k8s_openapi::api::core::v1::Pod;
@@ -11,12 +12,12 @@ use super::facts::{containers, is_disrupted};
 use super::indexes::Indexes;
 use crate::pods::{self, DISRUPTION_TARGET};
 
-/// What is to be done about a failed pod.
+/// How a failed pod affects its Job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// It counts against the limits.
     Counts,
-    /// It is replaced as if it had never been.
+    /// It is replaced without counting.
     Ignored,
     /// Its index has failed for good.
     FailsIndex,
@@ -24,7 +25,7 @@ pub enum Verdict {
     FailsJob(String),
 }
 
-/// The first rule that matches decides.
+/// Applies the failure policy to a failed pod. The first matching rule decides.
 pub fn judge(spec: &JobSpec, pod: &Pod) -> Verdict {
     let rules = spec.pod_failure_policy.iter().flat_map(|policy| &policy.rules);
     for (at, rule) in rules.enumerate() {
@@ -34,14 +35,14 @@ pub fn judge(spec: &JobSpec, pod: &Pod) -> Verdict {
             "FailIndex" => return Verdict::FailsIndex,
             "FailJob" => return Verdict::FailsJob(format!("{why} matching FailJob rule at index {at}")),
             "Count" => return Verdict::Counts,
-            // An action that a later version has.
+            // An action of a later Kubernetes version.
             _ => {}
         }
     }
     if pod.status.as_ref().is_some_and(pods::is_stopped) { Verdict::Ignored } else { Verdict::Counts }
 }
 
-/// What of the pod a rule is about, if it is.
+/// Describes how a rule matches the pod, if it does.
 fn matched(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
     let meta = &pod.metadata;
     let [namespace, name] = [&meta.namespace, &meta.name].map(|text| text.as_deref().unwrap_or_default());
@@ -64,7 +65,7 @@ fn matched(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
     Some(format!("Pod {namespace}/{name} has condition {}", met.type_))
 }
 
-/// A container that succeeded is never meant.
+/// Exit code 0 never matches.
 fn is_listed(codes: &PodFailurePolicyOnExitCodesRequirement, code: i32) -> bool {
     let is_in = codes.values.contains(&code);
     code != 0
@@ -75,7 +76,7 @@ fn is_listed(codes: &PodFailurePolicyOnExitCodesRequirement, code: i32) -> bool 
         }
 }
 
-/// Which rule of the success policy is met by the indexes that succeeded, in words.
+/// A message that names the rule of the success policy that the succeeded indexes meet, if any.
 pub fn success(spec: &JobSpec, succeeded: &Indexes) -> Option<String> {
     let completions = spec.completions.unwrap_or(0);
     let rules = &spec.success_policy.as_ref().filter(|_| succeeded.count() > 0)?.rules;

@@ -1,7 +1,7 @@
 //! Carries out what [`core`](super::core) decides for one Job.
 //!
-//! Writes the status first, guarded by the version that it was decided on; see [`super`] for the order of what follows. Must never decide anything
-//! itself.
+//! Writes the status first, guarded by the resource version that it was decided on; see [`super`] for the order of the
+//! other writes.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -29,9 +29,9 @@ use crate::writer::{Writer, until};
 use phalanx_api::{LabelSelector, Patch, Status};
 use phalanx_objects::{DeleteOptions, InformerEvent, ListOptions, Propagation};
 
-/// Pods that are written at a time.
+/// The maximum number of concurrent pod writes.
 const WRITES: usize = 64;
-/// The label that says by uid whose a pod is.
+/// The label with the UID of a pod's Job.
 const JOB_UID: &str = "batch.kubernetes.io/controller-uid";
 
 /// The controller of Jobs.
@@ -40,7 +40,7 @@ pub struct Jobs {
     watches: Watches,
     jobs: Mutex<Index<Job>>,
     pods: Members,
-    /// The pods that hold the finalizer, by the job that has to count them, be it there or not.
+    /// The pods with the finalizer, by the Job that must count them, whether or not it exists.
     tracked: Mutex<HashMap<String, HashSet<String>>>,
     synced: Synced,
 }
@@ -66,7 +66,7 @@ impl Jobs {
         self.pods.shown(event, |pod| self.concerned(pod, keys));
     }
 
-    /// Notes whose the pod is now.
+    /// Updates the record of which Job must count the pod.
     fn track(&self, old: Option<&Arc<Pod>>, new: Option<&Arc<Pod>>) {
         let mut tracked = self.tracked.lock();
         if let Some((pod, job)) = old.and_then(|pod| Some((pod, tracked_by(pod)?)))
@@ -82,7 +82,7 @@ impl Jobs {
         }
     }
 
-    /// The job that controls the pod or has to count it, and those that may want it.
+    /// The Job that controls the pod or must count it, and the Jobs that may adopt it.
     fn concerned(&self, pod: &Pod, keys: &mut Vec<Key>) {
         keys.extend(tracked_by(pod).map(Key::from));
         let wants = |job: &Job| {
@@ -109,17 +109,18 @@ impl Jobs {
         }
     }
 
-    /// Takes the finalizer off pods that are counted, or never will be.
+    /// Removes the finalizer from pods that have been counted, or never will be.
     async fn untrack(&self, pods: &[Arc<Pod>]) -> Result<(), Status> {
         self.release(pods, |_| None).await
     }
 
-    /// The same for pods that still run, if they are as they were seen: one that has succeeded meanwhile has to be counted.
+    /// Removes the finalizer from running pods, provided that they are unchanged: one that has succeeded meanwhile must
+    /// be counted.
     async fn withdraw(&self, pods: &[Arc<Pod>]) -> Result<(), Status> {
         self.release(pods, |pod| pod.metadata.resource_version.as_deref()).await
     }
 
-    /// `version`: the one that a pod must have.
+    /// `version` returns the resource version that a pod must still have.
     async fn release(&self, pods: &[Arc<Pod>], version: fn(&Pod) -> Option<&str>) -> Result<(), Status> {
         for some in pods.chunks(WRITES) {
             let writes = some.iter().filter(|pod| is_tracked(pod)).map(|pod| async move {
@@ -134,7 +135,7 @@ impl Jobs {
         Ok(())
     }
 
-    /// The pods that the job controls, after it has taken those that it selects and let go those that it does not.
+    /// Adopts and releases pods by the Job's selector, and returns the Job's pods.
     async fn claim(&self, job: &Job) -> Result<Vec<Arc<Pod>>, Status> {
         let selector = job.spec.as_ref().and_then(|spec| spec.selector.clone()).unwrap_or_default();
         let candidates = self.pods.candidates(&job.metadata);
@@ -156,7 +157,7 @@ impl Jobs {
             let mut finalizers = meta.finalizers.clone().unwrap_or_default();
             if claim == Claim::Adopt {
                 owners.push(controller_reference("batch/v1", "Job", &job.metadata));
-                // One that has ended without the finalizer was counted before.
+                // A pod that has finished without the finalizer was counted before.
                 if pods::is_active(&pod) && !is_tracked(&pod) {
                     finalizers.push(TRACKING.to_owned());
                 }
@@ -172,8 +173,8 @@ impl Jobs {
         Ok(owned)
     }
 
-    /// The pods as this server's store has them, at least as new as the job: on an older picture one could be counted again that the job has
-    /// counted already, before this controller began.
+    /// Reads the pods from this server's store, so that they are at least as new as the Job. With a stale cache, a pod
+    /// that was counted before this controller started could be counted again.
     async fn certain(&self, job: &Job, owned: Vec<Arc<Pod>>) -> Result<Vec<Arc<Pod>>, Status> {
         let api = self.writer.registry().api::<Pod>();
         let mut certain = Vec::with_capacity(owned.len());
@@ -201,7 +202,7 @@ impl Jobs {
         if uncounted(job).all(|uid| known.contains(uid)) {
             return Ok(certain);
         }
-        // One that is not here is gone, or was never shown.
+        // A pod that is not here is gone, or was never in the cache.
         let uid = job.metadata.uid.as_deref().unwrap_or_default();
         let has_label = job.spec.as_ref().is_some_and(|spec| spec.manual_selector != Some(true));
         let label =
@@ -214,7 +215,7 @@ impl Jobs {
         Ok(certain)
     }
 
-    /// Pods that nobody counts any more: their job is gone or over, or has let them go.
+    /// The pods that no Job will count: theirs is gone, has finished, or has released them.
     fn strays(&self, key: &str, job: Option<&Job>) -> Vec<Arc<Pod>> {
         let keys: Vec<String> = self.tracked.lock().get(key).into_iter().flatten().cloned().collect();
         let counts = job.filter(|job| over(job).is_none()).and_then(|job| job.metadata.uid.as_deref());
@@ -222,16 +223,16 @@ impl Jobs {
         tracked.filter(|pod| counts.is_none_or(|uid| !is_controlled_by(&pod.metadata, uid))).collect()
     }
 
-    /// Lets the pods of a job go that is gone.
+    /// Removes the finalizers from the pods of a deleted Job.
     async fn free(&self, key: &str) -> Result<Next, ReconcileError> {
         let strays = self.strays(key, None);
         if strays.is_empty() {
-            // What was let go is shown in a moment, and until then the actor would only be made again.
+            // The informer will report these writes shortly. Until then a stopped actor would only be started again.
             return Ok(if self.exists(key) { Next::After(AHEAD_CHECK) } else { Next::Gone });
         }
         let (namespace, name) = key.split_once('/').unwrap_or_default();
         match self.writer.registry().api::<Job>().get_local(Some(namespace), name).await {
-            // It is new, and will be shown in a moment.
+            // The Job is new, and will be in the cache shortly.
             Ok(_) => {}
             Err(status) if status.http_code() == 404 => self.untrack(&strays).await?,
             Err(status) => return Err(status.into()),
@@ -256,14 +257,14 @@ impl Jobs {
         done(self.pods.create_all(&**job, &made.iter().collect::<Vec<_>>()).await)
     }
 
-    /// Deletes a job whose time after its end is over, or says when that will be.
+    /// Deletes a Job whose `ttlSecondsAfterFinished` has passed, or returns when it will.
     async fn expire(&self, job: &Job, now: Timestamp) -> Result<Next, ReconcileError> {
         match core::expires_at(job) {
             _ if job.metadata.deletion_timestamp.is_some() => Ok(Next::Settled),
             None => Ok(Next::Settled),
             Some(at) if at > now => Ok(Next::After(until(at, now))),
             Some(_) => {
-                // Only as it was when its time was over: somebody may have given it more.
+                // Only if the Job is unchanged, since its TTL may have been extended.
                 let options = DeleteOptions {
                     propagation: Some(Propagation::Foreground),
                     resource_version: job.metadata.resource_version.clone(),
@@ -291,7 +292,7 @@ impl Reconciler for Jobs {
         ]
     }
 
-    /// A job that is gone has an actor until the last of its pods is free.
+    /// A deleted Job keeps its actor until all its pods have lost the finalizer.
     fn exists(&self, key: &str) -> bool {
         self.jobs.lock().contains(key) || self.tracked.lock().contains_key(key)
     }

@@ -1,4 +1,4 @@
-//! How many pods of a Job have ended, and how: what its status has counted, and what is still to be written there.
+//! Counts a Job's finished pods by outcome: those that its status includes, and those that have yet to be recorded.
 //!
 //! Pure. Called by [`core`](super::core) only.
 
@@ -13,28 +13,28 @@ use super::indexes::Indexes;
 use super::policy::{Verdict, judge};
 use crate::pods;
 
-/// Most pods that a status names as not yet counted, as in Kubernetes. Others wait for their turn.
+/// The maximum number of uncounted pods that a status lists, as in Kubernetes. The rest wait for a later pass.
 const UNCOUNTED_MAX: usize = 500;
 
-/// What a pod that has ended is to its job.
+/// How a finished pod counts for its Job.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum Outcome {
     Succeeded,
     Failed,
-    /// It counts for nothing.
+    /// It does not count.
     Dropped,
 }
 
 pub(super) struct Tally {
     is_indexed: bool,
     completions: i32,
-    /// Counted for good.
+    /// The final counts of succeeded and failed pods.
     settled: [i32; 2],
-    /// Uids that the status names, of pods that still hold the finalizer: of those that succeeded, and of those that failed.
+    /// The UIDs that the status lists and whose pods still have the finalizer: succeeded, then failed.
     waiting: [Vec<String>; 2],
-    /// Ended, and not in the status.
-    news: Vec<(Arc<Pod>, Fate)>,
-    /// Still to lose their finalizer, though the status names them.
+    /// The finished pods that are not in the status yet.
+    news: Vec<(Arc<Pod>, Outcome)>,
+    /// The pods that the status lists and that still have the finalizer.
     named: Vec<Arc<Pod>>,
     pub completed: Indexes,
     pub failed_indexes: Indexes,
@@ -80,12 +80,12 @@ impl Tally {
                 continue;
             }
             let index = index_of(pod).filter(|index| *index < self.completions);
-            let fate = if self.is_indexed && index.is_none() {
+            let outcome = if self.is_indexed && index.is_none() {
                 let has_ended = pods::is_finished(pod) || has_failed(spec, pod);
-                has_ended.then_some(Fate::Dropped)
+                has_ended.then_some(Outcome::Dropped)
             } else if pods::phase(pod) == "Succeeded" {
                 completed.extend(index);
-                Some(Fate::Succeeded)
+                Some(Outcome::Succeeded)
             } else if has_failed(spec, pod) {
                 let verdict = judge(spec, pod);
                 let (before, _) = failures_before(pod);
@@ -93,15 +93,15 @@ impl Tally {
                 if verdict == Verdict::FailsIndex || (is_last && verdict == Verdict::Counts) {
                     failed.extend(index.filter(|_| spec.backoff_limit_per_index.is_some()));
                 }
-                let fate = if verdict == Verdict::Ignored { Fate::Dropped } else { Fate::Failed };
+                let outcome = if verdict == Verdict::Ignored { Outcome::Dropped } else { Outcome::Failed };
                 if let Verdict::FailsJob(why) = verdict {
                     self.fatal.get_or_insert(why);
                 }
-                Some(fate)
+                Some(outcome)
             } else {
                 None
             };
-            self.news.extend(fate.map(|fate| (Arc::clone(pod), fate)));
+            self.news.extend(outcome.map(|outcome| (Arc::clone(pod), outcome)));
         }
         if self.is_indexed {
             self.completed = self.completed.with(completed);
@@ -111,29 +111,30 @@ impl Tally {
         }
     }
 
-    fn total(&self, at: usize, fate: Fate) -> i32 {
-        let news = self.news.iter().filter(|(_, of)| *of == fate).count() + self.waiting[at].len();
+    fn total(&self, at: usize, outcome: Outcome) -> i32 {
+        let news = self.news.iter().filter(|(_, of)| *of == outcome).count() + self.waiting[at].len();
         self.settled[at].saturating_add(i32::try_from(news).unwrap_or(i32::MAX))
     }
 
     pub fn succeeded(&self) -> i32 {
-        if self.is_indexed { self.completed.count() } else { self.total(0, Fate::Succeeded) }
+        if self.is_indexed { self.completed.count() } else { self.total(0, Outcome::Succeeded) }
     }
 
     pub fn failed(&self) -> i32 {
-        self.total(1, Fate::Failed)
+        self.total(1, Outcome::Failed)
     }
 
-    /// Of each index that is to be tried again, the pod that failed last. It stays until there is another, which takes over how often it failed.
+    /// The last failed pod of each index that will be retried. It is kept until a new pod has taken over its failure
+    /// count.
     pub fn to_replace(&self, running: &Indexes) -> HashMap<i32, Arc<Pod>> {
         let mut last: HashMap<i32, Arc<Pod>> = HashMap::new();
         let age = |pod: &Pod| {
             let (counted, ignored) = failures_before(pod);
             (counted.saturating_add(ignored), ended_at(pod))
         };
-        for (pod, fate) in &self.news {
+        for (pod, outcome) in &self.news {
             let Some(index) = index_of(pod).filter(|index| *index < self.completions) else { continue };
-            if *fate == Fate::Succeeded
+            if *outcome == Outcome::Succeeded
                 || [&self.completed, &self.failed_indexes, running].iter().any(|known| known.contains(index))
             {
                 continue;
@@ -145,17 +146,18 @@ impl Tally {
         last
     }
 
-    /// Writes down what has ended, but for `kept`. Gives the pods that may go once that is stored.
+    /// Records the finished pods in `status`, except for `kept`. Returns the pods whose finalizer can be removed once
+    /// the status is stored.
     pub fn record(mut self, status: &mut JobStatus, spec: &JobSpec, kept: &HashMap<i32, Arc<Pod>>) -> Vec<Arc<Pod>> {
         let kept: HashSet<&str> = kept.values().map(|pod| uid_of(pod)).collect();
         let mut free = std::mem::take(&mut self.named);
-        for (pod, fate) in &self.news {
+        for (pod, outcome) in &self.news {
             let uid = uid_of(pod);
-            let at = match fate {
+            let at = match outcome {
                 _ if kept.contains(uid) => continue,
-                Fate::Succeeded if !self.is_indexed => 0,
-                Fate::Failed => 1,
-                Fate::Succeeded | Fate::Dropped => {
+                Outcome::Succeeded if !self.is_indexed => 0,
+                Outcome::Failed => 1,
+                Outcome::Succeeded | Outcome::Dropped => {
                     free.push(Arc::clone(pod));
                     continue;
                 }
@@ -176,14 +178,14 @@ impl Tally {
     }
 }
 
-/// Whether the pod has ended and the job's status does not say so yet.
+/// Whether the pod has finished and the Job's status does not show it yet.
 pub(super) fn is_news(job: &Job, pod: &Pod) -> bool {
     let Some(spec) = &job.spec else { return false };
     let has_ended = pods::is_finished(pod) || has_failed(spec, pod);
     has_ended && is_tracked(pod) && !uncounted(job).any(|uid| uid == uid_of(pod))
 }
 
-/// The uids that the job's status names.
+/// The UIDs in `status.uncountedTerminatedPods`.
 pub(super) fn uncounted(job: &Job) -> impl Iterator<Item = &String> {
     let uids = job.status.as_ref().and_then(|status| status.uncounted_terminated_pods.as_ref());
     uids.into_iter().flat_map(|uids| uids.succeeded.iter().chain(&uids.failed).flatten())

@@ -1,4 +1,4 @@
-//! The pods that a Job makes from its template.
+//! Builds a Job's pods from its template.
 //!
 //! Pure. Names, labels and variables are those of Kubernetes' job controller.
 
@@ -12,12 +12,12 @@ use super::core::Attempt;
 use super::facts::{FAILURES, IGNORED_FAILURES, INDEX, TRACKING};
 use crate::ownership::controller_reference;
 
-/// The variable by which a container knows its index.
+/// The environment variable with a container's completion index.
 const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
-/// What fits before the random end of a name.
+/// The maximum length of a name before its random suffix.
 const PREFIX_LEN_MAX: usize = 58;
 
-/// A pod of the job, named after it and owned by it, which cannot vanish uncounted.
+/// A new pod of the Job, named after it, owned by it, and with the tracking finalizer.
 pub(super) fn new_pod(job: &Job, attempt: Attempt) -> Pod {
     let template = job.spec.as_ref().map(|spec| spec.template.clone()).unwrap_or_default();
     let (mut meta, mut spec) = (template.metadata.unwrap_or_default(), template.spec);
@@ -43,7 +43,7 @@ pub(super) fn new_pod(job: &Job, attempt: Attempt) -> Pod {
         }
     }
     let mut finalizers = meta.finalizers.unwrap_or_default();
-    // A template that was copied from a pod has it.
+    // A template that was copied from a pod already has the finalizer.
     finalizers.retain(|finalizer| finalizer != TRACKING);
     finalizers.push(TRACKING.to_owned());
     Pod {

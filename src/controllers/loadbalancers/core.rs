@@ -1,7 +1,8 @@
-//! Which address a service of type LoadBalancer has, and which node answers for it.
+//! Chooses the address of a LoadBalancer Service, and the node that announces it.
 //!
-//! Pure. An address stays for as long as the pool has it and nobody asks for another; a node for as long as it is ready, is on the address's
-//! network if any is, and, where only local endpoints count, has one. So nothing moves that need not.
+//! Pure. A Service keeps its address while the pool contains it and the Service requests no other. It keeps its node
+//! while that is ready, is on the address's network if any node is, and has an endpoint if the traffic policy is local.
+//! So nothing moves unnecessarily.
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::Ipv4Addr;
@@ -11,31 +12,32 @@ use k8s_openapi::api::core::v1::{LoadBalancerIngress, LoadBalancerStatus, Node, 
 use phalanx_api::service::{BALANCED, BALANCED_BY};
 use phalanx_network::load_balancer::{AddressPool, Networks, ON_NETWORKS};
 
-/// `spec.loadBalancerClass` of the Services that this cluster serves, beside those that name none.
+/// The `spec.loadBalancerClass` that this cluster serves, besides Services without a class.
 const CLASS: &str = "phalanx.dev/load-balancer";
 
-/// The nodes that can answer, each with the networks that it is on; `None`: it is of an earlier version, which does not say so.
+/// The nodes that can announce addresses, each with its networks; `None` for an earlier version, which does not report
+/// them.
 pub type Nodes = BTreeMap<String, Option<Networks>>;
 
-/// What is known beside the service.
+/// The inputs of a decision, besides the Service.
 pub struct View<'a> {
-    /// `None`: the operator has given none.
+    /// `None` if no pool is configured.
     pub pool: Option<&'a AddressPool>,
-    /// What other services have.
+    /// The addresses of other Services.
     pub taken: BTreeSet<Ipv4Addr>,
     pub nodes: &'a Nodes,
-    /// Those with a ready endpoint of the service.
+    /// The nodes with a ready endpoint of the Service.
     pub local: BTreeSet<String>,
 }
 
-/// What a service should have.
+/// The desired state of a Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     pub address: Option<Ipv4Addr>,
     pub node: Option<String>,
     /// Why there is no address.
     pub complaint: Option<String>,
-    /// Why it may not be reached.
+    /// Why the address may be unreachable.
     pub warning: Option<String>,
 }
 
@@ -53,7 +55,7 @@ pub fn address(service: &Service) -> Option<Ipv4Addr> {
     service.metadata.annotations.as_ref()?.get(BALANCED)?.parse().ok()
 }
 
-/// Whether a node can answer for addresses: it is ready, and its pods' network is the machine's own business.
+/// Whether a node can announce addresses: it is ready, and its pods have an isolated network.
 pub fn can_answer(node: &Node) -> bool {
     let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let mut holding = conditions.filter(|of| of.status == "True");
@@ -61,7 +63,7 @@ pub fn can_answer(node: &Node) -> bool {
     ready && holding.any(|of| of.type_ == "PodsIsolated" && of.reason.as_deref() == Some("Isolated"))
 }
 
-/// What a node says of the networks that it is on.
+/// The networks that a node reports.
 pub fn networks(node: &Node) -> Option<Networks> {
     let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
     Some(Networks::told(conditions.find(|of| of.type_ == ON_NETWORKS)?.message.as_deref()?))
@@ -85,10 +87,12 @@ pub fn plan(service: &Service, view: &View<'_>) -> Plan {
     able.retain(|node| is_far || is_near(node));
     let now = service.metadata.annotations.as_ref().and_then(|all| all.get(BALANCED_BY));
     let node = now.filter(|now| able.contains(now));
-    // Rendezvous hashing: addresses are spread, and only those of a node that goes move.
+    // Rendezvous hashing spreads the addresses, and moves only those of a node that leaves.
     let node = node.or_else(|| able.into_iter().max_by_key(|node| weight(address, node)));
     let warning = node.filter(|_| is_far).map(|node| {
-        format!("no node that could answer for {address} is on its network: others reach it only by a router that leads it to {node}")
+        format!(
+            "no node that can announce {address} is on its network: clients reach it only through a route to {node}"
+        )
     });
     Plan { address: Some(address), node: node.cloned(), complaint: None, warning }
 }
@@ -100,7 +104,7 @@ fn choose(now: Option<Ipv4Addr>, asked: Option<&str>, view: &View<'_>) -> Result
     let free = |address: &Ipv4Addr| pool.contains(*address) && !view.taken.contains(address);
     if let Some(asked) = asked {
         let wanted = asked.parse().ok().filter(|address| pool.contains(*address));
-        let wanted = wanted.ok_or_else(|| format!("{asked} is none of the addresses for load balancers, {pool}"))?;
+        let wanted = wanted.ok_or_else(|| format!("{asked} is not among the addresses for load balancers, {pool}"))?;
         return Some(wanted).filter(free).ok_or_else(|| format!("another service has the address {asked}"));
     }
     let chosen = now.filter(free).or_else(|| pool.addresses().find(free));
@@ -113,7 +117,7 @@ fn weight(address: Ipv4Addr, node: &str) -> u64 {
     hasher.finish()
 }
 
-/// The annotations that a service should have; those of others stay.
+/// A Service's desired annotations. Unrelated ones are kept.
 pub fn annotations(service: &Service, plan: &Plan) -> BTreeMap<String, String> {
     let mut annotations = service.metadata.annotations.clone().unwrap_or_default();
     let address = plan.address.map(|address| address.to_string());
@@ -126,7 +130,7 @@ pub fn annotations(service: &Service, plan: &Plan) -> BTreeMap<String, String> {
     annotations
 }
 
-/// The status that says so.
+/// A Service's status for this plan.
 pub fn status(service: &Service, plan: &Plan) -> ServiceStatus {
     let ingress = |address: Ipv4Addr| LoadBalancerIngress {
         ip: Some(address.to_string()),
@@ -153,7 +157,7 @@ mod tests {
         names.iter().map(|name| (*name).to_owned()).collect()
     }
 
-    /// Of an earlier version.
+    /// Nodes of an earlier version.
     fn nodes(names: &[&str]) -> Nodes {
         names.iter().map(|name| ((*name).to_owned(), None)).collect()
     }
@@ -185,7 +189,7 @@ mod tests {
             assert!(said.contains(why), "{said}");
         };
         refused(plan_with(asks(1), none.clone(), &[1], some), "another service has");
-        refused(plan_with(asks(9), none.clone(), &[], some), "none of the addresses");
+        refused(plan_with(asks(9), none.clone(), &[], some), "not among the addresses");
         refused(plan_with(none.clone(), none.clone(), &[1, 2, 3], some), "all addresses");
         refused(plan_with(none.clone(), none.clone(), &[], None), "--load-balancer-addresses");
         let other = json!({"loadBalancerClass": "example.com/other"});
@@ -231,13 +235,13 @@ mod tests {
         let any = || json!({});
         for (number, name) in ["n1", "n2", "n3"].into_iter().enumerate() {
             let mut all = [Some(far); 3];
-            // Where nobody is near, things are as if nobody had said anything.
+            // If no node is on the network, the choice is the same as if none had reported its networks.
             assert_eq!(with(any(), name, all, &[]), (name.to_owned(), true));
             all[number] = Some(near);
             for by in ["n1", "n2", "n3"] {
                 assert_eq!(with(any(), by, all, &[]), (name.to_owned(), false));
             }
-            // It may be near.
+            // A node that reports no networks may be on it.
             all[number] = None;
             assert_eq!(with(any(), "n0", all, &[]), (name.to_owned(), false));
         }

@@ -1,8 +1,8 @@
-//! Gives services of type LoadBalancer an address of the operator's, and a node that answers for it.
+//! Assigns each LoadBalancer Service an address from the configured pool, and a node that announces it.
 //!
-//! Both are annotations of the Service, so that the address is recorded in the transaction that gives it (`registry::allocation`), and
-//! nodes learn theirs from the feed. The addresses are in a ConfigMap, [`POOL`] of `kube-system`. Must never touch a Service of another
-//! class.
+//! Both are annotations of the Service, so the address is reserved in the same transaction that assigns it, and nodes
+//! learn their addresses from the feed. The pool is the ConfigMap [`POOL`] in `kube-system`. Must never touch a Service
+//! of another class.
 mod core;
 
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub const POOL: &str = "load-balancer-addresses";
 pub const POOL_NAMESPACE: &str = "kube-system";
 pub const POOL_KEY: &str = "addresses";
 
-/// The controller of addresses.
+/// The load balancer controller.
 pub struct LoadBalancers {
     writer: Writer,
     watches: Watches,
@@ -46,7 +46,7 @@ impl LoadBalancers {
         LoadBalancers { writer, watches, services, slices, nodes, pool: Mutex::default(), synced: Synced::of(4) }
     }
 
-    /// All services that have an address or should have one.
+    /// Adds the keys of all Services that have or need an address.
     fn all(&self, keys: &mut Vec<Key>) {
         let services = self.services.lock();
         let concerned = services.all().filter(|service| core::is_ours(service) || core::address(service).is_some());
@@ -67,7 +67,7 @@ impl LoadBalancers {
             }
             InformerEvent::Resynced => return self.synced.mark(0),
         };
-        // Somebody may wait for what is free now.
+        // Another Service may be waiting for the freed address.
         let address = |of: Option<&Arc<Service>>| of.and_then(|service| core::address(service));
         if address(old).is_some() && address(old) != address(new) {
             self.all(keys);
@@ -81,7 +81,7 @@ impl LoadBalancers {
         let Some(slice) = self.slices.lock().shown(event) else { return };
         let namespace = slice.metadata.namespace.as_deref().unwrap_or_default();
         let key = service_of(slice).map(|name| format!("{namespace}/{name}"));
-        // Pods come and go with each service, and few have a load balancer.
+        // The slices of all Services change often, and few Services have a load balancer.
         let concerned = |key: &String| self.services.lock().get(key).is_some_and(|service| core::is_ours(service));
         keys.extend(key.filter(concerned).map(Key::from));
     }
@@ -144,7 +144,7 @@ impl LoadBalancers {
         if service.metadata.annotations.clone().unwrap_or_default() != annotations {
             written.metadata.annotations = Some(annotations);
             written = self.writer.update(&written).await?;
-            // Once, and not whenever a pod of it comes or goes.
+            // Warn once, and not whenever one of its pods changes.
             if let Some(warning) = &plan.warning {
                 self.writer.note(service, EventType::Warning, "NotOnNetwork", warning);
             }
@@ -193,7 +193,7 @@ impl Reconciler for LoadBalancers {
             self.writer.note(&*service, EventType::Warning, "AllocationFailed", complaint);
         }
         match self.write(&service, &plan).await {
-            // Another service was given the address a moment ago: the next pass knows.
+            // Another Service has just been given the address. The next pass will see that.
             Err(status) if status.http_code() == 422 => return Err(ReconcileError::Conflict(status.message)),
             result => result?,
         }

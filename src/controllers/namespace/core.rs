@@ -1,6 +1,6 @@
-//! What is left to do for a namespace that is being deleted, and the conditions that tell users about it.
+//! The next step for a namespace that is being deleted, and the conditions that report its progress.
 //!
-//! Pure. Types, reasons, messages and the order are Kubernetes' (KEP-5080). Called by the reconciler of this folder only.
+//! Pure. Types, reasons, messages and the order are Kubernetes' (KEP-5080).
 
 use std::collections::BTreeMap;
 
@@ -16,37 +16,37 @@ pub const FINALIZER: &str = "kubernetes";
 /// What a sweep over the content of a namespace found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Remains {
-    /// Objects that still exist, by `deployments.apps`.
+    /// The number of remaining objects by resource, such as `deployments.apps`.
     pub objects: BTreeMap<String, usize>,
     /// Objects that wait for a finalizer, by finalizer.
     pub finalizers: BTreeMap<String, usize>,
-    /// Deletions that were refused.
+    /// The deletions that were rejected.
     pub failures: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Next {
-    /// Not being deleted, or nothing of ours to do.
+    /// The namespace is not being deleted, or no longer has this controller's finalizer.
     Nothing,
-    /// Delete all content, then ask [`after_sweep`].
+    /// Delete all content, then call [`after_sweep`].
     Sweep,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum AfterSweep {
-    /// Everything is gone: take our finalizer out of `spec.finalizers`.
+    /// Everything is gone: remove [`FINALIZER`] from `spec.finalizers`.
     Finalize,
-    /// Something remains. The status, when it differs from what is stored.
+    /// Something remains. Holds the new status, if it differs from the stored one.
     Wait(Option<NamespaceStatus>),
 }
 
-/// When the objects of a kind go. Pods are gone before anything else begins to, so that they end with their configuration, their services
-/// and the policies that protect them still there. What would make them anew is refused: the namespace takes nothing new.
+/// The order in which kinds are deleted. Pods go first, so that their configuration, Services and policies still exist
+/// while they terminate. They are not recreated, because the namespace rejects new objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Turn {
     Pods,
     Others,
-    /// Deletions make them.
+    /// Last, because deletions create events.
     Events,
 }
 

@@ -1,4 +1,5 @@
-//! Namespaces that are being deleted: empties them, then lets them go. What a namespace left behind goes, too.
+//! The namespace controller: empties and finalizes namespaces that are being deleted, and deletes objects that a
+//! namespace left behind.
 
 pub mod core;
 mod orphans;

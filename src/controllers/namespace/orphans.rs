@@ -1,6 +1,7 @@
-//! Objects whose namespace is gone, which a leader of an older version may have left: each new leader looks for them once.
+//! Deletes objects whose namespace is gone, which a leader of an older version may have left behind. Each new leader
+//! does this once.
 //!
-//! Its one "object" is that look.
+//! The controller has a single key, which stands for that sweep.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +12,11 @@ use futures::{FutureExt, StreamExt};
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::writer::Writer;
 
-/// Not at once: when a leader begins, others have been waiting for it, and this has not.
-const LOOK_AFTER: Duration = Duration::from_secs(10);
+/// Not at once: a new leader has more urgent work.
+const SWEEP_AFTER: Duration = Duration::from_secs(10);
 const ALL: &str = "all";
 
-/// The controller that removes them.
+/// The controller that deletes objects without a namespace.
 pub struct Strays {
     writer: Writer,
 }
@@ -30,7 +31,7 @@ impl Reconciler for Strays {
     const NAME: &'static str = "strays";
 
     fn feeds(self: &Arc<Self>) -> Vec<Feed> {
-        let first = tokio::time::sleep(LOOK_AFTER).map(|()| vec![Key::from(ALL)]);
+        let first = tokio::time::sleep(SWEEP_AFTER).map(|()| vec![Key::from(ALL)]);
         vec![once(first).chain(pending()).boxed_local()]
     }
 

@@ -1,7 +1,7 @@
 //! Empties a namespace that is being deleted, pods first, and finalizes it.
 //!
-//! Works on kinds from the table, so that a new kind needs nothing here. While objects wait for their finalizers or their
-//! nodes it looks again, since content of any kind may be the last to go.
+//! Iterates over the table of kinds, so a new kind needs no change here. Polls while objects wait for their finalizers
+//! or nodes, since the last object may be of any kind.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::writer::Writer;
 use phalanx_api::{Status, meta};
 use phalanx_objects::{DeleteOptions, InformerEvent, ListOptions, Propagation};
 
-/// Between two looks at a namespace that still has content of kinds whose end makes no event here.
+/// The polling interval for a namespace with remaining objects of kinds that this controller does not watch.
 const SWEEP_AGAIN: Duration = Duration::from_millis(500);
 
 /// The controller of namespaces.
@@ -36,7 +36,7 @@ impl Namespaces {
         Namespaces { writer, watches, namespaces: Mutex::default() }
     }
 
-    /// Deletes everything in the namespace whose turn it is, and says what is still there.
+    /// Deletes the objects of the namespace that are due, and returns what remains.
     async fn sweep(&self, namespace: &str) -> Result<Remains, Status> {
         let registry = self.writer.registry();
         let served = registry.served();
@@ -95,7 +95,7 @@ impl Reconciler for Namespaces {
             match event {
                 InformerEvent::Applied { new, .. } => {
                     namespaces.namespaces.lock().applied(new);
-                    // One that lives needs no actor.
+                    // Only a terminating namespace needs an actor.
                     if new.metadata.deletion_timestamp.is_some() {
                         keys.push(key_of(&new.metadata).into());
                     }
@@ -107,7 +107,7 @@ impl Reconciler for Namespaces {
                 InformerEvent::Resynced => {}
             }
         });
-        // Pods are what a namespace mostly waits for.
+        // A namespace usually waits for its pods.
         let of_pods = feed(self.watches.pods.subscribe(), move |event: &InformerEvent<Pod>, keys| {
             if let InformerEvent::Deleted(old) = event {
                 let namespace = old.metadata.namespace.as_deref().unwrap_or_default();

@@ -12,7 +12,7 @@ use crate::ownership::key_of;
 use crate::pods::node_name;
 use crate::reconcile::Key;
 
-/// See the module.
+/// An index of pods by node.
 #[derive(Default)]
 pub struct Bound {
     index: Index<Pod>,
@@ -20,7 +20,7 @@ pub struct Bound {
 }
 
 impl Bound {
-    /// Takes over a pod of `node`. True when it was not there before.
+    /// Adds or updates a pod of `node`. Returns true if it is new.
     pub fn applied(&mut self, pod: &Arc<Pod>, node: &str) -> bool {
         self.index.applied(pod);
         self.by_node.entry(node.to_owned()).or_default().insert(key_of(&pod.metadata).into())

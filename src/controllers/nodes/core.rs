@@ -14,7 +14,7 @@ use crate::pods;
 pub use phalanx_failover::taints::*;
 use phalanx_scheduler::requests::{MEMORY_PRESSURE, Tolerates};
 
-/// What a node that is short of something is tainted with, so that no more pods come.
+/// The pressure conditions of a node, each with the taint that keeps new pods away.
 const PRESSURES: [(&str, &str); 4] = [
     ("MemoryPressure", MEMORY_PRESSURE),
     ("DiskPressure", "node.kubernetes.io/disk-pressure"),
@@ -22,7 +22,7 @@ const PRESSURES: [(&str, &str); 4] = [
     ("NetworkUnavailable", "node.kubernetes.io/network-unavailable"),
 ];
 
-/// The node with the taints that its pressures ask for, and without those of pressures that are over. `None` when it has them.
+/// Returns the node with exactly the taints that its pressure conditions call for, or `None` if it already has them.
 pub fn marked_short(node: &Node, now: Timestamp) -> Option<Node> {
     let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
     let holds = |type_: &str| conditions.iter().any(|of| of.type_ == type_ && of.status == "True");
@@ -53,7 +53,7 @@ pub fn marked_short(node: &Node, now: Timestamp) -> Option<Node> {
     Some(marked)
 }
 
-/// What is written on a pod that its node's taint drives away: Jobs and people go by it.
+/// The status patch for a pod that a taint evicts. Jobs and users rely on its condition.
 pub fn driven_away(now: Timestamp) -> Value {
     json!({"status": {"conditions": [{
         "type": pods::DISRUPTION_TARGET, "status": "True", "reason": "DeletionByTaintManager",
@@ -73,8 +73,8 @@ pub struct Evictions {
 pub struct Seen(HashMap<(String, Option<String>), Timestamp>);
 
 impl Seen {
-    /// Takes in the taints that the node has now. One that has just come (`is_known`: the node was seen before) counts from now on: who put it there
-    /// may have another clock. Of the others, what they say themselves is the best that is known.
+    /// Records a node's current taints. If the node was seen before (`is_known`), a new taint counts from now, because
+    /// its author may have another clock. Otherwise its `timeAdded` is the best available.
     pub fn note(&mut self, node: &Node, is_known: bool, now: Timestamp) {
         let present: HashMap<_, _> = driving(node)
             .map(|taint| (Self::name_of(taint), time_added(taint).filter(|_| !is_known).unwrap_or(now)))
@@ -116,7 +116,8 @@ pub fn lost_pods(node: &Node, on_node: &[Arc<Pod>], now: Timestamp) -> Evictions
     evictions
 }
 
-/// Which pods the node's NoExecute taints drive away, apart from that of a lost node (see `verdict`). `since` tells from when on a taint counts.
+/// The pods that the node's NoExecute taints evict, except for `unreachable` (see [`phalanx_failover::verdict`]).
+/// `since` returns the time from which a taint counts.
 pub fn evictions(node: &Node, on_node: &[Arc<Pod>], since: impl Fn(&Taint) -> Timestamp, now: Timestamp) -> Evictions {
     let mut evictions = Evictions::default();
     let driving = driving(node).filter(|taint| taint.key != UNREACHABLE);
@@ -149,7 +150,7 @@ fn due(pod: &Pod, taints: &[(&Taint, Timestamp)]) -> Option<Timestamp> {
             Some(*since)
         } else {
             let shortest = matching.iter().filter_map(|toleration| toleration.toleration_seconds).min();
-            // Longer than time itself is never.
+            // A time that overflows means never.
             shortest.and_then(|seconds| since.checked_add(SignedDuration::from_secs(seconds.max(0))).ok())
         };
         due = match (due, at) {
@@ -226,7 +227,7 @@ mod tests {
         };
         assert_eq!(keys(&marked), ["own:NoSchedule", "node.kubernetes.io/disk-pressure:NoSchedule"]);
         assert_eq!(marked_short(&marked, at(1)), None, "said once");
-        // Nobody knows any more.
+        // The condition becomes unknown.
         marked.status.as_mut().unwrap().conditions.as_mut().unwrap()[1].status = "Unknown".to_owned();
         assert_eq!(marked_short(&marked, at(2)).unwrap().spec, node(own).spec);
     }
@@ -265,9 +266,9 @@ mod tests {
             assert_eq!(since(&seen, &tainted), [Some(at(1))]);
             seen.note(&node(json!([])), true, at(3));
             seen.note(&tainted, true, at(4));
-            assert_eq!(since(&seen, &tainted), [Some(at(4))], "it came anew");
+            assert_eq!(since(&seen, &tainted), [Some(at(4))], "it came again");
         }
-        // Who leads now did not see it come.
+        // A new leader did not see the taint being added.
         let (mut seen, tainted) = (Seen::default(), tainted(-60));
         seen.note(&tainted, false, at(0));
         seen.note(&tainted, true, at(1));

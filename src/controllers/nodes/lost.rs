@@ -1,7 +1,7 @@
-//! Writes down that a node is away, lost, dead or back.
+//! Records on a Node that it is away, lost, dead or back.
 //!
-//! The order is: first the taint, so that nothing is placed there any more, then its fenced pods at once. The writes of one step
-//! are handed to the store together, which puts them into few entries of its log. Safe to repeat.
+//! The taint is written first, so that no more pods are scheduled there, and then all fenced pods are removed at once.
+//! The writes of one step are concurrent, so the store batches them into few log entries. All functions are idempotent.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,23 +20,23 @@ use phalanx_failover::outage::Contact;
 use phalanx_failover::verdict::{Action, verdict};
 use phalanx_objects::{Api, DeleteOptions, HISTORY_MAX, Recorder, Registry, WriteOptions};
 
-/// How often a write is tried again because somebody else wrote to the node in between.
+/// How often a write to a node is attempted when it conflicts with another.
 const NODE_WRITE_TRIES: usize = 8;
 
-/// The reason under which it is remembered that a pod has left its node.
+/// The reason of the history entry for a pod that has left its node.
 pub const LEFT: &str = "PodLeft";
 
 /// What [`node_lost`] did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Loss {
-    /// Nobody had marked the node before.
+    /// The node was not marked before.
     pub marked: bool,
-    /// How many pods are gone.
+    /// How many pods were removed.
     pub evicted: usize,
 }
 
-/// Taints the node and marks it unknown, and force-deletes those of `pods` (all that it runs, as far as known) that were fenced by its
-/// lease, which must be over. [`super::Nodes`] decides on the others. No webhook is asked: it may have run there itself.
+/// Taints the node, sets its conditions to `Unknown`, and force-deletes those of its `pods` that were fenced by its
+/// lease, which must be over. [`super::Nodes`] decides on the others. Skips webhooks, which may have run on that node.
 ///
 /// # Errors
 /// When the node could not be marked. A pod that could not be deleted is logged and left to [`super::Nodes`].
@@ -46,7 +46,7 @@ pub async fn node_lost(registry: &Registry, node: &str, pods: Vec<Arc<Pod>>) -> 
     let (mut going, lost) = (pods, Instant::now());
     let contact = Contact { silent_since: Some(lost), lost_since: Some(lost), ..Contact::default() };
     going.retain(|pod| verdict(pod, &contact, &Settings::default(), lost).action == Action::Remove);
-    // The taint comes first: what replaces these pods must not be placed there.
+    // Taint first, so that the replacements of these pods are not scheduled there.
     let tainted = write(&api, node, Part::Spec, |node| core::marked_lost(node, now)).await?;
     let status = write(&api, node, Part::Status, |node| core::marked_lost(node, now));
     let (written, evicted) = futures::join!(status, evict(registry, &going, None));
@@ -54,8 +54,8 @@ pub async fn node_lost(registry: &Registry, node: &str, pods: Vec<Arc<Pod>>) -> 
     Ok(Loss { marked, evicted })
 }
 
-/// Taints the node against new pods and marks it unknown: it may come back to those that it has. [`super::Nodes`] sees to it that these are not ready
-/// meanwhile. Returns whether there was anything to write.
+/// Taints the node against new pods and sets its conditions to `Unknown`. It keeps its pods, which [`super::Nodes`]
+/// marks as not Ready. Returns whether anything was written.
 ///
 /// # Errors
 /// When the node could not be marked.
@@ -66,7 +66,8 @@ pub async fn node_away(registry: &Registry, node: &str) -> Result<bool, Status> 
     Ok(tainted || unknown)
 }
 
-/// Records the proof that nothing runs on a lost node, provided that `is_dead` still holds after the node was read. Returns whether it was written.
+/// Records the proof that nothing runs on a lost node, provided that `is_dead` still holds after the node was read.
+/// Returns whether it was written.
 ///
 /// # Errors
 /// When the node could not be marked.
@@ -75,13 +76,13 @@ pub async fn node_dead(registry: &Registry, node: &str, is_dead: impl Fn() -> bo
     write(&registry.unasked().api(), node, Part::Spec, marked).await
 }
 
-/// Remembers for `why` which of these pods have gone with their node.
+/// Records in the history, for `phalanx why`, which of these pods were removed with their node.
 pub async fn remember_loss(registry: &Registry, recorder: &Recorder, pods: &[Arc<Pod>]) {
     let mut told: HashMap<&str, usize> = HashMap::new();
     for pod in pods.iter().filter(|pod| !pods::is_finished(pod)) {
         let owner = controller_of(&pod.metadata).map(|owner| owner.uid.as_str());
         let count = told.entry(owner.or(pod.metadata.uid.as_deref()).unwrap_or_default()).or_default();
-        // Each more would take the place of one before.
+        // Further entries would only displace earlier ones.
         if *count == HISTORY_MAX {
             continue;
         }
@@ -89,29 +90,30 @@ pub async fn remember_loss(registry: &Registry, recorder: &Recorder, pods: &[Arc
         let now = registry.api::<Pod>().get_local(namespace, name).await.ok();
         if is_removed(pod, now.as_ref()) {
             let node = pods::node_name(pod).unwrap_or_default();
-            let message = format!("Pod {name} on node {node} was given up, for the node was lost");
+            let message = format!("Pod {name} on node {node} was removed because the node was lost");
             recorder.remember(&**pod, LEFT, &message, "node-controller");
             *count += 1;
         }
     }
 }
 
-/// Whether a pod is gone. `now`: what has its name since. Some are still there for their finalizers alone, as those of a Job, which has yet to count them.
+/// Whether a pod is gone. `now` is the current pod with its name. A pod that only finalizers keep counts as gone, such
+/// as one that its Job has yet to count.
 fn is_removed(pod: &Pod, now: Option<&Pod>) -> bool {
     now.is_none_or(|now| now.metadata.uid != pod.metadata.uid || pods::is_given_up(now))
 }
 
-/// Takes back what [`node_lost`], [`node_away`] or [`node_dead`] wrote on the node. Returns whether there was anything to take back.
+/// Undoes what [`node_lost`], [`node_away`] or [`node_dead`] wrote on the node. Returns whether anything was written.
 pub async fn node_back(registry: &Registry, node: &str) -> Result<bool, Status> {
     let api = registry.unasked().api();
-    // The taint goes last: a node that is not known to be ready takes no pods either way.
+    // Remove the taint last. A node that is not Ready gets no pods either way.
     let known = write(&api, node, Part::Status, |node| core::marked_back(node, Timestamp::now())).await?;
     let untainted = write(&api, node, Part::Spec, |node| core::marked_back(node, Timestamp::now())).await?;
     Ok(known || untainted)
 }
 
-/// Deletes without grace pods of a node that is lost by what is written on it. If anything was written there since it was `seen`, they stay: it may be
-/// back and run them, and then they must not begin elsewhere, too. Whoever sees what is new there asks again.
+/// Force-deletes pods of a node that is marked as lost, unless the node has changed since it was `seen`. It may then be
+/// back and running them, so they must not start elsewhere too. The change triggers another pass.
 pub(super) async fn evict_from(registry: &Registry, seen: &Node, pods: &[Arc<Pod>]) -> Result<(), Status> {
     let name = seen.metadata.name.as_deref().unwrap_or_default();
     let key = registry.api::<Node>().kind()?.storage_key("", name);
@@ -119,7 +121,8 @@ pub(super) async fn evict_from(registry: &Registry, seen: &Node, pods: &[Arc<Pod
     Ok(())
 }
 
-/// Deletes without grace: there is nobody who could confirm. Returns how many are gone. `decided_by` is that of [`DeleteOptions`].
+/// Force-deletes pods, since their node cannot confirm. Returns how many were removed. For `decided_by`, see
+/// [`DeleteOptions`].
 async fn evict(registry: &Registry, pods: &[Arc<Pod>], decided_by: Option<(String, u64)>) -> usize {
     let api: Api<Pod> = registry.unasked().api();
     let deleted = join_all(pods.iter().map(|pod| {
@@ -127,7 +130,7 @@ async fn evict(registry: &Registry, pods: &[Arc<Pod>], decided_by: Option<(Strin
         let options = DeleteOptions {
             grace_period_seconds: Some(0),
             uid: pod.metadata.uid.clone(),
-            // Its fence may have been lifted since. Whoever sees the change decides again.
+            // The pod's fence may have been lifted since. The change then triggers another pass.
             resource_version: pod.metadata.resource_version.clone(),
             decided_by: decided_by.clone(),
             ..DeleteOptions::default()
@@ -142,7 +145,7 @@ async fn evict(registry: &Registry, pods: &[Arc<Pod>], decided_by: Option<(Strin
     for (pod, result) in pods.iter().zip(deleted) {
         match result {
             Ok(_) => gone += 1,
-            // Somebody else was first, or it is decided again.
+            // The pod is already gone, or another pass will decide.
             Err(status) if matches!(status.http_code(), 404 | 409) => {}
             Err(status) => {
                 let name = pod.metadata.name.as_deref().unwrap_or_default();
@@ -159,7 +162,7 @@ pub(super) enum Part {
     Status,
 }
 
-/// Writes one part of a node as `change` makes it of the node's newest state. Returns whether there was a change.
+/// Applies `change` to the node's newest state, and writes one part of the result. Returns whether anything changed.
 pub(super) async fn write(
     api: &Api<Node>,
     name: &str,

@@ -1,7 +1,8 @@
-//! Node lifecycle: what a silent node means for its pods, and evictions by taint.
+//! The node lifecycle controller: the driver of [`phalanx_failover`]'s decisions on the leader, and eviction by taints.
 //!
-//! [`node_away`], [`node_lost`] and [`node_back`] record on a Node what its lease says, and [`node_dead`] that there is proof of its death. [`Nodes`]
-//! follows those records: `outage` keeps the times and the brakes, and `verdict` decides on each pod.
+//! [`node_away`], [`node_lost`] and [`node_back`] record a node's lease state on its Node, and [`node_dead`] records
+//! proof of its death. [`Nodes`] watches those records, tracks them in [`phalanx_failover::outage`], and applies
+//! [`phalanx_failover::verdict`] to each pod.
 
 mod bound;
 pub mod core;

@@ -1,6 +1,7 @@
-//! Carries out the verdicts on pods of silent nodes, evicts pods by NoExecute taints, and taints nodes that report pressure.
+//! Carries out the verdicts on pods of silent nodes, evicts pods by NoExecute taints, and taints nodes that report
+//! pressure.
 //!
-//! No webhook is asked about what concerns a silent node: it may run there itself.
+//! Writes that concern a silent node skip webhooks, which may run on that node.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -35,7 +36,7 @@ pub struct Nodes {
     watches: Watches,
     nodes: Mutex<Index<Node>>,
     pods: Mutex<Bound>,
-    /// Since when taints count, by node: it says when a toleration ends.
+    /// Since when each node's taints count, which determines when tolerations expire.
     first_seen: Mutex<HashMap<Key, Seen>>,
     outages: Mutex<Outages>,
     synced: Synced,
@@ -60,12 +61,12 @@ impl Nodes {
                 // In this order, see `reconcile`.
                 keys.extend(self.outages.lock().observe(new, Instant::now()).into_iter().map(Key::from));
                 self.nodes.lock().applied(new);
-                // A node without such taints needs no actor; one that had them is looked at once more.
+                // A node without such taints needs no actor; one that had them is reconciled once more.
                 let (key, now): (Key, _) = (key_of(&new.metadata).into(), Timestamp::now());
                 let marked = core::marked_short(new, now).is_none();
                 let had = self.first_seen.lock().contains_key(&key);
                 self.note_taints(&key, new, old.is_some(), now);
-                // It may have come back while nobody led.
+                // The node may have returned while there was no leader.
                 let has_marks = || self.pods.lock().on(&key).iter().any(|pod| core::is_marked(pod));
                 if drives_away(new) || core::is_silent(new) || !marked || had || (old.is_none() && has_marks()) {
                     keys.push(key);
@@ -106,7 +107,7 @@ impl Nodes {
         keys.extend(silent.into_iter().map(Key::from));
     }
 
-    /// Applies the verdict on each pod of a node. Returns when the first of them changes by itself.
+    /// Applies the verdict on each pod of a node. Returns the earliest time at which a verdict changes.
     async fn judge(&self, node: &Node, contact: &Contact, pods: &[Arc<Pod>]) -> Result<Option<Instant>, Status> {
         let (name, annotations) = (key_of(&node.metadata), node.metadata.annotations.as_ref());
         let settings = self.writer.registry().failover_settings().await?;
@@ -140,7 +141,7 @@ impl Nodes {
         Ok(deadlines.into_iter().min())
     }
 
-    /// Whether a second copy of a pod may run while the first may still be running. In doubt it may not.
+    /// Whether a second copy of a pod may start while the first may still be running. False if in doubt.
     async fn may_run_twice(&self, pod: &Pod) -> bool {
         let namespace = pod.metadata.namespace.as_deref();
         let Some(owner) = controller_of(&pod.metadata) else { return false };
@@ -172,7 +173,7 @@ impl Nodes {
         self.writer.registry().api::<K>().get_local(namespace, name).await.ok()
     }
 
-    /// Deletes a pod with its grace period, after writing on it why.
+    /// Records the reason on a pod, and deletes it with its grace period.
     async fn evict(&self, pod: &Pod, writer: &Writer, now: Timestamp) -> Result<(), Status> {
         let message = format!("Marking for deletion Pod {}", key_of(&pod.metadata));
         self.writer.note(pod, EventType::Normal, "TaintManagerEviction", &message);
@@ -238,7 +239,7 @@ impl Reconciler for Nodes {
         let writer = if core::is_silent(&node) { self.writer.unasked() } else { self.writer.clone() };
         let mut refusal = None;
         for pod in &evictions.now {
-            // One that a webhook keeps does not keep the others.
+            // A webhook that rejects one eviction must not block the others.
             refusal = self.evict(pod, &writer, now).await.err().or(refusal);
         }
         let judged = refusal.map_or(judged, Err)?.map(|at| at.saturating_duration_since(Instant::now()));

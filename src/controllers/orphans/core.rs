@@ -1,6 +1,6 @@
-//! What becomes of pods whose node does not exist.
+//! Decides on pods whose node does not exist.
 //!
-//! Pure. Follows Kubernetes' collector of pods (`podgc`), with its times and words.
+//! Pure. Follows Kubernetes' pod garbage collector (`podgc`), with its times and messages.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
@@ -8,16 +8,17 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::pods;
 
-/// A node that has not existed for this long is not about to come: its pods go. Kubernetes' `quarantineTime`.
+/// How long a node must be missing before its pods are deleted. Kubernetes' `quarantineTime`.
 pub const ABSENT_MAX: SignedDuration = SignedDuration::from_secs(40);
 
-/// Whether a pod may go though nobody can say that it has ended. Its machine may live on and run it, so one that must never run twice
-/// stays until a person deletes it by force.
+/// Whether a pod may be deleted without confirmation that it has stopped. Its machine may still run it, so a pod that
+/// must never run twice stays until a user force-deletes it.
 pub fn may_go(pod: &Pod) -> bool {
     pods::is_finished(pod) || !pods::must_run_once(pod)
 }
 
-/// The pod as it is written before it is deleted, so that whoever waits for it learns why. `None` when it has ended.
+/// The pod marked as failed, which is written before its deletion so that watchers learn the reason. `None` if it has
+/// already finished.
 pub fn failed(pod: &Pod, now: Timestamp) -> Option<Pod> {
     if pods::is_finished(pod) {
         return None;

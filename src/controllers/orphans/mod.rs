@@ -1,7 +1,7 @@
-//! Pods whose node does not exist, since it was deleted or was never there: nobody can say that they have ended, so they, and
-//! their namespace, would stay for ever.
+//! Deletes pods whose node was deleted or never existed. No node can confirm that they have stopped, so they and their
+//! namespace would otherwise stay forever.
 //!
-//! The objects that this controller looks at are the nodes' names: those that pods are bound to and that no Node has.
+//! The controller's keys are the node names that pods are bound to and that no Node has.
 
 pub mod core;
 
@@ -22,13 +22,13 @@ use super::writer::{Writer, until};
 use phalanx_api::Status;
 use phalanx_objects::{DeleteOptions, InformerEvent};
 
-/// The collector.
+/// The controller that deletes pods without a node.
 pub struct Orphans {
     writer: Writer,
     watches: Watches,
     nodes: Mutex<Index<Node>>,
     pods: Mutex<Bound>,
-    /// When each was first missed. Begins anew with the controller, as in Kubernetes.
+    /// When each node was first found missing. Resets when the controller restarts, as in Kubernetes.
     absent: Mutex<HashMap<Key, Timestamp>>,
     absent_max: SignedDuration,
     synced: Synced,
@@ -84,7 +84,7 @@ impl Orphans {
         match event {
             InformerEvent::Applied { new, .. } => {
                 let Some(node) = node_name(new) else { return };
-                // Nodes that this has not heard of yet are looked up before anything is deleted.
+                // A node that is not in the cache yet is looked up before anything is deleted.
                 if self.pods.lock().applied(new, node) && self.exists(node) {
                     keys.push(node.into());
                 }
@@ -122,7 +122,7 @@ impl Reconciler for Orphans {
         if now < due {
             return Ok(Next::After(until(due, now)));
         }
-        // What is deleted does not come back, so the store itself is asked.
+        // A deletion cannot be undone, so check the store.
         match self.writer.registry().api::<Node>().get(None, &key).await {
             Err(status) if status.http_code() == 404 => {}
             Err(status) => return Err(status.into()),
@@ -130,7 +130,7 @@ impl Reconciler for Orphans {
         }
         let (orphans, mut refusal) = (self.pods.lock().on(&key), None);
         for pod in orphans.into_iter().filter(|pod| core::may_go(pod)) {
-            // One that a webhook keeps does not keep the others.
+            // A webhook that rejects one deletion must not block the others.
             refusal = self.remove(&pod, now).await.err().or(refusal);
         }
         refusal.map_or(Ok(Next::Settled), |status| Err(status.into()))

@@ -1,6 +1,7 @@
-//! ValidatingAdmissionPolicies whose expressions do not fit the kinds that they are for: `status.typeChecking` says so, once for each change of a policy.
+//! Type-checks the expressions of ValidatingAdmissionPolicies against the kinds that they match, and writes
+//! `status.typeChecking` once per change.
 //!
-//! What fits is decided in `api::policy`. Nothing depends on it: policies are asked from the moment at which they are written.
+//! `phalanx_api::policy` does the checking. The result is informational: a policy is enforced as soon as it is written.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use super::watches::{Watches, feed};
 use super::writer::Writer;
 
-/// The controller.
+/// The controller that type-checks policies.
 pub struct PolicyTypes {
     writer: Writer,
     watches: Watches,
@@ -56,7 +57,7 @@ impl Reconciler for PolicyTypes {
         let object = serde_json::to_value(&*policy).map_err(Status::internal)?;
         let registry = self.writer.registry();
         let mut types = type_check(&object, &registry.served());
-        // Null where there are none: a merge keeps what it does not name.
+        // Null if there are no warnings, because a merge patch keeps the fields that it omits.
         let warnings = types["expressionWarnings"].take();
         let patch = Patch::Merge(json!({
             "metadata": {"resourceVersion": policy.metadata.resource_version},

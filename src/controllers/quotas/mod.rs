@@ -1,7 +1,8 @@
-//! What is used of the ResourceQuotas of each namespace, after something has gone, ended or become smaller. What takes more is counted
-//! where it is written ([`phalanx_objects`]), so this controller never lets too much in.
+//! Recomputes the usage of ResourceQuotas after objects are deleted, finish or shrink. Increases are counted in the
+//! write itself ([`phalanx_objects`]), so a lagging controller never admits too much.
 //!
-//! One actor for each namespace that has quotas. Who was refused in a namespace is told here when there may be room.
+//! Each namespace with quotas has one actor. This controller also wakes rejected objects when there may be capacity
+//! again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use super::watches::{Watches, feed};
 use super::writer::Writer;
 use phalanx_objects::QuotaChanges;
 
-/// Between two tries to follow what changes.
+/// The delay before a failed watch is restarted.
 const WATCH_AGAIN: Duration = Duration::from_millis(100);
 
 pub struct Quotas {
@@ -65,7 +66,7 @@ impl Reconciler for Quotas {
         vec![
             changes.boxed_local(),
             feed(self.watches.of::<ResourceQuota>().subscribe(), move |event, _| of_quotas.changed(event, leaves_more)),
-            // What each change of a range allows depends on the pod.
+            // Any change of a LimitRange may admit some pod.
             feed(self.watches.of::<LimitRange>().subscribe(), move |event, _| of_ranges.changed(event, |_, _| true)),
         ]
     }

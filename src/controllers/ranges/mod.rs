@@ -1,6 +1,6 @@
-//! ServiceCIDRs: each says when Services may take addresses of it, and stays until no Service depends on it, as in Kubernetes.
+//! The ServiceCIDR controller: marks a range as ready, and keeps it until no Service depends on it, as in Kubernetes.
 //!
-//! Which ranges count, and who has an address of one, is the registry's to know (`registry::ranges`).
+//! `phalanx-objects` tracks which ranges are active and which Services use them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,14 +17,14 @@ use phalanx_api::lifecycle::SERVICE_CIDR_PROTECTION;
 use phalanx_api::{Kind, Object, Patch, Status, meta};
 use phalanx_objects::{ObjectEvent, ObjectWatch, WatchOptions};
 
-/// So long after its deletion every server knows of it, and gives no address of it any more.
+/// This long after a range's deletion, every server has seen it and allocates no more addresses from it.
 const KNOWN_AFTER: Duration = Duration::from_secs(2);
-/// Between two looks at whether Services still depend on one that is to go.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// Between two tries to watch.
+/// The interval between checks whether Services still depend on a terminating range.
+const CHECK_AGAIN: Duration = Duration::from_secs(1);
+/// The delay before a failed watch is restarted.
 const WATCH_AGAIN: Duration = Duration::from_millis(100);
 
-/// The controller of these ranges.
+/// The controller of ServiceCIDRs.
 pub struct Ranges {
     writer: Writer,
     known: Mutex<BTreeSet<Key>>,
@@ -40,17 +40,17 @@ impl Ranges {
         kinds.by_kind("networking.k8s.io", "v1", "ServiceCIDR").cloned().ok_or_else(Status::unknown_resource)
     }
 
-    /// Begins with all that there are.
+    /// Starts a watch that begins with all existing ranges.
     async fn watch(&self) -> Result<ObjectWatch, Status> {
         self.writer.registry().watch(&*self.kind()?, None, &WatchOptions::default()).await
     }
 
-    /// The next one to look at.
+    /// Returns the keys of the next event, starting a watch if there is none.
     async fn step(&self, watch: Option<ObjectWatch>) -> (Vec<Key>, Option<ObjectWatch>) {
         let Some(mut watch) = watch else {
             return match self.watch().await {
                 Ok(watch) => {
-                    // It names all that there are. The others have gone since the last one.
+                    // The new watch lists all existing ranges. The others were deleted since the last watch.
                     let known = std::mem::take(&mut *self.known.lock());
                     (known.into_iter().collect(), Some(watch))
                 }
@@ -88,7 +88,7 @@ impl Ranges {
     }
 }
 
-/// What a range is to say of itself; `None` when it does.
+/// A range's new Ready condition; `None` if it is up to date.
 fn condition(range: &Object, is_going: bool, now: Timestamp) -> Option<Value> {
     let (status, reason, message) = match is_going {
         false => ("True", "", "Kubernetes Service CIDR is ready"),
@@ -129,7 +129,7 @@ impl Reconciler for Ranges {
         let (registry, now) = (self.writer.registry(), Timestamp::now());
         let range = match registry.get(&*self.kind()?, None, &key).await {
             Err(status) if status.http_code() == 404 => {
-                // The watch names it once more when it tells of the end.
+                // The watch queues the range once more when it reports the deletion.
                 return Ok(if self.exists(&key) { Next::Settled } else { Next::Gone });
             }
             range => range?,
@@ -140,7 +140,7 @@ impl Reconciler for Ranges {
             if !is_held {
                 let finalizers: Vec<&str> = finalizers.into_iter().chain([SERVICE_CIDR_PROTECTION]).collect();
                 self.write(&range, None, json!({"metadata": {"finalizers": finalizers}})).await?;
-                // Its next state names it again.
+                // Its next version queues it again.
             } else if let Some(ready) = condition(&range, false, now) {
                 self.write(&range, Some("status"), ready).await?;
             }
@@ -154,7 +154,7 @@ impl Reconciler for Ranges {
             if let Some(going) = condition(&range, true, now) {
                 self.write(&range, Some("status"), going).await?;
             }
-            return Ok(Next::After(LOOK_AGAIN));
+            return Ok(Next::After(CHECK_AGAIN));
         }
         if !left.is_zero() {
             return Ok(Next::After(left));

@@ -1,4 +1,4 @@
-//! Behaviour of the frame, with a controller that only counts.
+//! Tests of the framework, with a controller that only counts its passes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::*;
 
-/// What exists, how often each was reconciled, and whose next pass fails.
+/// Which objects exist, how often each was reconciled, and whose next pass fails.
 #[derive(Default)]
 struct World {
     objects: Mutex<BTreeMap<String, u32>>,
@@ -22,7 +22,7 @@ struct World {
 
 struct Counting(Arc<World>);
 
-/// Says of each look whether it knew all by then.
+/// A controller that records for each pass whether it was ready.
 struct Patient {
     knows_all: watch::Sender<bool>,
     looks: mpsc::UnboundedSender<(Key, bool)>,
@@ -87,7 +87,7 @@ impl Reconciler for Counting {
     }
 }
 
-/// Is refused at each look.
+/// A controller whose every pass is rejected.
 struct Refused {
     looks: watch::Sender<u32>,
 }
@@ -181,7 +181,7 @@ async fn an_object_that_makes_its_reconciler_panic_is_retried_and_stops_nobody_e
     bench.passes("default/good", 1).await;
     let good = bench.system.whereis(&Bench::path("default/good")).unwrap();
     let kind = bench.system.whereis("controllers/counts").unwrap();
-    // While one is in its backoff the other works on.
+    // While one object is in its backoff, the other is still reconciled.
     bench.event("default/good");
     bench.passes("default/good", 2).await;
     bench.passes("default/bad", 1).await;
@@ -201,7 +201,7 @@ async fn the_actor_of_a_deleted_object_ends_and_a_new_object_of_that_name_gets_a
     bench.world.objects.lock().clear();
     bench.event("default/web");
     bench.until(|system| system.whereis(&Bench::path("default/web")).is_none()).await;
-    // Its place is empty a moment before it counts as ended.
+    // Its path is free a moment before it counts as exited.
     first.exited().await;
     bench.world.objects.lock().insert("default/web".to_owned(), 0);
     bench.event("default/web");
@@ -246,7 +246,7 @@ fn who_was_refused_is_looked_at_again_when_there_may_be_room_and_not_each_time()
         let make = move || Refused { looks: looks.clone() };
         let kind = listening_child(make, None, &Metrics::default(), &room);
         sim.system().start(SupervisorSpec::new("controllers", Strategy::OneForOne).child(kind)).await.unwrap();
-        // Half a minute lies between two looks by then, and the next one is far.
+        // By then the backoff is half a minute, and the next pass is far off.
         sim.advance(Duration::from_secs(75)).await;
         let before = *looked.borrow();
         room.open("elsewhere");
@@ -263,7 +263,8 @@ fn who_was_refused_is_looked_at_again_when_there_may_be_room_and_not_each_time()
 #[tokio::test]
 async fn only_what_lies_in_no_namespace_is_tried_again_when_one_is_going() {
     let mut bench = Bench::start(&[], None).await;
-    // The second fails later, and may have more to do elsewhere: when it is tried again, the first would have been, too.
+    // The second fails later and is retried, since it may have work elsewhere. By then the first would have been
+    // retried too.
     for (key, passes) in [("going/web", 1), ("node-1", 2)] {
         bench.world.failing.lock().insert(key, ReconcileError::NamespaceGoing);
         bench.world.objects.lock().insert(key.to_owned(), 0);

@@ -1,12 +1,11 @@
-//! What a ReplicaSet needs: pods to claim, to create, to delete, and its status.
+//! Decides what a ReplicaSet needs: the pods to adopt, create and delete, and its status.
 //!
 //! ```text
 //!   ReplicaSet, pods --plan--> claim, release, create n, delete [..]     (carried out by the reconciler)
 //!   ReplicaSet, pods, how that went --status--> ReplicaSetStatus
 //! ```
 //!
-//! Pure. Follows Kubernetes' replicaset controller. Called by the reconciler of this folder only, for ReplicationControllers too: they are
-//! looked at as ReplicaSets.
+//! Pure. Follows Kubernetes' replicaset controller. ReplicationControllers are converted to ReplicaSets and use it too.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -23,15 +22,16 @@ use crate::pods;
 use crate::pods::failover::{DISPLACED, REPLACES, is_displaced, replaces};
 use phalanx_failover::surge::{self, Extra, Slot};
 
-/// Most pods that one pass creates or deletes for one ReplicaSet, as in Kubernetes.
+/// The maximum number of pods that one pass creates or deletes for a ReplicaSet, as in Kubernetes.
 pub const BURST_REPLICAS: usize = 500;
-/// Size of the first batch of creations; each batch that succeeds whole doubles the next. Kubernetes starts with one to
-/// spare an API server that will refuse; a refusal here costs no network, and the pods of a lost node must return at once.
+/// The size of the first batch of creations; it doubles after each successful batch. Kubernetes starts with one to
+/// protect its API server from rejected requests. Here a rejection costs no network, and a lost node's pods must be
+/// replaced at once.
 pub const SLOW_START_INITIAL: usize = 16;
 
-/// A pod that fails sooner after it was made has most likely never run: its node refuses what it asks for.
+/// A failed pod younger than this has most likely never run, because its node rejected it.
 const YOUNG: SignedDuration = SignedDuration::from_mins(10);
-/// The pauses before such pods are replaced again.
+/// The backoff for replacing such pods.
 const REFUSED: Backoff = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(60));
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -39,15 +39,15 @@ pub struct Plan {
     pub adopt: Vec<Arc<Pod>>,
     pub release: Vec<Arc<Pod>>,
     pub create: usize,
-    /// Pods to create beside those, for replicas on silent nodes.
+    /// The extra pods to create for replicas on silent nodes.
     pub extras: Vec<Extra>,
     pub delete: Vec<Arc<Pod>>,
-    /// All pods that count as owned once `adopt` is done: what the status is made of.
+    /// All pods that are owned once `adopt` is done. The status counts these.
     pub owned: Vec<Arc<Pod>>,
 }
 
-/// `candidates`: the pods that this set controls, and the pods of its namespace that nobody does.
-/// `related`: the pods of all sets of the same deployment, for choosing what to delete.
+/// Plans one pass. `candidates` are the set's pods and the orphans of its namespace. `related` are the pods of all sets
+/// of the same Deployment, used to choose which to delete.
 pub fn plan(set: &ReplicaSet, candidates: &[Arc<Pod>], related: &[Arc<Pod>]) -> Plan {
     let mut plan = Plan::default();
     let Some(spec) = &set.spec else { return plan };
@@ -100,8 +100,9 @@ fn is_pinned(set: &ReplicaSet) -> bool {
     })
 }
 
-/// When the next pods may be made, if not now. Each that a node refuses stays to be looked at, and without a pause thousands would. The first time
-/// they are replaced at once, as another node may take them. So Kubernetes' DaemonSets do it; its ReplicaSets make one after the other.
+/// When the next pods may be created, if not now. Pods that nodes reject are kept for inspection, so without a backoff
+/// thousands would accumulate. The first round is replaced at once, as another node may accept them. Kubernetes has
+/// such a backoff for DaemonSets, but not for ReplicaSets.
 pub fn held_until(set: &ReplicaSet, owned: &[Arc<Pod>], now: Timestamp) -> Option<Timestamp> {
     let failed = owned.iter().filter(|pod| pods::phase(pod) == "Failed" && !pods::is_terminating(pod));
     let made = failed.filter_map(|pod| pod.metadata.creation_timestamp.as_ref().map(|at| at.0));
@@ -117,7 +118,7 @@ pub fn desired(set: &ReplicaSet) -> usize {
     usize::try_from(replicas).unwrap_or(0)
 }
 
-/// A new pod of the set, from its template. `owner` refers to whom the set stands for.
+/// A new pod from the set's template. `owner` refers to the ReplicaSet or ReplicationController.
 pub fn new_pod(set: &ReplicaSet, owner: OwnerReference) -> Pod {
     let template = set.spec.as_ref().and_then(|spec| spec.template.clone()).unwrap_or_default();
     let mut meta = template.metadata.unwrap_or_default();
@@ -363,7 +364,7 @@ mod tests {
         assert_eq!((status.replicas, status.fully_labeled_replicas), (1, None));
     }
 
-    /// What a real Kubernetes said after each of these steps.
+    /// Compares each step with the recorded behavior of Kubernetes.
     #[test]
     fn a_replica_set_comes_to_what_kubernetes_made_of_it() {
         let seen = |set: &ReplicaSet, pods: &[Arc<Pod>]| {
@@ -438,8 +439,8 @@ mod tests {
     }
 
     proptest! {
-        /// From any mixture of pods, carrying out plans until there is nothing to do leaves exactly the wanted number, wherever the first ones
-        /// break off.
+        /// From any mixture of pods, repeated passes converge to exactly the desired number, wherever the first passes
+        /// are interrupted.
         #[test]
         fn it_converges_from_any_state(
             replicas in 0i32..30,

@@ -1,4 +1,4 @@
-//! ReplicaSets: keep the wanted number of pods, whatever happens to them. What is like them is looked after here, too.
+//! The ReplicaSet controller: maintains the desired number of pods. Also serves ReplicationControllers.
 
 pub mod core;
 mod reconciler;
@@ -22,13 +22,13 @@ pub trait Replicated: ApiObject {
 
     fn hub(watches: &Watches) -> &Hub<Self>;
 
-    /// The object as the ReplicaSet that it is or could be, with its own metadata.
+    /// The object as a ReplicaSet, with its own metadata.
     fn as_set(this: &Arc<Self>) -> Arc<ReplicaSet>;
 
-    /// Whether it wants pods with these labels.
+    /// Whether its selector matches these labels.
     fn wants(&self, labels: Option<&Labels>) -> bool;
 
-    /// The object with this status; `None` when it has it.
+    /// The object with this status; `None` if it already has it.
     fn with_status(&self, status: ReplicaSetStatus) -> Option<Self>;
 }
 

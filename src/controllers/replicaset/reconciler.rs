@@ -1,7 +1,7 @@
-//! Carries out what [`core`](super::core) decides for one ReplicaSet, or for what is like one.
+//! Carries out what [`core`](super::core) decides for one ReplicaSet or ReplicationController.
 //!
-//! Reads from indices that the feeds keep, writes through the registry, and puts what it wrote into the indices at once.
-//! Must never decide anything itself.
+//! Reads from the indexes that the feeds maintain, writes through the registry, and adds its writes to the indexes at
+//! once. Makes no decisions itself.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -48,12 +48,12 @@ impl<K: Replicated> Replicas<K> {
         }
     }
 
-    /// The set that controls the pod, or those that may want it.
+    /// Adds the key of the set that controls the pod, or of the sets that may adopt it.
     fn concerned(&self, pod: &Pod, keys: &mut Vec<Key>) {
         concerned(&self.sets, K::KIND, &pod.metadata, |set| set.wants(pod.metadata.labels.as_ref()), keys);
     }
 
-    /// The object as it is, the set that it is seen as, and what is to be done for it.
+    /// The object, its view as a ReplicaSet, and its plan.
     fn plan(&self, key: &str) -> Option<(Arc<K>, Arc<ReplicaSet>, core::Plan)> {
         let sets = self.sets.lock();
         let object = Arc::clone(sets.get(key)?);
@@ -109,7 +109,7 @@ impl<K: Replicated> Reconciler for Replicas<K> {
         }
         let failure = self.pods.delete_all(&*object, &plan.delete).await.or(failure);
         let now = Timestamp::now();
-        // What was just made or deleted is in the index; the status tells of it in the next pass.
+        // The pods just created or deleted are in the index, and appear in the status in the next pass.
         let (status, next) = core::status(&set, &plan.owned, failure.as_ref(), now);
         if let Some(update) = object.with_status(status) {
             let written = self.writer.update_status(&update).await.map_err(ReconcileError::from)?;

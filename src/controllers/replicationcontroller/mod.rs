@@ -1,6 +1,7 @@
-//! ReplicationControllers: what ReplicaSets were called before. They are looked at as ReplicaSets, and the same code looks after both.
+//! ReplicationControllers, the predecessors of ReplicaSets. They are converted to ReplicaSets and reconciled by the
+//! same code.
 //!
-//! Pure: this says only what the two kinds write differently.
+//! Pure: this module only converts between the two kinds.
 
 use std::sync::Arc;
 

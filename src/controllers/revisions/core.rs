@@ -1,7 +1,7 @@
-//! Which revision stands for a template, and which ones are no longer kept.
+//! Finds the revision of a template, and the revisions to prune.
 //!
-//! Pure. What a revision holds is a strategic patch that brings the template back: `kubectl rollout undo` sends it as it is. Follows
-//! Kubernetes' `pkg/controller/history`. Called by the edge of this folder.
+//! Pure. A revision holds a strategic merge patch that restores its template; `kubectl rollout undo` sends it
+//! unchanged. Follows Kubernetes' `pkg/controller/history`.
 
 use std::sync::Arc;
 
@@ -13,23 +13,23 @@ use serde_json::{Value, json};
 
 use crate::deployment::template::template_hash;
 
-/// What a pod carries of its revision: its hash in a DaemonSet, its name in a StatefulSet.
+/// The label with a pod's revision: its hash in a DaemonSet, its name in a StatefulSet.
 pub const POD_REVISION: &str = "controller-revision-hash";
-/// Revisions that are kept beside those in use, where the workload does not say.
+/// The default of `revisionHistoryLimit`.
 const HISTORY_DEFAULT: usize = 10;
 
-/// The revision of a template, as far as known.
+/// The result of searching for a template's revision.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Found {
-    /// The newest.
+    /// The template is that of the newest revision.
     Newest(Arc<ControllerRevision>),
-    /// An older one, to which the workload has gone back: with its new number, to be written.
+    /// The workload has gone back to an older revision. Holds it with its new number, to be written.
     Again(Box<ControllerRevision>),
-    /// None has this template. The number for a new one.
+    /// No revision has this template. Holds the number for a new one.
     None(i64),
 }
 
-/// What brings the template back.
+/// The patch that restores a template.
 pub fn data(template: &PodTemplateSpec) -> Value {
     let mut template = serde_json::to_value(template).unwrap_or_default();
     if let Some(fields) = template.as_object_mut() {
@@ -48,7 +48,7 @@ pub fn name(revision: &ControllerRevision) -> &str {
     revision.metadata.name.as_deref().unwrap_or_default()
 }
 
-/// Brings revisions into their order, the oldest first.
+/// Sorts revisions, the oldest first.
 pub fn sort(revisions: &mut [Arc<ControllerRevision>]) {
     revisions.sort_by(|a, b| {
         let created = |of: &ControllerRevision| of.metadata.creation_timestamp.as_ref().map(|at| at.0);
@@ -56,7 +56,7 @@ pub fn sort(revisions: &mut [Arc<ControllerRevision>]) {
     });
 }
 
-/// Looks for the revision that holds `data` among `known`, which are in order.
+/// Finds the revision with `data` in `known`, which must be sorted.
 pub fn find(known: &[Arc<ControllerRevision>], data: &Value) -> Found {
     let next = known.last().map_or(1, |newest| newest.revision.saturating_add(1));
     let holds = |revision: &&Arc<ControllerRevision>| revision.data.as_ref().is_some_and(|own| own.0 == *data);
@@ -67,7 +67,7 @@ pub fn find(known: &[Arc<ControllerRevision>], data: &Value) -> Found {
     }
 }
 
-/// A new revision of the workload `of`, with `template`. Under `hash_label` it says the hash that is in its name.
+/// A new revision of the workload `of`, with `template`. The label `hash_label` gets the hash in its name.
 pub fn new(
     of: &ObjectMeta,
     owner: OwnerReference,
@@ -76,7 +76,7 @@ pub fn new(
     number: i64,
     collisions: i32,
 ) -> ControllerRevision {
-    // Without collisions as if they had never been counted, so that the name does not hang on that.
+    // Treat zero collisions like no count, so that both give the same name.
     let hash = template_hash(template, Some(collisions).filter(|collisions| *collisions > 0));
     let mut labels = template.metadata.as_ref().and_then(|meta| meta.labels.clone()).unwrap_or_default();
     labels.insert(hash_label.to_owned(), hash.clone());
@@ -94,7 +94,7 @@ pub fn new(
     }
 }
 
-/// The oldest of those that are not in use, beyond `limit`. `known` are in order.
+/// The oldest unused revisions beyond `limit`. `known` must be sorted.
 pub fn surplus(
     known: &[Arc<ControllerRevision>],
     limit: Option<i32>,

@@ -1,7 +1,7 @@
-//! ControllerRevisions: the templates that StatefulSets and DaemonSets have had, so that a rollout can go back.
+//! ControllerRevisions: the template history of StatefulSets and DaemonSets, which allows rollbacks.
 //!
-//! No controller of their own: the controllers of both kinds keep them through this. [`core`] decides, and [`Revisions`] writes.
-//! [`rollback`] says when a workload goes back by itself.
+//! They have no controller of their own; the controllers of both kinds use this module. [`core`] decides, [`Revisions`]
+//! writes, and [`rollback`] decides on automatic rollbacks.
 
 pub mod core;
 pub mod rollback;
@@ -25,10 +25,10 @@ use crate::writer::Writer;
 use phalanx_api::Status;
 use phalanx_objects::{ApiObject, DeleteOptions, Deleted, EventType, InformerEvent};
 
-/// Other names that are tried for a revision whose name is taken: hashes have 32 bits.
+/// How many other names are tried after a collision. Hashes have only 32 bits.
 const COLLISIONS_MAX: i32 = 8;
 
-/// What a controller knows of revisions, and how it writes them.
+/// A controller's cache and writer of revisions.
 pub struct Revisions {
     writer: Writer,
     index: Mutex<Index<ControllerRevision>>,
@@ -39,7 +39,7 @@ impl Revisions {
         Revisions { writer, index: Mutex::default() }
     }
 
-    /// Takes in what the informer shows. An owner of kind `kind` that has lost a revision is looked at again.
+    /// Applies an informer event. Adds the key of an owner of `kind` that has lost a revision.
     pub fn shown(&self, event: &InformerEvent<ControllerRevision>, kind: &str, keys: &mut Vec<Key>) {
         self.index.lock().shown(event);
         if let InformerEvent::Deleted(old) = event
@@ -50,7 +50,7 @@ impl Revisions {
         }
     }
 
-    /// The revisions of `owner`, the oldest first. Those that nobody owns and that it selects become its own.
+    /// The revisions of `owner`, the oldest first. Adopts the orphans that it selects.
     pub async fn of<O: ApiObject>(
         &self,
         owner: &O,
@@ -73,8 +73,8 @@ impl Revisions {
         Ok(own)
     }
 
-    /// The revision of `template`: one of `known`, brought back to the front if it is older, or a new one. `collisions` counts the names
-    /// that were taken.
+    /// The revision of `template`: one of `known`, renumbered to be the newest if necessary, or a new one. `collisions`
+    /// counts name collisions.
     pub async fn current<O: ApiObject>(
         &self,
         owner: &O,
@@ -103,7 +103,7 @@ impl Revisions {
             let there = api.get(meta.namespace.as_deref(), core::name(&revision)).await?;
             let ours = is_controlled_by(&there.metadata, meta.uid.as_deref().unwrap_or_default());
             if ours && there.data == revision.data {
-                // Made before, and not yet shown.
+                // Created earlier, and not in the cache yet.
                 return Ok(self.keep(there));
             }
             if *collisions >= last {
@@ -113,7 +113,7 @@ impl Revisions {
         }
     }
 
-    /// Has a revision say that its rollout was complete once.
+    /// Marks a revision's rollout as having been complete.
     pub async fn note_complete(&self, revision: &ControllerRevision) -> Result<(), Status> {
         let mut complete = revision.clone();
         annotate(&mut complete.metadata, COMPLETE, "true".to_owned());
@@ -121,7 +121,8 @@ impl Revisions {
         Ok(())
     }
 
-    /// Has a workload go back, by `put`. `seen`: the one on which that was decided; who has changed it since means something else.
+    /// Rolls a workload back, using `put` to set its template. `seen` is the version that was decided on; a later
+    /// change by a user takes precedence.
     pub async fn go_back<O: ApiObject>(
         &self,
         workloads: &Mutex<Index<O>>,
@@ -140,7 +141,7 @@ impl Revisions {
         Ok(())
     }
 
-    /// Deletes those of `known` that are not in use, beyond `limit`.
+    /// Deletes the unused revisions of `known` beyond `limit`.
     pub async fn prune(
         &self,
         known: &[Arc<ControllerRevision>],

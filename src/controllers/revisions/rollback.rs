@@ -1,7 +1,7 @@
-//! Back to the revision before, when an update makes a pod that does not become ready and the workload asks for that, as Deployments do.
+//! Automatic rollback to the previous revision, if an updated pod does not become ready and the workload opts in.
 //!
-//! Pure. Called by the controllers of StatefulSets and DaemonSets, which have no field for how long an update may take. That of Deployments has one,
-//! and shares what is asked for and what is done.
+//! Pure. Used by StatefulSets and DaemonSets, which have no field for a progress deadline. Deployments have one, and
+//! share only the annotation and [`Rollback`].
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
@@ -10,24 +10,24 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::deployment::template::annotation;
 use crate::pods;
 
-/// A workload asks for it with `"true"`.
+/// The annotation by which a workload opts in, with the value `"true"`.
 const AUTO_ROLLBACK: &str = "phalanx.dev/auto-rollback";
-/// For how long a new pod may not be ready: what Deployments have where they do not say.
+/// How long a new pod may be unready. The default progress deadline of Deployments.
 const DEADLINE: SignedDuration = SignedDuration::from_mins(10);
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rollback {
-    /// What the workload's becomes.
+    /// The template to restore.
     pub template: PodTemplateSpec,
     pub message: String,
 }
 
-/// Whether a workload asks for it.
+/// Whether a workload opts in to automatic rollback.
 pub fn is_wanted(workload: &ObjectMeta) -> bool {
     annotation(workload, AUTO_ROLLBACK) == Some("true")
 }
 
-/// Since when it has not been ready. `None` where whoever said so gave no time: it may have been ready a moment ago.
+/// Since when a pod has been unready. `None` if its condition has no time, since it may have been ready a moment ago.
 fn unready_since(pod: &Pod) -> Option<Timestamp> {
     let since = match pods::condition(pod, "Ready") {
         Some(told) => told.last_transition_time.as_ref(),
@@ -36,8 +36,9 @@ fn unready_since(pod: &Pod) -> Option<Timestamp> {
     since.map(|at| at.0)
 }
 
-/// What to do now, and when to look again where that may change. `new`: the pods of the revision `from`. `to`: the revision before it, and its template.
-/// `since`: when the controller began to watch. Before that the whole cluster may have been off, and no pod had any time.
+/// Returns the rollback to perform now, if any, and when to check again. `new` are the pods of the revision `from`, and
+/// `to` is the previous revision with its template. `since` is when the controller started; earlier time does not
+/// count, because the whole cluster may have been off.
 pub fn decide<'a>(
     new: impl Iterator<Item = &'a Pod>,
     from: &str,

@@ -1,7 +1,7 @@
-//! What every namespace has for its pods: the ServiceAccount `default`, and the certificate by which they know the cluster's API.
+//! Maintains the ServiceAccount `default` and the ConfigMap with the cluster's CA certificate in every namespace.
 //!
-//! Both are written again when somebody deletes or changes them, the certificate also when the cluster's roots change. Must never touch
-//! another account or another ConfigMap. Tokens that lie in Secrets have a controller of their own ([`AccountTokens`]).
+//! Both are restored when they are deleted or changed, and the ConfigMap is updated when the CA changes. Must never
+//! touch another account or ConfigMap. Token Secrets have their own controller ([`AccountTokens`]).
 
 mod tokens;
 
@@ -28,11 +28,11 @@ pub const DEFAULT: &str = "default";
 /// The ConfigMap with the root certificate of the API, under `ca.crt`.
 pub const ROOT_CERTIFICATE: &str = "kube-root-ca.crt";
 
-/// The controller of these two.
+/// The controller of default ServiceAccounts and CA ConfigMaps.
 pub struct ServiceAccounts {
     writer: Writer,
     watches: Watches,
-    /// PEM; several while the cluster's root is replaced.
+    /// The CA certificates as PEM; several during a CA rotation.
     root: watch::Receiver<Arc<str>>,
     namespaces: Mutex<Index<Namespace>>,
 }
@@ -48,7 +48,7 @@ impl ServiceAccounts {
 
     async fn write(&self, namespace: &str) -> Result<(), Status> {
         let account: ServiceAccount = typed(&json!({"metadata": {"name": DEFAULT, "namespace": namespace}}))?;
-        // Pull secrets and the like are its users' to add.
+        // Users may add pull secrets and the like, so leave an existing account alone.
         self.writer.ensure(&account, |_, _| true).await?;
         let pem = self.root.borrow().clone();
         if pem.is_empty() {
@@ -66,7 +66,7 @@ fn typed<K: ApiObject>(value: &serde_json::Value) -> Result<K, Status> {
     phalanx_api::typed_of(value).map_err(Status::internal)
 }
 
-/// The namespace of what went or was changed.
+/// Adds the namespace of a deleted or changed object.
 fn namespace_of<K: ApiObject>(event: &InformerEvent<K>, keys: &mut Vec<Key>) {
     let object = match event {
         InformerEvent::Applied { new, old: Some(_) } => new,
@@ -82,7 +82,7 @@ impl Reconciler for ServiceAccounts {
     fn feeds(self: &Arc<Self>) -> Vec<Feed> {
         let this = Arc::clone(self);
         let roots = futures::stream::unfold((self.root.clone(), Arc::clone(self)), |(mut root, this)| async move {
-            // Without anybody who could tell of a change there is none to wait for.
+            // Once the sender is gone, no more changes can come.
             if root.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }

@@ -1,7 +1,8 @@
-//! Secrets of type `kubernetes.io/service-account-token`: whoever makes one that names an account finds the account's token in it.
+//! Fills Secrets of type `kubernetes.io/service-account-token` with a token of the account that they name.
 //!
-//! As in Kubernetes, the Secret goes with its account, and the token counts until the Secret goes, which its account then names no more. When another
-//! key signs tokens, the Secret gets another one; copies of the one before count for as long as its key. Must never make such a Secret.
+//! As in Kubernetes, the Secret is deleted with its account, and the token is valid until the Secret is deleted; the
+//! Secret is then removed from the account's list. After a key rotation the Secret gets a new token, and copies of the
+//! old one stay valid as long as their key. Must never create such a Secret.
 
 use std::sync::Arc;
 
@@ -22,25 +23,25 @@ use phalanx_objects::{DeleteOptions, InformerEvent, ListOptions, forget_secret_t
 
 /// The type of these Secrets.
 pub const SECRET_TYPE: &str = "kubernetes.io/service-account-token";
-/// The annotations that name the account. The uid may come later.
+/// The annotations that name the account. The UID may be added later.
 const ACCOUNT: &str = "kubernetes.io/service-account.name";
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
-/// What lies in such a Secret.
+/// The keys of such a Secret.
 const ROOT: &str = "ca.crt";
 const NAMESPACE: &str = "namespace";
 const TOKEN: &str = "token";
 
-/// What is to be done about one of them.
+/// The next step for a token Secret.
 #[derive(Clone, Debug, PartialEq)]
 enum Step {
     Settled,
-    /// Its account is gone, or is another of the name by now.
+    /// Its account was deleted, or replaced by another with the same name.
     Delete,
-    /// The Secret as it should be, but for the token if it has none.
+    /// The desired Secret, which may still lack its token.
     Write(Box<Secret>),
 }
 
-/// `is_earlier`: the key that signs tokens now has not signed the one that lies there.
+/// `is_earlier` is whether the Secret's token was signed by an earlier key.
 fn step(secret: &Secret, account: Option<&ServiceAccount>, root: &str, is_earlier: bool) -> Step {
     let annotation = |name: &str| secret.metadata.annotations.as_ref()?.get(name).filter(|text| !text.is_empty());
     if annotation(ACCOUNT).is_none() || secret.metadata.deletion_timestamp.is_some() {
@@ -67,7 +68,7 @@ fn step(secret: &Secret, account: Option<&ServiceAccount>, root: &str, is_earlie
     }
     let namespace = secret.metadata.namespace.clone().unwrap_or_default();
     data.entry(NAMESPACE.to_owned()).or_insert_with(|| ByteString(namespace.into_bytes()));
-    // One that nobody may change stays as its maker wanted it.
+    // An immutable Secret is left as it was created.
     if token_of(&wanted).is_some() && wanted == *secret || secret.immutable == Some(true) {
         return Step::Settled;
     }
@@ -78,7 +79,7 @@ fn token_of(secret: &Secret) -> Option<&[u8]> {
     secret.data.as_ref()?.get(TOKEN).map(|token| &*token.0).filter(|token| !token.is_empty())
 }
 
-/// The account without a Secret among those that it names; `None` when it names no such one.
+/// The account without `secret` in its list of Secrets; `None` if it is not listed.
 fn without(account: &ServiceAccount, secret: &str) -> Option<ServiceAccount> {
     let named = account.secrets.as_deref().unwrap_or_default();
     let rest: Vec<_> = named.iter().filter(|of| of.name.as_deref() != Some(secret)).cloned().collect();
@@ -90,7 +91,7 @@ fn without(account: &ServiceAccount, secret: &str) -> Option<ServiceAccount> {
 pub struct AccountTokens {
     writer: Writer,
     watches: Watches,
-    /// PEM; several while the cluster's root is replaced.
+    /// The CA certificates as PEM; several during a CA rotation.
     root: watch::Receiver<Arc<str>>,
     secrets: Mutex<Index<Secret>>,
 }
@@ -105,7 +106,7 @@ impl AccountTokens {
         keys.extend(changed);
     }
 
-    /// The Secrets of an account that is new or gone.
+    /// Adds the keys of the Secrets of a new or deleted account.
     fn on_account(&self, event: &InformerEvent<ServiceAccount>, keys: &mut Vec<Key>) {
         let (InformerEvent::Applied { new: account, old: None } | InformerEvent::Deleted(account)) = event else {
             return;
@@ -116,7 +117,7 @@ impl AccountTokens {
         keys.extend(named.map(|secret| Key::from(key_of(&secret.metadata))));
     }
 
-    /// Takes a Secret that is gone out of the accounts that name it.
+    /// Removes a deleted Secret from the accounts that list it.
     async fn forget(&self, key: &str) -> Result<(), Status> {
         let (namespace, name) = key.split_once('/').unwrap_or_default();
         let registry = self.writer.registry();
@@ -141,14 +142,14 @@ impl AccountTokens {
         self.writer.update(&secret).await.map(drop)
     }
 
-    /// Whether its token is the account's, and of a key that signs no more.
+    /// Whether the Secret's token belongs to the account and was signed by an earlier key.
     async fn has_earlier_token(&self, secret: &Secret, account: &ServiceAccount) -> Result<bool, Status> {
         let Some(token) = token_of(secret) else { return Ok(false) };
         let (namespace, name) = names(&secret.metadata);
         self.writer.registry().is_earlier_token(namespace, name, of_account(account), token).await
     }
 
-    /// All of them.
+    /// The keys of all token Secrets.
     fn keys(&self) -> Vec<Key> {
         self.secrets.lock().all().map(|secret| key_of(&secret.metadata).into()).collect()
     }
@@ -159,7 +160,7 @@ fn names(meta: &ObjectMeta) -> (&str, &str) {
     (meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
 }
 
-/// Name and uid.
+/// Name and UID.
 fn of_account(account: &ServiceAccount) -> (&str, &str) {
     let meta = &account.metadata;
     (meta.name.as_deref().unwrap_or_default(), meta.uid.as_deref().unwrap_or_default())
@@ -175,7 +176,7 @@ impl Reconciler for AccountTokens {
     fn feeds(self: &Arc<Self>) -> Vec<Feed> {
         let (secrets, accounts) = (Arc::clone(self), Arc::clone(self));
         let roots = futures::stream::unfold((self.root.clone(), Arc::clone(self)), |(mut root, this)| async move {
-            // Without anybody who could tell of a change there is none to wait for.
+            // Once the sender is gone, no more changes can come.
             if root.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -201,7 +202,7 @@ impl Reconciler for AccountTokens {
             return Ok(Next::Gone);
         };
         let Some(name) = account_of(&secret) else { return Ok(Next::Settled) };
-        // What is deleted does not come back, so the store itself is asked.
+        // A deletion cannot be undone, so check the store.
         let accounts = self.writer.registry().api::<ServiceAccount>();
         let account = match accounts.get(secret.metadata.namespace.as_deref(), &name).await {
             Err(status) if status.http_code() == 404 => None,
@@ -257,19 +258,19 @@ mod tests {
         whole.data.as_mut().unwrap().insert(TOKEN.to_owned(), ByteString(b"t".to_vec()));
         assert_eq!(step(&whole, Some(&account("u")), "pem", false), Step::Settled);
         assert!(matches!(step(&whole, Some(&account("u")), "another", false), Step::Write(_)), "the root has changed");
-        assert_eq!(step(&whole, Some(&account("another")), "pem", false), Step::Delete, "made anew under its name");
+        assert_eq!(step(&whole, Some(&account("another")), "pem", false), Step::Delete, "made again under its name");
         assert_eq!(step(&new, None, "pem", false), Step::Delete);
         assert_eq!(step(&secret(json!({}), json!({})), None, "pem", false), Step::Settled, "it names nobody");
 
-        // Another key signs.
+        // The signing key is rotated.
         let Step::Write(next) = step(&whole, Some(&account("u")), "pem", true) else { panic!("its token is to go") };
         assert!(token_of(&next).is_none(), "it gets another one");
         let known = |secret: &Secret| secret.metadata.annotations.as_ref().unwrap().len();
         assert_eq!(known(&next), known(&whole) + 1, "of the one before a mark is kept");
         whole.immutable = Some(true);
         assert_eq!(step(&whole, Some(&account("u")), "pem", true), Step::Settled, "nobody may change it");
-        // Somebody takes its token back.
-        let Step::Write(anew) = step(&next, Some(&account("u")), "pem", false) else { panic!("it lacks its token") };
-        assert_eq!(known(&anew), known(&whole), "and copies of earlier ones with it");
+        // The token is removed from the Secret.
+        let Step::Write(again) = step(&next, Some(&account("u")), "pem", false) else { panic!("it lacks its token") };
+        assert_eq!(known(&again), known(&whole), "and copies of earlier ones with it");
     }
 }

@@ -1,14 +1,15 @@
-//! One pass over a StatefulSet: which of its pods to make and to delete, and its status.
+//! One pass over a StatefulSet: which pods to create and delete, and its status.
 //!
 //! ```text
 //!   StatefulSet, its pods and claims, two revisions --plan--> Plan --(reconciler)--> store --events--> next pass
 //! ```
 //!
-//! Pure. Follows Kubernetes' `pkg/controller/statefulset`. A pod has its ordinal in its name, and no two objects have one name: so a pod is made
-//! only where none of its ordinal is left, and what is left goes only when its node has stopped it or is fenced.
+//! Pure. Follows Kubernetes' `pkg/controller/statefulset`. A pod's name contains its ordinal, and names are unique. So
+//! a pod is created only when no pod with its ordinal is left, and the old one is removed only when its node has
+//! stopped it or it is fenced.
 //!
-//! Beyond Kubernetes: a pod of an old template that does not even run holds up no update. There a StatefulSet with a mistake in its template
-//! waits until somebody deletes its pod by hand. Called by the reconciler of this folder only.
+//! Unlike in Kubernetes, a pod of an old template that is not even running does not block an update. In Kubernetes, a
+//! StatefulSet with a broken template waits until its pod is deleted manually.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -33,25 +34,25 @@ pub struct Revision {
     pub template: PodTemplateSpec,
 }
 
-/// What a pass looks at.
+/// The input of a pass.
 pub struct View<'a> {
     pub set: &'a StatefulSet,
-    /// What its pods had before the update that is under way, or have.
+    /// The revision of the pods before the update in progress.
     pub current: &'a Revision,
-    /// What its template asks for.
+    /// The revision of the set's template.
     pub update: &'a Revision,
-    /// Its own.
+    /// The set's own pods.
     pub pods: &'a [Arc<Pod>],
     /// Finds a claim of its namespace by name.
     pub claim: &'a dyn Fn(&str) -> Option<Arc<PersistentVolumeClaim>>,
-    /// Names that were taken when revisions were made.
+    /// The number of name collisions of revisions.
     pub collisions: i32,
-    /// When the controller began to watch.
+    /// When the controller started.
     pub since: Timestamp,
     pub now: Timestamp,
 }
 
-/// A pod to make, after the claims that it lacks.
+/// A pod to create, after its missing claims.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Birth {
     pub claims: Vec<PersistentVolumeClaim>,
@@ -61,38 +62,39 @@ pub struct Birth {
 /// What to do, in this order.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// Claims that go with another object than before, or with none.
+    /// The claims whose owner changes.
     pub claims: Vec<PersistentVolumeClaim>,
-    /// Claims that somebody has deleted, each with the pod that waits for it.
+    /// The claims that were deleted, each with the pod that waits for it.
     pub missing: Vec<(Arc<Pod>, PersistentVolumeClaim)>,
     /// Pods that lack the label with their name.
     pub update: Vec<Pod>,
     pub create: Vec<Birth>,
     pub delete: Vec<Arc<Pod>>,
     pub status: StatefulSetStatus,
-    /// The update has failed: its template goes.
+    /// Set if the update has failed and its template is to be reverted.
     pub rollback: Option<Rollback>,
-    /// When to look again although nothing happens.
+    /// When to reconcile again without an event.
     pub again_at: Option<Timestamp>,
 }
 
-/// Only pods with a name of the set can be its own.
+/// Decides which pods the set owns. Only pods whose name has the set's pattern qualify.
 pub fn claimed(set: &StatefulSet, candidates: &[Arc<Pod>]) -> Claimed {
     let Some(spec) = &set.spec else { return Claimed::default() };
     ownership::claimed(&set.metadata, &spec.selector, candidates, |pod| ordinal_of(set, pod).is_some())
 }
 
-/// Decides for a set that is not being deleted.
+/// Plans one pass for a set that is not being deleted.
 pub fn plan(view: &View<'_>) -> Plan {
     view.set.spec.as_ref().map(|spec| Pass::of(view, spec).run()).unwrap_or_default()
 }
 
-/// Whether it runs, is ready, and is to stay.
+/// Whether a pod is running, ready, and not being deleted.
 fn is_healthy(pod: &Pod) -> bool {
     pods::phase(pod) == "Running" && pods::is_ready(pod) && !pods::is_terminating(pod)
 }
 
-/// Whether each of its containers has begun. One that was never pulled, or that waits to be tried again, has nothing to lose.
+/// Whether all containers of a pod have started. A pod whose image was never pulled, or that is in a crash backoff, has
+/// nothing to lose.
 fn runs(pod: &Pod) -> bool {
     let statuses = pod.status.as_ref().and_then(|status| status.container_statuses.as_deref()).unwrap_or_default();
     let waits = |status: &ContainerStatus| status.state.as_ref().is_some_and(|state| state.waiting.is_some());
@@ -107,7 +109,7 @@ fn is_rolling(spec: &StatefulSetSpec) -> bool {
     spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref()) != Some("OnDelete")
 }
 
-/// How many pods an update may take away at a time: one at least.
+/// How many pods an update may make unavailable at a time; at least one.
 fn max_unavailable(spec: &StatefulSetSpec) -> usize {
     let most = rolling(spec).and_then(|rolling| rolling.max_unavailable.as_ref());
     let most = most.map_or(1, |most| resolve(Some(most), spec.replicas.unwrap_or(1), false));
@@ -117,18 +119,18 @@ fn max_unavailable(spec: &StatefulSetSpec) -> usize {
 /// One of the set's pods.
 struct Member<'a> {
     pod: &'a Arc<Pod>,
-    /// Ready for long enough, and to stay.
+    /// Ready for long enough, and not being deleted.
     available: bool,
 }
 
 struct Pass<'a> {
     view: &'a View<'a>,
     spec: &'a StatefulSetSpec,
-    /// One pod after the other, and no step while one is not available.
+    /// `OrderedReady`: one pod at a time, and no step while a pod is unavailable.
     ordered: bool,
-    /// The ordinals that have a pod.
+    /// The ordinals that must have a pod.
     wanted: Range<i32>,
-    /// The first ordinal that an update concerns.
+    /// The lowest ordinal that an update applies to.
     partition: i32,
     members: BTreeMap<i32, Member<'a>>,
     plan: Plan,
@@ -173,7 +175,7 @@ impl<'a> Pass<'a> {
         self.plan
     }
 
-    /// Has claims go with their pod or with the set, as the set says.
+    /// Sets the owners of claims according to the retention policy.
     fn own_claims(&mut self) {
         for (ordinal, member) in &self.members {
             let wanted = self.wanted.contains(ordinal);
@@ -185,14 +187,14 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Sees to it that each ordinal has its pod. False when nothing else may be done yet.
+    /// Creates the missing pods. Returns false if later steps must wait.
     fn fill(&mut self) -> bool {
         let may_replace = self.under_way() < max_unavailable(self.spec);
         for ordinal in self.wanted.clone() {
             let Some(Member { pod, available }) = self.members.get(&ordinal) else {
                 let birth = self.birth(ordinal);
                 self.plan.create.extend(birth);
-                // The next pass makes more.
+                // The next pass creates more.
                 if self.ordered || self.plan.create.len() >= BURST_REPLICAS {
                     return false;
                 }
@@ -221,8 +223,8 @@ impl<'a> Pass<'a> {
         true
     }
 
-    /// How many pods of the update do not serve yet, with those that make way for them. As long as that many may be away, no other goes: it may only
-    /// be beginning again, and the new template may never run.
+    /// The number of updated pods that are not available yet, plus the old pods that are terminating for them. At the
+    /// limit, no other pod is deleted: it may only be restarting, and the new template may never run.
     fn under_way(&self) -> usize {
         let begins = |member: &&Member<'a>| {
             let is_replaced = !self.is_old(member.pod) || pods::is_terminating(member.pod);
@@ -231,14 +233,15 @@ impl<'a> Pass<'a> {
         self.members.range(self.wanted.clone()).map(|(_, member)| member).filter(begins).count()
     }
 
-    /// Takes away what is too much, the highest first. False when nothing else may be done yet.
+    /// Deletes surplus pods, the highest ordinal first. Returns false if later steps must wait.
     fn shrink(&mut self) -> bool {
         let surplus = self.members.iter().filter(|(ordinal, _)| !self.wanted.contains(*ordinal));
         let surplus: Vec<&Member<'a>> = surplus.map(|(_, member)| member).collect();
-        let first_ill = surplus.iter().position(|member| !member.available);
+        let first_unhealthy = surplus.iter().position(|member| !member.available);
         for (at, member) in surplus.iter().enumerate().rev() {
-            // In order, pods that are ill are waited for; only the last of them may go as it is, and what does not even run.
-            let is_due = !self.ordered || member.available || first_ill == Some(at) || !runs(member.pod);
+            // With `OrderedReady`, wait for unhealthy pods. Only the first unhealthy one, and pods that are not
+            // running, may be deleted as they are.
+            let is_due = !self.ordered || member.available || first_unhealthy == Some(at) || !runs(member.pod);
             if is_due && !pods::is_terminating(member.pod) {
                 self.plan.delete.push(Arc::clone(member.pod));
             }
@@ -249,11 +252,11 @@ impl<'a> Pass<'a> {
         true
     }
 
-    /// Takes away pods of old revisions, the highest first and only so many that enough are left.
+    /// Deletes pods of old revisions, the highest ordinal first, within `maxUnavailable`.
     fn roll(&mut self) {
         let most = max_unavailable(self.spec);
         let (mut unavailable, mut replaced) = (0, 0);
-        let (mut ill, mut well) = (Vec::new(), Vec::new());
+        let (mut unhealthy, mut healthy) = (Vec::new(), Vec::new());
         for ordinal in self.wanted.clone().rev() {
             let Some(member) = self.members.get(&ordinal) else {
                 (unavailable, replaced) = (unavailable + 1, replaced + 1);
@@ -264,20 +267,21 @@ impl<'a> Pass<'a> {
             unavailable += usize::from(!member.available);
             replaced += usize::from(!member.available && is_under_way);
             if ordinal >= self.partition && !is_under_way {
-                let old = if member.available { &mut well } else { &mut ill };
+                let old = if member.available { &mut healthy } else { &mut unhealthy };
                 old.push(Arc::clone(member.pod));
             }
         }
-        // To replace one that does not serve costs nothing; but what it holds may be dear, so it is no more of them at a time.
-        self.plan.delete.extend(ill.into_iter().take(most.saturating_sub(replaced)));
-        self.plan.delete.extend(well.into_iter().take(most.saturating_sub(unavailable)));
+        // Replacing an unavailable pod costs no availability, but it may hold valuable state, so the same limit
+        // applies.
+        self.plan.delete.extend(unhealthy.into_iter().take(most.saturating_sub(replaced)));
+        self.plan.delete.extend(healthy.into_iter().take(most.saturating_sub(unavailable)));
     }
 
     fn is_old(&self, pod: &Pod) -> bool {
         revision_of(pod) != self.view.update.name
     }
 
-    /// A pod with the claims that it lacks; nothing while one of them is on its way out, as the pod would bind to it.
+    /// A pod with its missing claims; `None` while one of its claims is being deleted, since the pod would bind to it.
     fn birth(&self, ordinal: i32) -> Option<Birth> {
         let is_kept = is_rolling(self.spec) && ordinal < self.partition;
         let revision = if is_kept { self.view.current } else { self.view.update };
@@ -294,7 +298,7 @@ impl<'a> Pass<'a> {
     }
 }
 
-/// The status of the pods as they are.
+/// Computes the status from the current pods.
 fn status(view: &View<'_>) -> StatefulSetStatus {
     let min_ready_seconds = view.set.spec.as_ref().and_then(|spec| spec.min_ready_seconds).unwrap_or(0);
     let count = |holds: &dyn Fn(&Pod) -> bool| {
@@ -307,7 +311,8 @@ fn status(view: &View<'_>) -> StatefulSetStatus {
     let of = |revision: &Revision| count(&|pod| !pods::is_terminating(pod) && revision_of(pod) == revision.name);
     let (mut on_current, updated) = (of(view.current), of(view.update));
     let mut current = &view.current.name;
-    // Done only when none is missing: a pod below the partition that was just lost has to come back as it was.
+    // The update is complete only when no pod is missing: a lost pod below the partition must return with its old
+    // revision.
     let is_whole = |spec: &StatefulSetSpec| is_rolling(spec) && spec.replicas.unwrap_or(1) == replicas;
     if view.set.spec.as_ref().is_some_and(is_whole) && updated == replicas && ready == replicas {
         (on_current, current) = (updated, &view.update.name);

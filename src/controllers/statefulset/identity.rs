@@ -1,6 +1,6 @@
-//! What makes a pod the one of its ordinal: its name, its host name, its labels and its claims.
+//! The identity of a StatefulSet's pod: its name, hostname, labels and claims.
 //!
-//! Pure. Called by the core of this folder.
+//! Pure.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Pod;
@@ -14,7 +14,7 @@ use crate::revisions::core::POD_REVISION;
 
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 
-/// The ordinal in the pod's name, if it is a name of this set's pods. `db-01` is none, or two pods could be the first.
+/// The ordinal in a pod's name, if the name belongs to this set. `db-01` does not, or two pods could share an ordinal.
 pub fn ordinal_of(set: &StatefulSet, pod: &Pod) -> Option<i32> {
     let text = pod.metadata.name.as_deref()?.strip_prefix(set.metadata.name.as_deref()?)?.strip_prefix('-')?;
     let ordinal: i32 = text.parse().ok()?;
@@ -31,7 +31,7 @@ pub fn revision_of(pod: &Pod) -> &str {
     label(pod, POD_REVISION)
 }
 
-/// Whether it says its name in a label, by which a Service selects one pod.
+/// Whether a pod has the label with its own name, by which a Service can select it.
 pub fn has_identity(pod: &Pod) -> bool {
     Some(label(pod, STATEFUL_NAME)) == pod.metadata.name.as_deref()
 }
@@ -43,7 +43,7 @@ pub fn with_identity(pod: &Pod) -> Pod {
     pod
 }
 
-/// The pod of an ordinal, as it is made.
+/// The new pod of an ordinal.
 pub fn new_pod(set: &StatefulSet, revision: &Revision, ordinal: i32) -> Pod {
     let of = set.metadata.name.as_deref().unwrap_or_default();
     let name = format!("{of}-{ordinal}");

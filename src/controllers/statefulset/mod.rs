@@ -1,7 +1,8 @@
-//! StatefulSets: pods with a name and a storage each, made and replaced in order, and never two of one name.
+//! The StatefulSet controller: pods with stable names and storage, created and replaced in order, and never two with
+//! one name.
 //!
-//! The pod of a silent node is made again only when `nodes` has removed it, which takes fencing or proof of the node's death.
-//! An update whose pods do not become ready is taken back where the set asks for that (`rollback`).
+//! The pod of a silent node is recreated only after `nodes` has removed it, which requires fencing or proof of the
+//! node's death. An update whose pods do not become ready is rolled back if the set opts in (`rollback`).
 
 pub mod core;
 mod identity;

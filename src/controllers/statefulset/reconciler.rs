@@ -1,7 +1,7 @@
 //! Carries out what [`core`](super::core) decides for one StatefulSet.
 //!
-//! Reads from indices that the feeds keep, writes through the registry, and puts what it wrote into the indices at once.
-//! Must never decide anything itself.
+//! Reads from the indexes that the feeds maintain, writes through the registry, and adds its writes to the indexes at
+//! once. Makes no decisions itself.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -28,7 +28,7 @@ use phalanx_api::Status;
 use phalanx_objects::{EventType, InformerEvent};
 
 const KIND: &str = "StatefulSet";
-/// Where a revision says the hash in its name, as Kubernetes has it for this kind.
+/// The label with a revision's hash, as Kubernetes names it for this kind.
 const HASH_LABEL: &str = "controller.kubernetes.io/hash";
 
 /// The controller of StatefulSets.
@@ -40,7 +40,7 @@ pub struct StatefulSets {
     pods: Members,
     revisions: Revisions,
     pauses: Mutex<Pauses>,
-    /// When it began.
+    /// When the controller started.
     since: Timestamp,
     synced: Synced,
 }
@@ -80,7 +80,7 @@ impl StatefulSets {
         }
     }
 
-    /// Only the end of a claim matters: a pod may wait for it.
+    /// Only the deletion of a claim matters, since a pod may be waiting for it.
     fn on_claim(&self, event: &InformerEvent<PersistentVolumeClaim>, keys: &mut Vec<Key>) {
         match event {
             InformerEvent::Applied { new, .. } => {
@@ -97,7 +97,7 @@ impl StatefulSets {
         }
     }
 
-    /// The set that controls the pod, or those that may want it.
+    /// Adds the key of the set that controls the pod, or of the sets that may adopt it.
     fn concerned(&self, pod: &Pod, keys: &mut Vec<Key>) {
         let labels = pod.metadata.labels.as_ref();
         let is_selected = |set: &StatefulSet| set.spec.as_ref().is_some_and(|spec| selects(&spec.selector, labels));
@@ -105,14 +105,14 @@ impl StatefulSets {
         concerned(&self.sets, KIND, &pod.metadata, wants, keys);
     }
 
-    /// The pods that are the set's own, after those that it wants are, and those that it does not want are not.
+    /// Adopts and releases pods, and returns the set's own.
     async fn claim(&self, set: &StatefulSet) -> Result<Vec<Arc<Pod>>, Status> {
         let claimed = core::claimed(set, &self.pods.candidates(&set.metadata));
         self.pods.claim(set, &claimed.adopt, &claimed.release).await?;
         if claimed.adopt.is_empty() {
             return Ok(claimed.own);
         }
-        // As they are written now.
+        // Read them again, as they were just written.
         Ok(core::claimed(set, &self.pods.candidates(&set.metadata)).own)
     }
 
@@ -149,7 +149,7 @@ impl StatefulSets {
         }))
     }
 
-    /// Leaves out pods that have ended and are not due to be replaced yet. Gives when the first of them is.
+    /// Removes from `delete` the finished pods that are still in their backoff. Returns when the first is due.
     fn hold_back(&self, key: &Key, delete: &mut Vec<Arc<Pod>>) -> Option<Timestamp> {
         let (mut pauses, now) = (self.pauses.lock(), Timestamp::now());
         let mut later: Option<Timestamp> = None;
@@ -162,7 +162,7 @@ impl StatefulSets {
         later
     }
 
-    /// Does all that can be done, and gives the first thing that went wrong.
+    /// Carries out as much of the plan as possible, and returns the first error.
     async fn carry_out(&self, set: &StatefulSet, plan: &Plan) -> Result<(), Status> {
         for claim in &plan.claims {
             self.keep_claim(self.writer.update(claim).await?);
@@ -178,30 +178,31 @@ impl StatefulSets {
         created.into_iter().chain(deleted).collect()
     }
 
-    /// A name that is taken is no news for users: what has it is shown in a moment, and the next pass decides anew.
+    /// A name conflict is not reported to users: the existing pod will reach the cache shortly, and the next pass
+    /// decides again.
     async fn create(&self, set: &StatefulSet, birth: &Birth) -> Result<(), Status> {
         let pod = birth.pod.metadata.name.as_deref().unwrap_or_default();
         for claim in &birth.claims {
             self.create_claim(set, claim, pod).await?;
         }
         let done = self.pods.create(&birth.pod).await.map(drop);
-        self.tell(set, "Create", &format!("Pod {pod}"), done)
+        self.record(set, "Create", &format!("Pod {pod}"), done)
     }
 
     async fn create_claim(&self, set: &StatefulSet, claim: &PersistentVolumeClaim, pod: &str) -> Result<(), Status> {
         let name = claim.metadata.name.as_deref().unwrap_or_default();
         let created = self.writer.create(claim.metadata.namespace.as_deref(), claim).await;
         let done = created.map(|claim| self.keep_claim(claim));
-        self.tell(set, "Create", &format!("Claim {name} Pod {pod}"), done)
+        self.record(set, "Create", &format!("Claim {name} Pod {pod}"), done)
     }
 
     async fn delete(&self, set: &StatefulSet, pod: &Pod) -> Result<(), Status> {
         let done = self.pods.delete(pod).await;
-        self.tell(set, "Delete", &format!("Pod {}", pod.metadata.name.as_deref().unwrap_or_default()), done)
+        self.record(set, "Delete", &format!("Pod {}", pod.metadata.name.as_deref().unwrap_or_default()), done)
     }
 
-    /// Tells users how it went, in Kubernetes' words.
-    fn tell(&self, set: &StatefulSet, verb: &str, what: &str, done: Result<(), Status>) -> Result<(), Status> {
+    /// Records the result as an event, with Kubernetes' message.
+    fn record(&self, set: &StatefulSet, verb: &str, what: &str, done: Result<(), Status>) -> Result<(), Status> {
         let message = format!("{verb} {what} in {KIND} {}", set.metadata.name.as_deref().unwrap_or_default());
         match &done {
             Ok(()) => {

@@ -1,7 +1,7 @@
 //! Keeps a pod that an update would delete while the API rejects its replacement as invalid.
 //!
-//! Validation of a StatefulSet cannot rule that out: the set may have been stored under older rules, and admission policies see only the pod.
-//! Called by the reconciler of this folder.
+//! Validation of a StatefulSet cannot rule that out: the set may have been stored under older rules, and admission
+//! policies see only the pod. Called by the reconciler of this folder.
 
 use std::sync::Arc;
 
@@ -15,7 +15,8 @@ use crate::writer::Writer;
 use phalanx_api::Status;
 use phalanx_objects::{EventType, WriteOptions};
 
-/// Tries the replacement in a dry run, and removes the update's deletions from the plan if it is invalid. Scaling down goes on.
+/// Tries the replacement in a dry run, and removes the update's deletions from the plan if it is invalid. Scaling down
+/// goes on.
 ///
 /// # Errors
 /// Why the replacement is invalid.

@@ -1,6 +1,6 @@
-//! Back to the revision before, when an update makes a pod that does not become ready and the set asks for that.
+//! Automatic rollback to the previous revision, if an updated pod does not become ready and the set opts in.
 //!
-//! Pure. It happens once: then the set has no other revision to go back to. Called by the core of this folder.
+//! Pure. A rollback happens once, because the set then has no other revision to go back to.
 
 use jiff::Timestamp;
 
@@ -9,7 +9,7 @@ use super::identity::revision_of;
 pub use crate::revisions::rollback::Rollback;
 use crate::revisions::rollback::{self, is_wanted};
 
-/// What to do now, and when to look again where that may change.
+/// Returns the rollback to perform now, if any, and when to check again.
 pub fn decide(view: &View<'_>) -> (Option<Rollback>, Option<Timestamp>) {
     let (from, to) = (view.update.name.as_str(), view.current);
     if from == to.name || !is_wanted(&view.set.metadata) {

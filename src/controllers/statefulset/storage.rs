@@ -1,8 +1,8 @@
-//! The claims of a StatefulSet's pods: one of each template for each ordinal, and with what they go.
+//! The claims of a StatefulSet's pods, one per template and ordinal, and their owners.
 //!
-//! Pure. A claim outlives its pod, and the next pod of the ordinal finds it by its name. `persistentVolumeClaimRetentionPolicy` is carried out by
-//! owners, and thus by the garbage collector: a claim that is to go with the set belongs to it, and one that is to go when the set shrinks belongs
-//! to its last pod. Called by the core of this folder.
+//! Pure. A claim outlives its pod, and the next pod of the ordinal finds it by name.
+//! `persistentVolumeClaimRetentionPolicy` is implemented with owner references and the garbage collector: a claim that
+//! is deleted with the set is owned by the set, and one that is deleted on scale-down is owned by its last pod.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, Volume};
@@ -31,7 +31,7 @@ pub fn has_claim(set: &StatefulSet, name: &str) -> bool {
     })
 }
 
-/// The claims of the pod of this ordinal, as they are made.
+/// The new claims of the pod with this ordinal.
 pub fn claims_of(set: &StatefulSet, ordinal: i32) -> impl Iterator<Item = PersistentVolumeClaim> {
     templates(set).iter().map(move |template| {
         let selector = set.spec.as_ref().and_then(|spec| spec.selector.match_labels.clone()).unwrap_or_default();
@@ -52,7 +52,7 @@ pub fn claims_of(set: &StatefulSet, ordinal: i32) -> impl Iterator<Item = Persis
     })
 }
 
-/// The volumes of a pod, with its claims in place of what the template has under their names.
+/// A pod's volumes, with its claims replacing the template's volumes of the same names.
 pub fn with_claims(set: &StatefulSet, ordinal: i32, volumes: Option<Vec<Volume>>) -> Option<Vec<Volume>> {
     let templates = templates(set);
     if templates.is_empty() {
@@ -75,15 +75,15 @@ pub fn with_claims(set: &StatefulSet, ordinal: i32, volumes: Option<Vec<Volume>>
     Some(all)
 }
 
-/// Whether a claim that is there will not be there for long: it is being deleted, or goes with an earlier pod of this name.
+/// Whether an existing claim is about to disappear: it is being deleted, or is owned by an earlier pod with this name.
 pub fn is_going(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
     let owners = claim.metadata.owner_references.as_deref().unwrap_or_default();
     claim.metadata.deletion_timestamp.is_some()
         || owners.iter().any(|owner| owner.kind == "Pod" && Some(&owner.name) == pod.metadata.name.as_ref())
 }
 
-/// The claim of `pod` with the owner that the set's policy asks for. `None` when it has that one, or is somebody else's. `wanted`: the pod has
-/// a place in the set.
+/// The claim of `pod` with the owner that the retention policy requires. `None` if it already has that owner, or
+/// another controller owns it. `wanted` is whether the pod's ordinal is within the set.
 pub fn owned_as_wanted(
     set: &StatefulSet,
     pod: &Pod,

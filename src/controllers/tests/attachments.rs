@@ -1,4 +1,4 @@
-//! A claim of a driver's class from its first pod to the end of that, with all controllers; the driver's own programs are played.
+//! A CSI claim from its first pod to that pod's end, with all controllers. The driver's sidecars are simulated.
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{
@@ -63,7 +63,7 @@ async fn a_volume_of_a_driver_is_asked_for_attached_and_taken_back() {
     let says_so = |all: &[Node]| all.iter().any(|node| node.status.as_ref().unwrap().volumes_attached.is_some());
     cluster.until::<Node>("a node that has it", says_so).await;
 
-    // Somebody else's, of a volume that nobody has heard of.
+    // An attachment that another client created, of an unknown volume.
     let source = json!({"persistentVolumeName": "other"});
     let spec = json!({"attacher": driver, "nodeName": attachment.spec.node_name, "source": source});
     make::<VolumeAttachment>(&cluster, json!({"metadata": {"name": "foreign"}, "spec": spec})).await;

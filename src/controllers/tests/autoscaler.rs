@@ -1,4 +1,5 @@
-//! An autoscaler with its Deployment, with all controllers. The nodes are played: each container uses what its pod's annotation `uses` says.
+//! An autoscaler and its Deployment, with all controllers. On the simulated nodes, a container's usage is its pod's
+//! annotation `uses`.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use super::{Cluster, Exit, deployment};
 use crate::autoscaler::{Adapters, Answer, Meter, Question};
 use crate::pods;
 
-/// What the nodes of a test measure.
+/// The usage reports of the simulated nodes.
 pub(super) fn meter(registry: &Registry) -> Meter {
     let registry = registry.clone();
     let usage = move |node: String| -> BoxFuture<'static, Option<NodeUsage>> {
@@ -35,7 +36,7 @@ pub(super) fn meter(registry: &Registry) -> Meter {
     Arc::new(usage)
 }
 
-/// What an API server of others would say: 25 messages wait.
+/// A simulated metrics adapter, which reports 25 queued messages.
 pub(super) fn adapters() -> Adapters {
     Arc::new(|question: Question| -> BoxFuture<'static, Answer> {
         let is_known = question.group == "external.metrics.k8s.io" && question.path == "namespaces/default/waiting";

@@ -1,4 +1,4 @@
-//! Custom kinds from their definition to its end, with all controllers.
+//! The lifecycle of custom kinds, with all controllers.
 
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ async fn custom_objects_live_and_end_like_all_others() {
     cluster.make(definition("example.org")).await;
     let widgets = cluster.widgets("example.org").await;
 
-    // The garbage collector follows them.
+    // The garbage collector handles them.
     let owner: ConfigMap = cluster.create(json!({"metadata": {"name": "owner"}})).await;
     let owned = json!([{"apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": owner.metadata.uid}]);
     let made = cluster.make(widget("example.org", json!({"name": "owned", "ownerReferences": owned}))).await;
@@ -76,7 +76,7 @@ async fn custom_objects_live_and_end_like_all_others() {
     cluster.delete::<ConfigMap>("owner", None).await;
     cluster.gone(&widgets, Some("default"), "owned").await;
 
-    // A namespace takes them with it.
+    // They are deleted with their namespace.
     cluster.make(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "other"}})).await;
     let other = widget("example.org", json!({"name": "w"}));
     cluster.registry.create(&widgets, Some("other"), other, &WriteOptions::default()).await.expect("created");
@@ -84,7 +84,7 @@ async fn custom_objects_live_and_end_like_all_others() {
     let namespaces = cluster.registry.kinds().by_any_name("ns").expect("served").clone();
     cluster.gone(&namespaces, None, "other").await;
 
-    // So does their definition, which waits for those that something holds, and takes no new ones.
+    // And with their definition, which waits for finalizers and accepts no new objects.
     cluster.make(widget("example.org", json!({"name": "held", "finalizers": ["example.org/hold"]}))).await;
     cluster.make(widget("example.org", json!({"name": "free"}))).await;
     let name = "widgets.example.org";
@@ -103,7 +103,7 @@ async fn custom_objects_live_and_end_like_all_others() {
     let left: Result<_, Status> = cluster.registry.list(&widgets, None, &ListOptions::default()).await;
     assert_eq!(left.expect("listed").items, [] as [Object; 0]);
 
-    // Of two that want one kind at once, one gets it.
+    // Of two definitions that claim one kind at once, exactly one gets it.
     let rival = |plural: &str| {
         let mut rival = definition("example.net");
         rival["metadata"]["name"] = format!("{plural}.example.net").into();

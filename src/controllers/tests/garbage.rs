@@ -1,4 +1,4 @@
-//! What goes with its owner, its namespace or its node, with the scheduler and all other controllers.
+//! Objects that are deleted with their owner, namespace or node, with the scheduler and all controllers.
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -10,7 +10,7 @@ use phalanx_store::{Consistency, Txn};
 
 use super::*;
 
-/// The way to a webhook that does not answer.
+/// A webhook client whose calls all fail.
 struct Down;
 
 impl Caller for Down {
@@ -19,7 +19,7 @@ impl Caller for Down {
     }
 }
 
-/// The cluster's objects for who has to ask such a webhook before anything changes or goes that is labelled as `kept`.
+/// A registry in which every update or deletion of an object labeled `kept` must pass such a webhook.
 async fn asking(registry: &Registry) -> Registry {
     let hook = json!({
         "name": "down.example.org", "sideEffects": "None", "admissionReviewVersions": ["v1"],
@@ -32,7 +32,7 @@ async fn asking(registry: &Registry) -> Registry {
     registry.clone().with_webhooks(Webhooks::new(Arc::new(Down)))
 }
 
-/// Has pods without a node removed at once: the cluster's own collector waits for most of a minute.
+/// Removes pods without a node at once; the cluster's own collector waits 40 seconds.
 async fn collect_orphans(cluster: &Cluster, registry: Registry) {
     let (watches, recorder) = (cluster.watches.clone(), Recorder::start(registry.clone()));
     let impatient = move || {
@@ -137,7 +137,7 @@ async fn a_pod_that_a_webhook_keeps_does_not_keep_others_without_a_node() {
         json!({"metadata": {"name": name, "labels": {"kept": kept}}, "spec": spec})
     };
     cluster.create::<Pod>(pod("free", "no")).await;
-    // So many that it is hardly the first.
+    // Enough others that it is unlikely to be handled first.
     for number in 0..9 {
         cluster.create::<Pod>(pod(&format!("kept-{number}"), "yes")).await;
     }
@@ -170,7 +170,7 @@ async fn what_stays_on_a_lost_node_is_not_ready_though_a_webhook_for_nodes_is_do
     let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
     registry.ensure_bootstrap().await.unwrap();
     let options = WriteOptions::default();
-    // It was short of room before it was lost, which nobody knows any more.
+    // The node was under pressure before it was lost, and its conditions are now unknown.
     let taints = json!([
         {"key": "node.kubernetes.io/disk-pressure", "effect": "NoSchedule"},
         {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute"},

@@ -1,4 +1,4 @@
-//! Jobs and CronJobs from their first pod to their end, with all controllers.
+//! The lifecycle of Jobs and CronJobs, with all controllers.
 
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::Pod;
@@ -10,7 +10,7 @@ use super::Cluster;
 use crate::job::facts::{index_of, is_tracked, over};
 
 impl Cluster {
-    /// Its containers have ended well.
+    /// Marks a pod as succeeded.
     async fn succeed(&self, pod: &Pod) {
         let (name, status) = (pod.metadata.name.as_deref().unwrap(), json!({"status": {"phase": "Succeeded"}}));
         let (api, options) = (self.registry.api::<Pod>(), WriteOptions::default());

@@ -1,4 +1,4 @@
-//! What becomes of a policy's expressions in its status.
+//! The type-checking status of a policy.
 
 use phalanx_objects::WriteOptions;
 use serde_json::{Value, json};

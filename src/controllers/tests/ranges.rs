@@ -1,4 +1,4 @@
-//! A range for Services from its first moment to its end, with all controllers.
+//! The lifecycle of a ServiceCIDR, with all controllers.
 
 use phalanx_api::{Kind, Object, Status};
 use phalanx_objects::{DeleteOptions, Registry, WriteOptions};
@@ -8,7 +8,7 @@ use super::{Cluster, WITHIN};
 
 type Found = Result<Object, Status>;
 
-/// Waits until a range is as wanted.
+/// Waits until a range satisfies `holds`.
 async fn until(registry: &Registry, kind: &Kind, name: &str, holds: fn(Found) -> bool) {
     let held = async {
         loop {

@@ -78,7 +78,7 @@ async fn a_new_node_has_its_daemon_and_pods_with_claims_and_replication_controll
     let one_each = ["new", "node-0", "node-1"].map(|node| (node.to_owned(), 1));
     assert_eq!(by_node(&pods), BTreeMap::from(one_each));
 
-    // A daemon stays when its node is lost, and no service sends there until it is back.
+    // A daemon pod stays when its node is lost, and gets no Service traffic until the node is back.
     let there = pods.into_iter().filter(|pod| pods::node_name(pod) == Some("node-1")).map(Arc::new).collect();
     nodes::node_lost(&cluster.registry, "node-1", there).await.unwrap();
     let serves = |pod: &Pod, is_back: bool| pods::is_ready(pod) == (is_back || pods::node_name(pod) != Some("node-1"));
@@ -188,7 +188,7 @@ async fn a_pod_whose_volume_went_with_its_node_says_so_as_soon_as_that_is_remove
     };
     cluster.create::<Pod>(pod("first", json!({}))).await;
     let node = pods::node_name(&cluster.ready_pods(1).await[0]).unwrap().to_owned();
-    // It fits nowhere, and no pod that goes changes that.
+    // It fits nowhere, even if other pods are deleted.
     cluster.create::<Pod>(pod("late", json!({"disk": "ssd"}))).await;
     cluster.event("FailedScheduling", &format!("It is tied to {node}: ")).await;
     cluster.registry.api::<Node>().delete(None, &node, &DeleteOptions::default()).await.unwrap();
@@ -293,7 +293,7 @@ async fn stateful_sets_and_daemons_follow_their_configuration_too() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pod_that_a_taint_drives_away_says_so() {
     let cluster = Cluster::start(1).await;
-    // Somebody looks at it before it goes.
+    // A finalizer holds the pod.
     let metadata = json!({"name": "held", "finalizers": ["example.com/look"]});
     cluster.create::<Pod>(json!({"metadata": metadata, "spec": {"containers": [{"name": "c", "image": "x"}]}})).await;
     cluster.ready_pods(1).await;
@@ -348,7 +348,8 @@ async fn a_pod_goes_where_its_device_is_and_the_next_one_has_it_then() {
     cluster.stop().await;
 }
 
-/// Manifests as people write them lie beside this repository (`../shared`) and are no part of it: without them this test says that it was skipped.
+/// Uses third-party manifests from `../shared`, outside this repository. Without them the test reports that it was
+/// skipped.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn manifests_of_others_come_to_what_their_authors_meant() {
     let manifests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/manifests");

@@ -1,6 +1,6 @@
-//! Which volumes of drivers (CSI) are to be attached to which nodes, and when they may be taken from there.
+//! Decides which CSI volumes to attach to which nodes, and when to detach them.
 //!
-//! Pure. Rules and words are those of Kubernetes' attach-detach controller.
+//! Pure. Rules and messages are those of Kubernetes' attach-detach controller.
 
 use std::time::Duration;
 
@@ -13,27 +13,28 @@ use crate::writer::until;
 use phalanx_agent_api::storage::volume_name;
 use phalanx_failover::taints::is_out_of_service;
 
-/// A node that is not ready for so long is not asked any more whether it has a volume mounted.
+/// After a node has not been ready for this long, its volumes are detached without waiting for it to unmount them.
 const SILENT_MAX: Duration = Duration::from_secs(6 * 60);
-/// So begin the names of all attachments that are made here.
+/// The name prefix of the attachments that this controller creates.
 const PREFIX: &str = "csi-";
 
-/// Whether volumes of a driver are attached to a node before they are mounted there: unless it says otherwise.
+/// Whether a driver's volumes must be attached before they are mounted. True unless its CSIDriver says otherwise.
 pub fn is_attachable(about: Option<&CSIDriverSpec>) -> bool {
     about.is_none_or(|about| about.attach_required != Some(false))
 }
 
-/// The VolumeAttachment of a volume and a node. It stays the same when somebody deletes the node's object while the node lives.
+/// The name of the VolumeAttachment of a volume and a node. It stays the same if a live node's object is deleted and
+/// recreated.
 pub fn attachment_name(volume: &PersistentVolume, node: &str) -> String {
     format!("{PREFIX}{}-{node}", volume.metadata.uid.as_deref().unwrap_or_default())
 }
 
-/// Whether an attachment was made here. One that somebody else has made stays until they delete it.
+/// Whether this controller created an attachment. It never deletes others.
 pub fn is_own(attachment: &VolumeAttachment) -> bool {
     attachment.metadata.name.as_deref().is_some_and(|name| name.starts_with(PREFIX))
 }
 
-/// What an attacher is asked for; `None`: no driver has the volume.
+/// The VolumeAttachment to create; `None` if the volume is not a CSI volume.
 pub fn attachment(volume: &PersistentVolume, node: &str) -> Option<VolumeAttachment> {
     let source = volume.spec.as_ref()?.csi.as_ref()?;
     Some(VolumeAttachment {
@@ -50,19 +51,20 @@ pub fn attachment(volume: &PersistentVolume, node: &str) -> Option<VolumeAttachm
     })
 }
 
-/// How nodes call a volume.
+/// A volume's name in the status of nodes.
 pub fn name_on_nodes(volume: &PersistentVolume) -> Option<String> {
     let source = volume.spec.as_ref()?.csi.as_ref()?;
     Some(volume_name(&source.driver, &source.volume_handle))
 }
 
-/// Whether several nodes may have the volume at a time.
+/// Whether the volume may be attached to several nodes at a time.
 pub fn is_shared(volume: &PersistentVolume) -> bool {
     let modes = volume.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();
     modes.iter().any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany")
 }
 
-/// After what time a volume that no pod of a node needs may be taken from there; `None`: when the node says that it has it no more.
+/// The delay after which a volume that no pod of a node needs may be detached; `None` to wait until the node reports
+/// that it has unmounted it.
 pub fn detached_after(node: Option<&Node>, volume: &str, now: Timestamp) -> Option<Duration> {
     let Some(node) = node else { return Some(Duration::ZERO) };
     let status = node.status.as_ref();
@@ -76,7 +78,7 @@ pub fn detached_after(node: Option<&Node>, volume: &str, now: Timestamp) -> Opti
     Some(until(since.checked_add(SILENT_MAX).ok()?, now))
 }
 
-/// What a node's status says of attached volumes.
+/// The value of a node's `status.volumesAttached`.
 pub fn attached(mut names: Vec<String>) -> Option<Vec<AttachedVolume>> {
     names.sort();
     let volumes: Vec<_> = names.into_iter().map(|name| AttachedVolume { name, device_path: String::new() }).collect();

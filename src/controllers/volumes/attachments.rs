@@ -1,7 +1,8 @@
-//! Has volumes attached to the nodes whose pods use them, and taken from there when none does: carries out what [`attach`](super::attach) decides.
+//! Attaches volumes to the nodes whose pods use them, and detaches unused ones, as [`attach`](super::attach) decides.
 //!
-//! Drivers do it (`external-attacher`), for each VolumeAttachment that is made here. What this controller looks at are the nodes, and pods only once
-//! a node has a driver: most clusters have none, and very many pods. Must never take a volume from a node that may have it mounted.
+//! The controller creates VolumeAttachments, which the driver's `external-attacher` acts on. Its keys are nodes. It
+//! watches pods only once some node has a driver, because most clusters have no driver and very many pods. Must never
+//! detach a volume that a node may have mounted.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -25,7 +26,8 @@ use crate::writer::Writer;
 use phalanx_objects::{DeleteOptions, EventType, InformerEvent};
 use phalanx_scheduler::volumes::claims_of;
 
-/// How soon is looked again for a claim that is not shown as bound yet, and for a volume that another node has.
+/// The retry interval for a claim that is not bound in the cache yet, and for a volume that is attached to another
+/// node.
 const AGAIN: Duration = Duration::from_secs(2);
 
 /// The attach-detach controller.
@@ -33,16 +35,16 @@ pub struct Attachments {
     writer: Writer,
     watches: Watches,
     attachments: Mutex<Index<VolumeAttachment>>,
-    /// By node: those with claims.
+    /// The pods with claims, by node.
     pods: Mutex<HashMap<Key, HashSet<Key>>>,
-    /// By node: attachments that wait until another node lets go of the volume. Of each the pod is told once.
+    /// The attachments that wait for another node to release the volume, by node. The pod gets one event for each.
     held: Mutex<HashMap<Key, BTreeSet<String>>>,
-    /// There is a node with a driver.
+    /// Notified once some node has a driver.
     begun: Notify,
     synced: Synced,
 }
 
-/// What a pod needs.
+/// An attachment that a pod needs.
 struct Wanted {
     attachment: VolumeAttachment,
     volume: Arc<PersistentVolume>,
@@ -62,7 +64,7 @@ impl Attachments {
         }
     }
 
-    /// What happens to pods, from the first driver on.
+    /// The feed of pods, which starts with the first driver.
     fn of_pods(self: &Arc<Self>) -> Feed {
         let controller = Arc::clone(self);
         let begin = async move {
@@ -79,7 +81,7 @@ impl Attachments {
         }
     }
 
-    /// The node may have let go of a volume, or be there again with pods that wait for theirs.
+    /// The node may have unmounted a volume, or may be back with pods that wait for theirs.
     fn on_node(&self, event: &InformerEvent<Node>, keys: &mut Vec<Key>) {
         let (node, before) = match event {
             InformerEvent::Applied { new, old } => (&**new, old.as_deref()),
@@ -144,14 +146,14 @@ impl Attachments {
         self.attachments.lock().all().filter(|of| of.spec.node_name == node).cloned().collect()
     }
 
-    /// The volume of a claim; `None`: it is not shown as bound yet.
+    /// The volume of a claim; `None` if the cache does not show it as bound yet.
     fn volume_of(&self, pod: &Pod, claim: &str) -> Option<Arc<PersistentVolume>> {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let claim = self.watches.claims.informer().get(&format!("{namespace}/{claim}"))?;
         self.watches.volumes.informer().get(claim.spec.as_ref()?.volume_name.as_deref()?)
     }
 
-    /// What the pods of a node need, by the names of the attachments. False: not all of it is known yet.
+    /// The attachments that a node's pods need, by name, and whether that list is complete.
     fn wanted(&self, node: &str) -> (BTreeMap<String, Wanted>, bool) {
         let keys: Vec<Key> = self.pods.lock().get(node).into_iter().flatten().cloned().collect();
         let (mut wanted, mut is_whole) = (BTreeMap::new(), true);
@@ -172,7 +174,7 @@ impl Attachments {
         (wanted, is_whole)
     }
 
-    /// Another node that has a volume, which only one may have.
+    /// Another node that holds a volume which allows only one node.
     fn other(&self, volume: &PersistentVolume, node: &str) -> Option<String> {
         if is_shared(volume) {
             return None;
@@ -184,7 +186,7 @@ impl Attachments {
         all.all().find(has).map(|of| of.spec.node_name.clone())
     }
 
-    /// How nodes call the volume of an attachment.
+    /// The name of an attachment's volume in the status of nodes.
     fn volume_name(&self, of: &VolumeAttachment) -> Option<String> {
         let volume = self.watches.volumes.informer().get(of.spec.source.persistent_volume_name.as_deref()?)?;
         name_on_nodes(&volume)
@@ -221,14 +223,14 @@ impl Reconciler for Attachments {
         self.watches.claims.informer().synced().await;
         self.watches.csi_drivers.informer().synced().await;
         let node = self.watches.nodes.informer().get(&key);
-        // Also of a node whose object is gone: it may live, and then it is there again soon.
+        // Even if the Node object is gone: the node may be alive and about to register again.
         let (wanted, is_whole) = self.wanted(&key);
         let mut again = (!is_whole).then_some(AGAIN);
         let mut sooner = |time: Duration| again = Some(again.map_or(time, |known| known.min(time)));
         let known = self.known(&key);
         for old in known.iter().filter(|old| is_own(old)) {
             let name = old.metadata.name.as_deref().unwrap_or_default();
-            // While a claim is not known, nobody can say whose volume it is.
+            // While a claim is unresolved, any volume may belong to it.
             if wanted.contains_key(name) || !is_whole || old.metadata.deletion_timestamp.is_some() {
                 continue;
             }
@@ -292,7 +294,7 @@ impl Reconciler for Attachments {
     }
 }
 
-/// Whether all is as before that decides about a node's volumes: most news are of something else.
+/// Whether two versions of a node are equal in everything that affects its volumes, as most are.
 fn is_same(one: &Node, other: &Node) -> bool {
     let is_ready = |node: &Node| {
         let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());

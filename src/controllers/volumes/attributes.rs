@@ -1,7 +1,7 @@
-//! VolumeAttributesClasses: each stays until no claim and no volume names it, as in Kubernetes.
+//! Keeps each VolumeAttributesClass until no claim or volume references it, as in Kubernetes.
 //!
-//! What a class says is for the programs that drivers bring along: they give it to a volume that they make, and change volumes by it. Must never do
-//! that itself.
+//! The CSI driver's sidecars apply a class's parameters when they create or modify a volume. This controller never
+//! does.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -21,8 +21,8 @@ use phalanx_api::Status;
 use phalanx_api::lifecycle::VAC_PROTECTION;
 use phalanx_objects::{ApiObject, InformerEvent, ListOptions};
 
-/// Between two looks at a class that is to go, where somebody names it of whom this has not heard yet.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// The retry interval for a terminating class that is referenced by an object not yet in the cache.
+const CHECK_AGAIN: Duration = Duration::from_secs(1);
 
 /// The controller of these classes.
 pub struct AttributesClasses {
@@ -47,7 +47,7 @@ impl AttributesClasses {
         keys.extend(self.users.lock().note(&user, &named));
     }
 
-    /// Asked live: a claim that is shown too late would have lost its class.
+    /// Reads the store, because a claim that is not in the cache yet would lose its class.
     async fn is_named(&self, class: &str) -> Result<bool, Status> {
         let (registry, all) = (self.writer.registry(), ListOptions::default());
         let volumes = registry.api::<PersistentVolume>().list(None, &all).await?;
@@ -57,12 +57,12 @@ impl AttributesClasses {
     }
 }
 
-/// By each class the claims and volumes that name it, as `namespace/name` and `name`.
+/// For each class, the claims (`namespace/name`) and volumes (`name`) that reference it.
 #[derive(Debug, Default)]
 struct Users(HashMap<Key, HashSet<Key>>);
 
 impl Users {
-    /// Takes in which classes an object names now. Returns those that nobody names any more.
+    /// Records the classes that an object references now. Returns the classes that have no references left.
     fn note(&mut self, user: &Key, named: &[&str]) -> Vec<Key> {
         for class in named {
             self.0.entry(Key::from(*class)).or_default().insert(Arc::clone(user));
@@ -81,7 +81,7 @@ impl Users {
     }
 }
 
-/// What a claim asks for, what its volume has, and what this is being changed to.
+/// The classes that a claim references: the requested one, the current one, and the target of a modification.
 fn named_by_claim(claim: &PersistentVolumeClaim) -> Vec<&str> {
     let (spec, status) = (claim.spec.as_ref(), claim.status.as_ref());
     let change = status.and_then(|status| status.modify_volume_status.as_ref());
@@ -120,14 +120,14 @@ impl Reconciler for AttributesClasses {
         let mut metadata = class.metadata.clone();
         let is_held = metadata.finalizers.iter().flatten().any(|own| own == VAC_PROTECTION);
         match (metadata.deletion_timestamp.is_some(), is_held) {
-            // It was made before such classes were held.
+            // The class was created before classes had this finalizer.
             (false, false) => metadata.finalizers.get_or_insert_default().push(VAC_PROTECTION.to_owned()),
             (true, true) => {
                 if self.users.lock().0.contains_key(&key) {
                     return Ok(Next::Settled);
                 }
                 if self.is_named(&key).await? {
-                    return Ok(Next::After(LOOK_AGAIN));
+                    return Ok(Next::After(CHECK_AGAIN));
                 }
                 metadata = released(&metadata, VAC_PROTECTION);
             }

@@ -1,7 +1,8 @@
 //! Carries out what [`core`](super::core) decides for one claim.
 //!
-//! The volume is written first, and only if nobody else did: of two claims that want one, one gets it and the other looks again.
-//! A crash between the writes leaves a volume that names its claim, which the next pass goes on from.
+//! The volume is written first, guarded by its resource version: if two claims want the same volume, one gets it and
+//! the other retries. A crash between the writes leaves a volume that references its claim, and the next pass continues
+//! from there.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use phalanx_api::lifecycle::PVC_PROTECTION;
 use phalanx_objects::{EventType, InformerEvent, ListOptions};
 use phalanx_scheduler::volumes::claims_of;
 
-/// Writes that one pass may take: make a volume, bind it, and once more for what came between.
+/// The maximum number of steps in one pass: provisioning, binding, and retries.
 const STEPS_MAX: usize = 4;
 
 /// The controller of claims.
@@ -75,7 +76,7 @@ impl Claims {
         }
     }
 
-    /// Claims that a change of what there is to have may help.
+    /// Adds the keys of unbound claims, which a change of volumes or classes may help.
     fn unbound(&self, keys: &mut Vec<Key>) {
         let claims = self.claims.lock();
         let unbound = claims
@@ -142,7 +143,7 @@ impl Claims {
         Ok(())
     }
 
-    /// Asked live: a pod that is shown too late would lose its volume.
+    /// Reads the store, because a pod that is not in the cache yet would lose its volume.
     async fn is_used(&self, claim: &PersistentVolumeClaim) -> Result<bool, Status> {
         let namespace = claim.metadata.namespace.as_deref();
         let pods = self.writer.registry().api::<Pod>().list(namespace, &ListOptions::default()).await?;

@@ -1,7 +1,6 @@
-//! Which volume a claim gets, and what becomes of a volume.
+//! Decides which volume a claim gets, and the lifecycle of a volume.
 //!
-//! Pure. Rules, annotations, reasons and messages are those of Kubernetes' volume controllers. Called by the reconcilers of this
-//! folder only.
+//! Pure. Rules, annotations, reasons and messages are those of Kubernetes' volume controllers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,13 +22,14 @@ use phalanx_scheduler::volumes::{
     is_provisioned, suits,
 };
 
-/// Where its directories are unless the class has a parameter `path`.
+/// The directory of local-path volumes, unless the class has a parameter `path`.
 const LOCAL_PATH_BASE: &str = "/var/lib/phalanx/volumes";
-/// Keeps such a volume until its node has removed the directory. Written when the node first asks for the volume.
+/// The finalizer that keeps a local-path volume until its node has removed the directory. Added when the node first
+/// requests the volume.
 pub const DIRECTORY: &str = "phalanx.dev/local-path";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
-/// By which a claim names who is to make its volume: as provisioners look for it, and as older ones do.
+/// The annotations that name a claim's provisioner: the current one and the legacy one.
 const PROVISIONERS: [&str; 2] =
     ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
@@ -37,23 +37,24 @@ const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 /// What a claim needs next.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ClaimStep {
-    /// Bound, or somebody else's to provide for.
+    /// The claim is bound, or an external provisioner is responsible.
     Settled,
     /// Write the claim into this volume, then the volume into the claim.
     Bind(Arc<PersistentVolume>),
     /// Create this volume, which names the claim.
     Provision(Box<PersistentVolume>),
-    /// Write on it who is to make its volume: a program that follows claims.
+    /// Annotate the claim with this external provisioner.
     Ask(String),
-    /// The node that was chosen for it is gone before the volume was made, or has none left: another must be.
+    /// The selected node was deleted before the volume was provisioned, or has no free volume left. Another must be
+    /// selected.
     Unselect,
-    /// Nothing can be done now; why, as an event's reason and message.
+    /// Nothing can be done now. Holds an event's reason and message.
     Wait(&'static str, String),
-    /// Have this volume hold what the claim asks for by now, and then say so on the claim.
+    /// Expand this volume to the requested size, and then update the claim's status.
     Grow(Arc<PersistentVolume>),
     /// Its volume is gone.
     Lost,
-    /// It is being deleted and no pod uses it: take its protection away.
+    /// The claim is being deleted and no pod uses it: remove its protection finalizer.
     Release,
 }
 
@@ -65,13 +66,13 @@ fn requested(spec: &PersistentVolumeClaimSpec) -> Option<&Quantity> {
     spec.resources.as_ref()?.requests.as_ref()?.get("storage")
 }
 
-/// Whether one is a block device and the other has a file system: then they cannot be bound, whoever names whom.
+/// Whether the volume modes differ, in which case the two cannot be bound even if one names the other.
 fn is_other_mode(volume: &PersistentVolume, claim: &PersistentVolumeClaimSpec) -> bool {
     let mode = volume.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref());
     is_block(mode) != is_block(claim.volume_mode.as_deref())
 }
 
-/// The claim that a volume is kept for. Without a uid it is any of the name.
+/// Whether a volume is reserved for this claim. A reference without a UID matches any claim with the name.
 pub fn refers_to(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let Some(reference) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else { return false };
     let meta = &claim.metadata;
@@ -84,7 +85,8 @@ pub fn holds(pod: &Pod) -> bool {
     node_name(pod).is_some() && !is_finished(pod)
 }
 
-/// What to do for a claim, given all volumes, its class, and whether a pod holds it. `labels` knows those of a node.
+/// The next step for a claim, given all volumes, its class, and whether a pod holds it. `labels` returns a node's
+/// labels.
 pub fn claim_step(
     claim: &PersistentVolumeClaim,
     volumes: &[Arc<PersistentVolume>],
@@ -123,7 +125,7 @@ pub fn claim_step(
             None => ClaimStep::Wait("FailedBinding", format!("volume {name:?} not found")),
         };
     }
-    // One that was kept for this claim, or made for it before a crash.
+    // A volume that is reserved for this claim, or was provisioned for it before a crash.
     if let Some(volume) = volumes.iter().find(|volume| refers_to(volume, claim)) {
         if is_other_mode(volume, spec) {
             let name = volume.metadata.name.as_deref().unwrap_or_default();
@@ -154,16 +156,16 @@ pub fn claim_step(
     }
     match class {
         Some(class) if class.provisioner == LOCAL_PATH => provision(claim, spec, class, node),
-        // Another claim was quicker, and there may be a volume elsewhere.
+        // Another claim took the volume, and there may be one on another node.
         Some(class) if class.provisioner == NO_PROVISIONER && node.is_some() => ClaimStep::Unselect,
         Some(class) if class.provisioner == NO_PROVISIONER => ClaimStep::Wait(
             "FailedBinding",
             format!(
-                "no persistent volumes available for this claim, and nobody makes any of the storage class {:?}",
+                "no persistent volumes available for this claim, and the storage class {:?} has no provisioner",
                 class_of(spec)
             ),
         ),
-        // It follows claims by itself, and looks at those that name it.
+        // An external provisioner watches for the claims that name it.
         Some(class) if annotation(&claim.metadata, PROVISIONERS[0]) != Some(&*class.provisioner) => {
             ClaimStep::Ask(class.provisioner.clone())
         }
@@ -198,7 +200,7 @@ fn provision(
     let class_name = class.metadata.name.clone().unwrap_or_default();
     let Some(node) = node else {
         return failed(format!(
-            "storage class {class_name:?} makes directories on nodes: its volumeBindingMode must be WaitForFirstConsumer"
+            "storage class {class_name:?} creates directories on nodes: its volumeBindingMode must be WaitForFirstConsumer"
         ));
     };
     let modes = spec.access_modes.clone().unwrap_or_default();
@@ -259,14 +261,14 @@ fn reference(claim: &PersistentVolumeClaim) -> ObjectReference {
     }
 }
 
-/// The volume with the claim written into it; `None` when it is there.
+/// The volume with a reference to the claim; `None` if it already has one.
 pub fn bound_volume(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<PersistentVolume> {
     let known = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()).and_then(|known| known.uid.as_deref());
     if known.is_some() && known == claim.metadata.uid.as_deref() {
         return None;
     }
     let mut bound = volume.clone();
-    // Whoever chose it by hand keeps it so when the claim goes.
+    // A manually reserved volume stays reserved when the claim is deleted.
     if bound.spec.as_ref().is_none_or(|spec| spec.claim_ref.is_none()) {
         let annotations = bound.metadata.annotations.get_or_insert_default();
         annotations.insert(BOUND_BY_CONTROLLER.to_owned(), "yes".to_owned());
@@ -292,7 +294,7 @@ pub fn bound_claim(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> 
 pub fn with_bound_status(mut claim: PersistentVolumeClaim, volume: &PersistentVolume) -> PersistentVolumeClaim {
     let status = claim.status.get_or_insert_default();
     if status.phase.as_deref() != Some("Bound") {
-        // Later it is for those to say who change the volume: its driver's programs.
+        // Later changes are written by the driver's sidecars, which modify the volume.
         let class = volume.spec.as_ref().and_then(|spec| spec.volume_attributes_class_name.clone());
         status.current_volume_attributes_class_name = class;
     }
@@ -302,13 +304,14 @@ pub fn with_bound_status(mut claim: PersistentVolumeClaim, volume: &PersistentVo
     claim
 }
 
-/// Whether a directory that was made for a claim is to hold more, or does and the claim does not say so. Volumes of others are theirs to enlarge.
+/// Whether a local-path volume must be expanded, or has been and the claim's status lags. Other volumes are expanded by
+/// their drivers.
 fn grows(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> bool {
     let told = claim.status.as_ref().and_then(|status| status.capacity.as_ref()?.get("storage"));
     is_provisioned(volume) && (grown(volume, claim).is_some() || told.map_or(0, whole) < capacity(volume))
 }
 
-/// The volume with what its claim asks for; `None` when it holds that.
+/// The volume with the size that its claim requests; `None` if it already has it.
 pub fn grown(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<PersistentVolume> {
     let wanted = claim.spec.as_ref().and_then(requested).filter(|wanted| whole(wanted) > capacity(volume))?;
     let mut grown = volume.clone();
@@ -317,7 +320,7 @@ pub fn grown(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option
     Some(grown)
 }
 
-/// The claim without the node that was chosen for it.
+/// The claim without its selected node.
 pub fn unselected(claim: &PersistentVolumeClaim) -> PersistentVolumeClaim {
     let mut free = claim.clone();
     if let Some(annotations) = &mut free.metadata.annotations {
@@ -326,7 +329,7 @@ pub fn unselected(claim: &PersistentVolumeClaim) -> PersistentVolumeClaim {
     free
 }
 
-/// The claim with the name of who is to make its volume.
+/// The claim annotated with its provisioner.
 pub fn asked(claim: &PersistentVolumeClaim, provisioner: &str) -> PersistentVolumeClaim {
     let mut asked = claim.clone();
     let annotations = asked.metadata.annotations.get_or_insert_default();
@@ -334,7 +337,8 @@ pub fn asked(claim: &PersistentVolumeClaim, provisioner: &str) -> PersistentVolu
     asked
 }
 
-/// Whether somebody else made a volume, who also removes it, and its object with it: once that says that it is released.
+/// Whether an external provisioner created a volume. That provisioner also deletes it and its object once it is
+/// released.
 fn is_foreign(volume: &PersistentVolume) -> bool {
     let made_by = annotation(&volume.metadata, PROVISIONED_BY);
     volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some()) || made_by.is_some_and(|by| by != LOCAL_PATH)
@@ -349,15 +353,15 @@ pub fn released(meta: &ObjectMeta, finalizer: &str) -> ObjectMeta {
     meta
 }
 
-/// The node that a provisioned volume lies on.
+/// The node of a local-path volume.
 pub fn node_of(volume: &PersistentVolume) -> Option<&str> {
     let required = volume.spec.as_ref()?.node_affinity.as_ref()?.required.as_ref()?;
     let mut terms = required.node_selector_terms.iter().flat_map(|term| term.match_expressions.iter().flatten());
     terms.find(|term| term.key == HOSTNAME)?.values.as_ref()?.first().map(String::as_str)
 }
 
-/// The volume once its node may have a directory for it, which then is not forgotten before that is gone, or, with `made`, has it. `None` when it says
-/// so already.
+/// The volume marked as possibly having a directory on its node, so that it is kept until that is removed; with `made`,
+/// as having one. `None` if it is already marked.
 pub fn held(volume: &PersistentVolume, made: bool) -> Option<PersistentVolume> {
     let is_held = volume.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == DIRECTORY);
     let is_told = !made || is_made(volume);
@@ -374,8 +378,8 @@ pub fn held(volume: &PersistentVolume, made: bool) -> Option<PersistentVolume> {
     Some(held)
 }
 
-/// The metadata of a volume that is being deleted and bound to nothing. Only where its content goes with it, and `has_node` says that there
-/// still is who removes it, the volume waits for that.
+/// The metadata of an unbound volume that is being deleted. It keeps waiting for its directory's removal only if its
+/// data is deleted with it and its node still exists (`has_node`).
 pub fn released_volume(volume: &PersistentVolume, has_node: bool) -> ObjectMeta {
     let free = released(&volume.metadata, PV_PROTECTION);
     let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
@@ -396,15 +400,15 @@ pub fn is_doomed(volume: &PersistentVolume, node: &str) -> bool {
 #[derive(Clone, Debug, PartialEq)]
 pub enum VolumeStep {
     Settled,
-    /// It is in another phase than it says.
+    /// Its status must change to this phase.
     Phase(&'static str),
-    /// Its claim is gone and its policy is to go with it.
+    /// Its claim is gone and its reclaim policy is `Delete`.
     Delete,
-    /// It is being deleted and bound to nothing: take its protection away.
+    /// It is unbound and being deleted: remove its protection finalizer.
     Release,
 }
 
-/// What to do for a volume; `claim` is the one of the name that it refers to.
+/// The next step for a volume. `claim` is the claim with the name that it references.
 pub fn volume_step(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>) -> VolumeStep {
     let spec = volume.spec.clone().unwrap_or_default();
     let bound = claim.filter(|claim| refers_to(volume, claim));
@@ -420,7 +424,7 @@ pub fn volume_step(volume: &PersistentVolume, claim: Option<&PersistentVolumeCla
     }
     let phase = match &spec.claim_ref {
         None => "Available",
-        // Kept for a claim that may come.
+        // Reserved for a claim that may not exist yet.
         Some(reference) if reference.uid.as_deref().is_none_or(str::is_empty) && bound.is_none() => "Available",
         Some(_) if bound.is_some() => "Bound",
         Some(_) if spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete") && !is_foreign(volume) => {

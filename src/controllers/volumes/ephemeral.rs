@@ -1,4 +1,4 @@
-//! Makes the claims of pods' generic ephemeral volumes. They belong to their pod and go with it.
+//! Creates the claims of pods' generic ephemeral volumes. Each is owned by its pod and deleted with it.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use phalanx_objects::InformerEvent;
 pub struct EphemeralVolumes {
     writer: Writer,
     watches: Watches,
-    /// Those that have such volumes.
+    /// The pods that have such volumes.
     pods: Mutex<Index<Pod>>,
 }
 
@@ -65,7 +65,7 @@ impl Reconciler for EphemeralVolumes {
             return Ok(Next::Settled);
         }
         for mut claim in core::ephemeral_claims(&pod) {
-            // Where that of another pod has the name, this one waits for its end.
+            // If another pod's claim has the name, this pod waits until that is deleted.
             self.writer.create_own(&*pod, &mut claim).await?;
         }
         Ok(Next::Settled)

@@ -1,13 +1,13 @@
-//! PersistentVolumes and the claims on them.
+//! The controllers of PersistentVolumes and PersistentVolumeClaims.
 //!
 //! ```text
-//! claim ──▶ core::claim_step ──▶ bind a volume that fits, or make one (provisioner phalanx.dev/local-path)
-//! volume ─▶ core::volume_step ─▶ its phase; when its claim is gone: kept or deleted, by its policy
+//! claim ──▶ core::claim_step ──▶ bind a suitable volume, or provision one (phalanx.dev/local-path)
+//! volume ─▶ core::volume_step ─▶ its phase; when its claim is gone, retain or delete it
 //! pod with a generic ephemeral volume ──▶ its claim
-//! pods of a node ─▶ attach: a VolumeAttachment for each volume that their driver has to attach; none when no pod needs it, and the node lets go
-//! VolumeAttributesClass ─▶ it stays until no claim and no volume names it
+//! pods of a node ─▶ attach ─▶ a VolumeAttachment per CSI volume, until it is unused and unmounted
+//! VolumeAttributesClass ─▶ kept until no claim or volume references it
 //! ```
-//! A claim of a class that binds late waits until the scheduler has written the node of its first pod on it.
+//! A `WaitForFirstConsumer` claim waits until the scheduler has annotated it with the node of its first pod.
 
 pub mod attach;
 mod attachments;

@@ -1,6 +1,6 @@
 //! Carries out what [`core`](super::core) decides for one volume.
 //!
-//! That a claim is gone is asked live before anything is deleted for it: the copy here may not have seen it yet.
+//! Before a volume is deleted, its claim is looked up in the store, because the cache may not have seen it yet.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -63,7 +63,7 @@ impl Reconciler for Volumes {
         });
         let of_nodes = Arc::clone(self);
         let of_nodes = feed(self.watches.nodes.subscribe(), move |event: &InformerEvent<Node>, keys| {
-            // Nobody removes its directories any more.
+            // A deleted node can no longer remove its directories.
             if let InformerEvent::Deleted(_) = event {
                 let volumes = of_nodes.volumes.lock();
                 let going = volumes.all().filter(|volume| volume.metadata.deletion_timestamp.is_some());

@@ -1,4 +1,4 @@
-//! Drives the leader's table, and sends the probes and inquiries that it asks for. Part of `endpoint`.
+//! Drives the leader's lease table, and sends the probes and inquiries that it requests.
 
 use tokio::sync::mpsc;
 
@@ -7,7 +7,7 @@ use crate::lease::{LeaseAction, LeaseEvent, Millis};
 use crate::wire::LeaseDatagram;
 
 impl Shared {
-    /// Gives the leader's table the present round trips, timeouts and number of voters.
+    /// Updates the leader's table with the current round-trip times, timeouts and number of voters.
     pub(super) fn tune(&self) {
         let now = self.now();
         {
@@ -26,10 +26,10 @@ impl Shared {
         }
     }
 
-    /// Brings an event to the leader's core, if this leads, and does what it says.
+    /// Feeds an event to the leader's core, if this server leads, and performs the resulting actions.
     pub(super) fn lease(&self, event: LeaseEvent) {
         let now = self.now();
-        // What is to be sent once the lock is released.
+        // Sent after the lock is released.
         let (mut outbox, mut own) = (Vec::new(), Vec::new());
         {
             let mut state = self.state.lock();
@@ -59,9 +59,9 @@ impl Shared {
                     }
                     LeaseAction::Back { node, incarnation } => {
                         tracing::info!(node, incarnation, "node renews its lease");
-                        // It is awaited no more, unless it says that it ends.
+                        // Stop waiting for the node, unless it has announced a shutdown.
                         leaving.retain(|name, (boot, _)| *boot > 0 || *name != node);
-                        // To a new leader all are back, and also who is about to end.
+                        // A new leader sees every node as back, including one that is shutting down.
                         let ends = leaving.get(&node).is_some_and(|(boot, until)| *boot == incarnation && *until > now);
                         leading.tell(NodeEvent::Back { node: node.clone(), incarnation });
                         if ends {
@@ -88,7 +88,7 @@ impl Shared {
 
     pub(super) fn confirmed(&self, server: &str, term: u64, follows: bool) {
         let majority = {
-            // A copy: elsewhere the state is locked first.
+            // Clone, because other code locks the state first.
             let servers = self.servers.borrow().clone();
             let mut state = self.state.lock();
             let Some(leading) = state.leading.as_mut().filter(|leading| leading.term == term && follows) else {
@@ -98,10 +98,10 @@ impl Shared {
                 return;
             }
             leading.followers.push(server.to_owned());
-            // Its own answer comes back to it by loopback and counts like the others'.
+            // The leader's own answer arrives over loopback and counts like the others.
             leading.followers.len() * 2 > servers.len()
         };
-        // A store knows who votes. Some of those servers may not, and others may never have come.
+        // Only the store knows the voters. The list of servers may include non-voters, and servers that never joined.
         if majority || self.heard_ago().is_some() {
             self.lease(LeaseEvent::Confirmed { majority: true });
         }
@@ -137,7 +137,7 @@ impl Leading {
         match self.events.try_send(event) {
             Ok(()) => self.losses += u64::from(is_loss),
             Err(mpsc::error::TrySendError::Full(event)) => {
-                tracing::error!(?event, "the control plane does not keep up with lost and returning nodes");
+                tracing::error!(?event, "dropping a node event: the control plane's queue is full");
             }
             Err(mpsc::error::TrySendError::Closed(_)) => {}
         }

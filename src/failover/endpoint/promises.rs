@@ -1,4 +1,4 @@
-//! Sends and answers the datagrams of `promise`. Part of `endpoint`.
+//! Sends and answers the datagrams of [`crate::promise`].
 
 use std::time::Duration;
 
@@ -12,28 +12,30 @@ use crate::wire::LeaseDatagram;
 
 /// How long a node that is about to restart waits for promises.
 const SECURE_WITHIN: Duration = Duration::from_secs(1);
-/// How often it checks whether it has them.
+/// How often the node checks for those promises.
 const SECURE_POLL: Duration = Duration::from_millis(5);
 /// How long the only server keeps answering after it has announced its restart, so that nodes can ask.
 const ANSWER_FOR: Duration = Duration::from_millis(200);
-/// For how long after that announcement a node asks.
+/// How long after that announcement a node keeps asking.
 const ASK_FOR_MS: Millis = 1_000;
 
 impl LeaseEndpoint {
-    /// This server has run before, and may have made promises that it no longer knows. Call it right after the start.
+    /// Reports that this server has run before, and may have made promises that it has forgotten. Call it right after
+    /// the start.
     pub fn restarted(&self) {
         let until = self.0.now() + RETURN_MS;
         self.0.state.lock().promises.assume(until);
     }
 
-    /// This node's previous process left a lease that is held for another `left_ms`.
+    /// Takes over the lease of this node's previous process, which is held for another `left_ms`.
     pub fn inherit(&self, left_ms: impl FnOnce() -> Millis) {
         // In this order: a pause in between shortens the lease.
         let now = self.0.lease_time();
         self.0.renewal(RenewalEvent::Inherited { until: now + left_ms() });
     }
 
-    /// After [`LeaseEndpoint::leave`], waits briefly until the leases that depend on this process are extended over its restart.
+    /// After [`LeaseEndpoint::leave`], waits briefly until the leases that depend on this process are extended over its
+    /// restart.
     pub async fn secure_restart(&self) {
         if self.0.state.lock().said_leaving.is_none() {
             return;
@@ -85,7 +87,7 @@ impl Shared {
             return;
         }
         let (servers, now) = (self.servers.borrow().clone(), self.now());
-        // A server of an earlier version would replace the node's pods in spite of the promise.
+        // A server of an earlier version would replace the node's pods despite the promise.
         let is_earlier = |server: &String| !self.state.lock().keep_promises.contains(server);
         if servers.iter().any(|server| is_earlier(server) && self.transport.is_connected(server)) {
             return;
@@ -102,7 +104,7 @@ impl Shared {
         }
     }
 
-    /// As a server, asks those that have not said so yet whether they wait out promises.
+    /// On a server, asks the other servers whether they honor promises, unless they have already confirmed it.
     pub(super) fn greet_servers(&self) {
         let servers = self.servers.borrow().clone();
         if servers.iter().any(|server| **server == **self.transport.node()) {

@@ -1,10 +1,10 @@
-//! Nodes that are silent and expected back: those that end in order, and after a power cut those whose machines are still starting.
+//! Nodes that are silent but expected back: after a graceful shutdown, or while machines boot after a power failure.
 //!
 //! ```text
-//!   a node that ends in order ── leaving ─────────────▶ every server, whoever leads next
-//!   the first leader after a power cut ── away, written down ──▶ the next one: the time that it gave goes on
+//!   a node that shuts down ── Leaving ──────────────────────▶ every server, since any may lead next
+//!   the first leader after a power failure ── stores "away" ──▶ the next leader, which keeps the deadline
 //! ```
-//! Must never have a node awaited that another leader has heard of since. Part of `endpoint`.
+//! Must never wait for a node that has since renewed with another leader.
 
 use phalanx_transport::Peer;
 
@@ -13,20 +13,22 @@ use crate::lease::{Millis, RESTART_MS, RETURN_MS};
 use crate::wire::LeaseDatagram;
 
 impl LeaseEndpoint {
-    /// This node ends in order, and its next start finds the containers that run on: whoever leads gives it time for that. It is said again until the
-    /// transport ends: the end may take its time, a datagram may be lost, and a server may just be starting.
+    /// Announces a graceful shutdown that leaves the containers running, so that the leader allows time for a restart.
+    /// The announcement repeats until the transport stops: shutdown may be slow, a datagram may be lost, and a server
+    /// may just be starting.
     pub fn leave(&self) {
         self.0.tell_leaving();
     }
 
-    /// For how many milliseconds machines may still have time to start after a power cut: the first leader, which gives it, began no later than this
-    /// node had its first lease. 0 where there was none yet.
+    /// How many more milliseconds machines may have to boot after a power failure. The first leader, which grants that
+    /// time, began no later than this node's first lease. Returns 0 before the first lease.
     pub fn start_left_ms(&self) -> Millis {
         let since = self.0.state.lock().renewal.since();
         since.map_or(0, |since| since.saturating_add(RESTART_MS).saturating_sub(self.0.lease_time()))
     }
 
-    /// An earlier leader has found these nodes away: the next [`LeaseEndpoint::lead`] leaves them the rest of their time.
+    /// Reports nodes that an earlier leader found away. The next [`LeaseEndpoint::lead`] gives them their remaining
+    /// time.
     pub fn await_away(&self, nodes: Vec<String>) {
         let until = self.0.now().saturating_add(self.start_left_ms());
         let mut state = self.0.state.lock();

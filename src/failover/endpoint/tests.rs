@@ -10,7 +10,8 @@ struct Member {
     leases: LeaseEndpoint,
 }
 
-/// `n1`, `n2`... all connected to each other; the first three are servers. `n2` has led before: who leads first gives nodes time to start.
+/// Fully connected members `n1`, `n2`, and so on; the first three are servers. `n2` has led before, because the very
+/// first leader gives nodes extra time to boot.
 async fn members(n: usize) -> Vec<Member> {
     let members = members_with(n, None).await;
     let mut events = members[1].leases.lead(0, names(&members).into_iter().map(|(node, _)| (node, 0)), &[]);
@@ -25,7 +26,7 @@ async fn members(n: usize) -> Vec<Member> {
     members
 }
 
-/// The same just after their start.
+/// Like [`members`], but no server has led yet.
 async fn members_with(n: usize, heard: Option<Heard>) -> Vec<Member> {
     let ca = Authority::create("t").expect("authority");
     let bind: SocketAddr = "127.0.0.1:0".parse().expect("address");
@@ -59,7 +60,7 @@ async fn members_with(n: usize, heard: Option<Heard>) -> Vec<Member> {
         .into_iter()
         .map(|transport| {
             let servers = watch::Sender::new(servers.clone()).subscribe();
-            // No busy machine is to make a node look away before its lease is over.
+            // On a busy machine, a node must not be reported as away before its lease is over.
             let times = LeaseTimes { suspect_ms: 450, probe_ms: 120, ..LeaseTimes::default() };
             let leases = LeaseEndpoint::start(transport.clone(), times, servers, heard.clone());
             Member { transport, leases }
@@ -84,7 +85,7 @@ async fn any_event(events: &mut mpsc::Receiver<NodeEvent>) -> NodeEvent {
     tokio::time::timeout(Duration::from_secs(60), events.recv()).await.expect("in time").expect("leading")
 }
 
-/// The next one but those that say that a node is away, which precede each loss.
+/// The next event other than `Away`, which precedes every loss.
 async fn event(events: &mut mpsc::Receiver<NodeEvent>) -> NodeEvent {
     loop {
         match any_event(events).await {
@@ -137,7 +138,7 @@ async fn a_node_that_ends_in_order_says_so_until_its_end_and_is_awaited_from_the
         until(|| awaited_until() > first).await;
     }
     assert!(events.try_recv().is_err(), "the control plane hears it once");
-    // But a new leader's does after it has heard of the node, to which it would else send clients.
+    // A new leader reports it once the node has renewed, since it would otherwise route clients there.
     let nodes = names(&members).into_iter().map(|(node, _)| (node, 0));
     let mut events = members[0].leases.lead(2, nodes, &[]);
     while event(&mut events).await != (NodeEvent::Back { node: "n3".into(), incarnation: 1 }) {}
@@ -169,10 +170,10 @@ async fn a_node_that_only_the_leader_cannot_reach_is_not_lost_and_holds_its_leas
     members[1].leases.follow("n1", 1);
     follows(&members[3], "n1", 1).await;
     members[0].transport.faults().cut("n4", Direction::Both);
-    // Twice the time in which it would be lost: its lease lives on what its peers say.
+    // Twice the time after which it would be lost: its peers' probes keep the lease alive.
     let lost = tokio::time::timeout(Duration::from_millis(1_200), events.recv()).await;
     assert!(lost.is_err(), "{lost:?}");
-    // Nor did it have to stop anything: n2 passes its renewals on.
+    // The node was not fenced either, because n2 relays its renewals.
     follows(&members[3], "n1", 1).await;
     end(members).await;
 }
@@ -204,7 +205,7 @@ async fn the_first_leader_after_a_power_cut_awaits_who_has_not_renewed_yet_and_t
         }
     }
     let members = members_with(3, None).await;
-    // Two machines have not started yet. A new leader knows no boots.
+    // Two machines have not booted yet. A new leader knows no incarnations.
     let nodes =
         || names(&members).into_iter().map(|(node, _)| node).chain(["n4".into(), "n5".into()]).map(|node| (node, 0));
     let mut events = members[0].leases.lead(1, nodes(), &[]);
@@ -233,7 +234,7 @@ async fn a_leader_that_loses_many_at_once_asks_the_other_servers_first() {
     for member in &members {
         follows(member, "n1", 7).await;
     }
-    // Three of five: without a majority's word nothing is replaced. n2 and n1 itself are two of three servers.
+    // Three of five: nothing is replaced until a majority confirms. n1 and n2 are two of the three servers.
     for i in [2, 3, 4] {
         members[i].transport.abort();
     }
@@ -249,7 +250,7 @@ async fn a_leader_that_loses_many_at_once_asks_the_other_servers_first() {
 
 #[tokio::test]
 async fn many_are_lost_at_once_also_where_most_servers_have_no_vote() {
-    // The leader votes alone, as its store says.
+    // According to its store, the leader is the only voter.
     let heard: Heard = Arc::new(|| Some(Duration::ZERO));
     let members = members_with(5, Some(heard)).await;
     let mut events = members[0].leases.lead(1, names(&members), &[]);
@@ -259,7 +260,7 @@ async fn many_are_lost_at_once_also_where_most_servers_have_no_vote() {
     for member in &members[1..] {
         member.transport.abort();
     }
-    // No majority is left to say that its promises have expired, and waiting them out takes long.
+    // No majority is left to confirm that its promises have expired, and waiting for the maximum takes long.
     until(|| {
         members[1..].iter().for_each(|member| members[0].leases.proven_dead(member.transport.node()));
         members[0].leases.losses() == 4
@@ -282,7 +283,7 @@ async fn an_agent_that_says_it_leads_is_not_believed() {
     for member in &members {
         follows(member, "n1", 1).await;
     }
-    // n5 is no server.
+    // n5 is not a server.
     let claim = LeaseDatagram::Leader { leader: "n5".into(), term: 9 };
     members[4].transport.datagram("n4", LEASE_PATH, claim.encode()).expect("sent");
     members[4].transport.datagram("n4", LEASE_PATH, LeaseDatagram::Grant { term: 9, seq: 1 }.encode()).expect("sent");
@@ -349,7 +350,7 @@ async fn a_node_that_restarts_has_its_lease_extended_and_is_not_lost_meanwhile()
         server.leases.0.state.lock().promises.expired_ms("n4", server.leases.0.now() + 5_000).is_none()
     };
     assert!(members[..3].iter().filter(promised).count() >= 2);
-    // An agent's promise counts for nothing.
+    // An agent's promise is ignored.
     let (peer, now) = (members[3].transport.node().to_string(), members[2].leases.0.now());
     members[2].leases.0.send(&peer, &LeaseDatagram::Ask { boot: 1, round: now, for_ms: 10_000 });
     members[2].leases.0.ping(peer, "n3".to_owned());
@@ -391,7 +392,7 @@ async fn a_leaders_own_lease_counts_from_its_quorums_answer_and_is_given_up_befo
     };
     let lasts_ms = LeaseTimes::default().ttl_ms - crate::lease::EARLY_MS;
 
-    // Its clock begins with it, and nothing is counted from before that.
+    // The endpoint's clock starts at zero, and no time can be earlier than that.
     tokio::time::sleep(Duration::from_millis(leader_silence_ms())).await;
     assert_eq!(members[0].leases.left_ms(), 0, "nobody has granted it yet");
     assert!(members[0].leases.lapsed_ms() >= leader_silence_ms());
@@ -400,7 +401,7 @@ async fn a_leaders_own_lease_counts_from_its_quorums_answer_and_is_given_up_befo
     for left in [left_ms(), members[0].leases.left_ms()] {
         assert!(left <= lasts_ms - AGO_MS, "{left} ms");
     }
-    // What the store calls when it counts as no leader any more, and nobody else does yet.
+    // The store calls this after it has stopped leading and before another server leads.
     leads.store(false, std::sync::atomic::Ordering::SeqCst);
     members[0].leases.giving_up()();
     let left = left_ms();

@@ -1,4 +1,4 @@
-//! The failure detector's promises, without a clock or a network.
+//! The failure detector's guarantees, tested without a clock or a network.
 
 mod fencing;
 
@@ -15,7 +15,7 @@ fn renew(table: &mut LeaseTable, node: &str, now: Millis) -> Vec<LeaseAction> {
     table.on_event(LeaseEvent::Renewed { node: node.into(), incarnation: 1 }, now)
 }
 
-/// Runs the clock in ticks of 25 ms; every node but `dead` renews each 150 ms. Probes of dead nodes fail, of others hold.
+/// Ticks every 25 ms; every node except `dead` renews every 150 ms. Only probes of dead nodes fail.
 fn run(table: &mut LeaseTable, n: u64, dead: &[&str], from: Millis, to: Millis) -> Vec<(Millis, LeaseAction)> {
     let mut seen = Vec::new();
     for now in (from..=to).step_by(25) {
@@ -51,7 +51,7 @@ fn a_dead_node_is_lost_at_its_time_to_live_and_only_once() {
     assert!(seen.contains(&(400, LeaseAction::Probe { node: "n4".into(), via })));
 }
 
-/// When something other than a probe happened.
+/// The actions other than probes, with their times.
 fn unprobed(seen: Vec<(Millis, LeaseAction)>) -> Vec<(Millis, LeaseAction)> {
     seen.into_iter().filter(|(_, action)| !matches!(action, LeaseAction::Probe { .. })).collect()
 }
@@ -100,7 +100,8 @@ fn a_node_is_lost_only_when_a_majority_says_that_its_promises_had_expired() {
     assert_eq!(unanswered[0].0, PROMISED_MS_MAX + 450);
 }
 
-/// Ticks only when the table says so. These nodes renew each 150 ms, and nobody reaches any other. Also gives how many ticks there were.
+/// Ticks only when the table requests it. The given nodes renew every 150 ms, and all probes fail. Also returns the
+/// number of ticks.
 fn run_at_rest(
     table: &mut LeaseTable,
     renewing: &[&str],
@@ -157,7 +158,8 @@ fn nodes_that_lapse_almost_together_are_found_together_and_doubted() {
 
 #[test]
 fn a_node_that_a_peer_still_reaches_keeps_its_lease_for_a_while() {
-    // When n4 is away, which renews at this time and never again. The leader stands still for so long in each two seconds.
+    // When n4 is reported away if its last renewal is at `renews_at`, and the leader is paused for `still_ms` every two
+    // seconds.
     let lost_at = |renews_at: Millis, still_ms: Millis| {
         let mut t = table(5, 0);
         (0..=3 * VOUCHED_MS).step_by(25).filter(|now| now % 2_000 < 2_000 - still_ms).find(|&now| {
@@ -254,13 +256,13 @@ fn lost(mut seen: Vec<(Millis, LeaseAction)>) -> Vec<(Millis, LeaseAction)> {
 fn a_node_that_will_be_back_has_time_for_that_and_for_its_first_steps() {
     let mut t = table(3, 0);
     t.await_return("n2", 1, 5_000);
-    // It goes on for a moment.
+    // The node keeps renewing briefly.
     renew(&mut t, "n2", 50);
     assert!(lost(run(&mut t, 3, &["n2"], 75, 4_975)).is_empty());
     let overdue = LeaseAction::Lost { node: "n2".into(), incarnation: 1, silent_ms: 4_950 };
     assert_eq!(lost(run(&mut t, 3, &["n2"], 5_000, 5_500)), [(5_000, overdue)]);
 
-    // A new leader knows no boots: the one that ends is not taken for the next.
+    // A new leader knows no incarnations, and must not mistake the one that is shutting down for the next.
     let mut t = LeaseTable::new("n1", LeaseTimes::default(), (1..=3).map(|i| (format!("n{i}"), 0)), 0);
     t.await_return("n2", 1, 5_000);
     renew(&mut t, "n2", 0);
@@ -281,7 +283,7 @@ fn a_node_that_will_be_back_has_time_for_that_and_for_its_first_steps() {
 fn after_a_power_cut_nodes_have_time_to_start_and_for_their_first_steps() {
     let mut t = LeaseTable::new("n1", LeaseTimes::default(), (1..=5).map(|i| (format!("n{i}"), 0)), 0);
     t.mark_lost("n4");
-    // One has said that it ends, when nobody led any more.
+    // One node announced its shutdown while there was no leader.
     let mut awaited = HashMap::from([("n5".to_owned(), (1, 5_000))]);
     t.await_restart(&mut awaited, 0);
     let noted = [("n2", 0), ("n3", 0), ("n5", 1)].map(|(node, boot)| (node.to_owned(), (boot, RESTART_MS)));
@@ -331,8 +333,9 @@ proptest! {
     }
 }
 
-/// Until when the shims of a node let its exclusive pods live, at most, whenever before `frozen` it stands still. It asks from `begun` on, and is
-/// granted all of it at once; `heard` is since when the quorum may be silent, where the node itself leads.
+/// The latest time until which a node's shims let its exclusive pods run, if the node freezes at any time before
+/// `frozen`. The node renews from `begun` on, and every renewal is granted at once. If the node itself leads, `heard`
+/// is its quorum's last response.
 fn held_at_most(
     is_needed: bool,
     begun: Millis,
@@ -353,7 +356,7 @@ fn held_at_most(
     (node, held)
 }
 
-/// When a leader that begins at `elected` replaces the pods of `n1`, which never says anything.
+/// When a leader elected at `elected` replaces the pods of `n1`, which never renews.
 fn replaced(elected: Millis, silent_ms: Millis) -> Millis {
     let nodes = ["n1", "n2"].map(|node| (node.to_owned(), 1));
     let mut table = LeaseTable::new("n2", LeaseTimes::default(), nodes, elected);
@@ -369,12 +372,12 @@ fn replaced(elected: Millis, silent_ms: Millis) -> Millis {
 
 #[test]
 fn whenever_a_leader_is_cut_off_and_freezes_its_pods_end_before_the_next_one_replaces_them() {
-    /// Nobody else is elected for so long after the quorum's last answer, and the leader grants leases for as long.
+    /// For this long after the quorum's last response, the leader grants leases and no other is elected.
     const SILENCE_MS: Millis = 160;
-    /// That answer.
+    /// The time of that response.
     const CUT: Millis = 1_000;
     let (own_replaced, other_replaced) = (replaced(CUT + SILENCE_MS, SILENCE_MS), replaced(CUT + SILENCE_MS, 0));
-    // Given the lead, the next one need not wait for any silence.
+    // After a leadership transfer, the successor skips the election timeout.
     let given_replaced = replaced(CUT, SILENCE_MS);
     for (begun, is_needed) in (0..LeaseTimes::default().renew_ms).flat_map(|begun| [(begun, false), (begun, true)]) {
         let (_, own) = held_at_most(is_needed, begun, CUT + SILENCE_MS, |now| Some(now.min(CUT)));
@@ -392,7 +395,7 @@ fn whenever_a_leader_is_cut_off_and_freezes_its_pods_end_before_the_next_one_rep
 fn a_leader_that_could_not_grant_begins_with_fresh_leases() {
     let mut table = table(5, 0);
     run(&mut table, 5, &[], 0, 600);
-    // Nothing was taken in for two seconds: no renewal, and no tick either.
+    // No event for two seconds: neither a renewal nor a tick.
     table.on_event(LeaseEvent::Resumed, 2_600);
     let seen = run(&mut table, 5, &["n4"], 2_625, 4_000);
     let lost: Vec<_> = seen.iter().filter(|(_, action)| matches!(action, LeaseAction::Lost { .. })).collect();

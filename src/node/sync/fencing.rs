@@ -1,9 +1,10 @@
-//! Stops fenced pods when their lease ends, and starts them again when they are still this node's.
+//! Stops fenced pods when their lease ends, and restarts them if they are still assigned to this node.
 //!
 //! ```text
 //!   running ── lease ends ──▶ stopping ──▶ parked ── lease is back, and the pod still assigned ──▶ running
 //! ```
-//! A parked pod keeps its assignment, volumes, address and logs: they go only with its object. Part of `sync`.
+//! A parked pod keeps its assignment, volumes, address and logs until its object is deleted. Part of `sync`; see
+//! `phalanx_failover` for the whole design.
 
 use std::time::Duration;
 
@@ -18,10 +19,10 @@ use phalanx_failover::pod_lease::{LeaseStep, PodLease};
 use phalanx_pods::failover::{Fencing, fencing};
 use phalanx_runtime::shim::bound::Deadline;
 
-/// How often the leases of pods that have their own are checked.
+/// How often the pods' own leases are checked.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
-/// The renewal of the leases that pods have of their own.
+/// The state of renewing the pods' own leases.
 #[derive(Default)]
 pub(super) struct Renewals {
     is_checking: bool,
@@ -46,7 +47,7 @@ fn own_lease(known: &Assignment) -> Option<PodLease> {
 }
 
 impl SyncActor {
-    /// Whether the pod's fence lets its containers start. Where it does not, this asks for what is missing.
+    /// Whether the pod's fence lets its containers start. If not, requests the missing lease or session.
     pub(super) fn is_unfenced(&mut self, known: &Assignment, ctx: &mut Ctx<Self>) -> bool {
         match fencing(&known.pod) {
             // Its fence was lifted while it was stopping, or before an agent's restart.
@@ -75,7 +76,7 @@ impl SyncActor {
         }
     }
 
-    /// Begins a new session if the present one is older than the lease: what it assigned may be another node's by now.
+    /// Starts a new session if the current one is older than the lease, since its pods may have been reassigned.
     fn resync_if_stale(&mut self) {
         if self.lease_held && std::mem::take(&mut self.is_stale) {
             self.resync.restart();
@@ -83,7 +84,7 @@ impl SyncActor {
     }
 
     fn fence(&mut self, pods: Vec<(Assignment, u64)>, ctx: &mut Ctx<Self>) {
-        // All are told before anything is written: a slow disk must not give the last one time.
+        // Signal all pods before writing anything, so that a slow disk cannot delay stopping the last one.
         let mut staged = Vec::new();
         for (known, grace_seconds) in pods {
             if known.stop.is_some_and(|stop| stop.fenced && stop.grace_seconds <= grace_seconds) {
@@ -99,7 +100,7 @@ impl SyncActor {
         let agent = self.agent.clone();
         ctx.spawn(async move {
             for known in staged {
-                // Unless it is all gone by now, or something else was written.
+                // Unless the assignment was removed or changed meanwhile.
                 if agent.assignments.find(known.uid()).as_ref() == Some(&known) {
                     agent.assignments.put(known);
                 }
@@ -143,9 +144,9 @@ impl Handler<CheckLeases> for SyncActor {
         for (lease, known) in &leased {
             let LeaseStep::Stop { grace } = lease.step(self.agent.leases.left(known.uid())) else { continue };
             waits = true;
-            // Without a status it has never started, and only waits for its first lease.
+            // A pod without a status has never started, and is only waiting for its first lease.
             if !self.parked.contains(known.uid()) && self.agent.layout.read_status(known.uid()).is_some() {
-                // The first order stands until the lease is over: its last second is no reason to kill.
+                // The first grace period stands until the lease is over; its last second is no reason to kill early.
                 let grace_seconds = grace.as_secs_f64().ceil() as u64;
                 if known.stop.is_none() || grace_seconds == 0 {
                     ending.push((known.clone(), grace_seconds.min(own_grace(&known.pod))));
@@ -185,7 +186,7 @@ impl Handler<Unfence> for SyncActor {
     fn handle(&mut self, _: Unfence, _: &mut Ctx<Self>) -> Reply<()> {
         if !std::mem::replace(&mut self.lease_held, true) {
             self.is_stale = true;
-            // Only where it matters: on a slow link the lease lapses often, and a session would never get far.
+            // Resync only if a pod needs it: on a slow link the lease lapses often, and no session would last.
             match self.agent.assignments.all().iter().any(needs_node_lease) {
                 true => self.resync_if_stale(),
                 false => self.resync.retry.notify_waiters(),

@@ -1,4 +1,5 @@
-//! Affinity between pods and spread over topologies: in Kubernetes' words, and held to a model that counts by walking over all pods.
+//! Inter-pod affinity and topology spread: Kubernetes' messages, and a comparison with a model that iterates over all
+//! pods.
 
 use std::collections::BTreeMap;
 
@@ -158,10 +159,10 @@ fn a_pod_that_leaves_counts_for_nobodys_spread() {
     assert_eq!(place(&mut snapshot, &everywhere("2")), "a");
 }
 
-/// Where pods run, for the model: node and application by name.
+/// The model: each pod's node and application, by name.
 type Model = BTreeMap<String, (usize, usize)>;
 
-/// How many pods of an application run in each zone, by walking over all.
+/// The number of an application's pods in each zone, by brute force.
 fn counts(model: &Model, zones: &[usize], app: usize) -> [usize; 3] {
     let mut counts = [0; 3];
     for (node, _) in model.values().filter(|(_, of)| *of == app) {
@@ -171,8 +172,8 @@ fn counts(model: &Model, zones: &[usize], app: usize) -> [usize; 3] {
 }
 
 proptest! {
-    /// However pods and nodes come and go: a pod is placed exactly where the rules allow it, so spread never exceeds its skew and pods
-    /// that must not be near each other never are. And when all are gone nothing is left behind.
+    /// However pods and nodes are added and removed, a pod is placed exactly where its constraints allow: the skew is
+    /// never exceeded and anti-affinity never violated. When all are removed, no state is left.
     #[test]
     fn spread_never_exceeds_its_skew(steps in prop::collection::vec((0usize..30, 0usize..4, 0usize..6), 1..150)) {
         let mut zones = [0, 0, 1, 1, 2, 2];
@@ -186,7 +187,8 @@ proptest! {
                 snapshot.remove_pod(&name);
                 continue;
             }
-            // 0 and 1 are spread, 2 is alone in its zone, 3 moves a node to another zone, where each has one at least.
+            // Applications 0 and 1 are spread, and 2 allows one pod per zone. Step 3 moves a node to another zone,
+            // leaving each zone at least one.
             if what == 3 {
                 if zones.iter().filter(|zone| **zone == zones[other]).count() > 1 {
                     zones[other] = id % 3;
@@ -224,7 +226,7 @@ proptest! {
         prop_assert!(snapshot.crowd.is_empty());
     }
 
-    /// The scheduler may die between any two bindings, and the next one knows what is written. Both keep to the skew.
+    /// The scheduler may crash between any two bindings, and the next one starts from the store. Both respect the skew.
     #[test]
     fn spread_outlives_the_death_of_the_scheduler(steps in prop::collection::vec(0usize..10, 1..80), skew in 1u32..3) {
         let zones = [0, 0, 1, 1, 2, 2];
@@ -234,7 +236,7 @@ proptest! {
             serde_json::from_value::<Pod>(with(web(name), "/spec/nodeName", json!(format!("n{node}")))).unwrap()
         };
         let mut snapshot = cluster(&nodes);
-        // Where pods run, and where those were placed whose bindings are not written.
+        // The bound pods, and the placed pods whose bindings are not written yet.
         let (mut written, mut waiting) = (Model::new(), Vec::<(String, (usize, usize))>::new());
         for (at, step) in steps.into_iter().enumerate() {
             match step {

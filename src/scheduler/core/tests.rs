@@ -1,4 +1,4 @@
-//! Behaviour of placement: filters, scores, accounting and the words of a refusal.
+//! Tests of placement: filters, scores, accounting and failure messages.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use proptest::prelude::*;
@@ -40,7 +40,7 @@ fn owned(name: &str, owner: &str) -> Value {
     pod
 }
 
-/// A pod with everything that the rules read of it.
+/// A pod with everything that the plugins read from it.
 pub(crate) fn info(pod: &Value) -> PodInfo {
     Snapshot::new().read(&serde_json::from_value(pod.clone()).unwrap())
 }
@@ -336,7 +336,7 @@ fn an_assumed_pod_keeps_its_room_until_the_store_shows_it_or_it_is_forgotten() {
     assert_eq!(place(&mut snapshot, &manifest), "a");
     assert_eq!(snapshot.unseen(), 0, "its binding is not written");
     snapshot.note_bound("p");
-    // An older version of the pod comes by, still without its node.
+    // An older version of the pod arrives, still without its node.
     snapshot.upsert_pod(&serde_json::from_value(manifest.clone()).unwrap());
     assert_eq!((snapshot.pods_on("a"), snapshot.unseen()), (1, 1));
     manifest["spec"]["nodeName"] = json!("a");
@@ -382,7 +382,7 @@ fn pods_of_an_unknown_node_count_once_the_node_is_known() {
 }
 
 proptest! {
-    /// However pods come and go, no node gets more than it has, and taking everything away leaves nothing behind.
+    /// However pods are added and removed, no node is overcommitted, and removing all leaves no state.
     #[test]
     fn no_node_is_ever_overcommitted(steps in prop::collection::vec((0u8..40, 1u32..1500, any::<bool>()), 1..200)) {
         let nodes: Vec<Value> = (0..4).map(|n| node(&format!("n{n}"), "2", 5)).collect();
@@ -441,7 +441,7 @@ fn a_pod_that_is_resized_takes_the_larger_of_what_it_wants_and_what_it_holds() {
     }
 }
 
-/// A rule that nothing but these lines knows: who may go to a node that belongs to a team.
+/// A plugin that exists only in this test: it restricts the nodes of a team.
 const TEAMS: Plugin = Plugin {
     name: "Teams",
     admits: Some(|pod, node| node.notes.get("Teams").is_none_or(|team| pod.notes.get("Teams") == Some(team))),
@@ -484,7 +484,7 @@ fn every_plugin_has_a_name_of_its_own() {
     }
 }
 
-/// A node without a fault, but for those whose bits are set.
+/// A suitable node, except for the faults whose bits are set.
 fn faulty(name: &str, faults: u32) -> Value {
     let sound = |fault: u32| faults >> fault & 1 == 0;
     let truth = |fault: u32| if sound(fault) { "True" } else { "False" };
@@ -501,7 +501,8 @@ fn faulty(name: &str, faults: u32) -> Value {
 }
 
 proptest! {
-    /// What lets a refused pod in always eases what refused it: else it would wait for minutes, with room beside it.
+    /// An event that makes a rejected pod fit always eases the cause of the rejection. Otherwise the pod would wait for
+    /// minutes beside free capacity.
     #[test]
     fn no_event_that_helps_a_refused_pod_is_missed(steps in prop::collection::vec((0usize..2, 0u32..12), 1..60)) {
         let container = |what: Value| json!({"containers": [what]});

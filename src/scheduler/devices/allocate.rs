@@ -1,10 +1,10 @@
-//! Which of a node's devices the claims of one pod get.
+//! Allocates a node's devices to the claims of one pod.
 //!
 //! ```text
-//!   requests, one after the other ──▶ ways to meet each (`firstAvailable`) ──▶ devices, one after the other; back where it leads nowhere
+//!   each request ──▶ each alternative (`firstAvailable`) ──▶ each device, with backtracking
 //! ```
 //!
-//! Pure. The first way that is found counts, as in Kubernetes: the devices are not compared with each other.
+//! Pure. As in Kubernetes, the first solution wins; devices are not scored.
 
 use std::sync::Arc;
 
@@ -17,33 +17,33 @@ use phalanx_api::devices::Selector;
 
 use super::offers::{DeviceId, Offer, Offers, Reach};
 
-/// Devices that are looked at for a pod on one node. Who asks for more ways than that finds none there.
+/// The maximum number of search steps for a pod on one node. Beyond it, the node counts as unsuitable.
 const STEPS_MAX: usize = 20_000;
 
-/// An expression, and what it means.
+/// The source of a CEL selector, and its compiled form.
 pub type Expression = (Arc<str>, Arc<Selector>);
 
-/// One way to meet a request.
+/// One alternative for satisfying a request.
 #[derive(Debug, Default)]
 pub struct Way {
-    /// As results and constraints name it: `request`, or `request/part`.
+    /// Its name in results and constraints: `request`, or `request/subrequest`.
     pub name: String,
     pub selectors: Vec<Expression>,
-    /// `None`: all that there are.
+    /// `None` means all matching devices.
     pub count: Option<usize>,
     pub tolerations: Vec<DeviceToleration>,
     pub capacity: Option<CapacityRequirements>,
-    /// What drivers are told of its class.
+    /// The driver configuration from its DeviceClass.
     pub config: Vec<DeviceAllocationConfiguration>,
 }
 
-/// A claim without devices.
+/// The requirements of an unallocated claim.
 #[derive(Debug, Default)]
 pub struct Ask {
-    /// For each request the ways to meet it, the best first.
+    /// The alternatives of each request, in order of preference.
     pub requests: Vec<Vec<Way>>,
     pub constraints: Vec<DeviceConstraint>,
-    /// What drivers are told by the claim itself.
+    /// The driver configuration from the claim itself.
     pub config: Vec<DeviceAllocationConfiguration>,
 }
 
@@ -64,7 +64,7 @@ struct Search<'a, 'b> {
     steps: usize,
 }
 
-/// What each of the claims gets on a node that can use the devices in `near`; `None` where one of them would get too little.
+/// The allocation of each claim on a node that can use the devices in `near`; `None` if any claim cannot be satisfied.
 pub fn allocate<'a>(
     asks: &'a [Ask],
     offers: &'a Offers,
@@ -92,7 +92,7 @@ fn tolerates(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
 }
 
 impl Way {
-    /// Whether a device is one of those that are asked for, be it free or not.
+    /// Whether a device matches, whether or not it is free.
     fn means(&self, offer: &Offer) -> bool {
         let mut least = self.capacity.iter().flat_map(|capacity| capacity.requests.iter().flatten());
         self.selectors.iter().all(|(expression, selector)| offer.is_selected(expression, selector))
@@ -106,7 +106,7 @@ impl Way {
 }
 
 impl<'a> Search<'a, '_> {
-    /// Meets this request and all that follow.
+    /// Satisfies this request and all that follow.
     fn fill(&mut self, ask: usize, request: usize) -> bool {
         let asks = self.asks;
         let Some(of) = asks.get(ask) else { return true };
@@ -130,7 +130,7 @@ impl<'a> Search<'a, '_> {
         false
     }
 
-    /// Takes so many of these devices, in any way that leaves the rest possible.
+    /// Takes `count` of these devices, in any combination that leaves the other requests satisfiable.
     fn pick(&mut self, at: (usize, usize), way: &'a Way, meant: &[&'a Offer], count: usize) -> bool {
         if count == 0 {
             return self.fill(at.0, at.1 + 1);
@@ -149,12 +149,12 @@ impl<'a> Search<'a, '_> {
         false
     }
 
-    /// Takes a device, if it is free and suits the others.
+    /// Takes a device if it is free and compatible with the others.
     fn take(&mut self, ask: usize, way: &'a Way, offer: &'a Offer) -> bool {
         self.steps += 1;
         let is_taken = |id: &DeviceId| (self.is_used)(id) || self.chosen.iter().any(|choice| choice.offer.id == *id);
         let is_free = !is_taken(&offer.id)
-            // Whoever waits for conditions of a device before it starts a pod is not here.
+            // Binding conditions are not supported.
             && offer.device.binding_conditions.as_ref().is_none_or(Vec::is_empty)
             && way.tolerates(offer)
             && self.offers.are_possible(is_taken, offer)
@@ -197,7 +197,7 @@ impl<'a> Search<'a, '_> {
                 config.push(told.clone());
             }
         }
-        // The claim's own word comes last, and counts more.
+        // The claim's own configuration comes last, and takes precedence.
         config.extend(self.asks[ask].config.iter().cloned());
         AllocationResult {
             allocation_timestamp: None,

@@ -1,14 +1,14 @@
-//! Devices that pods claim (`resource.k8s.io`): who has which, and where some are left.
+//! Dynamic resource allocation (`resource.k8s.io`): which claims have which devices, and where devices are free.
 //!
 //! ```text
 //!   slices ──▶ offers ─┐
-//!   claims, classes ───┴─▶ needs: where all claims of a pod can be met ──▶ (placed) ──▶ grant: the claims as they are to be written ──▶ bound
+//!   claims, classes ───┴─▶ needs: nodes that can satisfy all claims ──▶ (placed) ──▶ grant: claims to write ──▶ bound
 //! ```
 //!
-//! Pure. What a claim gets is written on it first, with the pod that it is kept for; then the pod is placed once more, where its devices are, and
-//! bound. So whoever dies in between leaves a claim that says all there is to know. Pods that begin together get their devices on trial, one beside
-//! the other, and nothing is written before all have some. Only the scheduler gives devices to claims. Fed by its actor; which nodes will do is
-//! carried to the rule [`crate::plugins::dynamic_resources`] as a note.
+//! Pure. An allocation is first written on the claim, with the pod that it is reserved for; then the pod is placed
+//! again, where its devices are, and bound. So after a crash in between, the claim holds all the state. The pods of a
+//! gang are allocated tentatively, and nothing is written until all have devices. Only the scheduler allocates devices.
+//! The suitable nodes reach the plugin [`crate::plugins::dynamic_resources`] as a note on the pod.
 
 mod allocate;
 mod offers;
@@ -30,34 +30,34 @@ use crate::requests::Term;
 use phalanx_api::devices::Selector;
 use phalanx_pods::devices::{PROTECTION, device_claims, is_reserved_for};
 
-/// Pods that one claim can be kept for, as in Kubernetes.
+/// The maximum number of pods that a claim can be reserved for, as in Kubernetes.
 const RESERVED_MAX: usize = 256;
-/// Expressions that are remembered. When full all are forgotten.
+/// The capacity of the cache of compiled selectors; a full cache is cleared.
 const EXPRESSIONS_MAX: usize = 512;
 
-/// What a pod's claims of devices ask of placing.
+/// The scheduling requirements of a pod's ResourceClaims.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeviceNeeds {
-    /// It has none.
+    /// The pod has no claims.
     None,
-    /// Why no node will do yet.
+    /// Why the pod cannot be scheduled on any node yet.
     Waits(String),
-    /// On these nodes they can be met, by name.
+    /// The claims can be satisfied on these nodes.
     On {
         nodes: Vec<String>,
-        /// They have their devices, and keep them for this pod.
+        /// The claims are allocated and reserved for this pod.
         is_ready: bool,
     },
 }
 
-/// What is to be written before a pod is bound.
+/// What must be written before a pod is bound.
 #[derive(Debug, PartialEq)]
 pub enum Grant {
-    /// Nothing: all is written.
+    /// Nothing; all claims are up to date.
     Ready,
-    /// These claims, as they are to be.
+    /// These updated claims.
     Write(Vec<ResourceClaim>),
-    /// The devices are somebody else's by now.
+    /// The devices have been allocated to other claims meanwhile.
     Gone,
 }
 
@@ -68,42 +68,42 @@ pub struct DeviceView {
     claims: HashMap<String, Arc<ResourceClaim>>,
     classes: HashMap<String, Arc<DeviceClass>>,
     slices: BTreeMap<String, Arc<ResourceSlice>>,
-    /// Of these slices; `None` when they have changed.
+    /// The devices of these slices; `None` after they have changed.
     offers: Option<Offers>,
     /// How many claims have each device, or are about to.
     used: HashMap<DeviceId, usize>,
-    /// Claims that are being written, with what they are about to have.
+    /// The claims that are being written, with their new devices.
     promised: HashMap<String, Vec<DeviceId>>,
-    /// Claims that have devices on trial, as they were before.
+    /// The previous state of tentatively allocated claims.
     tried: BTreeMap<String, Arc<ResourceClaim>>,
     news: News,
     expressions: HashMap<Arc<str>, Result<Arc<Selector>, String>>,
 }
 
-/// What has changed for pods that wait.
+/// The changes that concern pending pods.
 #[derive(Debug, Default)]
 pub struct News {
-    /// Devices are new, or free again.
+    /// Devices were added or freed.
     pub has_free: bool,
     has_classes: bool,
-    /// Those that say something else, by `namespace/name`.
+    /// The claims that have changed, by `namespace/name`.
     claims: BTreeSet<String>,
 }
 
 impl News {
-    /// Whether pods may have changed by it that need no free devices.
+    /// Whether the changes can affect pods that need no free devices.
     pub fn is_about_claims(&self) -> bool {
         self.has_classes || !self.claims.is_empty()
     }
 
-    /// Whether the pod's own claims may ask for something else, or have it.
+    /// Whether the pod's own claims may have new requests or allocations.
     pub fn concerns(&self, pod: &Pod) -> bool {
         let has_changed = |name: &str| self.claims.contains(&key(pod.metadata.namespace.as_deref(), name));
         device_claims(pod).any(|(_, name)| self.has_classes || name.is_some_and(has_changed))
     }
 }
 
-/// A node, as far as devices go by it.
+/// A node's name and labels.
 pub type Place<'a> = (&'a str, &'a BTreeMap<String, String>);
 
 fn key(namespace: Option<&str>, name: &str) -> String {
@@ -118,7 +118,7 @@ fn version(meta: &ObjectMeta) -> u64 {
     meta.resource_version.as_deref().and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// What a claim has.
+/// The devices that are allocated to a claim.
 fn devices_of(claim: &ResourceClaim) -> Vec<DeviceId> {
     let allocation = claim.status.as_ref().and_then(|status| status.allocation.as_ref());
     let results = allocation.and_then(|allocation| allocation.devices.as_ref()?.results.as_deref()).unwrap_or_default();
@@ -131,7 +131,7 @@ fn devices_of(claim: &ResourceClaim) -> Vec<DeviceId> {
     own.map(id).collect()
 }
 
-/// A request, or a part of one.
+/// A request or subrequest.
 struct Wanted<'a> {
     name: String,
     request: &'a str,
@@ -158,7 +158,7 @@ impl DeviceView {
             && known.metadata.uid == claim.metadata.uid
             && version(&known.metadata) >= version(&claim.metadata)
         {
-            // What was just written comes by again.
+            // The watch is reporting the scheduler's own write.
             return;
         }
         self.hold(&devices_of(claim));
@@ -178,14 +178,14 @@ impl DeviceView {
         }
     }
 
-    /// One claim more has these.
+    /// Increments the use count of these devices.
     fn hold(&mut self, devices: &[DeviceId]) {
         for device in devices {
             *self.used.entry(device.clone()).or_default() += 1;
         }
     }
 
-    /// One claim less has these.
+    /// Decrements the use count of these devices.
     fn let_go(&mut self, devices: &[DeviceId]) {
         for device in devices {
             let Some(claims) = self.used.get_mut(device) else { continue };
@@ -197,7 +197,7 @@ impl DeviceView {
         }
     }
 
-    /// What has changed since it was last taken.
+    /// Returns the changes since the last call.
     pub fn take_news(&mut self) -> News {
         mem::take(&mut self.news)
     }
@@ -224,7 +224,7 @@ impl DeviceView {
         self.news.has_free = true;
     }
 
-    /// Where a pod's claims can be met.
+    /// The nodes on which a pod's claims can be satisfied.
     pub fn needs<'a>(&mut self, pod: &Pod, nodes: impl Iterator<Item = Place<'a>>) -> DeviceNeeds {
         if device_claims(pod).next().is_none() {
             return DeviceNeeds::None;
@@ -257,8 +257,8 @@ impl DeviceView {
         if writes.is_empty() { Grant::Ready } else { Grant::Write(writes) }
     }
 
-    /// Gives the claims of a pod what they lack on a node, on trial: until [`DeviceView::end_trial`] all else is as if that were written. False when
-    /// it cannot be had there.
+    /// Tentatively allocates a pod's claims on a node. Until [`DeviceView::end_trial`], the view behaves as if that
+    /// were written. Returns false if they cannot be satisfied there.
     pub fn equip(&mut self, pod: &Pod, (name, labels): Place<'_>) -> bool {
         let Ok((claims, asks)) = self.of_pod(pod) else { return false };
         let offers = self.take_offers();
@@ -299,9 +299,9 @@ impl DeviceView {
         true
     }
 
-    /// Ends the trial. If it was successful, gives the claims as they are to be written now, and keeps their devices for them meanwhile.
+    /// Ends a tentative allocation. On success, returns the claims to write, and reserves their devices meanwhile.
     pub fn end_trial(&mut self, is_successful: bool) -> Vec<ResourceClaim> {
-        // What was tried was never gone for others.
+        // Releasing a tentative allocation frees nothing that other pods were waiting for.
         let (has_free, mut writes) = (self.news.has_free, Vec::new());
         for (key, before) in mem::take(&mut self.tried) {
             self.hold(&devices_of(&before));
@@ -318,7 +318,7 @@ impl DeviceView {
         writes
     }
 
-    /// The claims that have their devices for these pods alone, as they are to be written now: without them.
+    /// The claims that are reserved only for these pods, deallocated and ready to be written.
     pub fn returned(&mut self, pods: &[Arc<Pod>]) -> Vec<ResourceClaim> {
         let is_ours = |uid: &str| pods.iter().any(|pod| pod.metadata.uid.as_deref() == Some(uid));
         let mut writes = Vec::new();
@@ -336,10 +336,10 @@ impl DeviceView {
         writes
     }
 
-    /// A claim has been written and is now like this, or could not be.
+    /// Records the result of writing a claim; `None` if the write failed.
     pub fn settle(&mut self, claim: &ResourceClaim, written: Option<ResourceClaim>) {
         let key = key_of(&claim.metadata);
-        // One that is gone by now does not come back by that.
+        // Do not restore a claim that was deleted meanwhile.
         let is_there = self.claims.get(&key).is_some_and(|known| known.metadata.uid == claim.metadata.uid);
         if let Some(written) = written.filter(|_| is_there) {
             self.upsert_claim(&Arc::new(written));
@@ -350,12 +350,12 @@ impl DeviceView {
         }
     }
 
-    /// They are put back when they have been looked at.
+    /// Takes the offers out of `self`. The caller puts them back.
     fn take_offers(&mut self) -> Offers {
         self.offers.take().unwrap_or_else(|| Offers::of(self.slices.values().map(|slice| &**slice)))
     }
 
-    /// The pod's claims, and what those of them ask for that have nothing yet, in the same order.
+    /// The pod's claims, and the requirements of the unallocated ones, in the same order.
     fn of_pod(&mut self, pod: &Pod) -> Result<(Vec<Arc<ResourceClaim>>, Vec<Ask>), String> {
         let (mut claims, mut asks) = (Vec::new(), Vec::new());
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
@@ -405,7 +405,7 @@ impl DeviceView {
 
     fn way(&mut self, Wanted { name, request, exactly }: Wanted<'_>) -> Result<Way, String> {
         if exactly.admin_access == Some(true) {
-            return Err(format!("request {request:?} wants adminAccess, which is not given here"));
+            return Err(format!("request {request:?} wants adminAccess, which is not supported"));
         }
         let class = self.classes.get(&exactly.device_class_name).cloned();
         let class = class.ok_or_else(|| format!("deviceclass {:?} not found", exactly.device_class_name))?;
@@ -441,7 +441,7 @@ impl DeviceView {
     }
 }
 
-/// Where what a claim has can be used, as alternatives. `None`: anywhere, as it is with one that has nothing.
+/// The nodes that can use a claim's devices, as alternatives. `None` means all nodes, as for an unallocated claim.
 fn reach(claim: &ResourceClaim) -> Option<Vec<Term>> {
     let allocation = claim.status.as_ref().and_then(|status| status.allocation.as_ref());
     allocation.and_then(|allocation| allocation.node_selector.as_ref()).map(terms)

@@ -1,6 +1,7 @@
 //! The devices that drivers offer in ResourceSlices, by the nodes that can use them.
 //!
-//! Pure. A driver replaces its slices one after another: of a pool only the newest generation counts, and that once all of its slices are there.
+//! Pure. A driver replaces its slices one at a time, so only a pool's newest generation counts, and only once all its
+//! slices exist.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
@@ -34,21 +35,21 @@ pub struct Offer {
     pub id: DeviceId,
     pub reach: Reach,
     pub device: Device,
-    /// The same, as expressions see it.
+    /// The device as CEL selectors see it.
     seen: Value,
-    /// What expressions said of it.
+    /// The cached results of selectors.
     verdicts: RefCell<HashMap<Arc<str>, bool>>,
 }
 
-/// What devices of one pool share, such as the memory of a card with several parts.
+/// A counter that the devices of one pool share, such as the memory of a partitioned card.
 type CounterId = (String, String, String, String);
 
 #[derive(Debug, Default)]
 pub struct Offers {
     all: Vec<Offer>,
-    /// Places in `all` of what one node has.
+    /// The indexes in `all` of each node's local devices.
     on_node: HashMap<String, Vec<usize>>,
-    /// Those of others, each with the nodes that can use it as alternatives; `None` for all nodes.
+    /// The indexes of the other devices, each with the nodes that can use it as alternatives; `None` for all nodes.
     elsewhere: Vec<(usize, Option<Vec<Term>>)>,
     /// In thousandths.
     counters: HashMap<CounterId, i64>,
@@ -124,7 +125,7 @@ impl Offers {
         own.chain(shared.map(|(at, _)| at)).map(|at| &self.all[*at]).collect()
     }
 
-    /// Whether these devices leave none of what they share short, the last of them having just come.
+    /// Whether the shared counters suffice for the `taken` devices, of which `last` was just added.
     pub fn are_possible(&self, taken: impl Fn(&DeviceId) -> bool, last: &Offer) -> bool {
         let Some(needs) = &last.device.consumes_counters else { return true };
         let of_pool = |offer: &&Offer| offer.id.driver == last.id.driver && offer.id.pool == last.id.pool;
@@ -150,7 +151,7 @@ impl Offer {
             .fold(0, i64::saturating_add)
     }
 
-    /// Whether an expression selects it. Each is run once.
+    /// Whether a selector matches this device. The result is cached.
     pub fn is_selected(&self, expression: &Arc<str>, selector: &Selector) -> bool {
         if let Some(known) = self.verdicts.borrow().get(expression) {
             return *known;
@@ -160,7 +161,7 @@ impl Offer {
         verdict
     }
 
-    /// What it has under a name. One without a domain is of its driver.
+    /// Looks up an attribute or capacity. A name without a domain has the driver's domain.
     fn find<'a, T>(&self, named: Option<&'a BTreeMap<String, T>>, name: &str) -> Option<&'a T> {
         let own = || name.strip_prefix(&self.id.driver)?.strip_prefix('/');
         named?.get(name).or_else(|| named?.get(own()?))
@@ -170,7 +171,7 @@ impl Offer {
         self.find(self.device.attributes.as_ref(), name)
     }
 
-    /// Whether it has so much of something.
+    /// Whether the device has at least this much of a capacity.
     pub fn has(&self, capacity: &str, least: &Quantity) -> bool {
         let own = self.find(self.device.capacity.as_ref(), capacity);
         own.is_some_and(|own| milli(&own.value) >= milli(least))

@@ -1,4 +1,4 @@
-//! Claims of devices: where they can be met, what they get, and that no device is ever given twice.
+//! ResourceClaims: where they can be satisfied, what they get, and that no device is allocated twice.
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -47,7 +47,7 @@ fn pod(name: &str, claim: &str) -> Pod {
 
 const NODES: [&str; 3] = ["a", "b", "c"];
 
-/// The nodes where the pod's claims can be met, or why it waits.
+/// The nodes where the pod's claims can be satisfied, or why it waits.
 fn needs(view: &mut DeviceView, pod: &Pod) -> Result<Vec<String>, String> {
     let labels = BTreeMap::new();
     match view.needs(pod, NODES.iter().map(|node| (*node, &labels))) {
@@ -57,7 +57,7 @@ fn needs(view: &mut DeviceView, pod: &Pod) -> Result<Vec<String>, String> {
     }
 }
 
-/// What the pod's claims get on a node, written down as the store would.
+/// Allocates the pod's claims on a node, records them as the store would, and returns the devices.
 fn granted(view: &mut DeviceView, pod: &Pod, node: &str) -> Vec<String> {
     let Grant::Write(claims) = view.grant(pod, (node, &BTreeMap::new())) else { return Vec::new() };
     let mut names = Vec::new();
@@ -175,12 +175,13 @@ fn a_pool_counts_when_all_of_its_slices_are_there_and_a_tainted_device_needs_a_t
 }
 
 proptest! {
-    /// Claims come and go, and the scheduler dies before it knows what it has written: no device is ever given to two of them.
+    /// Claims are added and removed, and the scheduler crashes before it learns the result of a write. No device is
+    /// ever allocated twice.
     #[test]
     fn no_device_is_given_twice(steps in prop::collection::vec((0usize..8, 0usize..4, 0usize..3), 1..60)) {
         let slices = [slice("a", &["x", "x"]), slice("b", &["x", "x", "x"]), slice("c", &["x"])];
         let mut now = view(&slices);
-        // What is written.
+        // The claims in the store.
         let mut stored: BTreeMap<String, Arc<ResourceClaim>> = BTreeMap::new();
         for (number, what, node) in steps {
             let name = format!("c{number}");

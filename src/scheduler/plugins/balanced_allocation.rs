@@ -1,7 +1,7 @@
-//! Pods rather go where processor and memory are then taken in like shares, so that neither is left over where the other is used up.
+//! Prefers nodes where CPU and memory would be used in similar proportions, so that neither is stranded.
 //!
-//! Pure. One of the rules in [`super`]. It counts only for pods whose profile enables it, and that request any of the two: all others would go to the
-//! same node, since nothing changes there with them.
+//! Applies only to pods whose profile enables it and that request CPU or memory. Other pods change no node's score, and
+//! would all go to the same node.
 
 use super::{Bearing, NodeIndex, Plugin, PodInfo, Snapshot};
 
@@ -23,7 +23,7 @@ fn score(snapshot: &Snapshot, pod: &PodInfo, weight: i64, left: &[NodeIndex], sc
         let room = &snapshot.room[node as usize];
         let cpu = share(room.cpu_used_milli + asks.cpu_milli, room.cpu_milli);
         let memory = share(room.memory_used_bytes + asks.memory_bytes, room.memory_bytes);
-        // Half of the difference is how far both are from their mean.
+        // Half of the difference is the distance of each from their mean.
         *score += weight * (100.0 - (cpu - memory).abs() * 50.0) as i64;
     }
 }

@@ -1,6 +1,4 @@
-//! Pods of a scheduler that a program brought along go where its function says.
-//!
-//! Pure, as long as that function is. One of the rules in [`super`]. See [`crate::profiles`].
+//! Filters and scores nodes with the function of an embedding program's profile. See [`crate::profiles`].
 
 use super::{Bearing, Event, NodeIndex, Plugin, PodInfo, Say, Snapshot};
 use crate::profiles::Offer;
@@ -9,11 +7,11 @@ pub const PLUGIN: Plugin = Plugin {
     name: "Choice",
     filter: Some(filter),
     score: Some(score),
-    // One more of 100 is worth more than all that the other rules prefer.
+    // One point of this score outweighs all other plugins together.
     weight: 2_000,
     explain,
     bearing: |_, _| Bearing::Alone,
-    // Whatever it is shown.
+    // Any event that can change the function's input.
     eased_by: |event| match event {
         Event::Node { before, now, grown } => *grown || before.labels != now.labels,
         Event::PodGone(_) | Event::PodCame => true,

@@ -1,6 +1,7 @@
-//! Pods go where the devices are that they claim (`resource.k8s.io`).
+//! Admits only the nodes that can satisfy a pod's ResourceClaims (`resource.k8s.io`).
 //!
-//! Pure. One of the rules in [`super`]. Where that is says [`crate::devices`]; it comes as a note, since it depends on what all other claims have.
+//! [`crate::devices`] determines those nodes. They are passed as a note on the pod, since they depend on all other
+//! claims.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -17,12 +18,12 @@ pub const PLUGIN: Plugin = Plugin {
     }),
     explain: |_, _, _, say| say("cannot allocate all claims"),
     remedy: |snapshot, _, refused| Some(format!("free or add devices on {} for its claims", one_of(snapshot, refused))),
-    // Of devices that are free again the queue is told by who knows of them.
+    // The actor notifies the queue of freed devices separately.
     eased_by: |event| matches!(event, Event::Node { before, now, .. } if before.labels != now.labels),
     ..Plugin::SILENT
 };
 
-/// The pod with what its claims of devices ask for.
+/// The pod with the requirements of its ResourceClaims attached.
 #[must_use]
 pub fn noted(mut pod: PodInfo, needs: DeviceNeeds) -> PodInfo {
     match needs {
@@ -32,7 +33,7 @@ pub fn noted(mut pod: PodInfo, needs: DeviceNeeds) -> PodInfo {
         }
         DeviceNeeds::On { mut nodes, is_ready } => {
             nodes.sort_unstable();
-            // Another note when the claims are written: then it is to be tried again.
+            // The note changes once the claims are written, which makes the queue retry the pod.
             let state = if is_ready { "ready" } else { "open" };
             let note = format!("{state} {}", nodes.join(","));
             Arc::make_mut(&mut pod.constraints).notes.insert(NAME, note);
@@ -41,7 +42,8 @@ pub fn noted(mut pod: PodInfo, needs: DeviceNeeds) -> PodInfo {
     pod
 }
 
-/// Whether a name is among these, which are in order with commas between them. There may be thousands, and each node is looked up.
+/// Whether `name` is in a sorted, comma-separated list. The list may have thousands of entries, and every node is
+/// looked up.
 fn has(names: &str, name: &str) -> bool {
     let (mut left, name) = (names.as_bytes(), name.as_bytes());
     while !left.is_empty() {
@@ -57,7 +59,7 @@ fn has(names: &str, name: &str) -> bool {
     false
 }
 
-/// Whether a pod has claims that can be met somewhere.
+/// Whether a pod has claims that some node can satisfy.
 pub fn has_claims(pod: &PodInfo) -> bool {
     pod.constraints.notes.contains_key(NAME)
 }

@@ -1,7 +1,8 @@
-//! Pods rather go where their images are already.
+//! Prefers nodes that already have a pod's images.
 //!
-//! Pure. One of the rules in [`super`]. [`Images`] is its part of the snapshot: which nodes have what, as they say themselves (of their
-//! largest images). As in Kubernetes, an image counts by its size and by how many nodes have it: one on a single node draws few pods there.
+//! [`Images`] is the plugin's part of the snapshot: the largest images of each node, as it reports them. As in
+//! Kubernetes, an image's score depends on its size and on how many nodes have it, so an image on a single node
+//! attracts few pods.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,11 +12,11 @@ use k8s_openapi::api::core::v1::ContainerImage;
 use super::{Bearing, NodeIndex, Plugin, PodInfo, Snapshot};
 
 const MIB: i64 = 1 << 20;
-/// Images that are smaller are quickly had anywhere.
+/// Smaller images are quick to pull anywhere, and do not count.
 const LEAST_BYTES: i64 = 23 * MIB;
-/// More for each container counts no more.
+/// The size per container above which the score no longer grows.
 const MOST_BYTES: i64 = 1000 * MIB;
-/// Whatever a node says, no image is larger: so no sum overflows.
+/// The upper limit of a reported image size, so that no sum overflows.
 const SIZE_MAX: i64 = 1 << 40;
 
 pub const PLUGIN: Plugin = Plugin {
@@ -29,13 +30,13 @@ pub const PLUGIN: Plugin = Plugin {
 /// Which node has which images.
 #[derive(Debug, Default)]
 pub struct Images {
-    /// By full name, and then by node: its size in bytes.
+    /// The size in bytes, by full image name and node.
     nodes: HashMap<Arc<str>, HashMap<NodeIndex, i64>>,
     on_node: HashMap<NodeIndex, Vec<(Arc<str>, i64)>>,
-    /// The images of one pod, and what they say of each node. Pods of one template come one after another.
+    /// The images of the last pod, for which the scores are cached. Pods of one template arrive consecutively.
     shown: Option<Arc<[String]>>,
     scores: Vec<i64>,
-    /// Any node is better for them than another.
+    /// The scores differ between nodes.
     is_drawn: bool,
 }
 
@@ -48,7 +49,7 @@ fn listed(images: &[ContainerImage]) -> impl Iterator<Item = (&str, i64)> {
 }
 
 impl Images {
-    /// Takes over what a node has now. Returns whether that is news.
+    /// Sets a node's images. Returns whether they changed.
     pub fn set(&mut self, node: NodeIndex, images: &[ContainerImage]) -> bool {
         let known = self.on_node.entry(node).or_default();
         if known.iter().map(|(name, bytes)| (&**name, *bytes)).eq(listed(images)) {
@@ -104,7 +105,7 @@ fn score(snapshot: &Snapshot, _: &PodInfo, weight: i64, left: &[NodeIndex], scor
     }
 }
 
-/// As nodes write it: `busybox` is `docker.io/library/busybox:latest`.
+/// An image's name as nodes report it: `busybox` is `docker.io/library/busybox:latest`.
 fn full_name(image: &str) -> String {
     let is_host = |part: &str| part.contains(['.', ':']) || part == "localhost";
     let whole = match image.split_once('/') {

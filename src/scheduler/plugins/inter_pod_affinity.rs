@@ -1,7 +1,7 @@
-//! Pods run beside those that they ask for, and away from those that they, or who runs there, will not have near.
+//! Inter-pod affinity and anti-affinity, of both the incoming pod and the running pods.
 //!
-//! Pure. One of the rules in [`super`]. Who is where is counted in [`crate::affinity_index`]. As in Kubernetes, the first of some pods that want to
-//! be near each other may go anywhere, and a node without the label that says how near is near is far from everybody.
+//! The counts are in [`crate::affinity_index`]. As in Kubernetes, the first of several pods with affinity to each other
+//! may go anywhere, and a node without the topology label is near no pod.
 
 use super::{Bearing, Event, NodeIndex, Plugin, PodInfo, Say, Snapshot};
 use crate::affinity_index::Refusal;
@@ -31,7 +31,7 @@ fn filter(snapshot: &Snapshot, _: &PodInfo, left: &mut Vec<NodeIndex>) {
     }
 }
 
-/// 100 for the node that is liked best, 0 for the one that is liked least.
+/// Normalizes the scores: 100 for the best node, 0 for the worst.
 fn score(snapshot: &Snapshot, _: &PodInfo, weight: i64, left: &[NodeIndex], scores: &mut [i64]) {
     let crowd = &snapshot.crowd;
     if !crowd.view.is_liked() {
@@ -55,7 +55,7 @@ fn explain(snapshot: &Snapshot, _: &PodInfo, node: NodeIndex, say: Say<'_>) {
     }
 }
 
-/// Where somebody is missing who could be near. Where somebody is too much, only another node helps.
+/// Advice for unmet affinity. For anti-affinity, only another node helps.
 fn remedy(snapshot: &Snapshot, pod: &PodInfo, refused: &mut Vec<NodeIndex>) -> Option<String> {
     refused.retain(|&node| {
         let labels = &snapshot.nodes[node as usize].labels;

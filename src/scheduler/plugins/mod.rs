@@ -1,23 +1,25 @@
-//! The rules of placing, one file each, and the list of them.
+//! The scheduler's plugins, one per file, and the list of them. All are pure.
 //!
-//! A new rule is a file here with a `PLUGIN`, and its line in [`PLUGINS`]. The file says all there is to say of the rule:
-//! - *which nodes it refuses*: by `admits`, where a node's description decides, which is remembered; by `filter`, where what
-//!   runs there does. `filter` gets the list of all nodes that are left, and is a loop over arrays: it runs for every pod.
-//! - *which nodes it prefers*: by `leans` (description, remembered) or `score` (what runs there, the whole list at once).
-//! - *how it compares nodes*: `bearing`, which spares a look at all nodes for each of many pods that are alike. Every rule with a `filter`, or a `score` that
-//!   has a weight, needs it: one without has all nodes looked at for each pod, and fails a test of [`crate::ranking`].
-//! - *in which words it refuses*: `explain`, in Kubernetes' where it has the rule. They are what users search for.
-//! - *what would help*, in words for people: `remedy`. It is named where nothing else is in the way: see [`super::remedies`].
-//! - *what may help*: `eased_by`. A pod that was refused is tried again after such an event, and else only after minutes.
-//! - *what it must know*: facts about pods are in `phalanx-pods`, those about nodes in [`NodeFacts`]. What nobody else wants
-//!   to know is read by `pod_note` and `node_note`, as text, and found among the notes of [`Constraints`] and [`NodeFacts`].
+//! To add a plugin, add a file with a `PLUGIN` constant, and list it in [`PLUGINS`]. Its fields define:
+//! - *Which nodes it rejects.* `admits` decides by a node's static properties, and is cached. `filter` decides by what
+//!   runs on the node; it runs for every pod and gets all remaining nodes, so keep it a loop over arrays.
+//! - *Which nodes it prefers.* `leans` is the static, cached score; `score` is the dynamic one, for all nodes at once.
+//! - *How its results depend on other nodes.* `bearing` lets [`crate::ranking`] avoid a scan of all nodes for
+//!   equivalent pods. Every plugin with a `filter` or a weighted `score` needs it, and a test of the ranking fails
+//!   otherwise.
+//! - *Its failure message.* `explain` uses Kubernetes' message if the plugin exists there, because users search for it.
+//! - *Its advice.* `remedy` is shown if nothing else blocks the pod; see [`super::remedies`].
+//! - *Which events may help.* After an event that matches `eased_by`, a rejected pod is retried; otherwise only after
+//!   minutes.
+//! - *Its inputs.* Facts about pods are in `phalanx-pods`, and facts about nodes in [`NodeFacts`]. Anything that only
+//!   this plugin needs is extracted as text by `pod_note` and `node_note`, into the notes of [`Constraints`] and
+//!   [`NodeFacts`].
 //!
-//! A rule that only prefers refuses nobody, so it has no words, remedy or event: `explain`, `remedy` and `eased_by` are for what `admits` or `filter`
-//! takes away.
+//! A plugin that only scores rejects no node, so it needs no `explain`, `remedy` or `eased_by`.
 //!
-//! Rules are pure and keep nothing; one that counts what runs does so in the snapshot, as [`spread`] does in its `Groups` and in the
-//! [`crate::affinity_index`].
-//! Copy [`node_unschedulable`] for a description, [`node_ports`] for what runs. Called by [`super::core`] only.
+//! Plugins keep no state. One that counts running pods does so in the snapshot, as [`spread`] does in its `Groups` and
+//! in the [`crate::affinity_index`]. Start from [`node_unschedulable`] for a static rule, or from [`node_ports`] for a
+//! dynamic one.
 
 pub mod balanced_allocation;
 pub mod choice;
@@ -45,8 +47,8 @@ use super::fit::Causes;
 use super::requests::{Constraints, PodInfo, Requests};
 use super::state::{NodeFacts, NodeIndex, Snapshot};
 
-/// All rules. A node counts for the first that refuses it: descriptions come before what runs there, and both in the order in
-/// which Kubernetes runs its filters.
+/// All plugins. A rejection is attributed to the first plugin that rejects the node. Static rules come before dynamic
+/// ones, each in the order of Kubernetes' filters.
 pub const PLUGINS: &[Plugin] = &[
     node_unschedulable::PLUGIN,
     taint_toleration::PLUGIN,
@@ -67,71 +69,72 @@ pub const PLUGINS: &[Plugin] = &[
     choice::PLUGIN,
 ];
 
-/// Takes a reason why a node is refused, to be read after a number of nodes.
+/// Receives a reason why a node is rejected. In the message it follows a number of nodes.
 pub type Say<'a> = &'a mut dyn FnMut(&str);
 
-/// Takes nodes off the list.
+/// Removes the unsuitable nodes from the list.
 pub type Filter = fn(&Snapshot, &PodInfo, &mut Vec<NodeIndex>);
-/// Adds to the scores of nodes, with the weight that the pod's profile gives the rule.
+/// Adds to the scores of nodes, with the plugin's weight in the pod's profile.
 pub type Score = fn(&Snapshot, &PodInfo, i64, &[NodeIndex], &mut [i64]);
 
-/// Finds words for what would help, and takes the other nodes off the list.
+/// Returns advice on what would help, and removes from the list the nodes where it would not.
 pub type Remedy = fn(&Snapshot, &PodInfo, &mut Vec<NodeIndex>) -> Option<String>;
 
-/// The same number for nodes that are the same to a rule. It changes only with what the node itself has and runs.
+/// A key that is equal for nodes that a plugin treats alike. It changes only with the node's own properties and pods.
 pub type Sort = fn(&Snapshot, &PodInfo, NodeIndex) -> u64;
 
-/// How far what a rule's `filter` and `score` say of a node depends on other nodes. See [`crate::ranking`], which looks at all of them no more where
-/// the rules allow it.
+/// How a plugin's `filter` and `score` for one node depend on other nodes. [`crate::ranking`] uses this to avoid a scan
+/// of all nodes.
 #[derive(Clone, Copy, Debug)]
 pub enum Bearing {
-    /// Not at all: it changes only with what the node itself has and runs.
+    /// Not at all: the result changes only with the node's own properties and pods.
     Alone,
-    /// They say the same of nodes of one sort, however many of them are on the list.
+    /// The result is the same for all nodes with one key, however many of them are in the list.
     Sorts(Sort),
-    /// In ways that only a look at all of them shows.
+    /// In ways that require a scan of all nodes.
     All,
 }
 
 impl Bearing {
-    /// Of rules that look at the node alone, and at what is promised there.
+    /// For plugins that depend only on the node itself, and on the preemption reservations there.
     fn unless_promised(snapshot: &Snapshot, _: &PodInfo) -> Bearing {
         if snapshot.promises.is_empty() { Bearing::Alone } else { Bearing::All }
     }
 }
 
-/// One rule of placing. What it has nothing to say about it leaves as in [`Plugin::SILENT`].
+/// One scheduling rule. Fields that it does not need come from [`Plugin::SILENT`].
 #[derive(Clone, Copy, Debug)]
 pub struct Plugin {
-    /// Kubernetes' name for it, or ours where Kubernetes has no such rule.
+    /// The plugin's name in Kubernetes, if it exists there.
     pub name: &'static str,
-    /// Whether a node will do for a pod, by its description alone.
+    /// Whether a node's static properties admit a pod.
     pub admits: Option<fn(&Constraints, &NodeFacts) -> bool>,
-    /// How much a node is preferred for its description, or, below 0, avoided. Any unit: the strongest among the nodes that
-    /// are left counts 100 times `weight`.
+    /// A node's static score; negative to avoid it. The unit is arbitrary: the strongest among the remaining nodes
+    /// counts 100 times `weight`.
     pub leans: Option<fn(&Constraints, &NodeFacts) -> i64>,
-    /// Counts what `filter` and `score` are going to look at.
+    /// Precomputes what `filter` and `score` need.
     pub prepare: Option<fn(&mut Snapshot, &PodInfo)>,
-    /// Takes those nodes off the list where what runs leaves no place for the pod.
+    /// Removes the nodes whose running pods leave no place for this pod.
     pub filter: Option<Filter>,
-    /// Adds to the scores of the nodes that are left, which are in step with them: 0 to 100 times `weight` each.
+    /// Adds 0 to 100 times `weight` to the score of each remaining node. The scores are in the order of the nodes.
     pub score: Option<Score>,
-    /// As in Kubernetes' default profile, or 0 for a rule that only counts where a profile enables it. Another profile may have another one.
+    /// The default weight, as in Kubernetes' default profile; 0 for a plugin that scores only if a profile enables it.
     pub weight: i64,
-    /// How `filter` and `score` compare nodes for this pod now. A rule that says nothing is asked about all nodes for every pod.
+    /// How `filter` and `score` depend on other nodes for this pod. The default causes a scan of all nodes for every
+    /// pod.
     pub bearing: fn(&Snapshot, &PodInfo) -> Bearing,
-    /// Says why this rule refuses the pod this node, one reason or several; nothing where it does not. `phalanx why` makes a sentence of `node(s) ` and a
-    /// verb in the past tense, as in `node(s) had no lift`. Of other words that it does not know it makes "refuses it (...)".
+    /// Reports the reasons why this plugin rejects the node, if it does. Use `node(s) ` and a verb in the past tense,
+    /// as in `node(s) had no GPU`, which `phalanx why` turns into a sentence. It quotes other unknown messages.
     pub explain: fn(&Snapshot, &PodInfo, NodeIndex, Say<'_>),
-    /// What people could do so that this rule, which refused all of these nodes, would let the pod to one of them: "uncordon n1". Those that this
-    /// does not help are taken off the list. Read after "What would help:", among others.
+    /// What a user could do so that this plugin admits the pod to one of these rejected nodes, such as "uncordon n1".
+    /// Removes the nodes where that would not help. The text follows "What would help:".
     pub remedy: Remedy,
-    /// Whether a pod that this rule refused may fit after this event.
+    /// Whether a pod that this plugin rejected may fit after this event.
     pub eased_by: fn(&Event<'_>) -> bool,
-    /// What the rule must know of a pod and no field of [`Constraints`] says. Pods that are noted differently share no
-    /// verdicts, so this is nothing that each pod has for itself, such as its name.
+    /// Extracts what the plugin needs from a pod, beyond the fields of [`Constraints`]. Pods with different notes share
+    /// no cached verdicts, so avoid values that are unique to a pod, such as its name.
     pub pod_note: fn(&Pod) -> Option<String>,
-    /// What the rule must know of a node and no field of [`NodeFacts`] says.
+    /// Extracts what the plugin needs from a node, beyond the fields of [`NodeFacts`].
     pub node_note: fn(&Node) -> Option<String>,
 }
 
@@ -153,7 +156,8 @@ impl Plugin {
         node_note: |_| None,
     };
 
-    /// As `bearing`, also for rules that neither filter nor score by what runs, or whose score has no weight for this pod.
+    /// Like `bearing`, but also covers plugins without a `filter` or `score`, or whose score has no weight for this
+    /// pod.
     pub fn bears(&self, snapshot: &Snapshot, pod: &PodInfo) -> Bearing {
         let scores = || self.score.is_some() && snapshot.profiles.get(pod.profile).weight(self) != 0;
         match self.filter.is_some() || scores() {
@@ -163,26 +167,26 @@ impl Plugin {
     }
 }
 
-/// What happened in the cluster, as far as it may help a pod that was refused. A node that is new, or back, helps all.
+/// A cluster change that may help a rejected pod. A new or returning node helps every pod, and needs no event.
 #[derive(Clone, Copy, Debug)]
 pub enum Event<'a> {
     Node {
         before: &'a NodeFacts,
         now: &'a NodeFacts,
-        /// It has more of a resource than before.
+        /// The node has more of some resource than before.
         grown: bool,
     },
-    /// A pod that took this from its node is gone, or has ended.
+    /// A pod with these requests was deleted or has finished.
     PodGone(&'a Requests),
-    /// A pod has a node, or is another one to others than before.
+    /// A pod was bound, or has changed in a way that other pods' constraints can see.
     PodCame,
-    /// A node is gone, and with it a place that others were compared with.
+    /// A node was deleted, and perhaps with it a topology domain.
     NodeGone,
-    /// A namespace has other labels.
+    /// The labels of a namespace have changed.
     Namespace,
 }
 
-/// Nodes in words: the name of a single one, else how many.
+/// Describes nodes: the name of a single one, or else their number.
 fn one_of(snapshot: &Snapshot, nodes: &[NodeIndex]) -> String {
     match nodes {
         [node] => snapshot.node_name(*node).to_string(),
@@ -190,7 +194,7 @@ fn one_of(snapshot: &Snapshot, nodes: &[NodeIndex]) -> String {
     }
 }
 
-/// The plugins that a snapshot follows: all, except in tests.
+/// The plugins that a snapshot uses: all of them, except in tests.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules(&'static [Plugin]);
 

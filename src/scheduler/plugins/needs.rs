@@ -1,6 +1,6 @@
-//! Pods go where the machine can give them what they need beyond room: users, privileges, Landlock.
+//! Admits only the nodes that have the capabilities that a pod needs: non-root users, host privileges, Landlock.
 //!
-//! Pure. One of the rules in [`super`]. Ours: only here nodes may run as an ordinary user.
+//! Kubernetes has no such plugin. Here it is needed because a node may run as an ordinary user.
 
 use super::{Constraints, Event, NodeFacts, NodeIndex, Plugin, PodInfo, Say, Snapshot};
 use crate::needs::Need;

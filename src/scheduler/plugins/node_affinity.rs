@@ -1,13 +1,11 @@
-//! Pods go where their node selector and required affinity say, and rather where their preferences say.
-//!
-//! Pure. One of the rules in [`super`].
+//! A pod's node selector, and its required and preferred node affinity.
 
 use phalanx_api::runtime_class::NODE_LABEL_PREFIX;
 
 use super::{Constraints, Event, NodeFacts, NodeIndex, Plugin, PodInfo, Snapshot, one_of};
 use crate::requests::Term;
 
-/// What a node says of itself. To write it on another node would be a lie: that has no other processor or runtime by it.
+/// The labels that a node sets on itself. Adding them to another node would not give it that CPU or runtime.
 const OWN_LABELS: [&str; 5] =
     ["kubernetes.io/arch", "kubernetes.io/hostname", "kubernetes.io/os", "phalanx.dev/ingress", "phalanx.dev/runtime"];
 
@@ -22,12 +20,12 @@ pub const PLUGIN: Plugin = Plugin {
     ..Plugin::SILENT
 };
 
-/// Whether only the node can say this of itself.
+/// Whether only the node itself can truthfully set this label.
 fn is_own(key: &str) -> bool {
     OWN_LABELS.contains(&key) || key.starts_with(NODE_LABEL_PREFIX)
 }
 
-/// Whether the node would do if people gave it other labels.
+/// Whether the node would match if a user changed its labels.
 fn could_do(pod: &Constraints, node: &NodeFacts) -> bool {
     let label = |key: &String| node.labels.get(key);
     let could = |term: &Term| {
@@ -39,7 +37,7 @@ fn could_do(pod: &Constraints, node: &NodeFacts) -> bool {
         && pod.required.as_ref().is_none_or(|terms| terms.iter().any(could))
 }
 
-/// Labels, where they are all that is asked for, and such as people write.
+/// Suggests labels, if those are all that is missing and a user may set them.
 fn remedy(snapshot: &Snapshot, pod: &PodInfo, refused: &mut Vec<NodeIndex>) -> Option<String> {
     let constraints = &pod.constraints;
     refused.retain(|&node| could_do(constraints, &snapshot.nodes[node as usize]));
@@ -55,7 +53,7 @@ fn remedy(snapshot: &Snapshot, pod: &PodInfo, refused: &mut Vec<NodeIndex>) -> O
     Some(format!("label {nodes} {}", labels.join(" ")))
 }
 
-/// What a new node must say of itself, in words.
+/// Describes the labels that a new node would need.
 pub fn asked(pod: &Constraints) -> Vec<String> {
     let selector = pod.node_selector.iter().map(|(key, value)| match key.strip_prefix(NODE_LABEL_PREFIX) {
         Some(runtime) => format!("the runtime {runtime}"),

@@ -1,6 +1,4 @@
-//! Each port of a machine is given once.
-//!
-//! Pure. One of the rules in [`super`].
+//! Gives each host port of a node to only one pod.
 
 use super::{Bearing, Event, NodeIndex, Plugin, PodInfo, Say, Snapshot, one_of};
 

@@ -1,6 +1,6 @@
-//! Pods go where what they request is left, and rather where most is.
+//! Admits only the nodes that have the resources that a pod requests, and prefers those with the most left.
 //!
-//! Pure. One of the rules in [`super`]. The score is Kubernetes' `LeastAllocated`, unless a profile has another `scoringStrategy`.
+//! The score is Kubernetes' `LeastAllocated`, unless a profile sets another `scoringStrategy`.
 
 use super::{Bearing, Event, NodeIndex, Plugin, PodInfo, Requests, Say, Snapshot};
 use crate::state::Room;
@@ -26,12 +26,12 @@ fn has_memory(room: &Room, asks: &Requests) -> bool {
     asks.memory_bytes <= 0 || room.memory_used_bytes + asks.memory_bytes <= room.memory_bytes
 }
 
-/// Whether one more pod fits, as far as processor, memory and the number of pods go.
+/// Whether one more pod fits by CPU, memory and the number of pods.
 pub fn has_room(room: &Room, asks: &Requests) -> bool {
     room.pods < room.pods_max && has_cpu(room, asks) && has_memory(room, asks)
 }
 
-/// Whether so much is left of a resource that is neither processor nor memory. `amount` is above 0.
+/// Whether `amount` is left of a resource other than CPU and memory. `amount` is above 0.
 fn has(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, resource: &str, amount: i64) -> bool {
     let promised = snapshot.promised(pod, node).flat_map(|other| other.extended.iter());
     let promised: i64 = promised.filter(|(name, _)| &**name == resource).map(|(_, amount)| amount).sum();
@@ -60,7 +60,7 @@ fn score(snapshot: &Snapshot, pod: &PodInfo, weight: i64, left: &[NodeIndex], sc
     }
 }
 
-/// 100 for an empty node, 0 for a full one: the mean over processor and memory.
+/// 100 for an empty node, 0 for a full one: the mean over CPU and memory.
 fn least_allocated(room: &Room, asks: &Requests) -> i64 {
     let free = |used: i64, all: i64| {
         if all <= 0 || used >= all { 0 } else { (all - used) * 100 / all }
@@ -88,7 +88,7 @@ fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, say: Say<'_>) {
     }
 }
 
-/// How much has to go from the node that lacks least, of those that would do if they were empty.
+/// How much must be freed on the node that lacks the least, among those that would fit the pod if empty.
 fn remedy(snapshot: &Snapshot, pod: &PodInfo, refused: &mut Vec<NodeIndex>) -> Option<String> {
     let asks = &pod.requests;
     let lacks = |node: NodeIndex| {
@@ -103,7 +103,7 @@ fn remedy(snapshot: &Snapshot, pod: &PodInfo, refused: &mut Vec<NodeIndex>) -> O
         let mut extended = asks.extended.iter();
         has_room(&empty, asks) && extended.all(|(resource, amount)| has(snapshot, pod, node, resource, *amount))
     });
-    // A processor weighs as much as 4 GiB, which is what machines have for each.
+    // One CPU weighs as much as 4 GiB, the typical ratio in a machine.
     let weight = |(cpu_milli, memory_bytes): (i64, i64)| cpu_milli + memory_bytes / (4 * MIB);
     let lacking = |node: &NodeIndex| (weight(lacks(*node)), snapshot.room[*node as usize].number);
     let nearest = refused.iter().copied().min_by_key(lacking)?;
@@ -114,9 +114,9 @@ fn remedy(snapshot: &Snapshot, pod: &PodInfo, refused: &mut Vec<NodeIndex>) -> O
     Some(format!("free {what} on {}", snapshot.node_name(nearest)))
 }
 
-/// What a new node must have for a pod, in words.
+/// Describes the resources that a new node would need for a pod.
 pub fn asked(asks: &Requests) -> Vec<String> {
-    // Devices have a domain in their names. All else is in bytes.
+    // Extended resources have a domain in their names. All others are in bytes.
     let extended = asks.extended.iter().map(|(resource, amount)| match resource.contains('/') {
         true => format!("{amount} of {resource}"),
         false => format!("{}Mi of {resource}", mebibytes(*amount)),
@@ -124,7 +124,7 @@ pub fn asked(asks: &Requests) -> Vec<String> {
     amounts(asks.cpu_milli, asks.memory_bytes).into_iter().chain(extended).collect()
 }
 
-/// `500m of cpu`, `300Mi of memory`; nothing for nothing.
+/// For example `500m of cpu` and `300Mi of memory`. Zero amounts are omitted.
 fn amounts(cpu_milli: i64, memory_bytes: i64) -> Vec<String> {
     let cpu = match cpu_milli {
         ..=0 => None,

@@ -1,10 +1,8 @@
-//! Nodes that are cordoned take only pods that tolerate it.
-//!
-//! Pure. One of the rules in [`super`].
+//! Admits to a cordoned node only the pods that tolerate that.
 
 use super::{Constraints, Event, NodeFacts, Plugin, one_of};
 
-/// What a pod tolerates that may go to a cordoned node.
+/// The taint that a pod must tolerate to go to a cordoned node.
 const TAINT: &str = "node.kubernetes.io/unschedulable";
 
 pub const PLUGIN: Plugin = Plugin {

@@ -1,7 +1,6 @@
-//! Nodes that are not ready take no pods.
+//! Rejects nodes that are not ready.
 //!
-//! Pure. One of the rules in [`super`]. Kubernetes has none for it: there, taints that the node controller sets keep pods
-//! away a little later.
+//! Kubernetes has no such plugin; it relies on taints that the node controller sets a little later.
 
 use super::{Event, Plugin};
 

@@ -1,7 +1,7 @@
-//! Pods of a RuntimeClass go where their runtime is. Where no node has it they go to any, and wait there for it, as in Kubernetes, whose scheduler
-//! knows of no runtimes.
+//! Admits only the nodes that have the runtime of a pod's RuntimeClass. If no node has it, the pod goes to any node and
+//! waits there, as in Kubernetes, whose scheduler ignores runtimes.
 //!
-//! Pure. One of the rules in [`super`]. [`Runtimes`] is its part of the snapshot: which runtimes there are at all.
+//! [`Runtimes`] is the plugin's part of the snapshot: the runtimes that exist in the cluster.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -16,7 +16,7 @@ const NAME: &str = "RuntimeClass";
 pub const PLUGIN: Plugin = Plugin {
     name: NAME,
     filter: Some(filter),
-    // When a node says something else of itself, all are looked at anew.
+    // When a node's labels change, the whole ranking is rebuilt anyway.
     bearing: |_, _| Bearing::Alone,
     explain,
     eased_by: |event| match event {
@@ -28,7 +28,7 @@ pub const PLUGIN: Plugin = Plugin {
     ..Plugin::SILENT
 };
 
-/// How many nodes have each runtime, by the label that says so.
+/// How many nodes have each runtime, by its label.
 #[derive(Debug, Default)]
 pub struct Runtimes {
     nodes: HashMap<String, usize>,
@@ -41,7 +41,7 @@ impl Runtimes {
         }
     }
 
-    /// Of a node that was added with these labels.
+    /// Removes a node that was added with these labels.
     pub fn remove(&mut self, node: &BTreeMap<String, String>) {
         for label in labels(node) {
             if let Some(nodes) = self.nodes.get_mut(label) {
@@ -59,12 +59,12 @@ fn labels(node: &BTreeMap<String, String>) -> impl Iterator<Item = &String> {
     own.map(|(label, _)| label)
 }
 
-/// What a node says that has the pod's runtime.
+/// The label of the nodes that have the pod's runtime.
 fn label(pod: &Pod) -> Option<String> {
     needs::handler(pod).map(|handler| format!("{NODE_LABEL_PREFIX}{handler}"))
 }
 
-/// What the pod's node has to say, if any node does.
+/// The label that the pod's node must have, if any node has it.
 fn wanted<'a>(snapshot: &Snapshot, pod: &'a PodInfo) -> Option<&'a String> {
     pod.constraints.notes.get(NAME).filter(|label| snapshot.runtimes.nodes.contains_key(*label))
 }
@@ -106,7 +106,7 @@ mod tests {
             assert_eq!(place(&mut snapshot, pod), "b");
         }
         assert_eq!(place(&mut snapshot, &pod("plain", json!({}))), "a");
-        // Where it is and has no room, the pod waits for room.
+        // If the node with the runtime cannot take the pod, the pod waits.
         let full = with(kata("b"), "/spec/unschedulable", json!(true));
         snapshot.upsert_node(&serde_json::from_value(full).unwrap());
         assert_eq!(

@@ -1,7 +1,7 @@
-//! Pods are spread as their `topologySpreadConstraints` say; without any, those of one owner evenly over nodes, and over zones.
+//! Applies a pod's `topologySpreadConstraints`. Without any, spreads the pods of one owner evenly over nodes and zones.
 //!
-//! Pure. One of the rules in [`super`]. What constraints count is in [`crate::affinity_index`]. [`Groups`] is what takes the place of Kubernetes'
-//! default constraints: pods by their owner, whether a service selects them or not.
+//! The counts for constraints are in [`crate::affinity_index`]. [`Groups`] replaces Kubernetes' default constraints: it
+//! groups pods by owner, whether or not a Service selects them.
 
 use std::collections::HashMap;
 
@@ -35,7 +35,8 @@ pub const PLUGIN: Plugin = Plugin {
 #[derive(Debug, Default)]
 pub struct Groups {
     counts: HashMap<u64, HashMap<NodeIndex, u32>>,
-    /// One group, by node and by zone. Pods of one owner come one after another, so this seldom changes.
+    /// The group whose counts by node and zone are cached. Pods of one owner arrive consecutively, so it rarely
+    /// changes.
     shown: Option<u64>,
     on_node: Vec<u32>,
     in_zone: Vec<u32>,
@@ -72,13 +73,13 @@ impl Groups {
         }
     }
 
-    /// There are more nodes or zones, or a node has moved to another.
+    /// Drops the cached counts, because nodes or zones were added, or a node has moved.
     pub fn look_anew(&mut self) {
         self.shown = None;
     }
 }
 
-/// Why a constraint refuses a node.
+/// Why a constraint rejects a node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Uneven {
     /// The node is in no domain.
@@ -90,7 +91,7 @@ fn refuses(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex) -> Option<Uneven
     let (crowd, labels) = (&snapshot.crowd, &snapshot.nodes[node as usize].labels);
     let mut required = pod.peer.spread.iter().zip(&crowd.view.even).filter(|(_, even)| even.required);
     required.find_map(|(spread, even)| match crowd.skew(even, node) {
-        // Only nodes count that the pod may go to. As long as there are none, the first will be even.
+        // Only eligible nodes count. While there are none, the first one cannot be skewed.
         None if crowd.domains(even) == 0 && labels.contains_key(&spread.topology_key) => None,
         None => Some(Uneven::Outside),
         Some(skew) if skew > even.max_skew => Some(Uneven::Skewed),
@@ -112,7 +113,8 @@ fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, say: Say<'_>) {
     }
 }
 
-/// Prefers domains with few pods. Constraints over few domains count less, as in Kubernetes: a difference of one is more there.
+/// Prefers domains with few pods. As in Kubernetes, constraints over few domains have less weight, since their counts
+/// differ more.
 fn score_constraints(crowd: &Crowd, worth: i64, left: &[NodeIndex], scores: &mut [i64]) {
     let wished = || crowd.view.even.iter().filter(|even| !even.required);
     let weight = |even: &Even| (((crowd.domains(even) + 2) as f64).ln() * 1000.0) as i64;
@@ -178,7 +180,7 @@ fn score(snapshot: &Snapshot, pod: &PodInfo, weight: i64, left: &[NodeIndex], sc
 #[derive(Clone, Copy)]
 struct Range {
     least: u32,
-    /// Above 0 wherever `evenness` is asked for: who runs on a node runs in its zone.
+    /// Above 0 whenever `evenness` is called: a pod on a node also counts in its zone.
     most: u32,
 }
 
@@ -190,7 +192,7 @@ impl Range {
         })
     }
 
-    /// 100 where fewest of the group are, less where more are.
+    /// 100 where the group has the fewest pods, and less where it has more.
     fn evenness(self, count: u32) -> i64 {
         let (least, most) = (i64::from(self.least), i64::from(self.most));
         (most + least - i64::from(count)) * 100 / most

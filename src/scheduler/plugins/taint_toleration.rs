@@ -1,6 +1,4 @@
-//! Nodes with taints take only pods that tolerate them; PreferNoSchedule merely keeps others away.
-//!
-//! Pure. One of the rules in [`super`].
+//! Admits to a tainted node only the pods that tolerate its taints. `PreferNoSchedule` only lowers the score.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +25,7 @@ fn refusing<'a>(pod: &'a Constraints, node: &'a NodeFacts) -> impl Iterator<Item
     })
 }
 
-/// Away from nodes, by their taints that merely ask for it.
+/// A negative score for the untolerated `PreferNoSchedule` taints.
 fn leans(pod: &Constraints, node: &NodeFacts) -> i64 {
     let asking = node.taints.iter().filter(|(_, _, effect)| effect == "PreferNoSchedule");
     -(asking.filter(|(key, value, effect)| !pod.tolerates(key, value, effect)).count() as i64)
@@ -39,7 +37,8 @@ fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, say: Say<'_>) {
     }
 }
 
-/// The taints that keep the pod from most nodes. Those by which the cluster says that a node is not well are nothing to tolerate.
+/// Suggests tolerating the taints that keep the pod off the most nodes. Taints that report a node's health are never
+/// suggested.
 fn remedy(snapshot: &Snapshot, pod: &PodInfo, refused: &mut Vec<NodeIndex>) -> Option<String> {
     let taints_of = |node: NodeIndex| &snapshot.nodes[node as usize].taints;
     let refusing_on = |node: NodeIndex| refusing(&pod.constraints, &snapshot.nodes[node as usize]);
@@ -52,7 +51,7 @@ fn remedy(snapshot: &Snapshot, pod: &PodInfo, refused: &mut Vec<NodeIndex>) -> O
     refused.retain(|&node| taints_of(node) == most);
     let name = |(key, value, _): &Taint| if value.is_empty() { key.clone() } else { format!("{key}={value}") };
     let mut names: Vec<String> = refusing_on(*refused.first()?).map(name).collect();
-    // One may be there with several effects.
+    // A key may occur with several effects.
     names.sort();
     names.dedup();
     let taints = if names.len() == 1 { "taint" } else { "taints" };

@@ -1,6 +1,6 @@
-//! Pods go where all of their volumes can be reached, and where there is one for each claim that has none yet.
+//! Admits only the nodes that can access all of a pod's volumes, and that can get a volume for each unbound claim.
 //!
-//! Pure. One of the rules in [`super`]. Where that is, and which claims have to wait, says `phalanx_pods::volumes`.
+//! `phalanx_pods::volumes` determines those nodes, and which claims must wait.
 
 use super::{Constraints, Event, NodeFacts, NodeIndex, Plugin, PodInfo, Say, Snapshot, one_of};
 use crate::requests::Term;
@@ -10,7 +10,7 @@ pub const PLUGIN: Plugin = Plugin {
     admits: Some(|pod: &Constraints, node: &NodeFacts| all_reachable(&pod.volumes, node)),
     explain,
     remedy,
-    // With other volumes to be had the pod is another one to the queue, and is tried again by that.
+    // When the available volumes change, so do the pod's constraints, which makes the queue retry it.
     eased_by: |event| matches!(event, Event::Node { before, now, .. } if before.labels != now.labels),
     ..Plugin::SILENT
 };
@@ -20,7 +20,8 @@ fn all_reachable(volumes: &[Vec<Term>], node: &NodeFacts) -> bool {
     volumes.iter().all(reachable)
 }
 
-/// Whether the node reaches the volumes that the pod has. If so, it has none left for a claim.
+/// Whether the node can access the pod's bound volumes. If so, it was rejected for lack of a volume for an unbound
+/// claim.
 fn reaches_known(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex) -> bool {
     let volumes = &pod.constraints.volumes;
     let known = volumes.len().saturating_sub(pod.volumes.open);

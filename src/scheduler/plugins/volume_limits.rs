@@ -1,7 +1,7 @@
-//! A driver (CSI) can have so many volumes on a node, and says how many.
+//! Enforces the maximum number of volumes that a CSI driver reports for a node.
 //!
-//! Pure. One of the rules in [`super`]. [`Limits`] is its part of the snapshot: what drivers say of nodes, and whose volume a claim has. Claims that
-//! are made for one pod alone are not counted.
+//! [`Limits`] is the plugin's part of the snapshot: the drivers' limits, and the driver of each claim's volume. Generic
+//! ephemeral volumes are not counted.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -21,17 +21,18 @@ pub const PLUGIN: Plugin = Plugin {
 
 #[derive(Debug, Default)]
 pub struct Limits {
-    /// By node, and there by driver.
+    /// The limits, by node and driver.
     most: HashMap<String, BTreeMap<String, usize>>,
     /// By claim, as `namespace/name`: the driver and the volume.
     volumes: HashMap<String, (String, String)>,
 }
 
-/// What a pod brings to a node, by driver: volumes by name, and how many are still to be made.
+/// The volumes that a pod would add to a node, by driver: the names of existing ones, and the number still to be
+/// provisioned.
 type Wanted<'a> = BTreeMap<&'a str, (BTreeSet<&'a str>, usize)>;
 
 impl Limits {
-    /// Takes over what drivers say of a node. Whether that is news.
+    /// Sets a node's limits. Returns whether they changed.
     pub fn set_node(&mut self, node: &CSINode) -> bool {
         let limit = |driver: &CSINodeDriver| {
             let count = driver.allocatable.as_ref()?.count?;
@@ -51,7 +52,7 @@ impl Limits {
         self.most.remove(name).is_some()
     }
 
-    /// Notes whose volume a claim has.
+    /// Records the driver and volume of a claim.
     pub fn set_volume(&mut self, volume: &PersistentVolume) {
         let (spec, name) = (volume.spec.as_ref(), volume.metadata.name.as_deref().unwrap_or_default());
         let Some(source) = spec.and_then(|spec| spec.csi.as_ref()) else { return };
@@ -68,7 +69,7 @@ impl Limits {
         }
     }
 
-    /// Nothing where no node has a limit, and so in most clusters.
+    /// The volumes that a pod would add. Empty if no node has a limit, as in most clusters.
     fn wanted<'a>(&'a self, pod: &'a PodInfo) -> Wanted<'a> {
         let mut wanted = Wanted::new();
         if self.most.is_empty() {

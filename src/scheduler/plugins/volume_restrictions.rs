@@ -1,7 +1,7 @@
-//! A claim that one pod may use at a time (`ReadWriteOncePod`) is used by one pod at a time, wherever they run.
+//! Lets only one pod in the cluster use a `ReadWriteOncePod` claim at a time.
 //!
-//! Pure. One of the rules in [`super`]. [`Users`] is its part of the snapshot: which pods with a node use which claims. A pod that is worth more has
-//! the user of its claim go, as for room.
+//! [`Users`] is the plugin's part of the snapshot: which bound pods use which claims. A pod of higher priority can
+//! preempt the user of its claim.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub const PLUGIN: Plugin = Plugin {
     ..Plugin::SILENT
 };
 
-/// The uids of the pods that use each claim.
+/// The UIDs of the pods that use each claim.
 #[derive(Debug, Default)]
 pub struct Users(HashMap<Arc<str>, BTreeSet<Arc<str>>>);
 
@@ -40,7 +40,7 @@ impl Users {
         }
     }
 
-    /// The others that use what the pod wants for itself, each with the claim.
+    /// The other pods that use this pod's exclusive claims, each with the claim.
     pub fn beside<'a>(&'a self, pod: &'a PodInfo) -> impl Iterator<Item = (&'a Arc<str>, &'a Arc<str>)> {
         let users = move |claim: &'a Arc<str>| self.0.get(claim).into_iter().flatten().map(move |user| (claim, user));
         pod.volumes.exclusive.iter().flat_map(users).filter(move |(_, user)| **user != pod.uid)
@@ -51,7 +51,7 @@ fn is_free(snapshot: &Snapshot, pod: &PodInfo) -> bool {
     let wanted = &pod.volumes.exclusive;
     wanted.is_empty()
         || (snapshot.users.beside(pod).next().is_none()
-            // Somebody else's user is on his way out.
+            // The claim is reserved for another pod, which has preempted its user.
             && !snapshot.promised_anywhere(pod).any(|other| other.claims.iter().any(|claim| wanted.contains(claim))))
 }
 
@@ -86,7 +86,7 @@ mod tests {
         pod(name, json!({"volumes": volumes, "priority": priority}))
     }
 
-    /// A pod that waits, with what its claim says.
+    /// A pending pod with a claim of this access mode.
     fn waiting(pod: &Value, mode: &str) -> PodInfo {
         let mut view = VolumeView::default();
         let claim = json!({"metadata": {"name": "data", "namespace": "default"}, "status": {"phase": "Bound"},

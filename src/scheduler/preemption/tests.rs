@@ -1,4 +1,4 @@
-//! Who goes for whom: least is lost, budgets hold, and the snapshot is left as it was.
+//! The choice of victims: the loss is minimal, budgets hold, and the snapshot is left unchanged.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ fn running(snapshot: &mut Snapshot, pod: Value, node: &str) {
     snapshot.upsert_pod(&serde_json::from_value(pod).unwrap());
 }
 
-/// Which pods go for this one, and from where.
+/// The node and the victims for this pod.
 fn preempt(snapshot: &mut Snapshot, pod: &Value) -> Option<(String, Vec<String>)> {
     let pod = info(pod);
     snapshot.place(&pod).expect_err("it fits already");
@@ -89,7 +89,7 @@ fn nobody_goes_for_a_pod_while_others_leave_its_node_anyway() {
     running(&mut snapshot, asking("staying", "1"), "b");
     let high = worth(asking("high", "1"), 9);
     assert_eq!(preempt(&mut snapshot, &high), Some(("a".to_owned(), Vec::new())));
-    // The next search may begin elsewhere.
+    // The next search may start elsewhere.
     snapshot.promises.from = 1;
     assert_eq!(preempt(&mut snapshot, &high), None, "it has only to wait");
     snapshot.remove_pod("leaving");
@@ -187,7 +187,8 @@ fn a_budget_keeps_its_pods_and_others_go_instead() {
 }
 
 proptest! {
-    /// Whatever runs: who goes is worth less, no budget is broken, the pod fits when they are gone, and until then nothing has changed.
+    /// For any running pods: victims have a lower priority, no budget is violated, the pod fits once they are gone, and
+    /// until then the snapshot is unchanged.
     #[test]
     fn a_budget_is_never_broken(
         pods in prop::collection::vec((0usize..3, 1u32..20, 0i32..4, 0usize..3), 1..25),

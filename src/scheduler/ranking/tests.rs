@@ -1,4 +1,4 @@
-//! Placing compares the order of nodes with a look at all of them for each pod in these tests, and fails where they differ.
+//! In tests, placement compares the ranking with a full scan for every pod, and fails if they differ.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::profiles::{self, Profiles};
 const NODES: usize = 6;
 const KINDS: usize = 9;
 
-/// A pod of one of some templates, each of which other rules look at.
+/// A pod of one of several templates, each of which exercises different plugins.
 fn of_kind(kind: usize, name: &str) -> Value {
     let app = kind.to_string();
     let alike = json!({"matchLabels": {"app": app}});
@@ -41,7 +41,7 @@ fn of_kind(kind: usize, name: &str) -> Value {
     with(pod(name, spec), "/metadata/labels", json!({"app": app}))
 }
 
-/// One of the nodes, in one of some states.
+/// A node in one of several states.
 fn in_state(number: usize, state: usize) -> Value {
     let name = format!("n{number}");
     let disk = if number.is_multiple_of(2) { "ssd" } else { "hdd" };
@@ -97,17 +97,17 @@ fn a_score_without_weight_needs_no_bearing() {
 }
 
 proptest! {
-    /// Whatever happens between them, pods go where a look at all nodes would send them.
+    /// Whatever happens in between, pods go where a full scan would send them.
     #[test]
     fn the_order_of_nodes_is_never_out_of_date(
         steps in prop::collection::vec((0..KINDS, 1usize..9, 0..NODES, 0usize..12), 1..30),
     ) {
         let (mut snapshot, mut placed) = (nodes(), 0);
-        // Read once: to read a pod takes longer than to place it.
+        // Parse once, because that takes longer than placing a pod.
         let read = |kind| snapshot.read(&serde_json::from_value(of_kind(kind, "")).unwrap());
         let kinds: Vec<PodInfo> = (0..KINDS).map(read).collect();
         for (kind, count, node, change) in steps {
-            // The change comes while pods of one kind do.
+            // The change happens in the middle of a run of equivalent pods.
             for number in 0..2 * count {
                 if number == count {
                     match change {

@@ -1,4 +1,4 @@
-//! What is named would be enough, and nothing else is named.
+//! The advice would be sufficient, and contains nothing else.
 
 use std::slice;
 
@@ -10,7 +10,7 @@ use super::super::volumes::VolumeNeeds;
 use super::*;
 use crate::core::tests::{asking, cluster, info, node, place, pod, with};
 
-/// Two nodes, one that is cordoned, and one with a taint.
+/// Two plain nodes, a cordoned one, and a tainted one.
 fn nodes() -> [Value; 4] {
     let taint = json!([{"key": "dedicated", "value": "db", "effect": "NoSchedule"}]);
     [
@@ -53,7 +53,7 @@ fn what_would_help_is_sought_only_for_whoever_asks() {
     let pod = info(&large("p"));
     assert_eq!(snapshot.try_place(&pod).expect_err("refused").advice(), "");
     assert!(snapshot.promises.advised.is_empty());
-    // As after many others.
+    // As if the cache had been cleared.
     snapshot.verdicts = Verdicts::default();
     assert_eq!(snapshot.advice(&pod), " What would help: add a node with 921600Mi of memory.");
     let larger = with(node("n5", "2", 9), "/status/allocatable/memory", json!("1Ti"));
@@ -137,7 +137,7 @@ fn a_new_node_is_as_the_pod_needs_it() {
     let mut even = json!([{"maxSkew": 1, "topologyKey": ZONE_LABEL, "whenUnsatisfiable": "DoNotSchedule"}]);
     even[0]["labelSelector"] = alike.clone();
     let mut snapshot = cluster(&[zoned("a"), zoned("b")]);
-    // No node counts for the spread yet, which is in nobody's way.
+    // No node counts for the spread constraint yet, so it is no obstacle.
     let on_ssd = web(json!({"topologySpreadConstraints": even, "nodeSelector": {"disk": "ssd"}}));
     assert_eq!(advice(&mut snapshot, &on_ssd), " What would help: label one of 2 nodes disk=ssd.");
     let mut spread = web(json!({"topologySpreadConstraints": even}));

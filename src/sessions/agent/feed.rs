@@ -1,7 +1,8 @@
-//! An agent's end of the feed: finds a server, reads its stream, and says what has been applied.
+//! The agent's end of the feed: picks a server, reads its stream, and acknowledges what has been applied.
 //!
-//! Any server will do, first of all the one in the agent's own process. The stream ends when its server is gone, and when the server has no
-//! leader though there is one: then another has newer news. Must never call back into the agent. Used by `session::client`.
+//! Any server will do, and the one in the agent's own process is preferred. The stream ends when its server is gone, or
+//! has no leader while the cluster has one, because another server is then more up to date. Must never call back into
+//! the agent. Used by `agent::session`.
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -21,12 +22,12 @@ use phalanx_network::objects::{Change, Object, ObjectKey};
 
 /// How long a server may take to open a stream, in milliseconds.
 const OPEN_MS: u64 = 1_000;
-/// How long a server may be without a leader that others have, in milliseconds: longer than any election.
-const UNLED_MS: u64 = 1_000;
-/// Events that wait for the agent; a full queue makes the server wait, and in the end close the stream.
+/// How long a server may lack a leader that other servers have, in milliseconds. Longer than any election.
+const LEADERLESS_MS: u64 = 1_000;
+/// The capacity of the agent's event queue. When it is full, the server waits and eventually closes the stream.
 const QUEUE_EVENTS: usize = 256;
-/// What an answer may take on its way, in milliseconds, beside the time that the question gives.
-const WAY_MS: u64 = 200;
+/// The network latency allowed on top of a request's own timeout, in milliseconds.
+const LATENCY_MS: u64 = 200;
 
 /// Opens feeds.
 pub struct FeedClient {
@@ -37,7 +38,7 @@ pub struct FeedClient {
 }
 
 impl FeedClient {
-    /// `lease` tells who leads, `servers` who may be asked.
+    /// `lease` provides the leader, and `servers` the servers to try.
     pub fn new(
         transport: Transport,
         lease: watch::Receiver<LeaseStatus>,
@@ -46,7 +47,7 @@ impl FeedClient {
         Self { transport, lease, servers, tries: AtomicUsize::new(0) }
     }
 
-    /// A stream from the next server. See [`phalanx_agent_api::ControlPlane::feed`].
+    /// Opens a stream from the next server. See [`phalanx_agent_api::ControlPlane::feed`].
     pub async fn open(&self, known: u64) -> Result<Feed, ControlPlaneError> {
         let failed = |error: &dyn std::fmt::Display| ControlPlaneError(error.to_string());
         let servers = preference(self.transport.node(), &self.servers.borrow());
@@ -76,7 +77,7 @@ impl FeedClient {
             return Err(ControlPlaneError("no server leads".to_owned()));
         };
         let question = Withdrawn { uid: uid.to_owned(), within_ms: within.as_millis() as u64 };
-        let within = within + Duration::from_millis(WAY_MS);
+        let within = within + Duration::from_millis(LATENCY_MS);
         match self.transport.ask(&leader, FEED_PATH, &question, within).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(ControlPlaneError("some nodes still have the pod in their tables".to_owned())),
@@ -85,7 +86,7 @@ impl FeedClient {
     }
 }
 
-/// The servers as a node tries them: itself, then the others from a place that differs from node to node.
+/// The order in which a node tries the servers: itself, then the others from an offset that differs between nodes.
 fn preference(me: &str, servers: &[String]) -> Vec<String> {
     let mut others: Vec<String> = servers.iter().filter(|server| *server != me).cloned().collect();
     others.sort();
@@ -98,7 +99,7 @@ fn preference(me: &str, servers: &[String]) -> Vec<String> {
     servers.iter().filter(|server| *server == me).cloned().chain(others).collect()
 }
 
-/// What has come and is not complete yet.
+/// The frames of a batch that is not complete yet.
 enum Gathering {
     Snapshot(Vec<(ObjectKey, Object)>),
     Changes(Vec<Change>),
@@ -117,9 +118,9 @@ async fn follow(
     let mut gathering = Gathering::Changes(Vec::new());
     let mut unled: Option<Instant> = None;
     loop {
-        let patience = async {
+        let leaderless = async {
             match unled {
-                Some(since) => tokio::time::sleep_until(since + Duration::from_millis(UNLED_MS)).await,
+                Some(since) => tokio::time::sleep_until(since + Duration::from_millis(LEADERLESS_MS)).await,
                 None => std::future::pending().await,
             }
         };
@@ -129,7 +130,7 @@ async fn follow(
                 None => return Ok(()),
             },
             changed = acks.changed() => {
-                // The agent has let go of the feed.
+                // The agent has dropped the feed.
                 if changed.is_err() {
                     return Ok(());
                 }
@@ -139,10 +140,10 @@ async fn follow(
                 continue;
             }
             () = events.closed() => return Ok(()),
-            () = patience => {
+            () = leaderless => {
                 let status = lease.borrow().clone();
                 if !status.fenced && status.leader.is_some_and(|(leader, _)| leader != server) {
-                    return Err(std::io::Error::other("the server is out of touch with the leader"));
+                    return Err(std::io::Error::other("the server has lost contact with the leader"));
                 }
                 unled = Some(Instant::now());
                 continue;
@@ -154,10 +155,10 @@ async fn follow(
                 let Some(key) = ObjectKey::of(&kind, &object) else { continue };
                 let object = match Object::parse(&kind, object) {
                     Ok(Some(object)) => object,
-                    // Of a newer version.
+                    // A kind that only a newer version knows.
                     Ok(None) => continue,
                     Err(error) => {
-                        tracing::warn!(kind, name = key.name, %error, "an object of the feed does not fit its type");
+                        tracing::warn!(kind, name = key.name, %error, "cannot decode an object of the feed");
                         continue;
                     }
                 };

@@ -1,6 +1,6 @@
-//! What runs on every node, servers' too: its agent's ends of the session and of the feed.
+//! The agent's ends of the session and of the feed. They run on every node, including servers.
 //!
-//! Must never read what `control::server` has, though that may run in the same process: the two speak over the network alone.
+//! Must never access the state of `server`, even in the same process: the two communicate only over the network.
 
 pub mod feed;
 pub mod session;

@@ -1,8 +1,9 @@
-//! The agent's end of a session: [`ControlPlane`] over the transport, at whichever server leads.
+//! The agent's end of a session: [`ControlPlane`] over the transport, served by the current leader.
 //!
-//! Each call goes to the present leader, through another server where there is no connection to it, and, when that does not answer or leads no more, to the next, for
-//! [`CALL_PATIENCE_MS`]. All of them can be repeated. The stream of assignments ends when another server leads: its state may
-//! be newer. Must never call back into the agent. Made by `cluster`, one a member.
+//! Each call goes to the leader, through another server if there is no direct connection. If the leader does not answer
+//! or has changed, the call is retried for up to `CALL_TIMEOUT_MS`; all calls are idempotent. The stream of assignments
+//! ends when the leader changes, because the new one may have newer state. Must never call back into the agent.
+//! `phalanx-cluster` creates one per member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,34 +35,34 @@ use phalanx_agent_api::{
 };
 use phalanx_api::{typed, typed_text};
 
-/// How long a call looks for a leader that answers, in milliseconds.
-const CALL_PATIENCE_MS: u64 = 10_000;
-/// How long one server may take to answer, in milliseconds: a write on a slow disk, or a leader that is being lost.
+/// How long a call is retried, in milliseconds.
+const CALL_TIMEOUT_MS: u64 = 10_000;
+/// The timeout of one attempt, in milliseconds. Allows for a write on a slow disk, or a leader that is failing.
 const ATTEMPT_MS: u64 = 5_000;
-/// The pause before the same server is asked again, in milliseconds.
+/// The delay before a retry with the same server, in milliseconds.
 const PAUSE_MS: u64 = 50;
-/// How many ConfigMaps and Secrets are asked for at a time. More of them wait here: a leader that is asked for all of them at once answers none
-/// in time when it is slow, and then is asked for all of them again.
+/// The maximum number of concurrent requests for ConfigMaps and Secrets. Without a limit, a slow leader would answer
+/// none in time, and all would be retried.
 pub(crate) const SOURCES_ASKED_MAX: usize = 16;
-/// Assignments that wait for the agent; a full queue makes the leader wait, and in the end close the session.
+/// The capacity of the agent's assignment queue. When it is full, the leader waits and eventually closes the session.
 const QUEUE_EVENTS: usize = 256;
 
-/// The control plane, from afar.
+/// A client of the control plane.
 pub struct RemoteControlPlane {
     transport: Transport,
     lease: watch::Receiver<LeaseStatus>,
     servers: watch::Receiver<Vec<String>>,
-    /// How many calls have gone through other servers, which take turns.
+    /// The number of relayed calls, used to rotate between servers.
     relayed: AtomicUsize,
     feed: FeedClient,
-    /// Who may ask for a ConfigMap or a Secret.
+    /// Limits concurrent requests for ConfigMaps and Secrets.
     turns: Semaphore,
-    /// A call has found no leader in all its time, and nobody has answered one since.
+    /// A call has timed out without finding a leader, and no call has succeeded since.
     is_alone: AtomicBool,
 }
 
 impl RemoteControlPlane {
-    /// `lease` tells who leads, `servers` who all the servers are.
+    /// `lease` provides the leader, and `servers` all servers.
     pub fn new(
         transport: Transport,
         lease: watch::Receiver<LeaseStatus>,
@@ -76,7 +77,7 @@ impl RemoteControlPlane {
         self.lease.borrow().leader.clone()
     }
 
-    /// A server to go through, while the leader cannot be reached.
+    /// A server to relay through, if the leader cannot be reached.
     fn relay(&self, leader: &str) -> Option<String> {
         if self.transport.is_connected(leader) {
             return None;
@@ -87,7 +88,7 @@ impl RemoteControlPlane {
         Some(reached[turn].clone())
     }
 
-    /// Resolves when another leads than `known`.
+    /// Resolves when the leader differs from `known`.
     async fn leader_changed(&self, known: &Option<(String, u64)>) {
         let mut lease = self.lease.clone();
         if lease.wait_for(|status| status.leader != *known).await.is_err() {
@@ -96,28 +97,28 @@ impl RemoteControlPlane {
     }
 
     async fn call<T: DeserializeOwned>(&self, request: &Request) -> Result<T, ControlPlaneError> {
-        let deadline = Instant::now() + Duration::from_millis(CALL_PATIENCE_MS);
+        let deadline = Instant::now() + Duration::from_millis(CALL_TIMEOUT_MS);
         typed(&self.answer(request, deadline).await?).map_err(|e| ControlPlaneError(e.to_string()))
     }
 
-    /// Nobody leads, by the lease of this node.
-    fn is_unled(&self) -> bool {
+    /// Whether there is no leader, according to this node's lease.
+    fn is_leaderless(&self) -> bool {
         self.lease.borrow().fenced
     }
 
-    /// Asks for a ConfigMap or a Secret, when it is its turn. Containers do so at each start, and go by what was seen last where nobody answers: once
-    /// nobody has led for a whole call, they do not wait for that.
+    /// Requests a ConfigMap or Secret, within the concurrency limit. Every container start does this, and falls back to
+    /// a cached copy on failure. So once a call has timed out without a leader, later calls fail at once.
     async fn call_for_source<T: DeserializeOwned>(&self, request: &Request) -> Result<T, ControlPlaneError> {
-        if self.is_alone.load(Ordering::Relaxed) && self.is_unled() {
+        if self.is_alone.load(Ordering::Relaxed) && self.is_leaderless() {
             return Err(ControlPlaneError("no server leads".to_owned()));
         }
-        let deadline = Instant::now() + Duration::from_millis(CALL_PATIENCE_MS);
+        let deadline = Instant::now() + Duration::from_millis(CALL_TIMEOUT_MS);
         let turn = tokio::time::timeout_at(deadline, self.turns.acquire()).await;
-        let _turn = turn.map_err(|_| ControlPlaneError("others still wait for their answers".to_owned()))?;
+        let _turn = turn.map_err(|_| ControlPlaneError("too many requests are in flight".to_owned()))?;
         typed(&self.answer(request, deadline).await?).map_err(|e| ControlPlaneError(e.to_string()))
     }
 
-    /// The answer as JSON.
+    /// Sends a request, with retries. Returns the response as JSON.
     async fn answer(&self, request: &Request, deadline: Instant) -> Result<ByteBuf, ControlPlaneError> {
         let body = typed_text(request).map_err(|e| ControlPlaneError(e.to_string()))?;
         let call = SessionCall { body: ByteBuf::from(body) };
@@ -141,12 +142,12 @@ impl RemoteControlPlane {
                         }
                         Err(error) => last = error.to_string(),
                     },
-                    // What it may have done already does no harm done twice.
+                    // Repeating the request is harmless, even if the old leader has executed it.
                     () = self.leader_changed(&leader) => continue,
                 }
             }
             if Instant::now() >= deadline {
-                self.is_alone.store(self.is_unled(), Ordering::Relaxed);
+                self.is_alone.store(self.is_leaderless(), Ordering::Relaxed);
                 return Err(ControlPlaneError(last));
             }
             let pause = tokio::time::sleep(Duration::from_millis(PAUSE_MS));
@@ -167,7 +168,7 @@ impl ControlPlane for RemoteControlPlane {
     async fn assignments(&self) -> Result<mpsc::Receiver<AssignmentEvent>, ControlPlaneError> {
         let leader = self.leader();
         let Some((name, term)) = &leader else { return Err(ControlPlaneError("no server leads".into())) };
-        // The sending half stays open for as long as the agent listens.
+        // The sending half stays open for as long as the agent reads the stream.
         let opened = match self.relay(name) {
             None => self.transport.open_stream(name, ASSIGNMENTS_PATH, Bytes::new()),
             Some(server) => {
@@ -176,7 +177,7 @@ impl ControlPlane for RemoteControlPlane {
         };
         let (send, recv) = tokio::select! {
             opened = opened => opened.map_err(|e| ControlPlaneError(e.to_string()))?,
-            () = self.leader_changed(&leader) => return Err(ControlPlaneError("another server leads now".into())),
+            () = self.leader_changed(&leader) => return Err(ControlPlaneError("the leader has changed".into())),
         };
         let codec = LengthDelimitedCodec::builder().max_frame_length(ASSIGNMENT_FRAME_BYTES_MAX).new_codec();
         let mut frames = FramedRead::new(recv, codec);
@@ -184,7 +185,7 @@ impl ControlPlane for RemoteControlPlane {
         let mut lease = self.lease.clone();
         tokio::spawn(async move {
             let _send = send;
-            // Of a snapshot that has not come whole yet.
+            // The expected size and the pods so far of an incomplete snapshot.
             let mut gathering: Option<(usize, Vec<Arc<Pod>>)> = None;
             loop {
                 if let Some((_, pods)) = gathering.take_if(|(wanted, pods)| pods.len() >= *wanted)
@@ -290,7 +291,7 @@ impl ControlPlane for RemoteControlPlane {
                 seconds: Some(request.expiration_seconds),
             })
             .await?;
-        given.ok_or_else(|| ControlPlaneError("the pod is none of this node's".to_owned()))
+        given.ok_or_else(|| ControlPlaneError("the pod is not assigned to this node".to_owned()))
     }
 
     async fn device_claims(&self, pod: &Pod) -> Result<Vec<(String, ResourceClaim)>, ControlPlaneError> {

@@ -1,4 +1,5 @@
-//! The feed between real transports on loopback, over real stores; and how many questions a leader gets at a time, or nobody.
+//! Tests of the feed with real stores and transports on loopback, and of the limit on concurrent requests, with and
+//! without a leader.
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,7 +93,7 @@ fn transport(ca: &Authority, node: &str) -> Transport {
     Transport::start(TransportConfig::new("t", node, 1, bind, identity, trust)).expect("transport")
 }
 
-/// What an agent knows when `s1` leads. The receivers keep the last value.
+/// An agent's view when `s1` leads. The receivers keep the last value.
 fn led() -> (watch::Receiver<LeaseStatus>, watch::Receiver<Vec<String>>) {
     let lease = LeaseStatus { leader: Some(("s1".into(), 1)), fenced: false, lapses: 0 };
     (watch::Sender::new(lease).subscribe(), watch::Sender::new(vec!["s1".to_owned()]).subscribe())
@@ -102,7 +103,7 @@ async fn next(feed: &mut Feed) -> FeedEvent {
     timeout(WITHIN, feed.events.recv()).await.expect("in time").expect("open")
 }
 
-/// Takes events in until the copy is as wanted; the revision of the last.
+/// Applies events until the catalog satisfies `done`. Returns the last revision.
 async fn until(feed: &mut Feed, catalog: &mut Catalog, done: impl Fn(&Catalog) -> bool) -> u64 {
     loop {
         let revision = match next(feed).await {
@@ -140,7 +141,7 @@ async fn an_agent_gets_everything_and_then_each_change() {
     cluster.apply(namespace("shop", "two")).await;
     let second = until(&mut feed, &mut catalog, |catalog| tier(catalog, "shop").as_deref() == Some("two")).await;
     assert!(second > first);
-    // What was seen elsewhere and is not here yet is waited for, and never taken back.
+    // The server waits for a revision that the agent has seen elsewhere, and never sends an older one.
     let ahead = client.open(second + 1).await.unwrap();
     let mut ahead = ahead;
     cluster.apply(namespace("later", "x")).await;
@@ -164,11 +165,11 @@ async fn the_leader_knows_when_all_nodes_with_a_lease_have_applied_everything() 
     let applied = until(&mut second, &mut catalog, there).await;
     second.applied.send_replace(applied);
     timeout(WITHIN, async { while one.withdrawn("pod", short).await.is_err() {} }).await.expect("both have");
-    // What nodes do not follow moves the store on, and nobody waits for it.
+    // A write of a kind that nodes do not follow advances the revision, but needs no acknowledgment.
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m", "namespace": "default"}});
     cluster.apply(map).await;
     one.withdrawn("pod", WITHIN).await.expect("nothing to apply");
-    // A change counts until it is applied, or until the node has lost its lease.
+    // A change is outstanding until the node has applied it or has lost its lease.
     cluster.apply(namespace("new", "x")).await;
     let seen = |catalog: &Catalog| catalog.namespaces.contains_key("new");
     let applied = until(&mut first, &mut catalog, seen).await;
@@ -204,7 +205,7 @@ async fn a_pod_is_withdrawn_when_no_slice_has_it_ready_and_all_nodes_know() {
     let applied = until(&mut feed, &mut catalog, |catalog| catalog.is_backend("pod")).await;
     feed.applied.send_replace(applied);
     assert!(client.withdrawn("pod", Duration::from_millis(100)).await.is_err(), "it is ready");
-    // Asked before it happens, as when a pod's deletion and its slice are on their way.
+    // The request comes first, as when a pod's deletion and the update of its slice are still in flight.
     let asked = client.withdrawn("pod", WITHIN);
     let told = async {
         cluster.apply(slice(false)).await;
@@ -324,7 +325,7 @@ async fn who_has_found_no_leader_for_long_does_not_wait_for_one_at_each_start_of
     };
     assert!(waits().await > Duration::from_secs(1), "it may be a change of the leader");
     assert_eq!(waits().await, Duration::ZERO);
-    // Somebody leads, and may be slow.
+    // There is a leader, which may be slow.
     lease.send_modify(|status| status.fenced = false);
     assert!(waits().await > Duration::from_secs(1));
     agent.abort();

@@ -1,7 +1,7 @@
-//! Which pods each node shall run: an index over the leader's copy of all pods, and a queue for each open session.
+//! The pods that each node must run: an index over the leader's cache of all pods, and a queue for each open session.
 //!
-//! Must never wait for an agent: one that does not keep up loses its session and begins a new one, with everything. Lives
-//! for one term of leadership; fed by the controllers' pod hub, read by `session`.
+//! Must never wait for an agent: one that falls behind loses its session, and starts a new one with a snapshot. Lives
+//! for one term. Fed by the controllers' pod hub, and read by `session`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
@@ -17,10 +17,10 @@ use phalanx_agent_api::references::{Referred, references};
 use phalanx_controllers::watches::Hub;
 use phalanx_objects::InformerEvent;
 
-/// Events that wait for one agent. An agent that is further behind loses its session.
+/// The capacity of one agent's queue. An agent that falls further behind loses its session.
 const SESSION_EVENTS_MAX: usize = 1_024;
 
-/// The index. Cheap to clone; ends with its last clone.
+/// The index of pods by node. Cheap to clone; stops when the last clone is dropped.
 #[derive(Clone)]
 pub struct Assignments {
     shared: Arc<Shared>,
@@ -32,10 +32,10 @@ struct Shared {
     synced: watch::Sender<bool>,
 }
 
-/// What one node has.
+/// The pods and the session of one node.
 #[derive(Default)]
 struct Assigned {
-    /// By uid.
+    /// By UID.
     pods: HashMap<String, Kept>,
     session: Option<mpsc::Sender<AssignmentEvent>>,
 }
@@ -43,12 +43,12 @@ struct Assigned {
 #[derive(Clone)]
 struct Kept {
     pod: Arc<Pod>,
-    /// What the pod names. Found out once: a node asks for each ConfigMap of each pod, and again and again whether they have changed.
+    /// The objects that the pod references. Cached, because a node requests each of them and polls them for changes.
     names: Arc<OnceLock<Vec<(Referred, String)>>>,
 }
 
 impl Assignments {
-    /// Starts to follow the pods, on `runtime`.
+    /// Starts watching pods on `runtime`.
     pub fn start(pods: &Hub<Pod>, runtime: &Handle) -> Self {
         let shared = Arc::new(Shared { nodes: Mutex::default(), synced: watch::Sender::new(false) });
         let (mut events, index) = (pods.subscribe(), shared.clone());
@@ -60,26 +60,26 @@ impl Assignments {
         Self { shared, _task: Arc::new(AbortOnDropHandle::new(task)) }
     }
 
-    /// A session of a node: everything, then each change. It ends when another of the same node begins, when its
-    /// reader does not keep up, and with the index. Waits until the index is complete.
+    /// Opens a node's session: a snapshot, then each change. It ends when the node opens another, when its reader falls
+    /// behind, or when the index stops. Waits until the index is synced.
     pub async fn open(&self, node: &str) -> mpsc::Receiver<AssignmentEvent> {
         self.synced().await;
         let (session, events) = mpsc::channel(SESSION_EVENTS_MAX);
         let mut nodes = self.shared.nodes.lock();
         let assigned = nodes.entry(node.to_owned()).or_default();
-        // A new channel has room for one.
+        // A new channel has capacity for one event.
         let _ = session.try_send(AssignmentEvent::Snapshot(assigned.pods()));
         assigned.session = Some(session);
         events
     }
 
-    /// Waits until the index is complete.
+    /// Waits until the index is synced.
     pub async fn synced(&self) {
         // The sender lives in `shared`.
         let _ = self.shared.synced.subscribe().wait_for(|synced| *synced).await;
     }
 
-    /// The pod is known to be gone before the watch has said so.
+    /// Removes a pod that is known to be gone before the watch has reported it.
     pub fn forget(&self, pod: &Pod) {
         remove(&mut self.shared.nodes.lock(), pod);
     }
@@ -89,7 +89,7 @@ impl Assignments {
         self.shared.nodes.lock().get(node).map(Assigned::pods).unwrap_or_default()
     }
 
-    /// All that the pods of a node name in one namespace; `None`: it has none there.
+    /// All objects that a node's pods reference in one namespace; `None` if it has no pods there.
     pub fn named(&self, node: &str, namespace: &str) -> Option<BTreeSet<(Referred, String)>> {
         self.shared.named(node, namespace)
     }
@@ -101,14 +101,14 @@ impl Shared {
             InformerEvent::Applied { new, old } => {
                 let (Some(node), Some(uid)) = (node_of(&new), new.metadata.uid.clone()) else { return };
                 let mut nodes = self.nodes.lock();
-                // Deleted and made anew under the same name between two looks.
+                // The pod was deleted and recreated under the same name between two events.
                 if let Some(old) = old.filter(|old| old.metadata.uid != new.metadata.uid) {
                     remove(&mut nodes, &old);
                 }
                 let assigned = nodes.entry(node.to_owned()).or_default();
                 let before = assigned.pods.remove(&uid).filter(|before| !concerns_agent(&before.pod, &new));
                 let is_news = before.is_none();
-                // It names what it named, with the same spec and annotations.
+                // With the same spec and annotations, the references are unchanged.
                 let names = before.map(|before| before.names).unwrap_or_default();
                 assigned.pods.insert(uid, Kept { pod: new.clone(), names });
                 if is_news {
@@ -141,7 +141,8 @@ fn remove(nodes: &mut HashMap<String, Assigned>, pod: &Pod) {
         namespace: pod.metadata.namespace.clone().unwrap_or_default(),
         name: pod.metadata.name.clone().unwrap_or_default(),
         uid: uid.to_owned(),
-        // A pod's object goes when its node has stopped it, or when somebody wants it gone at once, whatever grace it had before.
+        // A pod's object is removed when its node has stopped it or when it is force-deleted, whatever its grace period
+        // was.
         grace_seconds: Some(0),
     });
 }
@@ -162,7 +163,8 @@ fn node_of(pod: &Pod) -> Option<&str> {
     pod.spec.as_ref()?.node_name.as_deref().filter(|node| !node.is_empty())
 }
 
-/// Whether more than the agent's own reports changed. Conditions of others count where the pod waits for them.
+/// Whether anything changed besides the agent's own reports. Conditions that others set count if they are readiness
+/// gates.
 fn concerns_agent(before: &Pod, after: &Pod) -> bool {
     let (old, new) = (&before.metadata, &after.metadata);
     old.deletion_timestamp != new.deletion_timestamp

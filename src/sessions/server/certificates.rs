@@ -1,7 +1,7 @@
-//! Which certificates a node may have: those of the Ingresses that it serves. It gets a Secret if an Ingress of this cluster's class names it, and
-//! keeps it in its memory alone.
+//! The TLS certificates that a node may read: those of the Ingresses that it serves. A node gets a Secret if an Ingress
+//! of this cluster's class references it, and keeps it only in memory.
 //!
-//! Part of what `session` lets a node see.
+//! Part of the authorization in `session`.
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{Node, Secret};
@@ -14,8 +14,8 @@ use phalanx_objects::{ListOptions, Registry};
 
 const TLS: &str = "kubernetes.io/tls";
 
-/// The Secrets of type `kubernetes.io/tls` that Ingresses of this cluster's class name in a namespace; none for a node that serves no
-/// Ingress.
+/// The `kubernetes.io/tls` Secrets in a namespace that Ingresses of this cluster's class reference; empty for a node
+/// that serves no Ingress.
 pub(super) async fn certificates(registry: &Registry, node: &str, namespace: &str) -> Result<BTreeSet<String>, Status> {
     let serves =
         |node: Node| node.metadata.labels.is_some_and(|of| of.get(INGRESS_LABEL).is_some_and(|on| on == "true"));

@@ -1,6 +1,7 @@
-//! What agents ask about the devices of their pods.
+//! Serves agents' requests for the ResourceClaims of their pods.
 //!
-//! A node sees the claims that its pods use, and of these only those whose devices are kept for them: that is written by the scheduler alone.
+//! A node sees only the claims that its pods use and that are reserved for them. Only the scheduler writes
+//! reservations.
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 
@@ -9,7 +10,7 @@ use phalanx_api::Status;
 use phalanx_pods::devices::{device_claims, is_reserved_for};
 
 impl Desk {
-    /// The claims of a pod that the node runs, each with what it is called there.
+    /// The claims of a pod that the node runs, each with its name in the pod.
     pub(super) async fn device_claims(
         &self,
         node: &str,
@@ -19,7 +20,7 @@ impl Desk {
     ) -> Result<Vec<(String, ResourceClaim)>, Status> {
         let pod = self.registry.api::<Pod>().get(Some(namespace), pod).await?;
         if pod.metadata.uid.as_deref() != Some(uid) || !is_on(&pod, node) {
-            return Err(Status::bad_request("the pod is none of this node's"));
+            return Err(Status::bad_request("the pod is not assigned to this node"));
         }
         let mut claims = Vec::new();
         for (own, name) in device_claims(&pod) {

@@ -1,11 +1,12 @@
-//! A server's end of the feed: streams to agents, and the answer to "does anybody still send to this pod?".
+//! A server's end of the feed: streams to agents, and determines whether any node still sends traffic to a pod.
 //!
 //! ```text
 //!   agent that stops a pod ── Withdrawn ──▶ leader: wait until no slice has the pod as ready, at revision R
-//!                                             ├── AppliedBy R ──▶ every server: which of my followers go by R?
-//!                                             └── all nodes that hold their lease among them: answer
+//!                                             ├── AppliedBy R ──▶ every server: which subscribers have applied R?
+//!                                             └── answer once they include every node that holds its lease
 //! ```
-//! Must never hold up a pod's end for longer than it was asked to: at most a second of the pod's grace. Made once on each server by `cluster`.
+//! Must never delay a pod's termination beyond the requested timeout, which is at most one second of its grace period.
+//! `phalanx-cluster` creates one per server.
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,17 +24,17 @@ use super::hub::{Hub, Subscription};
 use crate::feed::{AppliedBy, FEED_PATH, FRAME_BYTES_MAX, Hello, Withdrawn};
 use phalanx_objects::Registry;
 
-/// How long an agent waits for a server that is behind it, in milliseconds, before it is sent away.
+/// How long a server that is behind an agent may take to catch up before it closes the stream, in milliseconds.
 const CATCH_UP_MS: u64 = 2_000;
-/// No question is answered later than this, whatever was asked, in milliseconds.
+/// The upper limit of a request's timeout, in milliseconds.
 const QUESTION_MS_MAX: u64 = 5_000;
-/// The pause before the servers are asked again about followers that are just moving between them, in milliseconds.
+/// The delay before the servers are asked again about subscribers that are switching servers, in milliseconds.
 const ASK_AGAIN_MS: u64 = 10;
 
-/// The nodes whose tables count: those that hold their lease. Of use on the leader.
+/// Returns the nodes that hold their lease; only their routing tables count. Meaningful on the leader.
 pub type Holders = Arc<dyn Fn() -> Vec<String> + Send + Sync>;
 
-/// Serves the feed for as long as it lives.
+/// Serves the feed until it is dropped.
 #[derive(Clone)]
 pub struct FeedServer {
     hub: Hub,
@@ -43,7 +44,7 @@ pub struct FeedServer {
 }
 
 impl FeedServer {
-    /// Serves on the transport, from this server's own replica.
+    /// Starts serving on the transport, from this server's own replica.
     pub fn start(
         transport: &Transport,
         registry: Registry,
@@ -71,7 +72,7 @@ impl FeedServer {
             async move {
                 let Ok(Hello { revision }) = serde_json::from_slice(&header) else { return };
                 if !hub.reached(revision, Instant::now() + Duration::from_millis(CATCH_UP_MS)).await {
-                    return tracing::debug!(node = %peer.node, revision, "an agent knows more than this server");
+                    return tracing::debug!(node = %peer.node, revision, "an agent is ahead of this server");
                 }
                 let ended = stream(hub.subscribe(&peer.node), send, recv).await;
                 tracing::debug!(node = %peer.node, error = ?ended.err(), "a feed ended");
@@ -104,14 +105,15 @@ impl FeedServer {
         }
     }
 
-    /// The nodes that go by everything up to a revision, whichever server they follow. Returns as soon as they are enough.
+    /// The nodes that have applied a revision, whichever server they use. Returns as soon as they include all lease
+    /// holders.
     async fn applied(&self, revision: u64, deadline: Instant) -> BTreeSet<String> {
         let within = deadline.saturating_duration_since(Instant::now());
         let question = AppliedBy { revision, within_ms: within.as_millis() as u64 };
         let own = self.hub.applied(revision, deadline).boxed();
         let mut answers = FuturesUnordered::from_iter([own]);
         for server in self.servers.borrow().iter().filter(|server| ***server != **self.transport.node()) {
-            // What a server that is gone had followers of is with another by now, or will be.
+            // The subscribers of a server that is gone have moved to another one, or will.
             if self.transport.is_connected(server) {
                 let answer = self.transport.ask(server, FEED_PATH, &question, within);
                 answers.push(answer.map(Result::unwrap_or_default).boxed());
@@ -135,7 +137,7 @@ fn deadline(within_ms: u64) -> Instant {
 async fn stream(mut to: Subscription, send: SendStream, mut recv: RecvStream) -> std::io::Result<()> {
     let codec = LengthDelimitedCodec::builder().max_frame_length(FRAME_BYTES_MAX).new_codec();
     let mut frames: FramedWrite<_, LengthDelimitedCodec> = FramedWrite::new(send, codec);
-    // A revision that has come in part must not be lost when something else happens first.
+    // A partly read revision must not be lost when another branch completes first.
     let (acks, mut applied) = watch::channel(0_u64);
     let reading = async move {
         loop {
@@ -148,7 +150,7 @@ async fn stream(mut to: Subscription, send: SendStream, mut recv: RecvStream) ->
             ended = &mut reading => return ended,
             _ = applied.changed() => to.applied(*applied.borrow_and_update()),
             batch = to.batches.recv() => {
-                // Not finished: the agent is to see an end that was not meant, and to come back.
+                // Do not finish the stream: the agent must see an abnormal end, and reconnect.
                 let Some(batch) = batch else { return Ok(()) };
                 for frame in batch.iter() {
                     frames.feed(frame.clone()).await?;

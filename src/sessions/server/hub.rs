@@ -1,7 +1,8 @@
-//! A server's copy of what nodes follow, encoded once for all of them, and who has applied how much of it.
+//! A server's cache of the objects in the feed, encoded once for all nodes, and the revision that each node has
+//! applied.
 //!
-//! Must never wait for an agent: one that does not keep up loses its stream and begins a new one, with everything. When the store's
-//! history was not long enough everybody does. One task a server; used by `feed`.
+//! Must never wait for an agent: one that falls behind loses its stream, and starts a new one with a snapshot. All
+//! agents do so if the store has compacted the history that the hub needs. Used by `feed`.
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,17 +22,17 @@ use phalanx_network::objects::{FOLLOWED, Followed, ObjectKey};
 use phalanx_objects::{ObjectEvent, ObjectWatch, Registry, WatchOptions};
 use phalanx_store::Leadership;
 
-/// Batches that wait for one agent. An agent that is further behind loses its stream.
+/// The capacity of one agent's queue. An agent that falls further behind loses its stream.
 const FOLLOWER_BATCHES_MAX: usize = 1_024;
-/// The pause before the store is watched anew, in milliseconds.
+/// The delay before a failed watch is restarted, in milliseconds.
 const RETRY_MS: u64 = 50;
-/// How often the store is looked at while somebody waits for a revision, in milliseconds.
-const LOOK_MS: u64 = 5;
+/// How often the store is polled while a caller waits for a revision, in milliseconds.
+const POLL_MS: u64 = 5;
 
 /// Frames that belong together; the last is a [`Frame::Upto`].
 pub type Batch = Arc<Vec<Bytes>>;
 
-/// The copy. Ends with its last clone.
+/// The cache. Stops when the last clone is dropped.
 #[derive(Clone)]
 pub struct Hub {
     shared: Arc<Shared>,
@@ -40,8 +41,8 @@ pub struct Hub {
 
 struct Shared {
     state: Mutex<State>,
-    /// Has the task look how far the store has come.
-    look: Notify,
+    /// Makes the task poll the store's revision.
+    poll: Notify,
     /// Something in `state` has changed.
     moved: watch::Sender<u64>,
 }
@@ -52,7 +53,7 @@ struct State {
     revision: u64,
     led: bool,
     frames: BTreeMap<ObjectKey, Bytes>,
-    /// The pods, by uid, that a slice has as ready endpoints.
+    /// The UIDs of the pods that each slice lists as ready endpoints.
     ready_of: HashMap<ObjectKey, Vec<String>>,
     /// In how many slices a pod is ready.
     ready: HashMap<String, usize>,
@@ -65,11 +66,11 @@ struct Follower {
     batches: mpsc::Sender<Batch>,
     /// The last revision that was sent.
     sent: u64,
-    /// The last one that it goes by.
+    /// The last revision that the agent has applied.
     applied: u64,
 }
 
-/// An agent that follows; it is forgotten when this is dropped.
+/// An agent's subscription, which ends when it is dropped.
 pub struct Subscription {
     id: u64,
     hub: Hub,
@@ -77,7 +78,7 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// The agent goes by everything up to this revision.
+    /// Records that the agent has applied everything up to this revision.
     pub fn applied(&self, revision: u64) {
         if let Some(follower) = self.hub.shared.state.lock().followers.get_mut(&self.id) {
             follower.applied = follower.applied.max(revision);
@@ -103,11 +104,11 @@ impl Hub {
 
     /// Creates a hub that stays empty until [`Hub::run`] is polled.
     pub(super) fn idle() -> Self {
-        let shared = Arc::new(Shared { state: Mutex::default(), look: Notify::new(), moved: watch::Sender::new(0) });
+        let shared = Arc::new(Shared { state: Mutex::default(), poll: Notify::new(), moved: watch::Sender::new(0) });
         Self { shared, _task: None }
     }
 
-    /// Keeps the copy up to date. Never returns.
+    /// Keeps the cache up to date. Never returns.
     pub(super) async fn run(self, registry: Registry) {
         loop {
             let Err(status) = {
@@ -119,14 +120,14 @@ impl Hub {
         }
     }
 
-    /// A stream for an agent: everything, then each change.
+    /// Opens a stream for an agent: a snapshot, then each change.
     pub fn subscribe(&self, node: &str) -> Subscription {
         let (sender, batches) = mpsc::channel(FOLLOWER_BATCHES_MAX);
         let mut state = self.shared.state.lock();
         let mut all = vec![frame(&Frame::<()>::Snapshot)];
         all.extend(state.frames.values().cloned());
         all.push(state.upto());
-        // A new channel has room for one.
+        // A new channel has capacity for one batch.
         let _ = sender.try_send(Arc::new(all));
         state.followers_ever += 1;
         let id = state.followers_ever;
@@ -135,20 +136,21 @@ impl Hub {
         Subscription { id, hub: self.clone(), batches }
     }
 
-    /// Waits until this server has everything up to a revision, at least something; false: not in time.
+    /// Waits until the cache is synced and has reached a revision. Returns false on timeout.
     pub async fn reached(&self, revision: u64, deadline: Instant) -> bool {
         self.until(deadline, |state| state.revision >= revision.max(1)).await
     }
 
-    /// Waits until a pod is no ready endpoint any more, or one that is going. The revision at which that is so; `None`: not in time.
+    /// Waits until a pod is no longer a ready endpoint, or is a terminating one. Returns the revision at which that
+    /// holds, or `None` on timeout.
     pub async fn unready(&self, uid: &str, deadline: Instant) -> Option<u64> {
-        // What was written before the question is in the answer, as far as this server has it.
+        // The answer includes all earlier writes that this server has.
         self.until(deadline, |state| state.revision > 0 && !state.ready.contains_key(uid))
             .await
             .then(|| self.shared.state.lock().revision)
     }
 
-    /// The followers that go by everything up to a revision: all of them, or those that do when the time is over.
+    /// The subscribers that have applied a revision. Returns when all have, or at the deadline.
     pub async fn applied(&self, revision: u64, deadline: Instant) -> Vec<String> {
         let of = |state: &State, follower: &Follower| state.applied(follower) >= revision;
         self.until(deadline, |state| {
@@ -169,10 +171,10 @@ impl Hub {
             if Instant::now() >= deadline {
                 return false;
             }
-            // The store moves on without telling while nothing that is followed changes.
-            self.shared.look.notify_one();
-            let look = (Instant::now() + Duration::from_millis(LOOK_MS)).min(deadline);
-            let _ = timeout_at(look, moved.changed()).await;
+            // The store's revision advances without an event while no watched object changes.
+            self.shared.poll.notify_one();
+            let poll = (Instant::now() + Duration::from_millis(POLL_MS)).min(deadline);
+            let _ = timeout_at(poll, moved.changed()).await;
         }
     }
 }
@@ -184,7 +186,7 @@ impl Shared {
 }
 
 impl State {
-    /// Who has applied the last that there was to tell is up to date, whatever else was written since.
+    /// A subscriber that has applied the last batch is up to date, whatever else was written since.
     fn applied(&self, follower: &Follower) -> u64 {
         if follower.applied >= follower.sent { self.revision } else { follower.applied }
     }
@@ -198,7 +200,7 @@ impl State {
         frame(&Frame::<()>::Upto { revision: self.revision, led: self.led })
     }
 
-    /// Takes an event; what is worth telling goes into `batch`.
+    /// Applies an event, and adds a frame to `batch` if nodes need the change.
     fn take(&mut self, row: &Followed, event: ObjectEvent, batch: &mut Vec<Bytes>) -> Result<(), Status> {
         let (object, there) = match event {
             ObjectEvent::Added(object) | ObjectEvent::Modified(object) => (object, true),
@@ -248,8 +250,8 @@ impl State {
     }
 }
 
-/// The pods that nodes are still to let go of before they are told to end. One that a service publishes whatever its state (`publishNotReadyAddresses`)
-/// stays ready there until it has ended: nobody can wait for that.
+/// The pods that nodes must stop routing to before those pods are terminated. Excludes pods of a Service with
+/// `publishNotReadyAddresses`, which stay ready until they have ended.
 fn ready_pods(slice: &Value) -> Vec<String> {
     let endpoints = slice["endpoints"].as_array().into_iter().flatten();
     let ready = endpoints.filter(|endpoint| {
@@ -264,7 +266,8 @@ fn frame(frame: &Frame<impl serde::Serialize>) -> Bytes {
     serde_json::to_vec(frame).unwrap_or_default().into()
 }
 
-/// Empties the copy when its watch ends, also by a panic or an abort. That closes the agents' streams, and they reconnect for a full snapshot.
+/// Empties the cache when its watch ends, also by a panic or an abort. That closes the agents' streams, and they
+/// reconnect for a full snapshot.
 struct Reset<'a>(&'a Shared);
 
 impl Drop for Reset<'_> {
@@ -284,10 +287,11 @@ struct Watched {
 async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::Infallible, Status> {
     let mut leadership = registry.store().leadership();
     let mut watched: Vec<Watched> = Vec::new();
-    // Taken, and not told yet.
+    // Applied to the cache, but not sent yet.
     let mut batch = Vec::new();
     loop {
-        // What has come may call for more: it is told together, so that nobody goes by policies without pods.
+        // New objects may require more watches. Send the result together, so that no node applies policies without
+        // their pods.
         loop {
             {
                 let mut state = shared.state.lock();
@@ -301,7 +305,8 @@ async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::In
             // From this server's memory, so that no leader is needed.
             let options = WatchOptions { resource_version: "0".to_owned(), ..WatchOptions::default() };
             let mut watch = registry.watch(kind, None, &options).await?;
-            // There may be very many, and whoever asks for the state meanwhile holds up a thread: it is locked for one at a time, once that is read.
+            // There may be very many objects, and a reader of the state blocks its thread. So lock it for one object at
+            // a time, after decoding.
             while let Some(event) = watch.try_next() {
                 shared.state.lock().take(row, event, &mut batch)?;
             }
@@ -310,7 +315,7 @@ async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::In
         let led = is_led(&leadership.borrow_and_update());
         {
             let mut state = shared.state.lock();
-            // What each has told by now; what came meanwhile is counted by none.
+            // The revision that every watch has delivered; later events count for none.
             let told = watched.iter().filter_map(|of| meta::resource_version(&of.watch.progress())).min();
             let (first, changed) = (state.revision == 0, !batch.is_empty() || state.led != led);
             (state.revision, state.led) = (told.unwrap_or_default().max(state.revision), led);
@@ -328,12 +333,12 @@ async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::In
             changed = leadership.changed() => if changed.is_err() {
                 return Err(Status::service_unavailable("the store is closed", 0));
             },
-            () = shared.look.notified() => {}
+            () = shared.poll.notified() => {}
         }
     }
 }
 
-/// A kind that is to be watched and is not yet. One that this cluster does not serve has no objects.
+/// A kind that must be watched and is not yet. A kind that this cluster does not serve has no objects.
 fn due<'r>(registry: &'r Registry, state: &State, watched: &[Watched]) -> Option<(&'static Followed, &'r Kind)> {
     let wanted =
         |row: &&Followed| row.only_with.is_none_or(|kind| state.has(kind)) && !watched.iter().any(|of| of.row == *row);

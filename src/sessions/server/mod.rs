@@ -1,14 +1,14 @@
-//! What runs on servers, most of it only while one leads.
+//! The server side. Most of it runs only on the leader.
 //!
 //! ```text
-//! node          the actor that writes down what a node's lease says; on the leader
-//! session       what agents ask, with `assignments`, `certificates`, `volumes` and `storage`; on the leader
+//! node          the actor that records a node's lease state; on the leader
+//! session       serves agents, with `assignments`, `certificates`, `devices`, `volumes` and `storage`; on the leader
 //! relay         forwards the sessions of agents that cannot reach the leader; on each server
-//! memories      what is remembered of pods: why they were started again, and why they left; on the leader
-//! feed, hub     what every node's network must know; on each server
+//! pod_history   the events that record why pods restarted or left; on the leader
+//! feed, hub     the objects that every node's networking needs; on each server
 //! restriction   what a node may write, in its session and over HTTPS; on each server
 //! ```
-//! Must never hold what its counterpart in `control::agent` has: the two speak over the network alone.
+//! Must never share state with `agent`: the two communicate only over the network.
 
 pub mod assignments;
 mod certificates;

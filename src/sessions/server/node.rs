@@ -1,12 +1,12 @@
-//! One actor for each node of the cluster, on the leader: writes down what its lease says.
+//! One actor per node on the leader, which records the node's lease state on its Node object.
 //!
 //! ```text
 //!   held ──▶ no taint, Ready as the agent reports; its Lease object is renewed
 //!   away ──▶ tainted against new pods, unknown, its pods stay (the node controller decides on them)
 //!   lost ──▶ tainted NoExecute as well; the pods that were fenced by its lease are removed
 //! ```
-//! Must never decide whether a node is lost: that is the lease table's. An actor that is restarted looks its standing up
-//! again, so nothing is forgotten with it. Started by `cluster` as a child of `control/nodes`.
+//! Never decides whether a node is lost; the lease table does. A restarted actor reads the node's standing again, so a
+//! crash loses nothing. Runs as a child of `control/nodes`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,24 +35,24 @@ use phalanx_pods::{is_finished, is_given_up};
 const LEASE_DURATION_S: i32 = 40;
 /// kubelet renews after a quarter of that.
 const LEASE_RENEWAL: Duration = Duration::from_secs(10);
-/// The pause before a write that failed is tried again.
+/// The delay before a failed write is retried.
 const RETRY: Duration = Duration::from_millis(50);
 /// Kubernetes' namespace of the nodes' Lease objects.
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 
-/// Who says so in events: Kubernetes' node lifecycle controller.
+/// The source of events: the name of Kubernetes' node lifecycle controller.
 const COMPONENT: &str = "node-controller";
 
-/// What the lease table says of a node.
+/// A node's state according to the lease table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     Held,
-    /// It is silent, and may be alive.
+    /// The node is silent, but may be alive.
     Away,
     Lost,
 }
 
-/// The standing of every node in one term, kept by whoever hears the lease table, and what of it is written down.
+/// The standing of every node in one term, and whether it has been written to the store.
 #[derive(Clone)]
 pub struct Standings(Arc<StandingsInner>);
 
@@ -60,7 +60,7 @@ pub struct Standings(Arc<StandingsInner>);
 struct StandingsInner {
     nodes: Mutex<BTreeMap<String, Stand>>,
     written: watch::Sender<()>,
-    /// How often the lease table has said that a node is lost, as far as that was heard.
+    /// The number of losses that have been received from the lease table.
     losses: watch::Sender<u64>,
 }
 
@@ -68,53 +68,54 @@ struct StandingsInner {
 struct Stand {
     is: Option<Standing>,
     written: Option<Standing>,
-    /// The lease table has spoken of it in this term.
+    /// The lease table has reported on the node in this term.
     is_heard: bool,
 }
 
 impl Standings {
-    /// As the term finds the nodes.
+    /// Starts with the standings at the beginning of the term.
     pub fn new(nodes: impl IntoIterator<Item = (String, Standing)>) -> Self {
         let nodes = nodes.into_iter().map(|(name, is)| (name, Stand { is: Some(is), ..Stand::default() })).collect();
         Self(Arc::new(StandingsInner { nodes: Mutex::new(nodes), ..StandingsInner::default() }))
     }
 
-    /// What the lease table has said since. Each loss is to be set once.
+    /// Records a report of the lease table. Call it exactly once for each loss.
     pub fn set(&self, node: &str, standing: Standing) {
         {
             let mut nodes = self.0.nodes.lock();
             let stand = nodes.entry(node.to_owned()).or_default();
             (stand.is, stand.is_heard) = (Some(standing), true);
             if standing == Standing::Lost {
-                // Nobody is let in by what was written before, however short the loss was.
+                // An earlier write must not admit a session, however short the loss was.
                 stand.written = None;
             }
         }
         if standing == Standing::Lost {
-            // Last: whoever waits for this loss must find it.
+            // Last, so that a waiter for this loss sees it.
             self.0.losses.send_modify(|losses| *losses += 1);
         }
     }
 
-    /// Whether all that is known of the node is how the term found it.
+    /// Whether the lease table has not reported on the node in this term.
     fn is_unheard(&self, node: &str) -> bool {
         self.0.nodes.lock().get(node).is_some_and(|stand| !stand.is_heard)
     }
 
-    /// An earlier leader has written that the node is away. So it is, unless the lease table knows better by now.
+    /// Adopts an earlier leader's record that the node is away, unless the lease table has reported since.
     fn found_away(&self, node: &str) {
         if let Some(stand) = self.0.nodes.lock().get_mut(node).filter(|stand| !stand.is_heard) {
             stand.is = Some(Standing::Away);
         }
     }
 
-    /// The node has left the cluster for good.
+    /// Forgets a node that has been removed from the cluster.
     pub fn forget(&self, node: &str) {
         self.0.nodes.lock().remove(node);
     }
 
-    /// Waits until the node holds its lease and the store says so: until then its pods may still be on their way to others. `losses` is how many the
-    /// lease table has told of by now. The last may be of this very node, which is back before anybody has heard here that it was lost.
+    /// Waits until the node holds its lease and the store records that; until then its pods may still be replaced
+    /// elsewhere. `losses` is the lease table's current count of losses. The last may concern this node, which can be
+    /// back before the loss has been received here.
     pub async fn held(&self, node: &str, losses: u64) {
         // The sender lives as long as we do.
         let _ = self.0.losses.subscribe().wait_for(|heard| *heard >= losses).await;
@@ -137,7 +138,7 @@ impl Standings {
         {
             let mut nodes = self.0.nodes.lock();
             let stand = nodes.entry(node.to_owned()).or_default();
-            // What has changed meanwhile is not written yet, also if it changes back.
+            // A change during the write has not been written, even if it changes back.
             stand.written = (stand.is == Some(standing)).then_some(standing);
         }
         self.0.written.send_replace(());
@@ -147,32 +148,32 @@ impl Standings {
         self.0.nodes.lock().get(node).is_some_and(|stand| stand.written.is_some())
     }
 
-    /// A node that nobody has spoken of counts as there.
+    /// A node's standing. An unknown node counts as holding its lease.
     pub fn is(&self, node: &str) -> Standing {
         self.0.nodes.lock().get(node).and_then(|stand| stand.is).unwrap_or(Standing::Held)
     }
 }
 
-/// Those of these nodes that an earlier leader has found away, as far as this server has it.
+/// Those of these nodes that an earlier leader marked as away, according to this server's replica.
 pub fn found_away<'a>(registry: &Registry, names: impl Iterator<Item = &'a str>) -> Vec<String> {
     let nodes = registry.api::<Node>();
     let found = |name: &&str| nodes.get_at_once(None, name).is_some_and(|node| is_away(&node));
     names.filter(found).map(str::to_owned).collect()
 }
 
-/// What a node's actor needs.
+/// The dependencies of a node's actor.
 #[derive(Clone)]
 pub struct NodeDeps {
     pub registry: Registry,
     pub recorder: Recorder,
     pub assignments: Assignments,
     pub standings: Standings,
-    /// Where writes run.
+    /// The runtime on which writes run.
     pub runtime: Handle,
 }
 
 impl NodeDeps {
-    /// Remembers the loss of a node, and which of its pods went with it.
+    /// Records in the history that a node was lost, and which of its pods were removed.
     async fn remember(&self, node: &str, pods: &[Arc<Pod>]) {
         if let Ok(node) = self.registry.api::<Node>().get_local(None, node).await {
             let message = pod_history::of_node(pods.iter().filter(|pod| !is_finished(pod)).count());
@@ -181,7 +182,7 @@ impl NodeDeps {
         remember_loss(&self.registry, &self.recorder, pods).await;
     }
 
-    /// An event on the node itself, with kubelet's and the node controller's words.
+    /// Records an event on the node, with the message that the kubelet and the node controller use.
     fn tell(&self, node: &str, reason: &str) {
         let about = ObjectRef {
             api_version: "v1".to_owned(),
@@ -196,23 +197,23 @@ impl NodeDeps {
     }
 }
 
-/// The child of `control/nodes` for one node.
+/// The child spec of one node's actor under `control/nodes`.
 pub fn node_child(node: &str, deps: &NodeDeps) -> ChildSpec {
     let (name, deps) = (node.to_owned(), deps.clone());
     ChildSpec::actor(node, move || NodeActor { name: name.clone(), deps: deps.clone(), written: None, writing: false })
         .backoff(Backoff::default())
 }
 
-/// Writes down the standing of one node.
+/// Writes one node's standing to the store.
 pub struct NodeActor {
     name: String,
     deps: NodeDeps,
-    /// What the store says, as far as this incarnation has written it.
+    /// The standing that this incarnation of the actor last wrote.
     written: Option<Standing>,
     writing: bool,
 }
 
-/// The standing has changed.
+/// Notifies the actor that its node's standing has changed.
 pub struct Look;
 
 impl Message for Look {
@@ -230,13 +231,13 @@ impl NodeActor {
         }
         self.writing = true;
         let (deps, node) = (self.deps.clone(), self.name.clone());
-        // Ends with the actor: what a past term decided must not be written later.
+        // Aborted with the actor: a past term's decision must not be written later.
         let write = AbortOnDropHandle::new(self.deps.runtime.spawn(async move {
             match wanted {
                 Standing::Lost => {
                     deps.assignments.synced().await;
                     let mut pods = deps.assignments.pods(&node);
-                    // What only a finalizer keeps was lost before, and would be again at each look.
+                    // A pod that only a finalizer keeps was already removed, and would be counted again each time.
                     pods.retain(|pod| !is_given_up(pod));
                     let loss = node_lost(&deps.registry, &node, pods.clone()).await?;
                     tracing::info!(node, pods = loss.evicted, "removed the fenced pods of a lost node");
@@ -246,7 +247,7 @@ impl NodeActor {
                     if loss.marked {
                         let active = pods.iter().filter(|pod| !is_finished(pod)).count();
                         deps.registry.metrics().record(|| {
-                            metrics::counter!(description: "Pods that lost nodes had", "phalanx_failover_pods_total")
+                            metrics::counter!(description: "Pods that were on lost nodes", "phalanx_failover_pods_total")
                                 .increment(active as u64);
                         });
                         deps.tell(&node, "NodeNotReady");
@@ -265,7 +266,7 @@ impl NodeActor {
                 }
                 Standing::Held => {
                     let nodes = deps.registry.api::<Node>();
-                    // That it is away stays written until somebody hears of it, whoever leads.
+                    // The node stays marked as away until it renews, even across leader changes.
                     if deps.standings.is_unheard(&node) && is_away(&nodes.get_local(None, &node).await?) {
                         deps.standings.found_away(&node);
                         return Ok(Standing::Away);
@@ -285,10 +286,10 @@ impl NodeActor {
                     this.wrote(written);
                     this.look(ctx);
                 }
-                // It has not registered yet: there is nothing to write on.
+                // The node has not registered yet, so there is no object to update.
                 Err(status) if status.http_code() == 404 => this.wrote(wanted),
                 Err(status) => {
-                    tracing::warn!(node = this.name, ?wanted, %status, "cannot write down a node's standing; trying again");
+                    tracing::warn!(node = this.name, ?wanted, %status, "cannot update a node's taints and conditions; retrying");
                     ctx.send_after(RETRY, Look);
                 }
             }
@@ -319,7 +320,7 @@ impl Actor for NodeActor {
         self.renew(ctx);
         ctx.interval(LEASE_RENEWAL, |this: &mut Self, ctx| {
             this.renew(ctx);
-            // What somebody else has written over it, such as a leader of before, is put right.
+            // Correct whatever another writer, such as an earlier leader, has overwritten.
             this.written = None;
             this.look(ctx);
         });
@@ -334,12 +335,12 @@ impl Handler<Look> for NodeActor {
     }
 }
 
-/// Renews the Lease object, or makes it, for clients that look there. Phalanx itself goes by the leases on the wire.
+/// Renews or creates the node's Lease object, for clients that read it. Phalanx itself uses its own lease protocol.
 pub(super) async fn renew(registry: &Registry, name: &str) -> Result<(), Status> {
     let mut tries = 1;
     loop {
         match write_lease(registry, name).await {
-            // That of a deleted node of this name goes after it, maybe just now.
+            // The Lease of a deleted node with this name may be garbage-collected right now.
             Err(status) if matches!(status.http_code(), 404 | 409) && tries < WRITE_TRIES => tries += 1,
             written => return written,
         }
@@ -405,7 +406,7 @@ mod tests {
         standings.wrote("n1", Standing::Held);
         assert!(standings.held("n1", 0).now_or_never().is_some());
 
-        // The lease table has said that it is lost, and then that it is back. Neither was heard yet.
+        // The lease table has reported the node as lost and then as back. Neither report has been received yet.
         let mut opened = pin!(standings.held("n1", 1));
         assert!(opened.as_mut().now_or_never().is_none(), "its pods are about to be replaced");
         standings.set("n1", Standing::Lost);
@@ -417,7 +418,7 @@ mod tests {
         assert!(opened.as_mut().now_or_never().is_some());
     }
 
-    /// What the next leader begins with, and the actor of `n1` in its term.
+    /// Starts a new term's standings, and the actor of `n1` in that term.
     async fn term(system: &System, nth: &str, registry: &Registry, heard: Option<Standing>) -> Standings {
         let (runtime, standings) = (Handle::current(), Standings::new([("n1".to_owned(), Standing::Held)]));
         if let Some(heard) = heard {

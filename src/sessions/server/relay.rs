@@ -3,7 +3,7 @@
 //! ```text
 //!   agent ── Relayed { node: None } ──▶ any server ── Relayed { node: the agent } ──▶ leader
 //! ```
-//! Only a server may speak for another node, and a request is forwarded once. Runs on each server.
+//! Only a server may act for another node, and a request is forwarded at most once. Runs on each server.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::session::SessionServer;
 use crate::endpoint::LeaseStatus;
 use crate::session::{RELAY_PATH, Relayed, RelayedStream};
 
-/// How long the leader may take to answer. The agent gives up about then.
+/// How long the leader may take to answer. About the agent's own timeout.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 /// What a server needs to decide where a relayed request goes.
@@ -29,9 +29,9 @@ struct Relay {
 /// Where a relayed request goes.
 #[derive(Debug, PartialEq, Eq)]
 enum Route {
-    /// To this leader, in the name of the peer.
+    /// To this leader, on behalf of the peer.
     Forward(String),
-    /// To this server's own sessions, in the name of this node.
+    /// To this server's own sessions, on behalf of this node.
     Serve(String),
 }
 
@@ -39,7 +39,7 @@ fn route(peer: &str, speaks_for: Option<String>, servers: &[String], leader: Opt
     match speaks_for {
         None => leader.map(Route::Forward).ok_or_else(|| "no server leads".to_owned()),
         Some(node) if servers.iter().any(|server| server == peer) => Ok(Route::Serve(node)),
-        Some(node) => Err(format!("{peer} is not a server, and may not speak for {node}")),
+        Some(node) => Err(format!("{peer} is not a server, and may not act for {node}")),
     }
 }
 
@@ -82,11 +82,11 @@ pub fn serve(
                     let header = RelayedStream { node: Some(peer.node.to_string()), term }.encode();
                     let opened = relay.transport.open_stream(&leader, RELAY_PATH, header);
                     if let Ok((_send, mut assignments)) = opened.await {
-                        // However it ends, the agent opens another.
+                        // However the stream ends, the agent opens another.
                         let _ = tokio::io::copy(&mut assignments, &mut send).await;
                     }
                 }
-                Err(why) => tracing::debug!(why, "a session is not relayed"),
+                Err(why) => tracing::debug!(why, "cannot relay a session"),
             }
         }
     });
@@ -101,6 +101,6 @@ mod tests {
         let (servers, name) = (["s1".to_owned(), "s2".to_owned()], |name: &str| Some(name.to_owned()));
         assert_eq!(route("a1", None, &servers, name("s1")), Ok(Route::Forward("s1".to_owned())));
         assert_eq!(route("s2", name("a1"), &servers, name("s1")), Ok(Route::Serve("a1".to_owned())));
-        assert!(route("a2", name("a1"), &servers, name("s1")).is_err_and(|why| why.contains("may not speak")));
+        assert!(route("a2", name("a1"), &servers, name("s1")).is_err_and(|why| why.contains("may not act")));
     }
 }

@@ -1,14 +1,15 @@
-//! What a node may write: Kubernetes' admission plugin NodeRestriction, for a node that asks over HTTPS and for its agent's session. Pure.
+//! What a node may write: Kubernetes' NodeRestriction admission plugin, for both HTTPS requests and agent sessions.
+//! Pure.
 //!
-//! Must never let a node choose what runs on it, or see more by what it writes. What it may ask for at all is decided before
-//! (`gateway::node_authorizer`, `session`).
+//! Must never let a node choose what runs on it, or gain read access through a write. Authorization comes first, in the
+//! gateway's node authorizer and in `session`.
 use serde_json::{Map, Value};
 
 use phalanx_agent_api::references::api_reference;
 use phalanx_api::{Object, meta};
 use phalanx_objects::{Guard, TokenOrder, Write};
 
-/// Labels of Kubernetes' own that a node knows best, beside those under [`NODE_LABEL_DOMAINS`].
+/// The Kubernetes labels that a node may set on itself, besides those under [`NODE_LABEL_DOMAINS`].
 const NODE_LABELS: [&str; 11] = [
     "beta.kubernetes.io/arch",
     "beta.kubernetes.io/instance-type",
@@ -23,14 +24,14 @@ const NODE_LABELS: [&str; 11] = [
     "topology.kubernetes.io/zone",
 ];
 const NODE_LABEL_DOMAINS: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
-/// By these labels people keep nodes apart that do not trust each other.
+/// Administrators use these labels to isolate nodes that do not trust each other.
 const RESTRICTED_DOMAIN: &str = "node-restriction.kubernetes.io";
 
 /// Limits a registry to what one node may write.
 #[derive(Clone, Debug)]
 pub struct NodeRestriction {
     pub node: String,
-    /// Of its Node object; empty where there is none.
+    /// The UID of the Node object; empty if there is none.
     pub uid: String,
 }
 
@@ -60,7 +61,7 @@ impl Guard for NodeRestriction {
             return refused("node requested token bound to a pod scheduled on a different node");
         }
         if meta::annotation(pod, meta::MIRROR).is_some() {
-            // The node itself made it, and may not choose whom it speaks for.
+            // The node created this pod itself, and must not choose its service account.
             return refused("node requested token bound to a mirror pod");
         }
         let audience = match order.audiences.as_slice() {
@@ -93,7 +94,7 @@ impl NodeRestriction {
                 let labels = |pod| meta::labels(pod).filter(|labels| !labels.is_empty());
                 match labels(old) == labels(new) {
                     true => Ok(()),
-                    // Services choose by them.
+                    // Services select pods by their labels.
                     false => Err(format!("node {:?} cannot update labels through pod status", self.node)),
                 }
             }
@@ -101,7 +102,7 @@ impl NodeRestriction {
         }
     }
 
-    /// A pod that named anything of the API would let the node see it.
+    /// Checks a mirror pod. A reference to an API object would let the node read that object.
     fn mirror(&self, pod: &Object) -> Result<(), String> {
         let node = &self.node;
         if meta::annotation(pod, meta::MIRROR).is_none() {
@@ -140,7 +141,7 @@ impl NodeRestriction {
         if name != node {
             return Err(format!("node {node:?} is not allowed to modify node {name:?}"));
         }
-        // It registers with taints, and later others decide about them.
+        // A node may register with taints, but cannot change them later.
         if let Some(old) = write.old {
             if !same(&old["spec"]["taints"], &new["spec"]["taints"]) {
                 return Err(format!("node {node:?} is not allowed to modify taints"));
@@ -160,13 +161,13 @@ impl NodeRestriction {
     }
 }
 
-/// An empty list is none.
+/// An empty list equals a missing one.
 fn same(old: &Value, new: &Value) -> bool {
     let items = |list: &Value| list.as_array().cloned().unwrap_or_default();
     items(old) == items(new)
 }
 
-/// Those that the projected tokens of a pod are for; an empty one is the cluster's own API.
+/// The audiences of a pod's projected tokens. An empty one means the cluster's own API.
 fn audiences(pod: &Object) -> impl Iterator<Item = &str> {
     let volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
     let sources = volumes.flat_map(|volume| volume["projected"]["sources"].as_array().into_iter().flatten());
@@ -174,7 +175,7 @@ fn audiences(pod: &Object) -> impl Iterator<Item = &str> {
     tokens.map(|token| token["audience"].as_str().unwrap_or_default())
 }
 
-/// The labels that differ and that a node may not give to itself, nor take from itself.
+/// The changed labels that a node may neither add to nor remove from itself.
 fn forbidden_changes(old: Option<&Map<String, Value>>, new: Option<&Map<String, Value>>) -> Vec<String> {
     let value = |labels: Option<&Map<String, Value>>, label: &str| labels.and_then(|labels| labels.get(label)).cloned();
     let both = old.into_iter().chain(new).flat_map(Map::keys);
@@ -185,7 +186,7 @@ fn forbidden_changes(old: Option<&Map<String, Value>>, new: Option<&Map<String, 
     changed
 }
 
-/// Whether a label is out of nodes' reach: pods are placed by it.
+/// Whether nodes must not set a label, because scheduling depends on it.
 fn is_restricted(label: &str) -> bool {
     let Some((domain, _)) = label.split_once('/') else { return false };
     let kubernetes = is_in(domain, "kubernetes.io") || is_in(domain, "k8s.io");
@@ -198,7 +199,7 @@ pub fn keeps_nodes_apart(label: &str) -> bool {
     label.split_once('/').is_some_and(|(domain, _)| is_in(domain, RESTRICTED_DOMAIN))
 }
 
-/// `domain` itself, or one below it.
+/// Whether `domain` is `of` or one of its subdomains.
 fn is_in(domain: &str, of: &str) -> bool {
     domain.strip_suffix(of).is_some_and(|above| above.is_empty() || above.ends_with('.'))
 }
@@ -214,7 +215,7 @@ mod tests {
         NodeRestriction { node: "n2".to_owned(), uid: "u2".to_owned() }
     }
 
-    /// `None`: it is allowed.
+    /// Why a write is rejected; `None` if it is allowed.
     fn refusal(kind: &str, subresource: &str, old: &Value, new: &Value) -> Option<String> {
         let kinds = Kinds::builtin();
         let kind = kinds.by_any_name(kind).unwrap();

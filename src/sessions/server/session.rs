@@ -1,8 +1,9 @@
 //! The leader's end of the sessions.
 //!
-//! Must never let a node speak for another (Kubernetes' NodeRestriction and node authoriser): the peer's certificate says
-//! who asks. A node sees a ConfigMap or a Secret only if a pod on it names the object (`plane::references`), and cannot give itself labels that
-//! pods are placed by (`restriction`). Made once on each server by `cluster`, and opened while that server leads.
+//! Must never let a node act for another (Kubernetes' NodeRestriction and node authorizer): the peer's certificate
+//! identifies the caller. A node sees a ConfigMap or Secret only if one of its pods references it
+//! (`phalanx_agent_api::references`), and cannot give itself labels that scheduling depends on (`restriction`). Each
+//! server has one, which is open while that server leads.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,36 +45,37 @@ use phalanx_objects::{
 };
 use phalanx_pods::{is_given_up, must_run_once};
 
-/// How often a write is tried again because somebody else wrote in between.
+/// How often a write is attempted when it conflicts with another.
 pub(super) const WRITE_TRIES: usize = 8;
-/// An event that happened more often than this between two reports counts as this often.
+/// The maximum count of an event between two reports.
 const EVENT_REPEATS_MAX: u32 = 16;
-/// How long an agent waits for its stream, or a new node for what every cluster has, before it asks again.
+/// How long an agent waits for its stream, or a new node for the bootstrap objects, before it retries.
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);
-/// What kubectl shows as the role of a server's node.
+/// The label that kubectl shows as the role of a server's node.
 pub const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 const NOT_LEADER: &str = "this server does not lead";
 
-/// What serves sessions during one term.
+/// The state that serves sessions during one term.
 #[derive(Clone)]
 pub struct Desk {
     pub registry: Registry,
     pub recorder: Recorder,
     pub assignments: Assignments,
-    /// The leader's copy: each node asks for its own again and again.
+    /// The leader's cache of volumes, which every node polls.
     pub volumes: Informer<PersistentVolume>,
     pub standings: Standings,
-    /// How many losses the lease table has told of by now. The standings follow it, as soon as they can.
+    /// Returns the lease table's current count of losses. The standings may lag behind it.
     pub losses: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// Raft's term.
     pub term: u64,
     /// Whether a node is a server.
     pub is_server: Arc<dyn Fn(&str) -> bool + Send + Sync>,
-    /// Whether a machine only votes. It has a node's certificate, and must not come by pods and their Secrets with it.
+    /// Whether a member is a witness. A witness has a node certificate, but must not use it to get pods or their
+    /// Secrets.
     pub is_witness: Arc<dyn Fn(&str) -> bool + Send + Sync>,
-    /// What nodes have said of themselves in this term.
+    /// The registrations of this term.
     pub registered: Registered,
-    /// Whether there is what every cluster has: whoever begins the term makes it.
+    /// Whether the bootstrap objects exist. They are created at the start of the term.
     pub is_made: watch::Receiver<bool>,
 }
 
@@ -85,7 +87,7 @@ pub type Registered = Arc<Mutex<BTreeMap<String, Node>>>;
 pub struct SessionServer(Arc<RwLock<Option<Arc<Desk>>>>);
 
 impl SessionServer {
-    /// Serves on the transport; refuses until [`SessionServer::open`].
+    /// Starts serving on the transport. Rejects all requests until [`SessionServer::open`].
     pub fn start(transport: &Transport) -> Self {
         let server = Self::default();
         let calls = server.clone();
@@ -109,7 +111,7 @@ impl SessionServer {
     /// Sends this node its assignments, until the session ends, if this server leads in `term` or a later one.
     pub(super) async fn assign(&self, node: &str, term: u64, send: SendStream) {
         let Some(desk) = self.desk().filter(|desk| desk.term >= term && !(desk.is_witness)(node)) else { return };
-        // The desk is not kept: its end is the stream's end.
+        // Do not keep the desk: dropping it must end the stream.
         let Ok(events) = tokio::time::timeout(OPEN_DEADLINE, desk.open(node)).await else { return };
         drop(desk);
         if let Err(error) = stream(events, send).await {
@@ -117,30 +119,30 @@ impl SessionServer {
         }
     }
 
-    /// This server leads: sessions are served from now on.
+    /// Starts serving sessions, because this server leads.
     pub fn open(&self, desk: Desk) {
         *self.0.write() = Some(Arc::new(desk));
     }
 
-    /// It leads no more. Open streams end as soon as the term's parts are dropped.
+    /// Stops serving sessions. Open streams end as soon as the term's state is dropped.
     pub fn close(&self) {
         *self.0.write() = None;
     }
 
-    /// How many pods of a node have not ended; `None` on a server that does not lead.
+    /// The number of a node's pods that have not finished; `None` on a server that does not lead.
     pub fn pods(&self, node: &str) -> Option<usize> {
         let pods = self.desk()?.assignments.pods(node);
         Some(pods.iter().filter(|pod| is_active(pod)).count())
     }
 
-    /// The node has left the cluster for good.
+    /// Forgets a node that has been removed from the cluster.
     pub fn forget(&self, node: &str) {
         if let Some(desk) = self.desk() {
             desk.registered.lock().remove(node);
         }
     }
 
-    /// Registers each node again whose object somebody deletes while it lives, until the events or the term end.
+    /// Registers a live node again whenever its object is deleted. Runs until the events or the term end.
     pub async fn keep_registered(self, mut nodes: InformerEvents<Node>) {
         while let Some(event) = nodes.recv().await {
             let InformerEvent::Deleted(node) = event else { continue };
@@ -148,8 +150,8 @@ impl SessionServer {
             let known = desk.registered.lock().get(&name).cloned();
             let Some(known) = known.filter(|_| desk.standings.is(&name) == Standing::Held) else { continue };
             match desk.register(&name, known).await {
-                Ok(()) => tracing::info!(node = name, "registered again: somebody had deleted it while it lives"),
-                // Its next session does it.
+                Ok(()) => tracing::info!(node = name, "registered a live node again after its object was deleted"),
+                // Its next session registers it.
                 Err(status) => tracing::warn!(node = name, %status, "cannot register a node again"),
             }
         }
@@ -177,12 +179,12 @@ async fn stream(mut events: mpsc::Receiver<AssignmentEvent>, send: SendStream) -
                 frames.feed(encode(&removed)?).await?;
             }
         }
-        // Everything that waits goes in few packets.
+        // Flush only when the queue is empty, to save packets.
         if events.is_empty() {
             SinkExt::<Bytes>::flush(&mut frames).await?;
         }
     }
-    // Not finished: the agent is to see an end that was not meant, and to come back.
+    // Do not finish the stream: the agent must see an abnormal end, and reconnect.
     Ok(())
 }
 
@@ -191,10 +193,10 @@ fn encode(frame: &impl Serialize) -> std::io::Result<Bytes> {
 }
 
 impl Desk {
-    /// Opens the stream of a node that holds its lease. A pod that must not run twice is in it only if the store still has it: the index
-    /// may be a moment behind, and what was replaced must not begin again for that moment.
+    /// Opens the stream of a node that holds its lease. A pod that must not run twice is included only if the store
+    /// still has it: the index may lag, and a replaced pod must not start again even briefly.
     async fn open(&self, node: &str) -> mpsc::Receiver<AssignmentEvent> {
-        // Those before it asked. Should it be lost from now on, it is fenced, and takes nothing of this session any more.
+        // Wait for the losses so far. If the node is lost later, it fences itself and ignores this session.
         self.standings.held(node, (self.losses)()).await;
         self.assignments.synced().await;
         let pods: Api<Pod> = self.registry.api();
@@ -211,12 +213,12 @@ impl Desk {
     }
 
     async fn answer(self: Arc<Self>, node: &str, body: &[u8]) -> Result<ByteBuf, String> {
-        let request: Request = typed(body).map_err(|e| format!("not a request: {e}"))?;
+        let request: Request = typed(body).map_err(|e| format!("invalid request: {e}"))?;
         let node = node.to_owned();
         if (self.is_witness)(&node) {
-            return Err(format!("{node} is a witness, which runs nothing"));
+            return Err(format!("{node} is a witness, which cannot run pods"));
         }
-        // Not to stop half way when the asker gives up.
+        // Spawned, so that the work completes even if the caller gives up.
         let work = tokio::spawn(async move {
             let value = match request {
                 Request::Register { node: object } => json(&self.register(&node, *object).await?),
@@ -254,7 +256,7 @@ impl Desk {
                 Request::DeviceClaims { namespace, pod, uid } => {
                     json(&self.device_claims(&node, &namespace, &pod, &uid).await?)
                 }
-                // In boxes of their own: few nodes ask for them.
+                // Boxed, to keep the future small: few nodes make these requests.
                 Request::StorageDrivers { drivers } => json(&Box::pin(self.storage_drivers(&node, &drivers)).await?),
                 Request::DrivenVolume { of } => json(&Box::pin(self.driven_volume(&node, &of)).await?),
                 Request::VolumeExpanded { of } => json(&Box::pin(self.volume_expanded(&node, &of)).await?),
@@ -276,7 +278,7 @@ impl Desk {
         wanted.metadata.name = Some(name.to_owned());
         let is_server = (self.is_server)(name);
         if let Some(labels) = &mut wanted.metadata.labels {
-            // Kubernetes' NodeRestriction: pods go by these labels, so no node may give them to itself.
+            // Kubernetes' NodeRestriction: scheduling depends on these labels, so no node may set them on itself.
             labels.retain(|label, _| match label.split_once('/').map(|(prefix, _)| prefix) {
                 Some("node-role.kubernetes.io") => is_server && label == SERVER_LABEL,
                 _ => !keeps_nodes_apart(label),
@@ -291,9 +293,10 @@ impl Desk {
                     self.made().await?;
                     match nodes.create(None, &wanted, &options()).await {
                         Ok(created) => {
-                            // Tools take a node without its Lease for dead. No webhook is asked: it may wait for this very node.
+                            // Tools treat a node without a Lease as dead. Skip webhooks, which may be waiting for this
+                            // very node.
                             if let Err(status) = Box::pin(renew(&self.registry.unasked(), name)).await {
-                                // The node's actor makes it with its next renewal.
+                                // The node's actor creates it with the next renewal.
                                 tracing::debug!(node = name, %status, "a new node has no Lease object yet");
                             }
                             created
@@ -304,14 +307,14 @@ impl Desk {
                 }
                 Err(status) => return Err(status),
             };
-            // What others put on the node stays; what the agent knows better is its own.
+            // Keep what others have set on the node, and update what the agent owns.
             let mut next = known.clone();
             let labels = next.metadata.labels.get_or_insert_default();
-            // It may have fewer runtimes than when it last came, and somebody else may have started it.
+            // The node may have fewer runtimes than last time, and may have been started differently.
             labels.retain(|label, _| label != STARTED_BY && !label.starts_with(runtime_class::NODE_LABEL_PREFIX));
             labels.extend(wanted.metadata.labels.clone().unwrap_or_default());
             if next.metadata.labels != known.metadata.labels {
-                // A node that was here before comes back while webhooks are away.
+                // A known node must be able to return while webhooks are down.
                 match self.registry.unasked().api::<Node>().update(&next, &options()).await {
                     Ok(_) => {}
                     Err(status) if status.http_code() == 409 => continue,
@@ -324,13 +327,14 @@ impl Desk {
         Err(Status::conflict(nodes.kind()?, name, Status::MODIFIED))
     }
 
-    /// Waits until there is what every cluster has. Whoever sees a node may count on it: on the namespace `default`, for one.
+    /// Waits until the bootstrap objects exist. A client that sees a node may rely on them, for example on the
+    /// namespace `default`.
     async fn made(&self) -> Result<(), Status> {
         let mut is_made = self.is_made.clone();
         let made = tokio::time::timeout(OPEN_DEADLINE, is_made.wait_for(|made| *made)).await;
         match made {
             Ok(Ok(_)) => Ok(()),
-            _ => Err(Status::service_unavailable("the cluster's first objects are still to be made", 1)),
+            _ => Err(Status::service_unavailable("the cluster's bootstrap objects have not been created yet", 1)),
         }
     }
 
@@ -339,10 +343,10 @@ impl Desk {
         let written = self.registry.update_status_from(&kind, "", name, |node| {
             let mut status = reported.clone();
             if let Ok(known) = typed_of::<NodeStatus>(&node["status"]) {
-                // An agent that was started anew, or has a new leader, does not know since when.
+                // An agent that has restarted, or has a new leader, does not know the transition times.
                 keep_transitions(&mut status, &known);
                 keep_extended(&mut status, &known);
-                // Said by who attaches them.
+                // The attach controller owns this field.
                 status.volumes_attached = known.volumes_attached;
             }
             serde_json::to_value(status).map_err(Status::internal)
@@ -357,7 +361,7 @@ impl Desk {
         let mut outcomes = vec![ReportOutcome::Ok; reports.len()];
         let (mut written, mut places) = (Vec::new(), Vec::new());
         for (place, report) in reports.into_iter().enumerate() {
-            // The index may be behind; the newest state has the last word.
+            // The index may lag, so check the store.
             if !own.contains_key(&report.uid) && !self.runs(node, &report.namespace, &report.name, &report.uid).await? {
                 outcomes[place] = ReportOutcome::Gone;
                 continue;
@@ -377,7 +381,7 @@ impl Desk {
                         self.recorder.remember(&**pod, reason, &message, "kubelet");
                     }
                 }
-                // No such pod, another of the same name, or too many who write to it.
+                // The pod is gone or was replaced, or there were too many conflicts.
                 Err(status) if matches!(status.http_code(), 404 | 409) => {
                     if self.runs(node, &report.namespace, &report.name, &report.uid).await? {
                         return Err(status);
@@ -390,7 +394,8 @@ impl Desk {
         Ok(outcomes)
     }
 
-    /// A report that was taken in this term must not be written in a later one, over newer ones of the same agent.
+    /// A report that was received in this term must not be written in a later one, where it could overwrite newer
+    /// reports.
     fn leads(&self) -> Result<(), Status> {
         let office = self.registry.store().leadership().borrow().clone();
         match office.in_office && office.term == self.term {
@@ -399,7 +404,8 @@ impl Desk {
         }
     }
 
-    /// See [`PodLease`](phalanx_failover::pod_lease::PodLease). The pods are read after the node, which is read linearizably.
+    /// See [`PodLease`](phalanx_failover::pod_lease::PodLease). The pods are read after the node, which is read
+    /// linearizably.
     async fn renew_leases(&self, node: &str, pods: Vec<PodId>) -> Result<Vec<String>, Status> {
         let mut renewed = Vec::new();
         if is_lost(&self.registry.api::<Node>().get(None, node).await?) {
@@ -424,7 +430,7 @@ impl Desk {
     }
 
     async fn pod_terminated(&self, node: &str, namespace: &str, name: &str, uid: &str) -> Result<(), Status> {
-        // Webhooks were asked when it was deleted; now it has ended.
+        // Webhooks were already called when the pod was deleted.
         let pods: Api<Pod> = self.registry.unasked().api();
         let pod = match pods.get(Some(namespace), name).await {
             Ok(pod) => pod,
@@ -450,12 +456,12 @@ impl Desk {
         }
     }
 
-    /// What the node may write itself.
+    /// A registry that is restricted to what the node may write.
     pub(super) fn guarded(&self, node: &str, uid: &str) -> Registry {
         self.registry.guarded(Arc::new(NodeRestriction { node: node.to_owned(), uid: uid.to_owned() }))
     }
 
-    /// Shows a static pod of the node.
+    /// Creates the mirror pod of one of the node's static pods.
     async fn mirror(&self, node: &str, mut pod: Pod) -> Result<(), Status> {
         let owner = self.registry.api::<Node>().get_local(None, node).await?;
         let uid = owner.metadata.uid.unwrap_or_default();
@@ -474,11 +480,12 @@ impl Desk {
         }
     }
 
-    /// The ConfigMaps and Secrets that a node may see in one namespace: those that its pods name (Kubernetes' node authoriser), and the
-    /// certificates of Ingresses that it serves. What is not there and what may not be seen look the same.
+    /// The ConfigMaps and Secrets that a node may read in one namespace: those that its pods reference (Kubernetes'
+    /// node authorizer), and the certificates of the Ingresses that it serves. Missing and forbidden objects are
+    /// indistinguishable.
     async fn named(&self, node: &str, namespace: &str) -> Result<BTreeSet<(Referred, String)>, Status> {
         let of_pods = self.assignments.named(node, namespace);
-        // Every pod is given the certificate of the API.
+        // Every pod gets the cluster's CA certificate.
         let given = of_pods.is_some().then(|| (Referred::ConfigMap, ROOT_CERTIFICATE.to_owned()));
         let mut named = of_pods.unwrap_or_default();
         named.extend(given);
@@ -487,7 +494,7 @@ impl Desk {
         Ok(named)
     }
 
-    /// Asked every few seconds by each node: the pods are gone through once, and the leader's own state answers.
+    /// Each node calls this every few seconds, so it scans the pods once and reads the leader's local state.
     async fn source_versions(
         &self,
         node: &str,
@@ -524,13 +531,19 @@ impl Desk {
     async fn fetch<K: ApiObject>(&self, node: &str, namespace: &str, name: &str) -> Result<Option<K>, Status> {
         let kind = if K::KIND == "ConfigMap" { Referred::ConfigMap } else { Referred::Secret };
         if !self.named(node, namespace).await?.contains(&(kind, name.to_owned())) {
-            tracing::debug!(node, namespace, name, kind = K::KIND, "nothing that the node runs or serves names it");
+            tracing::debug!(
+                node,
+                namespace,
+                name,
+                kind = K::KIND,
+                "no pod or Ingress of the node references this object"
+            );
             return Ok(None);
         }
         Status::found(self.registry.api::<K>().get(Some(namespace), name).await)
     }
 
-    /// For a pod of the node alone (Kubernetes' NodeRestriction).
+    /// Issues a token, only for a pod of the node (Kubernetes' NodeRestriction).
     async fn token(
         &self,
         node: &str,
@@ -545,7 +558,7 @@ impl Desk {
         }
         let found = self.registry.api::<Pod>().get_local(Some(namespace), pod).await?;
         if is_mirror(&found) {
-            // The node itself made it, and may not choose whom it speaks for.
+            // The node created this pod itself, and must not choose its service account.
             return Ok(None);
         }
         let account = found.spec.and_then(|spec| spec.service_account_name).unwrap_or_else(|| DEFAULT.to_owned());
@@ -620,7 +633,7 @@ mod tests {
     use phalanx_objects::{Caller, InformerOptions, Webhooks};
     use phalanx_store::store_of_one;
 
-    /// The way to webhooks that do not answer.
+    /// A webhook client whose calls all fail.
     struct Down;
 
     impl Caller for Down {
@@ -674,7 +687,7 @@ mod tests {
         let is_made = watch::Sender::new(true);
         let desk = desk(&registry, &is_made);
         let (nodes, leases): (Api<Node>, Api<Lease>) = (registry.api(), registry.api());
-        // The second time the Lease of the node that was deleted is still there, which nobody here clears away.
+        // In the second round the deleted node's Lease still exists, because no garbage collector runs here.
         for _ in 0..2 {
             desk.register("n1", Node::default()).await.unwrap();
             let node = nodes.get(None, "n1").await.unwrap();
@@ -705,7 +718,7 @@ mod tests {
         store.shutdown().await;
     }
 
-    /// One that was made for the claim `data`, on the disk of `n1`.
+    /// A volume that was provisioned for the claim `data` on `n1`.
     fn volume() -> PersistentVolume {
         let host = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["n1"]});
         let volume = json!({
@@ -752,7 +765,7 @@ mod tests {
         let claim: PersistentVolumeClaim = serde_json::from_value(claim).unwrap();
         registry.api().create(None, &volume(), &options()).await.unwrap();
         registry.api().create(Some("default"), &claim, &options()).await.unwrap();
-        // It is asked about everything, and may run in the pod that waits for the volume.
+        // A webhook that matches everything, and may run in the pod that waits for the volume.
         let hook = json!({
             "name": "down.example.org", "sideEffects": "None", "admissionReviewVersions": ["v1"],
             "clientConfig": {"url": "https://hook.example/down"},

@@ -1,7 +1,8 @@
-//! What agents ask about volumes that drivers mount (CSI), and tell of the drivers.
+//! Serves agents' requests about CSI volumes, and their reports about CSI drivers.
 //!
-//! A node sees the secrets of a volume only while a pod of its own uses the volume, and speaks of its own drivers alone. Must never let a volume be
-//! detached that a node may have mounted: the node's status says that it is in use before the node hears where it is.
+//! A node sees a volume's secrets only while one of its pods uses the volume, and reports only its own drivers. Must
+//! never allow detaching a volume that a node may have mounted: the node's status lists it as in use before the node
+//! learns how to mount it.
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, Secret, Volume};
@@ -22,15 +23,15 @@ use phalanx_objects::TokenOrder;
 use phalanx_pods::volumes::claim_of;
 use phalanx_scheduler::volumes::capacity;
 
-/// What the drivers of a node call it, as JSON.
+/// The annotation with each driver's ID for the node, as JSON.
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
-/// Conditions of a claim that end when its file system has grown.
+/// The conditions of a claim that are removed once its file system has been expanded.
 const RESIZING: [&str; 2] = ["Resizing", "FileSystemResizePending"];
 
 type Texts = BTreeMap<String, String>;
 
 impl Desk {
-    /// Writes down which drivers a node has, for provisioners, attachers and the scheduler.
+    /// Records a node's drivers, for provisioners, attachers and the scheduler.
     pub(super) async fn storage_drivers(&self, node: &str, drivers: &[StorageDriver]) -> Result<(), Status> {
         let nodes = self.registry.api::<Node>();
         let mut written = None;
@@ -51,7 +52,7 @@ impl Desk {
             }
         }
         let Some(owner) = written else {
-            return Err(Status::internal(format!("the node {node:?} changes all the time")));
+            return Err(Status::internal(format!("too many conflicts while updating node {node:?}")));
         };
         self.write_csi_node(&owner, drivers).await
     }
@@ -78,7 +79,7 @@ impl Desk {
         if known.spec.drivers == wanted {
             return Ok(());
         }
-        // What a driver has said does not change: who says something else has to go first.
+        // A driver's entry is immutable, so a changed one must be removed first.
         let is_changed = |driver: &CSINodeDriver| wanted.iter().any(|new| new.name == driver.name && new != driver);
         if known.spec.drivers.iter().any(is_changed) {
             known.spec.drivers.retain(|driver| !is_changed(driver));
@@ -88,12 +89,12 @@ impl Desk {
         api.update(&known, &options()).await.map(drop)
     }
 
-    /// The volume that is meant, of a pod that the node runs.
+    /// Looks up a volume of a pod that the node runs.
     async fn volume_of(&self, node: &str, of: &VolumeOf) -> Result<(Pod, Volume), Status> {
         let pod = self.registry.api::<Pod>().get(Some(&of.namespace), &of.pod).await?;
-        // A mirror was made by the node itself, which may not choose what it sees.
+        // The node created a mirror pod itself, and must not choose what it can read.
         if pod.metadata.uid.as_deref() != Some(&of.uid) || !is_on(&pod, node) || is_mirror(&pod) {
-            return Err(Status::bad_request("the pod is none of this node's"));
+            return Err(Status::bad_request("the pod is not assigned to this node"));
         }
         let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let volume = volumes.find(|volume| volume.name == of.volume).cloned();
@@ -112,7 +113,7 @@ impl Desk {
         }
     }
 
-    /// All that a node needs to have a driver mount a volume.
+    /// Everything that a node needs to have a driver mount a volume.
     pub(super) async fn driven_volume(&self, node: &str, of: &VolumeOf) -> Result<DrivenVolume, Status> {
         let (pod, volume) = self.volume_of(node, of).await?;
         let mut found = DrivenVolume::default();
@@ -124,13 +125,13 @@ impl Desk {
         } else {
             let (claim, volume) = self.claimed(&pod, &volume).await?;
             let source = volume.spec.as_ref().and_then(|spec| spec.csi.clone());
-            let source = source.ok_or_else(|| Status::bad_request("no driver mounts this volume"))?;
+            let source = source.ok_or_else(|| Status::bad_request("this is not a CSI volume"))?;
             found.driver.clone_from(&source.driver);
             found.about = self.driver(&source.driver).await?;
             if is_attachable(found.about.as_ref()) {
-                self.look_at_attachment(node, &volume, &mut found).await?;
+                self.check_attachment(node, &volume, &mut found).await?;
                 if let Some(why) = found.waits.as_ref().filter(|_| pod.metadata.deletion_timestamp.is_some()) {
-                    // Its node would wait, and the pod could not end meanwhile.
+                    // Otherwise the node would wait, and the pod could not terminate meanwhile.
                     return Err(Status::bad_request(why.clone()));
                 }
                 if found.waits.is_some() {
@@ -168,8 +169,8 @@ impl Desk {
         Ok(data.map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned())).collect())
     }
 
-    /// Whether the volume is attached to the node, and what came of it.
-    async fn look_at_attachment(
+    /// Checks whether the volume is attached to the node, and reads the attachment's metadata.
+    async fn check_attachment(
         &self,
         node: &str,
         volume: &PersistentVolume,
@@ -190,7 +191,7 @@ impl Desk {
         Ok(())
     }
 
-    /// From here on nobody detaches the volume before the node says that it has it no more.
+    /// Marks the volume as in use, so that it is not detached until the node reports that it has unmounted it.
     async fn mark_used(&self, node: &str, volume: &str) -> Result<(), Status> {
         let kind = self.registry.api::<Node>().kind()?.clone();
         let written = self.registry.update_status_from(&kind, "", node, |node| {
@@ -205,7 +206,7 @@ impl Desk {
         written.await.map(drop)
     }
 
-    /// Tokens of the pod's service account, for a driver that goes by what the pod may.
+    /// The pod's service account tokens, for a driver that acts with the pod's identity.
     async fn driver_tokens(&self, pod: &Pod, asked: &[TokenRequest]) -> Result<String, Status> {
         let text = |text: &Option<String>| text.clone().unwrap_or_default();
         let (namespace, ends_with) =
@@ -226,7 +227,7 @@ impl Desk {
         Ok(Value::Object(tokens).to_string())
     }
 
-    /// The node's file system has taken the room that the volume has: the claim says so.
+    /// Records in the claim that the node has expanded the volume's file system.
     pub(super) async fn volume_expanded(&self, node: &str, of: &VolumeOf) -> Result<(), Status> {
         let (pod, volume) = self.volume_of(node, of).await?;
         for _ in 0..WRITE_TRIES {
@@ -246,11 +247,12 @@ impl Desk {
                 written => return written.map(drop),
             }
         }
-        Err(Status::internal(format!("the claim of the volume {:?} changes all the time", of.volume)))
+        Err(Status::internal(format!("too many conflicts while updating the claim of volume {:?}", of.volume)))
     }
 }
 
-/// Why a volume is not attached to a node, for people. `has_driver`: whether the node has told of one.
+/// A message for users about why a volume is not attached to a node. `has_driver` is whether the node has reported the
+/// driver.
 fn not_attached(driver: &str, has_driver: bool, attachment: Option<&VolumeAttachment>) -> String {
     let status = attachment.and_then(|of| of.status.as_ref());
     let error = status.and_then(|status| status.attach_error.as_ref()?.message.clone()).unwrap_or_default();
@@ -262,7 +264,7 @@ fn not_attached(driver: &str, has_driver: bool, attachment: Option<&VolumeAttach
     }
 }
 
-/// How many bytes a volume has, where its claim does not say so yet.
+/// The volume's size in bytes, if the claim's status does not show it yet.
 fn grown(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<u64> {
     let told = claim.status.as_ref().and_then(|status| status.capacity.as_ref()?.get("storage"))?;
     let bytes = capacity(volume);
@@ -279,7 +281,7 @@ fn described(driver: &StorageDriver) -> CSINodeDriver {
     }
 }
 
-/// The node with what its drivers call it, and where they say that it is.
+/// The node with its drivers' node IDs and topology labels.
 fn with_drivers(node: &Node, drivers: &[StorageDriver]) -> Node {
     let mut next = node.clone();
     let topology = drivers.iter().flat_map(|driver| driver.topology.clone());

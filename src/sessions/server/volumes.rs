@@ -1,7 +1,7 @@
-//! What agents ask about volumes, and tell of them.
+//! Serves agents' requests and reports about PersistentVolumes.
 //!
-//! A node sees the volumes that its pods use, and removes no directory but on its own disk. Must never let a volume's object go while its
-//! node may still have the directory.
+//! A node sees the volumes that its pods use, and removes only directories on its own disk. Must never release a
+//! volume's object while its node may still have the directory.
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
@@ -12,8 +12,8 @@ use phalanx_controllers::volumes::core::{DIRECTORY, held, is_doomed, node_of, re
 use phalanx_scheduler::volumes::{claims_of, is_provisioned};
 
 impl Desk {
-    /// The volume of a claim that a pod of the node uses, once both sides say that they are bound to each other. `made`: the node has its directory,
-    /// whether a pod uses it or not.
+    /// The volume of a claim that a pod of the node uses, once claim and volume are bound to each other. `made` reports
+    /// that the node has the volume's directory, whether or not a pod uses it.
     pub(super) async fn claimed_volume(
         &self,
         node: &str,
@@ -25,7 +25,7 @@ impl Desk {
             pod.metadata.namespace.as_deref() == Some(namespace) && claims_of(pod).any(|used| used == claim)
         };
         if !made && !self.assignments.pods(node).iter().any(uses) {
-            tracing::debug!(node, namespace, claim, "no pod of the node uses it");
+            tracing::debug!(node, namespace, claim, "no pod of the node uses this claim");
             return Ok(None);
         }
         let found = async {
@@ -43,9 +43,9 @@ impl Desk {
         }
     }
 
-    /// Notes that the node may have a directory for a provisioned volume, or, with `made`, has it.
+    /// Records that the node may have a directory for a provisioned volume or, with `made`, that it has one.
     async fn kept(&self, mut volume: PersistentVolume, made: bool) -> Result<PersistentVolume, Status> {
-        // No webhook is asked: it may run in the very pod that waits for this.
+        // Skip webhooks, which may run in the very pod that waits for this.
         let volumes = self.registry.unasked().api::<PersistentVolume>();
         for _ in 0..WRITE_TRIES {
             let Some(next) = held(&volume, made) else { return Ok(volume) };
@@ -59,7 +59,8 @@ impl Desk {
         Err(busy(volume.metadata.name.as_deref().unwrap_or_default()))
     }
 
-    /// Those that this leader knows and a node may ask for. There are thousands, and as many nodes ask every few seconds: the store is spared that.
+    /// The cached volumes that a node may ask for. Thousands of nodes poll thousands of volumes every few seconds, so
+    /// this avoids the store.
     fn known_volumes(
         &self,
         is_wanted: impl Fn(&PersistentVolume) -> bool,
@@ -73,14 +74,14 @@ impl Desk {
     pub(super) async fn doomed_volumes(&self, node: &str) -> Result<Vec<PersistentVolume>, Status> {
         let (volumes, mut doomed) = (self.registry.api::<PersistentVolume>(), Vec::new());
         for known in self.known_volumes(|volume| is_doomed(volume, node))? {
-            // What is removed does not come back: the newest state has the last word.
+            // Removing a directory cannot be undone, so check the store.
             let name = known.metadata.name.as_deref().unwrap_or_default();
             doomed.extend(Status::found(volumes.get(None, name).await)?.filter(|volume| is_doomed(volume, node)));
         }
         Ok(doomed)
     }
 
-    /// Those that were made for claims on the node's disk, and stay.
+    /// The volumes that were provisioned on the node's disk and are not being deleted.
     pub(super) fn made_volumes(&self, node: &str) -> Result<Vec<PersistentVolume>, Status> {
         let made = self.known_volumes(|volume| {
             is_provisioned(volume) && node_of(volume) == Some(node) && volume.metadata.deletion_timestamp.is_none()
@@ -110,5 +111,5 @@ impl Desk {
 }
 
 fn busy(volume: &str) -> Status {
-    Status::internal(format!("the volume {volume:?} changes all the time"))
+    Status::internal(format!("too many conflicts while updating volume {volume:?}"))
 }

@@ -38,7 +38,7 @@ async fn a_server_goes_on_with_a_witness_when_the_other_one_is_lost() {
         let leader = witness.shared.leases.status().borrow().leader.clone();
         let leader = leader.map_or_else(|| "n1".to_owned(), |(name, _)| name);
         let answer = witness.shared.transport.ask(&leader, SESSION_PATH, &call, Duration::from_secs(5)).await;
-        answer.is_err_and(|error| error.to_string().contains("w is a witness, which runs nothing"))
+        answer.is_err_and(|error| error.to_string().contains("w is a witness, which cannot run pods"))
     })
     .await;
 

@@ -1,4 +1,4 @@
-//! What others are asked for, and what follows from what they say.
+//! The requests to metrics APIs, and the replica counts that their responses lead to.
 
 use serde_json::json;
 
@@ -82,7 +82,7 @@ fn pods_are_as_many_as_bring_their_average_to_the_target() {
     let (replicas, status) = ask(&metric, said(&[("a", "250"), ("b", "150"), ("gone", "9k")]), &two, 2).unwrap();
     assert_eq!((replicas, &status["pods"]["current"]), (4, &json!({"averageValue": "200"})));
     assert_eq!(ask(&metric, said(&[("a", "105"), ("b", "95500m")]), &two, 2).unwrap().0, 2, "close enough");
-    // Whoever is silent speaks against a change.
+    // A pod without a metric counts against a change.
     assert_eq!(ask(&metric, said(&[("a", "150")]), &two, 2).unwrap().0, 2);
     assert_eq!(ask(&metric, said(&[("a", "10")]), &two, 2).unwrap().0, 2);
 }
@@ -97,10 +97,10 @@ fn one_amount_is_held_against_all_pods_or_against_each() {
     assert_eq!((replicas, &status["object"]["current"]), (4, &json!({"value": "200"})), "for those that are ready");
     let (replicas, status) = ask(&object(&each), said(&[("web", "500")]), &three, 3).unwrap();
     assert_eq!((replicas, &status["object"]["current"]), (5, &json!({"averageValue": "166667m"})));
-    // All series together.
+    // The sum of all series.
     assert_eq!(ask(&of_others(each.clone()), said(&[("", "150"), ("", "550")]), &three, 3).unwrap().0, 7);
     assert_eq!(ask(&of_others(each.clone()), said(&[("", "310")]), &three, 3).unwrap().0, 3, "close enough");
-    // From none to some, and back.
+    // Scaling from zero and back to zero.
     for target in [whole, each] {
         assert_eq!(ask(&of_others(target.clone()), said(&[("", "1")]), &[], 0).unwrap().0, 1);
         assert_eq!(ask(&of_others(target), said(&[("", "0")]), &three, 3).unwrap().0, 0);

@@ -1,4 +1,4 @@
-//! What an autoscaler does over time.
+//! An autoscaler's behavior over time.
 
 use k8s_openapi::api::autoscaling::v2::MetricStatus;
 use proptest::prelude::*;
@@ -24,7 +24,7 @@ fn silent() -> Result<Proposal, Unknown> {
     Err(Unknown { reason: "FailedGetPodsMetric", message: "no".to_owned() })
 }
 
-/// Decides, and does it.
+/// Decides, and applies the decision.
 fn step(spec: &HorizontalPodAutoscalerSpec, replicas: i32, wanted: i32, history: &mut History, second: i64) -> i32 {
     let decision = decide(spec, replicas, &[wants(wanted)], history, at(second));
     if decision.replicas != replicas {
@@ -84,7 +84,8 @@ fn each_metric_is_told_in_its_own_place() {
 }
 
 proptest! {
-    /// It never leaves its limits, never more than doubles (or adds four) within 15 seconds, and takes nothing away that was wanted within 5 minutes.
+    /// The count stays within its limits, at most doubles (or grows by four) in 15 seconds, and never drops below a
+    /// recommendation of the last 5 minutes.
     #[test]
     fn it_keeps_its_promises(wanted in prop::collection::vec((1i64..40, 0i32..80), 1..80)) {
         let (spec, mut history) = (spec(Value::Null), History::default());

@@ -1,4 +1,4 @@
-//! What a metric asks for, over pods that are ready, new, silent or gone.
+//! The proposals of resource metrics, for pods that are ready, new, without metrics, or gone.
 
 use phalanx_agent_api::usage::Usage;
 use serde_json::{Value, json};
@@ -11,7 +11,7 @@ fn at(text: &str) -> Timestamp {
     text.parse().unwrap()
 }
 
-/// A pod that asks for a tenth of a CPU.
+/// A pod that requests 100m of CPU.
 fn pod(name: &str, is_ready: bool, start: &str) -> Arc<Pod> {
     let ready =
         json!({"type": "Ready", "status": if is_ready { "True" } else { "False" }, "lastTransitionTime": start});
@@ -27,7 +27,7 @@ fn old(name: &str) -> Arc<Pod> {
     pod(name, true, "2026-01-01T00:00:00Z")
 }
 
-/// What pods use, in thousandths of a CPU.
+/// The usage of pods, in millicores.
 fn usages(of: &[(&str, u64)]) -> Usages {
     let containers = of.iter().map(|(pod, millis)| ContainerUsage {
         pod_uid: (*pod).to_owned(),
@@ -77,7 +77,7 @@ fn a_missing_request_is_named() {
     bare.spec.as_mut().unwrap().containers[0].resources = None;
     let why = ask(json!({"averageUtilization": 50}), &[Arc::new(bare.clone())], &[("a", 1)]).unwrap_err();
     assert!(why.message.ends_with("missing request for cpu in container c of Pod a"), "{}", why.message);
-    // A pod may ask as a whole.
+    // Pod-level requests count too.
     bare.spec.as_mut().unwrap().resources = serde_json::from_value(json!({"requests": {"cpu": "100m"}})).unwrap();
     assert_eq!(wanted(&[Arc::new(bare)], &[("a", 100)]), 2);
 }

@@ -1,4 +1,4 @@
-//! A workload under a load that rises and falls: what its nodes measure, what the autoscaler makes of it, and what that changes.
+//! A closed loop of measurement and scaling, under a load that rises and falls.
 
 use std::sync::Arc;
 
@@ -11,16 +11,16 @@ use serde_json::{Value, json};
 use crate::autoscaler::core::{self, History};
 use crate::autoscaler::metrics::{Usages, propose};
 
-/// Seconds between two looks, and from the start of a pod until it takes its share of the load.
-const LOOK: i64 = 5;
+/// The seconds between two passes, and from a pod's start until it takes its share of the load.
+const INTERVAL: i64 = 5;
 const START: i64 = 9;
 const NOTHING: [(i64, usize); 0] = [];
 
-/// Pods that are to use half of their tenth of a CPU: 50 thousandths.
+/// Pods that request 100m of CPU and have a target of 50m.
 struct Workload {
     spec: HorizontalPodAutoscalerSpec,
     history: History,
-    /// When each pod began.
+    /// When each pod started.
     pods: Vec<i64>,
     now: i64,
 }
@@ -43,7 +43,7 @@ fn pod(number: usize, began: i64, is_ready: bool) -> Arc<Pod> {
 }
 
 impl Workload {
-    /// Two pods that have run for long.
+    /// Two long-running pods.
     fn new(behavior: Value) -> Workload {
         let cpu = json!({"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 50}});
         let spec = json!({
@@ -54,7 +54,7 @@ impl Workload {
         Workload { spec, history: History::default(), pods: vec![-1_000; 2], now: 0 }
     }
 
-    /// For so many seconds all pods together have so much to do, in thousandths of a CPU. Returns when the number of pods changed, and to what.
+    /// Applies a total `load` in millicores for `seconds`. Returns when the replica count changed, and to what.
     fn under(&mut self, load: u64, seconds: i64) -> Vec<(i64, usize)> {
         let (end, mut changes) = (self.now + seconds, Vec::new());
         while self.now < end {
@@ -63,7 +63,7 @@ impl Workload {
             if self.pods.len() != before {
                 changes.push((self.now, self.pods.len()));
             }
-            self.now += LOOK;
+            self.now += INTERVAL;
         }
         changes
     }
@@ -74,7 +74,7 @@ impl Workload {
         let pods = self.pods.iter().enumerate().map(|(number, began)| pod(number, *began, works(began)));
         let pods: Vec<Arc<Pod>> = pods.collect();
         let containers = self.pods.iter().enumerate().map(|(number, began)| {
-            // A start is work for its node, and none of the load's.
+            // Startup uses CPU, but serves none of the load.
             let cpu_millis = if works(began) { share } else { 900 };
             let usage = Usage { cpu_nanocores: cpu_millis * 1_000_000, memory_bytes: 0 };
             ContainerUsage { pod_uid: format!("p{number}"), container: "c".to_owned(), usage }
@@ -98,9 +98,9 @@ fn pods_follow_the_load_up_at_once_and_down_after_five_quiet_minutes() {
     let mut web = Workload::new(Value::Null);
     assert_eq!(web.under(100, 60), NOTHING, "as much as two pods are there for");
     assert_eq!(web.under(1_200, 60), [(60, 6), (75, 12), (90, 24)], "never more than it takes");
-    // A quiet minute takes nothing away, and the five begin anew with the load.
+    // A quiet minute removes no pod, and the five-minute window restarts with the load.
     assert_eq!(web.under(200, 60), NOTHING);
-    assert_eq!(web.under(1_200, LOOK), NOTHING);
+    assert_eq!(web.under(1_200, INTERVAL), NOTHING);
     assert_eq!(web.under(200, 600), [(480, 4)]);
     assert_eq!(web.under(0, 600), [(1_080, 2)]);
 }

@@ -1,5 +1,5 @@
-//! Behaviour of DaemonSets on a simulated cluster: the scheduler binds at once, pods become ready when told. Nodes are lost and come back, and the
-//! controller may die between any two writes.
+//! DaemonSets on a simulated cluster: pods are bound at once and become ready on request. Nodes are lost and return,
+//! and the controller may crash between any two writes.
 
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
@@ -50,7 +50,7 @@ impl Sim {
         plan(&View { set, hash, pods, nodes, way, collisions: 0, since, now })
     }
 
-    /// The node is lost. What was to end there has ended, and of all else nobody knows anything.
+    /// Loses a node. Its terminating pods are gone, and the state of its other pods is unknown.
     fn lose(&mut self, node: usize) {
         let name = format!("n{node}");
         let taint = |effect: &str| json!({"key": "node.kubernetes.io/unreachable", "effect": effect});
@@ -63,12 +63,12 @@ impl Sim {
         }
     }
 
-    /// Carries a plan out, and says whether there was anything to do.
+    /// Runs one pass. Returns whether there was anything to do.
     fn pass(&mut self) -> bool {
         self.pass_until(usize::MAX)
     }
 
-    /// The same of a controller that dies after so many writes.
+    /// Runs one pass in which the controller crashes after `writes` writes.
     fn pass_until(&mut self, writes: usize) -> bool {
         let plan = self.plan();
         let going = plan.delete.iter().chain(plan.ended.iter().map(|(_, pod)| pod));
@@ -114,19 +114,19 @@ impl Sim {
         panic!("it does not come to rest: {:?}", self.plan());
     }
 
-    /// The nodes that are there and free for all.
+    /// The nodes that are reachable and untainted.
     fn well(&self) -> impl Iterator<Item = &Arc<Node>> {
         self.nodes.iter().filter(|node| node.spec.as_ref().unwrap().taints.as_ref().is_none_or(Vec::is_empty))
     }
 
-    /// How many of those have a pod that serves.
+    /// How many of those nodes have an available pod.
     fn available(&self) -> usize {
         let serves = |pod: &Pod| pods::is_ready(pod) && !pods::is_terminating(pod);
         let is_on = |pod: &Pod, node: &Node| target(pod) == node.metadata.name.as_deref();
         self.well().filter(|node| self.pods.iter().any(|pod| serves(pod) && is_on(pod, node))).count()
     }
 
-    /// The nodes that have a pod, by name, each as often as it has one.
+    /// The node name of each pod.
     fn placed(&self) -> Vec<&str> {
         let mut placed: Vec<&str> = self.pods.iter().filter_map(|pod| target(pod)).collect();
         placed.sort_unstable();
@@ -155,7 +155,7 @@ fn a_node_has_its_pod_as_soon_as_it_is_there_and_a_cordoned_one_keeps_it() {
     assert_eq!((status.number_available, status.number_unavailable), (Some(1), None));
 }
 
-/// What a real Kubernetes said after each of these steps.
+/// Compares each step with the recorded behavior of Kubernetes.
 #[test]
 fn a_daemon_set_comes_to_what_kubernetes_made_of_it() {
     let mut sim = Sim::new(3, rolling(1, 0));
@@ -222,7 +222,7 @@ fn an_update_that_never_runs_goes_back_and_one_that_waits_for_a_lost_node_does_n
     sim.settle();
     sim.hash = "h1".to_owned();
     sim.way = Some(Way { from: "d-h1".to_owned(), to: "d-h0".to_owned(), template: PodTemplateSpec::default() });
-    // The old pod goes, and the new one never runs.
+    // The old pod is deleted, and the new one never runs.
     sim.pass();
     sim.end();
     sim.pass();
@@ -253,13 +253,13 @@ fn a_pod_that_waits_for_a_node_that_is_gone_goes() {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// It dies after so many writes.
+    /// A pass that crashes after this many writes.
     Pass(usize),
     Ready(usize),
     Fails(usize),
     End,
     Template(u8),
-    /// A new one, or one that is back.
+    /// A node joins or returns.
     Join(usize),
     Lose(usize),
 }
@@ -280,8 +280,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
-    /// A step of an update never takes away more pods that serve than it may, no node ever has more pods than it may, and in the end each
-    /// node has one of the newest template.
+    /// An update never removes more available pods than allowed, no node ever has too many pods, and in the end each
+    /// node has a pod of the newest template.
     #[test]
     fn an_update_keeps_its_bounds(most in 1usize..4, surges in any::<bool>(), steps in steps()) {
         let mut sim = Sim::new(5, if surges { rolling(0, most) } else { rolling(most, 0) });

@@ -1,4 +1,4 @@
-//! Behaviour of deployments, on a simulated cluster: ReplicaSets get their pods at once, pods become ready when told.
+//! Deployments on a simulated cluster: ReplicaSets get their pods at once, and pods become ready on request.
 
 use jiff::SignedDuration;
 use k8s_openapi::api::apps::v1::ReplicaSetStatus;
@@ -15,11 +15,11 @@ mod recorded;
 struct Sim {
     deployment: Deployment,
     sets: Vec<ReplicaSet>,
-    /// Ready or not, by set.
+    /// The readiness of each pod, by set.
     pods: Vec<Vec<bool>>,
-    /// Pods of Recreate that take their time to go, by set.
+    /// The number of terminating pods under Recreate, by set.
     lingering: Vec<usize>,
-    /// When the controller began.
+    /// When the controller started.
     since: Timestamp,
     now: Timestamp,
     events: Vec<String>,
@@ -68,12 +68,12 @@ impl Sim {
         self.change(|spec| spec.replicas = Some(replicas));
     }
 
-    /// One pass of the deployment controller, carried out. False when there was nothing to write.
+    /// Runs one pass of the Deployment controller. Returns false if there was nothing to write.
     fn pass(&mut self) -> bool {
         self.pass_until(usize::MAX)
     }
 
-    /// The same of a controller that dies after so many writes.
+    /// Runs one pass in which the controller crashes after `writes` writes.
     fn pass_until(&mut self, mut writes: usize) -> bool {
         let stored: Vec<Arc<ReplicaSet>> = self.sets.iter().cloned().map(Arc::new).collect();
         let mut pods = Vec::new();
@@ -91,7 +91,7 @@ impl Sim {
         let mut plan = plan(&self.deployment, &stored, &pods, (self.since, self.now));
         let busy = !plan.is_settled();
         assert!(plan.again_at.is_none_or(|at| at > self.now), "who looks again at once never rests");
-        // They are written side by side, so any of them may be the last.
+        // They are written concurrently, so any of them may be the last.
         let sizes = plan.update.len().max(1);
         plan.update.rotate_left(writes % sizes);
         let mut may_write = || {
@@ -149,7 +149,7 @@ impl Sim {
         busy
     }
 
-    /// The ReplicaSet controller: gives each set its pods, taking unready ones first.
+    /// Simulates the ReplicaSet controller, which deletes unready pods first.
     fn replica_sets(&mut self) {
         for (set, pods) in self.sets.iter_mut().zip(&mut self.pods) {
             let wanted = replicas(set) as usize;
@@ -252,7 +252,7 @@ fn hash_of(sim: &Sim) -> String {
     sim.sets[0].metadata.labels.as_ref().unwrap()["pod-template-hash"].clone()
 }
 
-/// The order of steps that a real Kubernetes shows for six replicas with 25 % each way.
+/// The steps that Kubernetes takes for six replicas with 25% surge and 25% unavailable.
 #[test]
 fn a_rolling_update_takes_kubernetes_steps() {
     let mut sim = Sim::new(json!({"replicas": 6}));
@@ -535,8 +535,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    /// Whatever order the controllers and the nodes act in, and however often the template changes on the way, a rolling
-    /// update keeps both of its bounds at every moment, and comes to rest with what was asked for.
+    /// In whatever order the controllers and nodes act, and however often the template changes, a rolling update always
+    /// stays within both bounds and converges to the desired state.
     #[test]
     fn a_rolling_update_keeps_its_bounds(
         replicas in 1i32..12, unavailable in 0i32..5, surge in 0i32..5, steps in steps(),
@@ -564,7 +564,7 @@ proptest! {
         prop_assert_eq!(status.updated_replicas, Some(replicas));
     }
 
-    /// Scaling, pausing and changing the template at any moment never keeps it from coming to rest.
+    /// A Deployment converges despite scaling, pausing and template changes at any time.
     #[test]
     fn it_converges_after_any_changes(changes in prop::collection::vec((0u8..4, 0i32..9, 0usize..4), 0..20)) {
         let mut sim = Sim::new(json!({}));

@@ -1,4 +1,4 @@
-//! Budgets held to a model: pods are evicted as the registry does it, while this controller writes from a picture that is behind.
+//! A model test of budgets: pods are evicted as the registry does it, while the controller writes from a stale cache.
 
 use jiff::SignedDuration;
 use proptest::prelude::*;
@@ -96,7 +96,7 @@ enum Step {
     Delete(usize),
     End(usize),
     Replace,
-    /// The controller hears of all that has happened.
+    /// The controller's cache catches up.
     Look,
     Pass,
 }
@@ -114,8 +114,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    /// Whatever order evictions, deletions and the controller's passes come in: no eviction leaves less than the budget wants, and in the end
-    /// the status is what there is.
+    /// In any order of evictions, deletions and passes, no eviction violates the budget, and the status converges to
+    /// the truth.
     #[test]
     fn a_budget_is_never_broken(least in 0i64..6, steps in steps()) {
         let mut budget = budget(&json!({"minAvailable": least}), &json!({}));
@@ -140,7 +140,7 @@ proptest! {
                 Step::Replace if live.len() < 12 => {
                     let fresh = Arc::new(pod(&format!("p{made}"), true, false));
                     made += 1;
-                    // Who is ready has been heard of before.
+                    // A pod is in the cache before it becomes ready.
                     shown.push(Arc::clone(&fresh));
                     live.push(fresh);
                 }

@@ -15,7 +15,7 @@ fn service(spec: Value) -> Service {
     serde_json::from_value(service).unwrap()
 }
 
-/// A pod that is ready; `changes` are put over it.
+/// A ready pod, with `changes` applied.
 fn pod(number: usize, changes: &[(&str, Value)]) -> Arc<Pod> {
     let mut pod = json!({
         "metadata": {"name": format!("p{number}"), "namespace": "default", "uid": format!("u{number:04}"), "labels": {"app": "web"}},
@@ -117,7 +117,7 @@ fn a_pod_on_a_suspect_node_stays_only_where_no_other_can_answer() {
     }
 }
 
-/// What a real Kubernetes wrote for two pods of which one is not ready.
+/// The recorded result of Kubernetes for two pods, one of which is not ready.
 #[test]
 fn a_service_has_the_endpoints_that_kubernetes_gives_it() {
     let ports = json!([{"name": "h", "port": 80, "protocol": "TCP", "targetPort": 80}]);
@@ -157,7 +157,7 @@ fn one_change_among_many_pods_is_one_write_of_one_slice() {
     let going = plan(&service, &pods, &zone, &slices);
     assert_eq!((going.create.len(), going.update.len(), going.delete.len()), (0, 1, 0));
     let slices = carried_out(&slices, going);
-    // Its end and its successor go into one write, too.
+    // A deleted pod and its replacement also take one write.
     pods[120] = pod(300, &[]);
     let replaced = plan(&service, &pods, &zone, &slices);
     assert_eq!((replaced.create.len(), replaced.update.len(), replaced.delete.len()), (0, 1, 0));
@@ -207,7 +207,7 @@ fn each_family_of_a_service_has_slices_of_its_own() {
     assert_eq!(shown(&slices), [six, four.clone()]);
     let legacy = legacy(&both, &slices).subsets.unwrap();
     assert_eq!(legacy[0].addresses.as_ref().unwrap()[0].ip, "fd00::1", "the first family alone");
-    // It wants one of them no more.
+    // The Service drops one of its families.
     assert_eq!(shown(&settled(&service(json!({"ipFamilies": ["IPv4"]})), &pods, &slices)), [four]);
 }
 

@@ -1,4 +1,5 @@
-//! Behaviour of jobs, on a simulated cluster: pods run when they are made, and end when told. Any pass may break off before any of its writes.
+//! Jobs on a simulated cluster: pods run as soon as they are created, and finish on request. A pass may be interrupted
+//! before any of its writes.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ struct Sim {
     pods: BTreeMap<String, Pod>,
     now: Timestamp,
     made: usize,
-    /// Pods that were let go after they had succeeded, and after they had failed.
+    /// The numbers of succeeded and of failed pods whose finalizer was removed.
     let_go: [i32; 2],
 }
 
@@ -41,7 +42,7 @@ impl Sim {
         self.job.status.clone().unwrap_or_default()
     }
 
-    /// One pass of the controller, which dies after so many writes. Gives when it wants to look again.
+    /// Runs one pass in which the controller crashes after `writes` writes. Returns its requeue time.
     fn pass(&mut self, mut writes: usize) -> Option<Timestamp> {
         if over(&self.job).is_some() {
             return None;
@@ -115,7 +116,7 @@ impl Sim {
         }
     }
 
-    /// Pods that run, and are or are not being deleted.
+    /// The running pods that are, or are not, being deleted.
     fn running(&self, terminating: bool) -> Vec<String> {
         let of = |pod: &&Pod| !pods::is_finished(pod) && pods::is_terminating(pod) == terminating;
         self.pods.values().filter(of).filter_map(|pod| pod.metadata.uid.clone()).collect()
@@ -126,7 +127,7 @@ impl Sim {
         running.get(at % running.len().max(1)).cloned()
     }
 
-    /// From here on all goes well.
+    /// Runs without further faults until the Job settles.
     fn settle(&mut self) {
         self.spec().suspend = Some(false);
         for _ in 0..1_000 {
@@ -218,7 +219,7 @@ fn a_job_whose_nodes_were_all_stopped_goes_on_at_once_and_counts_no_failure() {
     sim.pass(usize::MAX);
     assert_eq!((sim.running(false).len(), sim.made), (8, 16));
 
-    // Those that are started again within their pods.
+    // Containers that restart within their pods.
     sim.spec().template.spec.as_mut().unwrap().restart_policy = Some("OnFailure".to_owned());
     for pod in sim.pods.values_mut().filter(|pod| !pods::is_finished(pod)) {
         pod.status = status("Running", 1, json!({"state": {"running": {}}, "lastState": stopped}));
@@ -293,10 +294,10 @@ fn a_success_policy_ends_the_others() {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// It dies after so many writes.
+    /// A pass that crashes after this many writes.
     Pass(usize),
     End(usize, &'static str),
-    /// With its node.
+    /// A pod is lost with its node.
     Lose(usize),
     Delete(usize),
     Suspend(bool),
@@ -317,7 +318,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    /// Whatever pods do, and wherever the controller dies, each pod is counted once, for what it did.
+    /// Whatever the pods do and wherever the controller crashes, each pod is counted exactly once, with its true
+    /// outcome.
     #[test]
     fn no_pod_is_counted_twice_or_lost(
         completions in 1i32..6, is_indexed: bool, per_index: bool, waits: bool, steps in steps(),

@@ -1,4 +1,4 @@
-//! Behaviour of StatefulSets on a simulated cluster, where the controller may die between any two writes.
+//! StatefulSets on a simulated cluster, where the controller may crash between any two writes.
 
 use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -72,7 +72,7 @@ impl Sim {
         self.pods.get(&format!("db-{ordinal}")).is_some_and(|pod| is_healthy(pod))
     }
 
-    /// One pass of a controller that dies after so many writes. Gives how many it had to do.
+    /// Runs one pass in which the controller crashes after `writes` writes. Returns how many writes were planned.
     fn pass(&mut self, writes: usize) -> usize {
         let plan = self.plan();
         let ordered = self.spec().pod_management_policy.as_deref() != Some("Parallel");
@@ -130,7 +130,7 @@ impl Sim {
         done - 1
     }
 
-    /// What an update takes away never leaves fewer pods than it may.
+    /// Checks that an update never leaves too few available pods.
     fn check_bounds(&self, plan: &Plan) {
         let wanted = self.wanted();
         let taken = plan.delete.iter().filter(|pod| {
@@ -141,7 +141,7 @@ impl Sim {
         assert!(taken == 0 || taken + ill <= most, "{taken} more than {ill} are gone, {most} allowed");
     }
 
-    /// Somebody deletes a pod: its node has to stop it first, if it has one that runs.
+    /// Deletes a pod gracefully: if it runs on a node, that must stop it first.
     fn end(&mut self, pod: &Pod) {
         let name = pod.metadata.name.clone().unwrap();
         if pods::is_finished(pod) {
@@ -161,7 +161,7 @@ impl Sim {
         Arc::make_mut(pod).status = Some(serde_json::from_value(status).unwrap());
     }
 
-    /// All nodes do what they have to: what is to end is gone, and all else runs.
+    /// Lets all nodes act: terminating pods disappear, and all others run.
     fn nodes(&mut self) {
         self.pods.retain(|_, pod| !pods::is_terminating(pod));
         let ordinals: Vec<i32> = self.pods.values().filter_map(|pod| ordinal_of(&self.set, pod)).collect();
@@ -232,7 +232,7 @@ fn an_update_stops_at_its_partition_and_counts_what_kubernetes_counts() {
     assert_eq!(sim.set.status.unwrap().current_revision.as_deref(), Some("db-1"));
 }
 
-/// What a real Kubernetes said after each of these steps.
+/// Compares each step with the recorded behavior of Kubernetes.
 #[test]
 fn a_stateful_set_comes_to_what_kubernetes_made_of_it() {
     let mut sim = Sim::new(json!({}));
@@ -283,7 +283,7 @@ fn an_update_that_never_runs_takes_no_pod_that_only_begins_again() {
     sim.settle();
     let stuck = [all(0..2, "0"), all(2..3, "9")].concat();
     assert_eq!(sim.images(), stuck);
-    // Its node was started again, or its program has ended and waits for its next start.
+    // Its node has restarted, or its container has exited and waits for a restart.
     sim.set_phase(0, "Pending");
     sim.settle();
     assert_eq!(sim.images(), stuck);
@@ -376,14 +376,14 @@ fn only_pods_with_a_name_of_the_set_are_its_own() {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// A pass that ends after so many writes.
+    /// A pass that crashes after this many writes.
     Pass(usize),
     Nodes,
     Runs(i32),
     Fails(i32),
-    /// Somebody deletes it.
+    /// The pod is deleted.
     Ends(i32),
-    /// Its node is lost, which has stopped it.
+    /// The pod's node is lost, and has stopped it.
     Lost(i32),
     Scale(i32),
     Image(u8),
@@ -408,8 +408,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
-    /// Whatever happens to pods, nodes, the template and the controller itself, there are never two pods of one ordinal, an update keeps
-    /// its bounds, and all comes to rest with what was asked for. The simulation checks the first two at each write.
+    /// Whatever happens to pods, nodes, the template and the controller, no ordinal ever has two pods, an update stays
+    /// within its bounds, and the set converges. The simulation checks the first two at each write.
     #[test]
     fn there_are_never_two_pods_of_one_ordinal(parallel in any::<bool>(), most in 1i32..4, steps in steps()) {
         let mut sim = Sim::new(json!({

@@ -81,7 +81,7 @@ fn a_claim_gets_a_volume_of_the_attributes_that_it_names_and_says_which_it_has()
     let says = |claim: &PersistentVolumeClaim| claim.status.as_ref()?.current_volume_attributes_class_name.clone();
     let bound = with_bound_status(bound_claim(&asking, &gold[0]), &gold[0]);
     assert_eq!(says(&bound).as_deref(), Some("gold"));
-    // The driver has changed the volume, and does not say so on the claim yet.
+    // The driver has modified the volume, but has not updated the claim yet.
     assert_eq!(says(&with_bound_status(bound, &driven("silver".into())[0])).as_deref(), Some("gold"));
 }
 
@@ -109,7 +109,7 @@ fn binding_goes_on_from_wherever_it_was_interrupted() {
     let (free, mine) = (volume("v", "1Gi", json!({})), claim(json!({})));
     let bound = Arc::new(bound_volume(&free, &mine).expect("a change"));
     assert!(bound_volume(&bound, &mine).is_none());
-    // After the volume, after the claim, after its status.
+    // A crash after writing the volume, the claim, or its status.
     let volumes = [bound];
     assert_eq!(step(&mine, &volumes, None), ClaimStep::Bind(volumes[0].clone()));
     let half = bound_claim(&mine, &volumes[0]);
@@ -182,7 +182,7 @@ fn a_directory_grows_with_its_claim_and_the_claim_says_so_then() {
     let growing = bound(&asking("2Gi"), &small[0]);
     assert_eq!(step(&growing, &small, Some(&class)), ClaimStep::Grow(small[0].clone()));
     assert_eq!(grown(&small[0], &growing).as_ref(), Some(&*large[0]));
-    // The controller dies before it says so on the claim.
+    // The controller crashes before it updates the claim.
     assert_eq!(
         (step(&growing, &large, Some(&class)), grown(&large[0], &growing)),
         (ClaimStep::Grow(large[0].clone()), None)

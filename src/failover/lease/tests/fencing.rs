@@ -1,9 +1,10 @@
-//! An exclusive pod runs at most once, whatever happens from a seed: three servers and two more nodes with the real cores of both sides of a lease,
-//! while the network is cut in any shape, slow or lossy, processes freeze, clocks run at their own pace, and the lead changes or is handed on.
+//! A seeded simulation which checks that an exclusive pod never runs twice. Three servers and two agents run the real
+//! cores of both sides of the lease, under partitions, delays, packet loss, frozen processes, clock drift, elections
+//! and leadership transfers.
 //!
-//! What is played here is what lies between the cores: the driver (`endpoint`), shims that know until when the lease is held, and what the store
-//! promises of its leader: it counts as one for [`SILENCE_MS`] after it sent what its quorum answered, and nobody else is elected before. Elections
-//! take no time, which leaves the least to the leases. What fails names its seed.
+//! Everything between the cores is simulated: the driver (`endpoint`), the shims, and the store's guarantee that a
+//! leader stays valid for [`SILENCE_MS`] after it sent a message that its quorum acknowledged, with no other elected
+//! before. Elections take no time, which is the worst case for leases. A failure reports its seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
@@ -14,20 +15,20 @@ use crate::renewal::{Renewal, RenewalAction, RenewalEvent};
 
 const SERVERS: usize = 3;
 const MEMBERS: usize = 5;
-/// For so long a leader counts on its quorum, and a server on its leader.
+/// How long a leader relies on its quorum, and a server on its leader.
 const SILENCE_MS: Millis = 160;
 const BEAT_MS: Millis = 40;
-/// So that nobody has heard of anybody for long.
+/// Late enough that all timeouts have expired at the start.
 const BEGIN_MS: Millis = 2 * SILENCE_MS;
-/// After the end of a lease a shim looks again within this time.
+/// A shim notices the end of a lease within this time.
 const SHIM_MS: Millis = 4;
 const FAULTS_MS: Millis = 14_000;
 const CALM_MS: Millis = 6_000;
 
-/// Randomness that follows from a seed: SplitMix64.
-struct Chance(u64);
+/// A seeded random number generator (SplitMix64).
+struct Rng(u64);
 
-impl Chance {
+impl Rng {
     fn draw(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -48,78 +49,78 @@ impl Chance {
     }
 }
 
-/// What members say to each other. Terms and times come before what is said in them.
-enum Word {
-    /// Raft's sign of life: its term, and when it was sent. Its answer repeats both.
+/// A message between members. Terms and times are the first fields.
+enum Message {
+    /// A Raft heartbeat with its term and send time. The response repeats both.
     Beat(u64, Millis),
     Heard(u64, Millis),
     Renew(u64),
-    /// By this leader in this term: the request of this number.
+    /// Leader, term and request number.
     Grant(usize, u64, u64),
-    /// In this term, so often.
+    /// Term and number of losses.
     Lapsed(u64, u32),
-    /// This server leads, in this term.
+    /// Leader and term.
     Leads(usize, u64),
-    /// A request of this node, which asks another server; and the answer, with the term before its number.
+    /// A relayed renewal (node, request number), and its grant, which has the term before the request number.
     RenewFor(usize, u64),
     GrantFor(usize, u64, u64),
-    /// Whether this node was reached by that one.
+    /// The probed node, the prober, and whether the probe succeeded.
     Probed(usize, usize, bool),
-    /// The pod is this node's, after so many replacements.
+    /// Assigns the pod to the receiver, with the number of replacements so far.
     Start(u64),
 }
 
 struct Leading {
     term: u64,
-    /// When that was sent which its quorum answered last.
+    /// The send time of the last message that the quorum acknowledged.
     acked: Millis,
     next_beat: Millis,
     answers: BTreeMap<Millis, BTreeSet<usize>>,
-    /// When its table begins.
+    /// When the leader's lease table starts.
     begins: Millis,
     table: Option<LeaseTable>,
-    /// The newest word on nodes that is not written down: whether they are lost.
+    /// The latest state of nodes that is not stored yet: whether they are lost.
     marks: BTreeMap<usize, bool>,
 }
 
 struct Member {
     renewal: Renewal,
-    /// Its clock: where it began, and by how many millionths it is too fast.
+    /// The clock's offset, and its drift in parts per million.
     offset: Millis,
     fast: Millis,
-    /// By everybody's time, as are the two below.
+    /// In global time, like the next two fields.
     next_tick: Millis,
     frozen_until: Millis,
     freezes_at: Millis,
-    /// What came meanwhile.
-    waiting: Vec<(usize, Word)>,
-    /// Until when its shims let the pod live, by its clock.
+    /// Messages that arrived while the member was frozen.
+    waiting: Vec<(usize, Message)>,
+    /// Until when its shims let the pod run, on its own clock.
     held_until: Millis,
     runs: bool,
     term: u64,
-    /// When it heard its leader, and when it stands for election.
+    /// When it last heard from its leader, and when it starts an election.
     heard: Millis,
     stands_at: Millis,
     known: Option<(usize, u64)>,
     led: u64,
     leading: Option<Leading>,
     has_quorum: bool,
-    /// The term in which it gave the lead away.
+    /// The term in which it transferred leadership.
     gave_in: u64,
 }
 
 struct World {
-    chance: Chance,
+    rng: Rng,
     now: Millis,
     members: Vec<Member>,
-    /// By when it arrives, and in which order it was sent: from, to, what.
-    under_way: BTreeMap<(Millis, u64), (usize, usize, Word)>,
+    /// Messages in flight (sender, receiver, message), keyed by arrival time and send order.
+    under_way: BTreeMap<(Millis, u64), (usize, usize, Message)>,
     sent: u64,
     cut: BTreeSet<(usize, usize)>,
     slower_ms: Millis,
     lost_percent: u64,
     story: Vec<String>,
-    // What the store has.
+    // The store's state.
     newest_term: u64,
     assigned: usize,
     replaced: u64,
@@ -135,16 +136,16 @@ fn number(name: &str) -> usize {
 }
 
 impl World {
-    /// `node_times` is what nodes believe of leases.
+    /// `node_times` are the lease timings that the nodes use.
     fn new(seed: u64, node_times: &LeaseTimes) -> World {
-        let mut chance = Chance(seed);
+        let mut rng = Rng(seed);
         let members = (0..MEMBERS).map(|_| {
-            let (offset, fast) = (chance.within(0, 100_000), chance.within(0, 1_000));
+            let (offset, fast) = (rng.within(0, 100_000), rng.within(0, 1_000));
             Member {
                 renewal: Renewal::new(node_times.clone(), offset),
                 offset,
                 fast,
-                next_tick: BEGIN_MS + chance.within(0, TICK_MS - 1),
+                next_tick: BEGIN_MS + rng.within(0, TICK_MS - 1),
                 frozen_until: 0,
                 freezes_at: 0,
                 waiting: Vec::new(),
@@ -162,7 +163,7 @@ impl World {
         });
         let members = members.collect();
         World {
-            chance,
+            rng,
             now: BEGIN_MS,
             members,
             under_way: BTreeMap::new(),
@@ -191,27 +192,27 @@ impl World {
         from == to || !self.cut.contains(&(from, to))
     }
 
-    /// Both can ask and answer, now.
+    /// Whether the two members can exchange messages now.
     fn talk(&self, one: usize, other: usize) -> bool {
         self.is_up(other) && self.reaches(one, other) && self.reaches(other, one)
     }
 
-    fn send(&mut self, from: usize, to: usize, word: Word) {
-        if from != to && (!self.reaches(from, to) || self.chance.within(0, 99) < self.lost_percent) {
+    fn send(&mut self, from: usize, to: usize, message: Message) {
+        if from != to && (!self.reaches(from, to) || self.rng.within(0, 99) < self.lost_percent) {
             return;
         }
-        let way = if from == to { 1 } else { self.chance.within(1, 3 + self.slower_ms) };
-        self.arrives(way, from, to, word);
+        let way = if from == to { 1 } else { self.rng.within(1, 3 + self.slower_ms) };
+        self.arrives(way, from, to, message);
     }
 
-    fn arrives(&mut self, way: Millis, from: usize, to: usize, word: Word) {
+    fn arrives(&mut self, latency: Millis, from: usize, to: usize, message: Message) {
         self.sent += 1;
-        self.under_way.insert((self.now + way, self.sent), (from, to, word));
+        self.under_way.insert((self.now + latency, self.sent), (from, to, message));
     }
 
-    // ---- what the store promises
+    // ---- the store's guarantees
 
-    /// How long ago a leader's quorum answered, if it may count on that.
+    /// The age of the quorum's last response, if the leader can rely on it.
     fn heard_ago(&self, member: usize) -> Option<Millis> {
         let Member { leading, gave_in, .. } = &self.members[member];
         let leading = leading.as_ref().filter(|leading| leading.term != *gave_in)?;
@@ -234,11 +235,11 @@ impl World {
         leading.answers.retain(|sent, _| now - sent < 500);
         let term = leading.term;
         for other in (0..SERVERS).filter(|other| *other != member) {
-            self.send(member, other, Word::Beat(term, now));
+            self.send(member, other, Message::Beat(term, now));
         }
     }
 
-    /// Leads if more than half may vote for it. `given`: its leader has asked it to.
+    /// Makes `member` the leader if a majority can vote for it. `given` is true for a leadership transfer.
     fn elect(&mut self, member: usize, given: bool) {
         let may_vote = |other: &usize| {
             let Member { leading, gave_in, heard, .. } = &self.members[*other];
@@ -248,7 +249,7 @@ impl World {
         };
         let voters: Vec<usize> = (0..SERVERS).filter(may_vote).collect();
         if voters.len() * 2 <= SERVERS {
-            self.members[member].stands_at = self.now + self.chance.within(SILENCE_MS, 2 * SILENCE_MS);
+            self.members[member].stands_at = self.now + self.rng.within(SILENCE_MS, 2 * SILENCE_MS);
             return;
         }
         let term = 1 + self.members.iter().map(|one| one.term).max().unwrap_or_default();
@@ -262,7 +263,7 @@ impl World {
             acked: self.now,
             next_beat: self.now,
             answers: BTreeMap::new(),
-            begins: self.now + self.chance.within(0, 20),
+            begins: self.now + self.rng.within(0, 20),
             table: None,
             marks: BTreeMap::new(),
         });
@@ -272,9 +273,9 @@ impl World {
         if term <= self.members[member].term {
             return;
         }
-        let patience = self.chance.within(SILENCE_MS, 2 * SILENCE_MS);
+        let election_timeout = self.rng.within(SILENCE_MS, 2 * SILENCE_MS);
         let one = &mut self.members[member];
-        (one.term, one.stands_at, one.has_quorum) = (term, self.now + patience, true);
+        (one.term, one.stands_at, one.has_quorum) = (term, self.now + election_timeout, true);
         if one.leading.take().is_some_and(|leading| leading.table.is_some()) {
             self.renewal(member, RenewalEvent::Deposed { silent_ms: SILENCE_MS });
         }
@@ -284,7 +285,7 @@ impl World {
         }
     }
 
-    // ---- what the driver does
+    // ---- the driver
 
     fn begin_to_lead(&mut self, member: usize) {
         let now = self.clock(member);
@@ -304,7 +305,7 @@ impl World {
         leading.table = Some(table);
         (one.known, one.led) = (Some((member, term)), term);
         for other in (0..MEMBERS).filter(|other| *other != member) {
-            self.send(member, other, Word::Leads(member, term));
+            self.send(member, other, Message::Leads(member, term));
         }
         self.renewal(member, RenewalEvent::Leader { leader: name(member), term, begins: true });
     }
@@ -323,7 +324,7 @@ impl World {
     }
 
     fn renewal(&mut self, member: usize, event: RenewalEvent) {
-        self.look(member);
+        self.check_deadline(member);
         let now = self.clock(member);
         let one = &mut self.members[member];
         let actions = one.renewal.on_event(event, now);
@@ -331,17 +332,17 @@ impl World {
         for action in actions {
             match action {
                 RenewalAction::Fence => self.members[member].runs = false,
-                RenewalAction::Renew { to, seq } => self.send(member, number(&to), Word::Renew(seq)),
+                RenewalAction::Renew { to, seq } => self.send(member, number(&to), Message::Renew(seq)),
                 RenewalAction::RenewAll { seq } => {
-                    (0..SERVERS).for_each(|server| self.send(member, server, Word::Renew(seq)));
+                    (0..SERVERS).for_each(|server| self.send(member, server, Message::Renew(seq)));
                 }
                 RenewalAction::Unfence | RenewalAction::Follow { .. } => {}
             }
         }
     }
 
-    /// As the pod's shim does, also while the agent stands still.
-    fn look(&mut self, member: usize) {
+    /// Checks the deadline as the pod's shim does, even while the agent is frozen.
+    fn check_deadline(&mut self, member: usize) {
         if self.clock(member) >= self.members[member].held_until + SHIM_MS {
             self.members[member].runs = false;
         }
@@ -358,15 +359,15 @@ impl World {
             match action {
                 LeaseAction::Lost { node, .. } => self.mark(leader, &node, true),
                 LeaseAction::Back { node, .. } => self.mark(leader, &node, false),
-                // Nothing that fences follows from the first, and no server makes promises here: `tools/sim` has those.
+                // `Away` has no effect on fencing, and no server makes promises here; `tools/sim` covers those.
                 LeaseAction::Away { .. } | LeaseAction::Inquire { .. } => {}
                 LeaseAction::Probe { node, via } => {
                     let node = number(&node);
                     for by in via.iter().map(|by| number(by)).chain([leader]) {
                         let reached = self.talk(by, node);
-                        let way = if reached { self.chance.within(4, 20) } else { LeaseTimes::default().probe_ms };
+                        let way = if reached { self.rng.within(4, 20) } else { LeaseTimes::default().probe_ms };
                         if by == leader || self.talk(leader, by) {
-                            self.arrives(way, leader, leader, Word::Probed(node, by, reached));
+                            self.arrives(way, leader, leader, Message::Probed(node, by, reached));
                         }
                     }
                 }
@@ -389,7 +390,7 @@ impl World {
         }
     }
 
-    /// What the leader writes: as soon as the store would take it.
+    /// Performs the leader's writes as soon as the store would accept them.
     fn control(&mut self, leader: usize) {
         if self.members[leader].leading.is_none() {
             return;
@@ -411,7 +412,7 @@ impl World {
         if is(self.assigned, LeaseState::Lost) {
             let others: Vec<usize> = (0..MEMBERS).filter(|node| is(*node, LeaseState::Held)).collect();
             if !others.is_empty() {
-                self.assigned = others[self.chance.one_of(others.len())];
+                self.assigned = others[self.rng.one_of(others.len())];
                 self.replaced += 1;
                 self.story.push(format!("{} ms: the pod is {}'s", self.now, name(self.assigned)));
             }
@@ -419,22 +420,22 @@ impl World {
         let (node, after) = (self.assigned, self.replaced);
         let is_lost = is(node, LeaseState::Lost);
         if !is_lost && self.is_up(node) && !self.members[node].runs && self.now.is_multiple_of(20) {
-            self.send(leader, node, Word::Start(after));
+            self.send(leader, node, Message::Start(after));
         }
     }
 
-    fn take(&mut self, from: usize, to: usize, word: Word) {
-        match word {
-            Word::Beat(term, sent) => {
+    fn take(&mut self, from: usize, to: usize, message: Message) {
+        match message {
+            Message::Beat(term, sent) => {
                 if term < self.members[to].term {
                     return;
                 }
                 self.follow(to, from, term);
                 self.members[to].heard = self.now;
-                self.members[to].stands_at = self.now + self.chance.within(SILENCE_MS, 2 * SILENCE_MS);
-                self.send(to, from, Word::Heard(term, sent));
+                self.members[to].stands_at = self.now + self.rng.within(SILENCE_MS, 2 * SILENCE_MS);
+                self.send(to, from, Message::Heard(term, sent));
             }
-            Word::Heard(term, sent) => {
+            Message::Heard(term, sent) => {
                 let leading = self.members[to].leading.as_mut().filter(|leading| leading.term == term);
                 if let Some(leading) = leading
                     && let Some(answers) = leading.answers.get_mut(&sent)
@@ -445,21 +446,21 @@ impl World {
                     }
                 }
             }
-            Word::Renew(seq) => self.renewed(from, to, seq),
-            Word::RenewFor(node, seq) => {
+            Message::Renew(seq) => self.renewed(from, to, seq),
+            Message::RenewFor(node, seq) => {
                 let (is_heard, now) = (self.ask_quorum(to), self.clock(to));
                 let leading = self.members[to].leading.as_ref().filter(|_| is_heard);
                 let Some((term, table)) = leading.and_then(|one| Some((one.term, one.table.as_ref()?))) else { return };
                 if table.state(&name(node), now).is_some_and(|(state, _)| state != LeaseState::Lost) {
-                    self.send(to, from, Word::GrantFor(node, term, seq));
+                    self.send(to, from, Message::GrantFor(node, term, seq));
                     self.lease(to, LeaseEvent::Renewed { node: name(node), incarnation: 1 });
                 }
             }
-            Word::GrantFor(node, term, seq) => self.send(to, node, Word::Grant(from, term, seq)),
-            Word::Grant(leader, term, seq) if leader != from => {
+            Message::GrantFor(node, term, seq) => self.send(to, node, Message::Grant(from, term, seq)),
+            Message::Grant(leader, term, seq) if leader != from => {
                 self.renewal(to, RenewalEvent::Passed { leader: name(leader), term, seq });
             }
-            Word::Grant(leader, term, seq) => {
+            Message::Grant(leader, term, seq) => {
                 let mut heard = None;
                 if term <= self.members[to].led {
                     let Some(ago) = self.heard_ago(to) else { return };
@@ -467,20 +468,20 @@ impl World {
                 }
                 self.renewal(to, RenewalEvent::Granted { leader: name(leader), term, seq, heard });
             }
-            Word::Lapsed(term, times) => self.renewal(to, RenewalEvent::Lapsed { term, times }),
-            Word::Leads(leader, term) => {
+            Message::Lapsed(term, times) => self.renewal(to, RenewalEvent::Lapsed { term, times }),
+            Message::Leads(leader, term) => {
                 let begins = leader == from;
                 self.renewal(to, RenewalEvent::Leader { leader: name(leader), term, begins });
             }
-            Word::Probed(node, by, reached) => {
+            Message::Probed(node, by, reached) => {
                 self.lease(to, LeaseEvent::Probed { node: name(node), by: name(by), reached });
             }
-            Word::Start(after) => {
+            Message::Start(after) => {
                 let is_held = !self.members[to].renewal.fenced() && self.clock(to) < self.members[to].held_until;
                 if is_held && (self.assigned, self.replaced) == (to, after) {
                     self.members[to].runs = true;
-                    // It has to hold at either period, and when that changes.
-                    let is_needed = self.chance.coin();
+                    // The invariant must hold at both renewal intervals, and when the interval changes.
+                    let is_needed = self.rng.coin();
                     self.members[to].renewal.need(is_needed);
                 }
             }
@@ -496,47 +497,47 @@ impl World {
                 return;
             }
             if times > 0 {
-                self.send(server, node, Word::Lapsed(term, times));
+                self.send(server, node, Message::Lapsed(term, times));
             }
-            self.send(server, node, Word::Grant(server, term, seq));
+            self.send(server, node, Message::Grant(server, term, seq));
             self.lease(server, LeaseEvent::Renewed { node: name(node), incarnation: 1 });
         } else if let Some((leader, term)) = self.members[server].known.filter(|(leader, _)| *leader != server) {
-            self.send(server, node, Word::Leads(leader, term));
+            self.send(server, node, Message::Leads(leader, term));
             if leader != node {
-                self.send(server, leader, Word::RenewFor(node, seq));
+                self.send(server, leader, Message::RenewFor(node, seq));
             }
         }
     }
 
     // ---- time
 
-    /// A millisecond.
+    /// Advances by one millisecond.
     fn step(&mut self) {
         self.now += 1;
         while self.under_way.first_key_value().is_some_and(|((at, _), _)| *at <= self.now) {
-            let Some((_, (from, to, word))) = self.under_way.pop_first() else { return };
+            let Some((_, (from, to, message))) = self.under_way.pop_first() else { return };
             match self.is_up(to) {
-                true if self.reaches(from, to) => self.take(from, to, word),
+                true if self.reaches(from, to) => self.take(from, to, message),
                 true => {}
-                // Sessions end with the lease, and say anew what is whose.
-                false if matches!(word, Word::Start(_)) => {}
-                false => self.members[to].waiting.push((from, word)),
+                // A session ends with the lease, and the next one sends the assignments again.
+                false if matches!(message, Message::Start(_)) => {}
+                false => self.members[to].waiting.push((from, message)),
             }
         }
         for member in 0..MEMBERS {
             if self.members[member].freezes_at == self.now {
-                self.members[member].frozen_until = self.now + self.chance.within(300, 1_500);
+                self.members[member].frozen_until = self.now + self.rng.within(300, 1_500);
             }
-            self.look(member);
+            self.check_deadline(member);
             if !self.is_up(member) {
                 continue;
             }
-            // What woke up may look at the time first, or at what has come.
-            if !self.members[member].waiting.is_empty() && self.chance.coin() {
+            // After a freeze, a member may check its clock or read its messages first.
+            if !self.members[member].waiting.is_empty() && self.rng.coin() {
                 self.renewal(member, RenewalEvent::Tick);
             }
-            for (from, word) in mem::take(&mut self.members[member].waiting) {
-                self.take(from, member, word);
+            for (from, message) in mem::take(&mut self.members[member].waiting) {
+                self.take(from, member, message);
             }
             if member < SERVERS {
                 self.raft(member);
@@ -566,37 +567,37 @@ impl World {
     fn strike(&mut self) {
         let leads = |one: &Member| one.leading.as_ref().is_some_and(|leading| leading.term == self.newest_term);
         let leader = self.members.iter().position(leads);
-        let any = self.chance.one_of(MEMBERS);
-        let one = leader.filter(|_| self.chance.coin()).unwrap_or(any);
+        let any = self.rng.one_of(MEMBERS);
+        let one = leader.filter(|_| self.rng.coin()).unwrap_or(any);
         let others = (0..MEMBERS).filter(|other| *other != one);
-        let what = match self.chance.within(0, 13) {
+        let what = match self.rng.within(0, 13) {
             0..=2 => {
-                self.members[one].frozen_until = self.now + self.chance.within(50, 2_500);
+                self.members[one].frozen_until = self.now + self.rng.within(50, 2_500);
                 format!("{} is frozen until {} ms", name(one), self.members[one].frozen_until)
             }
             3 | 4 => {
                 self.cut.extend(others.flat_map(|other| [(one, other), (other, one)]));
-                self.members[one].freezes_at = self.now + self.chance.within(1, 500);
+                self.members[one].freezes_at = self.now + self.rng.within(1, 500);
                 format!("{} is cut off, and frozen at {} ms", name(one), self.members[one].freezes_at)
             }
             5 => {
                 for other in others {
-                    self.cut.insert(if self.chance.coin() { (one, other) } else { (other, one) });
+                    self.cut.insert(if self.rng.coin() { (one, other) } else { (other, one) });
                 }
                 format!("{} hears some, and others hear it", name(one))
             }
             6 => {
-                let side: Vec<bool> = (0..MEMBERS).map(|_| self.chance.coin()).collect();
+                let side: Vec<bool> = (0..MEMBERS).map(|_| self.rng.coin()).collect();
                 let all = (0..MEMBERS).flat_map(|from| (0..MEMBERS).map(move |to| (from, to)));
                 self.cut.extend(all.filter(|(from, to)| side[*from] != side[*to]));
                 format!("two sides do not hear each other: {side:?}")
             }
             7 => {
-                self.slower_ms = self.chance.within(0, 60);
+                self.slower_ms = self.rng.within(0, 60);
                 format!("messages take up to {} ms longer", self.slower_ms)
             }
             8 => {
-                self.lost_percent = self.chance.within(0, 40);
+                self.lost_percent = self.rng.within(0, 40);
                 format!("{} % of all messages are lost", self.lost_percent)
             }
             9 | 10 => self.hand_over(leader),
@@ -629,7 +630,7 @@ impl World {
         (self.slower_ms, self.lost_percent) = (0, 0);
     }
 
-    /// Faults, and then none. Gives how often the pod was replaced, or what was wrong.
+    /// Runs a period with faults and one without. Returns how often the pod was replaced, or the violation.
     fn play(mut self) -> Result<u64, String> {
         let (begun, mut next) = (self.now, self.now + 2_000);
         let end = begun + FAULTS_MS;
@@ -645,7 +646,7 @@ impl World {
                 self.members.iter_mut().for_each(|one| (one.frozen_until, one.freezes_at) = (0, 0));
             } else if self.now >= next && self.now < end {
                 self.strike();
-                next = self.now + self.chance.within(50, 1_200);
+                next = self.now + self.rng.within(50, 1_200);
             }
         }
         match self.members[self.assigned].runs {

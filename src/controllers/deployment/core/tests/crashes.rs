@@ -1,15 +1,16 @@
-//! A rollout during which nodes and the controller itself die, at any moment.
+//! A rollout during which nodes and the controller itself fail at any time.
 
 use super::*;
 
 impl Sim {
-    /// A node dies, and every third pod with it. Their sets make others at once.
+    /// A node fails with every third pod. Their ReplicaSets replace them at once.
     fn lose(&mut self, first: usize) {
         self.pods.iter_mut().flatten().skip(first).step_by(3).for_each(|ready| *ready = false);
         self.replica_sets();
     }
 
-    /// How many pods serve when all that is wanted now is carried out: the old ones that stay, and the new ones that are available.
+    /// The number of available pods once all current decisions are carried out: the old pods that stay, and the
+    /// available new ones.
     fn kept(&self) -> i32 {
         let template = &self.deployment.spec.as_ref().unwrap().template;
         let kept = |set: &ReplicaSet| {
@@ -23,7 +24,7 @@ impl Sim {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// It dies after so many writes.
+    /// A pass that crashes after this many writes.
     Pass(usize),
     ReplicaSets,
     Ready(usize),
@@ -45,7 +46,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
-    /// There are never more pods wanted than there may be, none is taken away that is needed while others are missing, and in the end all is new.
+    /// The desired count never exceeds the surge limit, no needed pod is removed while others are missing, and in the
+    /// end all pods are new.
     #[test]
     fn a_rollout_outlives_its_nodes_and_its_controller(
         wanted in 1i32..12, unavailable in 0i32..5, surge in 0i32..5, steps in steps(),

@@ -1,11 +1,11 @@
-//! What a real Kubernetes made of a Deployment, step by step: this one comes to the same.
+//! Compares each step with the recorded behavior of Kubernetes.
 
 use super::*;
 
 const DONE: &str = "6 6 6 6 0 True NewReplicaSetAvailable";
 
-/// The Deployment: its revision; pods, updated, ready, available and unavailable ones; how it progresses. Then each set: its replicas, for how
-/// many in all and at most it was scaled, its revision and those it had.
+/// One line for the Deployment (revision; total, updated, ready, available and unavailable pods; progress), then one
+/// per set (replicas; desired and maximum replicas; revision; revision history).
 fn seen(sim: &Sim) -> Vec<String> {
     let status = sim.deployment.status.as_ref().unwrap();
     let counts = [
@@ -63,7 +63,7 @@ fn a_deployment_comes_to_what_kubernetes_made_of_it() {
     let sets = ["nginx:1: 0 of 6/8, revision 3 (1)", "nginx:2: 0 of 6/8, revision 2 ()"];
     assert_eq!(seen(&sim), [&*format!("4: {DONE}"), sets[0], sets[1], "nginx:3: 6 of 6/8, revision 4 ()"]);
 
-    // A template whose pods fit nowhere comes right after another one.
+    // A template whose pods cannot be scheduled follows right after another one.
     sim.image("nginx:4");
     sim.pass();
     sim.replica_sets();

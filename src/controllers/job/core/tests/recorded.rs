@@ -1,9 +1,9 @@
-//! What a real Kubernetes made of Jobs, step by step: this one comes to the same.
+//! Compares each step with the recorded behavior of Kubernetes.
 
 use super::*;
 
 impl Sim {
-    /// The nodes do what they have to, and the controller knows it.
+    /// Lets the nodes act, and the controller see the result.
     fn catch_up(&mut self) {
         for _ in 0..4 {
             self.pass(usize::MAX);
@@ -15,7 +15,7 @@ impl Sim {
         }
     }
 
-    /// The status as clients get it, with one time for all.
+    /// The status as clients see it, with all timestamps replaced by one.
     fn seen(&self) -> Value {
         let mut status = serde_json::to_value(self.status()).unwrap();
         for time in ["startTime", "completionTime"] {
