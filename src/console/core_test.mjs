@@ -149,7 +149,7 @@ const tests = {
     const kept = new Map();
     const storage = { getItem: (name) => kept.get(name) ?? null, setItem: (name, value) => kept.set(name, value) };
     const event = (name, lost, firstTimestamp, lastTimestamp = firstTimestamp) => ({ reason: 'NodeLost', firstTimestamp, lastTimestamp,
-      involvedObject: { kind: 'Node', name }, message: `It was lost with ${lost}: nobody heard of it any more` });
+      involvedObject: { kind: 'Node', name }, message: `It was lost with ${lost}: it stopped renewing its lease` });
     const at = (time) => Date.parse(`2026-01-01T00:${time}Z`);
     const events = [event('n1', '3 pods', '2026-01-01T00:00:00Z', '2026-01-01T00:20:02Z'), event('n2', 'its pods', '2026-01-01T00:10:00Z'),
       { reason: 'Started', message: 'with 3 pods' }, event('n3', '1 pod', 'never')];

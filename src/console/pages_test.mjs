@@ -158,7 +158,7 @@ function cluster(method, url, body, headers) {
   if (path === '/api/v1/pods' && headers.Accept.includes('Table')) return table(POD_COLUMNS, [podRow('web-1', 'n1'), podRow(EVIL, 'n2')]);
   if (path === '/api/v1/nodes') return table(NODE_COLUMNS, [nodeRow('n1', 'Ready'), nodeRow('n2', dead ? 'NotReady' : 'Ready')]);
   if (parameters.includes('NodeLost')) {
-    const [at, message] = ['2026-01-01T00:00:00Z', 'It was lost with 7 pods: nobody heard of it any more'];
+    const [at, message] = ['2026-01-01T00:00:00Z', 'It was lost with 7 pods: it stopped renewing its lease'];
     return { items: [{ reason: 'NodeLost', involvedObject: { kind: 'Node', name: EVIL }, message, firstTimestamp: at, lastTimestamp: at }] };
   }
   // A node's own events use its name as the UID.

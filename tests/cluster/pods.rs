@@ -78,7 +78,7 @@ fn pods_of_a_killed_node_are_replaced_on_the_others() {
         told("Node") && told("Pod")
     });
     // The Deployment knows it for longer than its pods' events last.
-    let remembered = "was given up, for the node was lost";
+    let remembered = "was removed because the node was lost";
     cluster.wait_for("remembered", || cluster.must(&["why", "deploy/web"]).contains(remembered));
     // Whoever removed the node would lose it for good.
     let (node, back) = (format!("node/{victim}"), format!("`phalanx chaos start {victim}`"));

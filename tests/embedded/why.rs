@@ -258,10 +258,10 @@ async fn each_trouble_that_is_made_on_purpose_is_explained() {
     cluster.wait_for::<Job>(None, "forever", works, WITHIN).await.expect("running");
     cluster.kill_node("n2").await.expect("killed");
     says(&client, "/api/v1/nodes/n2", "It is lost: Node stopped renewing its lease.").await;
-    let moved = "It no longer exists. Pod mover on node n2 was given up, for the node was lost.";
+    let moved = "It no longer exists. Pod mover on node n2 was removed because the node was lost.";
     says(&client, "/api/v1/namespaces/default/pods/mover", moved).await;
     // Its pods stay until they are counted.
-    let lost = "on node n2 was given up, for the node was lost";
+    let lost = "on node n2 was removed because the node was lost";
     says(&client, "/apis/batch/v1/namespaces/default/jobs/forever", lost).await;
 
     let nodes: Api<Node> = Api::all(client.clone());

@@ -418,7 +418,7 @@ mod tests {
     #[test]
     fn who_died_before_anybody_looked_is_remembered_by_the_cluster() {
         let lost = |name: &str, at: &str| {
-            let message = "It was lost with 3 pods: nobody heard of it any more";
+            let message = "It was lost with 3 pods: it stopped renewing its lease";
             json!({"message": message, "lastTimestamp": at, "involvedObject": {"kind": "Node", "name": name}})
         };
         let events = json!({"items": [lost("n1", "2026-01-01T00:00:00Z"), lost("n2", "2026-01-01T01:00:00Z"), {}]});

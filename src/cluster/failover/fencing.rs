@@ -1,9 +1,10 @@
-//! What a member does as its lease comes and goes: its exclusive pods stop and start, and a server that is alone stops answering for all.
+//! A member's reactions to the state of its lease: it stops and starts its exclusive pods, and an isolated server stops
+//! serving the shared API address. See [`phalanx_failover`] for the whole design.
 //!
-//! A server that has been without a leader for two seconds leaves the API address that it shares with others to those that have one. Where nobody
-//! has, it goes on: clients learn from its answers what is wrong, and from a closed door nothing.
+//! A server that has had no leader for two seconds leaves the shared address to the servers that have one. If none has,
+//! it keeps serving, because an error tells clients more than a refused connection.
 //!
-//! Must never decide whether the lease is held: that is for `leases` to say. Started by `member`, ends with it.
+//! Never decides whether the lease is held; the lease endpoint does.
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +19,12 @@ use phalanx_runtime::shim::bound::LeaseFile;
 use phalanx_security::join::MemberRecord;
 use phalanx_sessions::endpoint::{LeaseEndpoint, LeaseStatus};
 
-/// The pause before a fence is tried again that met no actor, in milliseconds.
+/// The delay before fencing is retried if the agent's `sync` actor is not running, in milliseconds.
 const FENCE_RETRY_MS: u64 = 20;
-/// A server that is without a leader for longer than this leaves the shared address to others, in milliseconds: longer than
-/// any election.
+/// How long a server may be without a leader before it leaves the shared address to others, in milliseconds. Longer
+/// than any election.
 const OUT_OF_TOUCH_MS: u64 = 2_000;
-/// How often it looks whether there are others, in milliseconds.
+/// How often it then checks whether other servers answer, in milliseconds.
 const OTHERS_LOOK_MS: u64 = 1_000;
 
 /// Lets exclusive pods run only while the node holds its lease: without it, the node may be declared lost at any time.
@@ -84,7 +85,7 @@ impl Fencer {
     }
 }
 
-/// Has the lease renewed more often while there are exclusive pods here: they are not to end because another server begins to lead.
+/// Renews the lease more often while this node has exclusive pods, so that they survive a leader change.
 pub(crate) async fn need_lease(leases: LeaseEndpoint, mut exclusive: watch::Receiver<bool>) {
     loop {
         let is_needed = *exclusive.borrow_and_update();
@@ -95,7 +96,8 @@ pub(crate) async fn need_lease(leases: LeaseEndpoint, mut exclusive: watch::Rece
     }
 }
 
-/// Has a machine that sleeps with all servers on it, such as a laptop, go on with its exclusive pods when it wakes up.
+/// Lets a machine that is suspended together with all servers, such as a laptop, keep its exclusive pods when it
+/// resumes.
 pub(crate) async fn share_sleep(leases: LeaseEndpoint, me: String, mut members: watch::Receiver<Vec<MemberRecord>>) {
     loop {
         leases.share_sleep(are_all_here(&me, &members.borrow_and_update()));
@@ -105,7 +107,7 @@ pub(crate) async fn share_sleep(leases: LeaseEndpoint, me: String, mut members: 
     }
 }
 
-/// Whether all who vote are on this machine: they are `me`, or nobody else can reach them.
+/// Whether all voters are on this machine: each is `me`, or listens on a loopback address.
 fn are_all_here(me: &str, members: &[MemberRecord]) -> bool {
     let is_here = |one: &MemberRecord| {
         one.name == me || one.transport.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback())
@@ -114,13 +116,13 @@ fn are_all_here(me: &str, members: &[MemberRecord]) -> bool {
     voters.peek().is_some() && voters.all(is_here)
 }
 
-/// Whether this node hears from a leader, and that one from a majority of the servers.
+/// Whether this node is in contact with a leader that has a quorum.
 pub(crate) fn is_in_touch(status: &LeaseStatus) -> bool {
     !status.fenced && status.leader.is_some()
 }
 
-/// Says false while this node has not been granted its lease for [`OUT_OF_TOUCH_MS`], as when it is cut off, and another server answers the shared
-/// address that has a leader.
+/// Sets `serving` to false while this node has had no lease for [`OUT_OF_TOUCH_MS`], as during a partition, and another
+/// server that has a leader answers on the shared address.
 pub(crate) async fn keep_in_touch(
     mut lease: watch::Receiver<LeaseStatus>,
     serving: watch::Sender<bool>,
@@ -135,7 +137,8 @@ pub(crate) async fn keep_in_touch(
                 Ok(Err(_)) => return,
                 Err(_) => {}
             }
-            // Before it asks: of two that lose their leader together, one at least sees that the other has none either, and stays.
+            // Before asking the others: if two servers lose their leader together, at least one then sees that the
+            // other has none either, and keeps serving.
             sockets.vouch(false);
             serving.send_replace(!sockets.others_answer().await);
             patience_ms = OTHERS_LOOK_MS;

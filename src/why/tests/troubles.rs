@@ -182,7 +182,7 @@ fn pods() -> Vec<(Facts, Vec<&'static str>)> {
                    it has no such image";
     unpulled["status"]["containerStatuses"][0]["state"] =
         json!({"waiting": {"reason": "ImagePullBackOff", "message": message}});
-    let left = json!({"message": "Pod web-1 on node n2 was given up, for the node was lost", "lastTimestamp": "2026-01-01T03:00:00Z"});
+    let left = json!({"message": "Pod web-1 on node n2 was removed because the node was lost", "lastTimestamp": "2026-01-01T03:00:00Z"});
     let gone = json!({"kind": "Pod", "metadata": {"name": "web-1", "namespace": "shop"}});
     let (bereft, message) = bereft_pod();
     vec![
@@ -248,7 +248,7 @@ fn pods() -> Vec<(Facts, Vec<&'static str>)> {
         ),
         (
             Facts { is_gone: true, past: vec![left], ..of(gone) },
-            vec!["pod/web-1: It no longer exists. Pod web-1 on node n2 was given up, for the node was lost."],
+            vec!["pod/web-1: It no longer exists. Pod web-1 on node n2 was removed because the node was lost."],
         ),
         (
             later_pod(),
