@@ -40,6 +40,7 @@ use super::pki::credentials::Credentials;
 use super::pki::roots::RootsNow;
 use phalanx_api::Status;
 use phalanx_controllers::autoscaler::Meter;
+use phalanx_failover::endpoint::LeaseEndpoint;
 use phalanx_gateway::{
     Audit, ByteStream, ClusterView, Extras, Gateway, GatewayConfig, GatewayHandle, Issuers, JoinHandler, Listen,
     LogRequest, NodeAccess, SharedAddress, Streams, Way,
@@ -49,7 +50,6 @@ use phalanx_node::usage::{NodeUsage, PastUsage};
 use phalanx_security::join::{JoinRequest, JoinResponse, MemberRecord, Returning};
 use phalanx_security::renewal::now_s;
 use phalanx_security::{GivenCertificate, certificates};
-use phalanx_sessions::endpoint::LeaseEndpoint;
 
 /// How often a machine is let in anew whose certificate comes from a root of before.
 const ROOTS_TRIES_MAX: usize = 8;

@@ -58,6 +58,7 @@ use super::membership::roster::{self, Roster};
 use super::pki::renewal::{self, Renewing};
 use super::pki::{ca_rotation, roots};
 use phalanx_controllers::Profile;
+use phalanx_failover::endpoint::{Heard, LeaseEndpoint};
 use phalanx_gateway::GatewayHandle;
 use phalanx_network::ClusterNetwork;
 use phalanx_network::ingress::IngressPorts;
@@ -68,7 +69,6 @@ use phalanx_objects::Registry;
 use phalanx_security::join::MemberRecord;
 use phalanx_security::renewal::{Clock, system_clock};
 use phalanx_security::{JoinToken, TokenRole};
-use phalanx_sessions::endpoint::{Heard, LeaseEndpoint};
 
 /// How long containers may take to end when their node is stopped with them.
 const CONTAINER_GRACE: Duration = Duration::from_secs(10);

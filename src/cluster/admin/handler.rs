@@ -20,9 +20,9 @@ use crate::member::Shared;
 use crate::membership::roster::MEMBERSHIP_PATH;
 use crate::pki::{ca_rotation, token_key};
 use crate::{backup, encryption};
+use phalanx_failover::endpoint::LeaseStatus;
+use phalanx_failover::lease::LeaseState;
 use phalanx_node::Agent;
-use phalanx_sessions::endpoint::LeaseStatus;
-use phalanx_sessions::lease::LeaseState;
 use phalanx_store::Store;
 
 /// How long the control plane may take to hear how pods have ended. Less than [`ANSWER_DEADLINE`].
@@ -259,9 +259,9 @@ mod tests {
     use super::*;
     use crate::admin;
     use crate::pki::renewal::tests::{World, eventually, token};
+    use phalanx_failover::lease::LeaseTimes;
     use phalanx_node::ShutdownGrace;
     use phalanx_security::TokenRole;
-    use phalanx_sessions::lease::LeaseTimes;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_node_that_was_shut_down_says_so_until_its_next_start() {

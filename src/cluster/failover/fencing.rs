@@ -14,10 +14,10 @@ use phalanx_actors::System;
 use tokio::sync::watch;
 
 use crate::api_server::shared_address::Sockets;
+use phalanx_failover::endpoint::{LeaseEndpoint, LeaseStatus};
 use phalanx_node::{Fence, SyncActor, Unfence};
 use phalanx_runtime::shim::bound::LeaseFile;
 use phalanx_security::join::MemberRecord;
-use phalanx_sessions::endpoint::{LeaseEndpoint, LeaseStatus};
 
 /// The delay before fencing is retried if the agent's `sync` actor is not running, in milliseconds.
 const FENCE_RETRY_MS: u64 = 20;

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use metrics::{counter, gauge, histogram};
 use phalanx_actors::System;
+use phalanx_failover::endpoint::{LeaseStatus, LeaseView, NodeEvent};
+use phalanx_failover::lease::LeaseState;
 use phalanx_gateway::process_metrics;
 use phalanx_node::Agent;
-use phalanx_sessions::endpoint::{LeaseStatus, LeaseView, NodeEvent};
-use phalanx_sessions::lease::LeaseState;
 use phalanx_store::{Role, Store, StoreStatus};
 use phalanx_sys::metrics::Metrics;
 use phalanx_transport::{PeerInfo, PeerState, Remote};

@@ -29,13 +29,13 @@ use crate::pki::credentials::Credentials;
 use crate::retry::retry;
 use phalanx_api::{Kinds, Status};
 use phalanx_controllers::autoscaler::Adapters;
+use phalanx_failover::endpoint::LeaseEndpoint;
+use phalanx_failover::lease::LeaseState;
 use phalanx_gateway::{Callout, MetricsReader, NodeAccess};
 use phalanx_network::ClusterNetwork;
 use phalanx_objects::{Registry, Webhooks};
 use phalanx_security::TokenRole;
 use phalanx_security::renewal::now_s;
-use phalanx_sessions::endpoint::LeaseEndpoint;
-use phalanx_sessions::lease::LeaseState;
 use phalanx_sessions::server::feed::FeedServer;
 use phalanx_sessions::server::session::SessionServer;
 use phalanx_store::{

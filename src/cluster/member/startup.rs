@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use phalanx_failover::endpoint::{Heard, LeaseEndpoint};
+use phalanx_failover::lease::LeaseTimes;
 use phalanx_security::renewal::{Clock, now_s};
-use phalanx_sessions::endpoint::{Heard, LeaseEndpoint};
-use phalanx_sessions::lease::LeaseTimes;
 use phalanx_store::StoreConfig;
 use phalanx_sys::files::remove_unfinished;
 use phalanx_sys::metrics::Metrics;

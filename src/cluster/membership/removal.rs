@@ -29,10 +29,10 @@ use crate::member::identity::NodeIdentity;
 use crate::pki::credentials::Credentials;
 use crate::retry::retry;
 use phalanx_api::{FieldSelector, Status};
+use phalanx_failover::lease::RESTART_MS;
 use phalanx_objects::{DeleteOptions, ListOptions, Registry};
 use phalanx_security::join::MemberRecord;
 use phalanx_security::renewal::now_s;
-use phalanx_sessions::lease::RESTART_MS;
 use phalanx_store::{Consistency, ReplicatedStore, Store, StoreError, prefix_end};
 
 /// How long a member that is cast out may keep its lease. It ends soon: agents hear of it within [`LOOK_EVERY`], servers at once. But after a power cut

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use phalanx_failover::lease::LeaseState;
 use phalanx_security::TokenRole;
-use phalanx_sessions::lease::LeaseState;
 use phalanx_sessions::session::{SESSION_PATH, SessionCall};
 use phalanx_store::{Store, StoreError, Txn};
 
