@@ -1,7 +1,8 @@
-//! What a person, a file or a stranger does wrong: one clear line, an exit code, nothing half done, and the cluster lives on.
+//! Bad input from users, files and untrusted clients must produce a one-line error and an exit code, leave no partial
+//! changes, and keep the cluster running.
 //!
-//! Beside it: `cli/verbs.rs` (each verb), `gateway/http.rs` (requests), `cluster.rs` (directories and ports of nodes), the
-//! transport's `hostile.rs` (peers), `src/store/*_test.rs` (disks that fail in the middle of a write).
+//! See also `gateway/verbs.rs` (commands), `gateway/http.rs` (requests), `cluster/main.rs` (node directories and
+//! ports), the transport's `hostile.rs` (peers), and the store's unit tests (disk failures during a write).
 
 #[allow(dead_code, reason = "shared with the gateway's tests, which need more of it")]
 #[path = "gateway/fixture/mod.rs"]
@@ -25,7 +26,7 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const PHALANX: &str = env!("CARGO_BIN_EXE_phalanx");
-/// What takes longer than this does not happen.
+/// The timeout for every wait.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const CONFIG_MAP: &str = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: first}\ndata: {a: b}\n";
@@ -53,7 +54,8 @@ fn phalanx(dir: &Path, args: &[&str]) -> Command {
     command
 }
 
-/// The one line that a refused command says, without its `error: ` or `Error from server (REASON): `. An invalid object stands there by itself.
+/// Returns the error line of a failed command, without the prefix `error: ` or `Error from server (REASON): `.
+/// Validation errors have no prefix.
 fn refused(output: &Output) -> String {
     let said = String::from_utf8_lossy(&output.stderr);
     let remark = |l: &&str| l.ends_with(": starting") || l.ends_with(": ready") || l.ends_with(" ...");
@@ -65,7 +67,7 @@ fn refused(output: &Output) -> String {
     error.unwrap_or_else(|| panic!("no error: {said}")).to_owned()
 }
 
-/// Each command, run in this directory, is refused with a line that holds all of these.
+/// Asserts that each command, run in `dir`, fails with a line that contains all the given strings.
 fn each_refused(dir: &Path, cases: &[(&str, &[&str])]) {
     for (line, wanted) in cases {
         let args: Vec<&str> = line.split(' ').collect();
@@ -76,7 +78,7 @@ fn each_refused(dir: &Path, cases: &[(&str, &[&str])]) {
     }
 }
 
-/// A cluster in a directory of its own. Nothing of it is left when the test ends, however it ends.
+/// A cluster in a temporary directory. Dropping it cleans up everything, even after a panic.
 struct Cluster(tempfile::TempDir);
 
 impl Cluster {
@@ -127,7 +129,7 @@ impl Cluster {
         }
     }
 
-    /// Writes go on, and every node is there.
+    /// Asserts that writes succeed and all nodes are ready.
     fn lives_on(&self) {
         let ready = |s: &Value| s["nodes"].as_array().is_some_and(|n| n.iter().all(|n| n["state"] == "Ready"));
         self.until("all ready", ready);
@@ -188,7 +190,7 @@ fn without_a_cluster_each_command_says_what_to_do() {
             ("up --traces grpc://127.0.0.1:4317 --dir d", &["cannot send traces to \"grpc:", "http://127.0.0.1:4318"]),
             ("up --detach --dir file", &["/file is a file, not a directory", "--dir"]),
             ("up --detach --dir file/below", &["/file is a file, not a directory", "--dir"]),
-            // Nobody may make anything there, not even root.
+            // Not even root can create a directory there.
             ("up --detach --dir /proc/phalanx", &["cannot create the directory /proc/phalanx: ", "--dir"]),
             ("server --name a --dir /proc/phalanx", &["cannot create the directory /proc/phalanx: ", "--dir"]),
             ("server --name a --dir file", &["/file is a file, not a directory", "--dir"]),
@@ -267,7 +269,7 @@ fn a_command_means_the_cluster_whose_kubeconfig_the_shell_names() {
     let down = said("down", &[c2]);
     assert!(down.starts_with("no node of cluster shop is running in /") && down.contains("/c2\n"), "{down}");
 
-    // Whom a flag names is asked, and not the cluster that happens to be here.
+    // A cluster selected by a flag takes precedence over the one in the current directory.
     for (line, env) in
         [("node remove near --force --kubeconfig lost", &[][..]), ("status --context there", &[("KUBECONFIG", "lost")])]
     {
@@ -275,7 +277,7 @@ fn a_command_means_the_cluster_whose_kubeconfig_the_shell_names() {
         assert!(other.starts_with("error: there is no kubeconfig at lost; "), "{line}: {other}");
     }
 
-    // It goes on with that one, and begins none where a member is.
+    // `up` resumes the selected cluster, and does not create a new one in a member's directory.
     let up = "up --detach --runtime process";
     let resumed = said(up, &[c2]);
     assert!(resumed.starts_with("$KUBECONFIG selects the cluster in /"), "{resumed}");
@@ -471,7 +473,7 @@ fn a_directory_of_another_cluster_is_refused() {
         "{said}"
     );
 
-    // Where a single member is, nobody is told to make a cluster.
+    // In the directory of a single member, the error must not suggest creating a cluster.
     let at = |dir: &Path, verb: &str| phalanx(ours.dir(), &[verb]).arg("--dir").arg(dir).output().expect("run");
     for verb in ["status", "kubeconfig", "down"] {
         let said = refused(&at(&n2, verb));
@@ -481,7 +483,7 @@ fn a_directory_of_another_cluster_is_refused() {
     let text = String::from_utf8_lossy(&kubeconfig.stdout);
     assert!(kubeconfig.status.success() && text.contains("certificate-authority-data"), "a server has its own: {text}");
 
-    // Another cluster's node n1 lies where n2 should be under its own name, while it runs elsewhere.
+    // Node n1 of another cluster occupies the directory of n2 while it runs elsewhere.
     for entry in ["node.json", "run.json"] {
         let text = std::fs::read_to_string(theirs.path("nodes/n1").join(entry)).expect("read");
         let text = text.replace("\"n1\"", "\"n2\"");
@@ -501,7 +503,7 @@ fn what_the_kernel_keeps_of_an_ended_node_is_named_with_what_removes_it() {
     let place = tempfile::tempdir().expect("tempdir");
     let (cluster, alone) = (ClusterDir(place.path().join("c")), NodeDir(place.path().join("n1")));
     let nodes = [(&cluster.0, cluster.node("n1")), (&alone.0, alone.clone())];
-    // In a range that no other cluster has.
+    // Use a range that no other cluster uses.
     let network = ClusterNetwork { pods: "100.99.0.0/22".parse().expect("a range"), ..ClusterNetwork::default() };
     for (_, node) in &nodes {
         std::fs::create_dir_all(node.agent()).expect("made");
@@ -514,7 +516,7 @@ fn what_the_kernel_keeps_of_an_ended_node_is_named_with_what_removes_it() {
     for (dir, node) in nodes {
         let down = || {
             let mut command = Command::new("setpriv");
-            // Who may not change the machine's network.
+            // Run without permission to change the machine's network.
             command.args(["--bounding-set=-net_admin", "--inh-caps=-net_admin", PHALANX]);
             command.args(["down", "-o", "json", "--dir"]).arg(dir).env_remove("PHALANX_LOG");
             command.output().expect("setpriv of util-linux")
@@ -542,7 +544,7 @@ fn no_cluster_begins_in_plain_text_for_a_slip_in_what_is_to_be_encrypted() {
 #[test]
 fn a_closed_terminal_leaves_nothing_running_of_a_cluster_in_the_foreground() {
     let cluster = Cluster(tempfile::tempdir().expect("tempdir"));
-    // Whoever runs the tests may have them ignore the signal, and a child would, too.
+    // The test runner may ignore the signal, and a child would inherit that.
     let mut command = Command::new("env");
     command.args(["--default-signal=HUP", PHALANX, "up", "--runtime", "process", "--nodes", "1", "--dir"]);
     command.arg(cluster.dir()).env_remove("PHALANX_JOIN").stdin(Stdio::null());
@@ -552,7 +554,7 @@ fn a_closed_terminal_leaves_nothing_running_of_a_cluster_in_the_foreground() {
     std::io::BufRead::read_line(&mut said, &mut line).expect("UTF-8");
     let pid = nix::unistd::Pid::from_raw(up.id().cast_signed());
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGHUP).expect("told");
-    // Nothing is judged before it has ended: it would run on after a test that fails.
+    // Wait for the exit before asserting, or a failed test would leave the process running.
     let ended = up.wait().expect("ended");
     assert!(line.starts_with("The cluster phalanx is up") && ended.success(), "{line:?}, {ended}");
     let down = cluster.run(&["down"]);
@@ -565,7 +567,7 @@ fn who_is_interrupted_before_it_is_done_ends_as_shells_expect() {
     let tell = |child: &Child, signal: Signal| {
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(child.id().cast_signed()), signal).expect("told");
     };
-    // Whom it is to join takes the connection, and never answers.
+    // The server to join accepts the connection and never responds.
     let silent = TcpListener::bind("127.0.0.1:0").expect("bound");
     let address = silent.local_addr().expect("an address").to_string();
     let (token, _) = JoinToken::create(&address, &"0".repeat(64), TokenRole::Server, i64::MAX);
@@ -582,7 +584,7 @@ fn who_is_interrupted_before_it_is_done_ends_as_shells_expect() {
     assert!(matches!(connection, Ok(Ok(_))), "it has not come so far: {said}");
     assert!(output.status.code() == Some(143) && said.ends_with("error: interrupted\n"), "{}, {said}", output.status);
 
-    // Its first server waits for what is never written into the pipe.
+    // The first server blocks reading a pipe that is never written to.
     let cluster = Cluster(tempfile::tempdir().expect("tempdir"));
     nix::unistd::mkfifo(&cluster.path("audit-policy.yaml"), nix::sys::stat::Mode::S_IRWXU).expect("made");
     let mut up = phalanx(cluster.dir(), &["up", "--runtime", "process", "--nodes", "1", "--dir"]);
@@ -640,7 +642,7 @@ fn a_full_disk_makes_the_cluster_read_only_until_there_is_room() {
     assert!(why.contains("It cannot create new pods: the servers' disks are full."), "{why}");
     cluster.must(&["delete", "sts", "web"]);
     assert_eq!(cluster.must(&["get", "cm", "first", "-o", "name"]), "configmap/first\n", "reads go on");
-    // Leases are not the disk's business: nobody is lost.
+    // Leases do not need the disk, so no node is lost.
     assert_eq!(cluster.status()["nodes"][1]["state"], "Ready");
 
     cluster.must(&["chaos", "heal", "n1"]);
@@ -694,7 +696,7 @@ async fn a_wrong_clock_token_or_key_lets_nobody_in_and_takes_no_name() {
     let far = request(&token, two_hours);
     let said = join(&token, &far).await.err().expect("refused").to_string();
     assert!(said.contains("is 7200 s ahead") || said.contains("is 7199 s ahead"), "the difference: {said}");
-    // A little off is nothing, and the name is still free.
+    // A small clock skew is tolerated, and the name is still free.
     let let_in = join(&token, &request(&token, -200)).await.expect("let in");
     assert_eq!(let_in.member.index, 2, "no number was spent on the others");
     cluster.lives_on();
@@ -704,18 +706,18 @@ async fn a_wrong_clock_token_or_key_lets_nobody_in_and_takes_no_name() {
 async fn strangers_with_garbage_keep_nobody_out() {
     const SILENT: usize = 40;
     const SLOW_JOINS: usize = 100;
-    /// Of machines that join, at once.
+    /// The limit on concurrent join requests.
     const PLACES: usize = 64;
     let cluster = Cluster::up("1");
     let (api, transport) = (cluster.n1_address("api"), cluster.n1_address("address"));
     let root = std::fs::read_to_string(cluster.n1().pki().join("ca.crt")).expect("the root");
 
-    // Connections that say nothing, or no TLS.
+    // Connections that send nothing, or something other than TLS.
     let (mut silent, mut stuck) = (Vec::new(), Vec::new());
     for _ in 0..SILENT {
         silent.push(tokio::net::TcpStream::connect(api).await.expect("connected"));
     }
-    // Those that say nothing after the handshake, and those that stop in the middle of a request's head.
+    // Connections that send nothing after the handshake, or stop in the middle of the request headers.
     for head in ["", "GET /readyz HTTP/1.1\r\nhost: local"] {
         for _ in 0..5 {
             let mut stream = fixture::tls(api, &root).await;
@@ -729,13 +731,13 @@ async fn strangers_with_garbage_keep_nobody_out() {
     let mut rest = Vec::new();
     let _ = tokio::time::timeout(PATIENCE, raw.read_to_end(&mut rest)).await.expect("thrown out");
 
-    // Packets that are no QUIC.
+    // Packets that are not QUIC.
     let socket = UdpSocket::bind("127.0.0.1:0").expect("bound");
     for i in 0..1_000_usize {
         socket.send_to(&vec![(i % 251) as u8 | 0xc0; i % 1_400], transport).expect("sent");
     }
 
-    // The door for joining, which is open to all.
+    // The join endpoint, which is open to unauthenticated clients.
     for (body, code, wanted) in [
         (b"garbage".to_vec(), 400, "not a join request"),
         (br#"{"tokenId": 7}"#.to_vec(), 400, "not a join request"),
@@ -746,13 +748,14 @@ async fn strangers_with_garbage_keep_nobody_out() {
         assert_eq!(answer.code, code, "{}", answer.text);
         assert!(answer.json()["message"].as_str().is_some_and(|m| m.contains(wanted)), "{}", answer.text);
     }
-    // Joins whose body never ends have room of their own. How long they and the silent may stay is shown in `gateway/http.rs`.
+    // Join requests whose body never ends have a separate concurrency limit. `gateway/http.rs` tests the timeouts for
+    // these and for idle connections.
     let mut slow = FuturesUnordered::new();
-    // They are there together before the first give up.
+    // Connect all of them before the first one times out.
     for mut stream in join_all((0..SLOW_JOINS).map(|_| fixture::tls(api, &root))).await {
         let head = format!("POST {JOIN_PATH} HTTP/1.1\r\nhost: localhost\r\ncontent-length: 100\r\n\r\n{{");
         stream.write_all(head.as_bytes()).await.expect("written");
-        // What is written to TLS may wait there, and does in a task that has done much without a pause.
+        // TLS may buffer the write, and does so in a task that has run for long without yielding.
         stream.flush().await.expect("sent");
         slow.push(async move {
             let mut answer = [0; 12];
@@ -764,11 +767,12 @@ async fn strangers_with_garbage_keep_nobody_out() {
     for _ in PLACES..SLOW_JOINS {
         let answer = tokio::time::timeout(PATIENCE, slow.next()).await.expect("in time").expect("one of them");
         refused += usize::from(&answer == b"HTTP/1.1 429");
-        // On a machine that is slow enough some who had a place give it up meanwhile.
+        // On a very slow machine, some admitted requests time out in the meantime.
         assert!([b"HTTP/1.1 429", b"HTTP/1.1 400"].contains(&&answer), "{}", String::from_utf8_lossy(&answer));
     }
     assert!(refused > 0, "who found no room");
-    // The others have places and hold them. Once they give up, who is decent comes in, however many say nothing.
+    // The rest hold their slots. Once they are gone, a valid join succeeds, regardless of the number of idle
+    // connections.
     cluster.lives_on();
     drop(slow);
     let token = cluster.token(600).await;

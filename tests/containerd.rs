@@ -1,5 +1,5 @@
-//! Pods that a containerd runs, on a machine of their own with a whole node: they are pods as any, and go without a trace. containerd may
-//! hang or die, and nothing runs that the machine's policy of images does not let through.
+//! Pods run by containerd, on an isolated machine with a full node. They must behave like other pods, leave nothing
+//! behind, survive a containerd hang or crash, and obey the machine's image policy.
 #[path = "hosts/switch.rs"]
 #[allow(dead_code, reason = "the tests of bad weather use it")]
 mod switch;
@@ -23,13 +23,13 @@ use ring::signature::KeyPair;
 use serde_json::{Value, json};
 use world::{World, condition};
 
-/// What keeps a sandbox's namespaces: containerd takes an image's own command for it.
+/// The pause image, whose default command holds a sandbox's namespaces.
 const SANDBOX_IMAGE: &str = "phalanx.test/sandbox:1";
 
-/// A containerd of the machine, all of it in one directory.
+/// A containerd on the test machine, with all its state in one directory.
 struct Containerd {
     dir: PathBuf,
-    /// Who entered the machine for it. It ends itself with its machine.
+    /// The `nsenter` process that runs containerd. It exits with its machine.
     holder: Child,
 }
 
@@ -41,7 +41,7 @@ impl Drop for Containerd {
 }
 
 impl Containerd {
-    /// `None`, said aloud, where it is not installed; a failure where nothing may be skipped.
+    /// Returns `None` and logs a skip if containerd is missing. Panics instead if `PHALANX_REQUIRE_ALL=1`.
     fn start(world: &World) -> Option<Self> {
         let machine = &world.machines[0];
         for program in ["containerd", "ctr", "runc"] {
@@ -52,7 +52,7 @@ impl Containerd {
                 return None;
             }
         }
-        // Network namespaces and the shims' sockets lie in /run, whatever one says.
+        // Network namespaces and shim sockets are in /run regardless of the configuration.
         machine.must("mount -t tmpfs tmpfs /run");
         let dir = world.dir().join("containerd");
         std::fs::create_dir(&dir).expect("a directory");
@@ -84,14 +84,14 @@ impl Containerd {
         command.spawn().expect("containerd starts")
     }
 
-    /// To containerd itself, and to nothing that it runs.
+    /// Signals containerd only, not its containers.
     fn signal(&self, signal: Signal) {
         kill(child_of(&self.holder), signal).expect("it lives");
     }
 
-    /// After its end.
+    /// Restarts containerd after it has exited.
     fn start_again(&mut self, world: &World) {
-        // nsenter stops with whom it entered for.
+        // nsenter stops when its child stops.
         let _ = kill(Pid::from_raw(self.holder.id().cast_signed()), Signal::SIGCONT);
         self.holder.wait().expect("it has ended");
         self.holder = Self::run(world, &self.dir);
@@ -101,7 +101,7 @@ impl Containerd {
         self.dir.join("containerd.sock").display().to_string()
     }
 
-    /// What `ctr` says, if it succeeds.
+    /// Runs `ctr` and returns its output if it succeeds.
     fn ctr(&self, world: &World, args: &str) -> Option<String> {
         let output = world.machines[0].sh(&format!("ctr --address {} --namespace k8s.io {args}", self.socket()));
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
@@ -120,7 +120,7 @@ impl Containerd {
     }
 }
 
-/// Makes an image of another that runs `command`, by another name.
+/// Derives an image that has a different name and runs `command`.
 fn with_command(layout: &Path, name: &str, command: &[&str]) {
     let blobs = layout.join("blobs/sha256");
     let read = |path: &Path| -> Value { serde_json::from_slice(&std::fs::read(path).expect("a blob")).expect("JSON") };
@@ -184,22 +184,22 @@ spec:
     resources: {limits: {cpu: 100m, memory: 16Mi}}
 "#;
 
-/// The process that somebody entered a machine for.
+/// Returns the child of an `nsenter` process.
 fn child_of(holder: &Child) -> Pid {
     let children = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", holder.id())).expect("a child");
     Pid::from_raw(children.trim().parse().expect("one child"))
 }
 
-/// SIGKILL to the node's own process, and to nothing that it runs.
+/// Sends SIGKILL to the node's process only, not to its containers.
 fn kill_member(world: &mut World) {
     let mut holder = world.running.pop().expect("a member");
     kill(child_of(&holder), Signal::SIGKILL).expect("killed");
     holder.wait().expect("it ends with its child");
 }
 
-/// A machine with a containerd that has the images `busybox` and the sandboxes' own.
+/// Starts a machine with a containerd that has the `busybox` and sandbox images.
 fn with_containerd() -> Option<(World, Containerd)> {
-    // The world's end is that of its pods, too.
+    // Dropping the world must also remove its containerd pods.
     phalanx::runtime::cri::add();
     let world = World::of(1)?;
     let containerd = Containerd::start(&world)?;
@@ -222,13 +222,13 @@ fn pod(world: &World, name: &str) -> Value {
     world.list("pods").into_iter().find(|pod| pod["metadata"]["name"] == name).unwrap_or_default()
 }
 
-/// Since when the first container runs, and how often it began anew.
+/// Returns the start time and restart count of the first container.
 fn run_of(pod: &Value) -> (Value, Value) {
     let status = &pod["status"]["containerStatuses"][0];
     (status["state"]["running"]["startedAt"].clone(), status["restartCount"].clone())
 }
 
-/// A pod of one container that runs a script.
+/// Returns a pod with one container that runs `script`.
 fn script(name: &str, image: &str, script: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {
         "runtimeClassName": "containerd", "terminationGracePeriodSeconds": 0,
@@ -251,7 +251,7 @@ fn a_pod_of_containerd_is_a_pod_as_any_and_leaves_nothing_behind() {
     assert!(known["status"]["containerStatuses"][0]["imageID"].as_str().is_some_and(|id| id.contains("sha256:")));
     assert_eq!(world.phalanx(0, &["logs", "web", "-c", "web"]), "begun\n");
 
-    // Its own view: address, host name, files, and the service by its name; its input has an end.
+    // Check the container's address, host name, files and DNS, and that its stdin reaches EOF.
     let sh = |script: &str| world.phalanx(0, &["exec", "web", "-c", "web", "--", "sh", "-c", script]);
     assert!(sh("ip -4 addr show eth0").contains(&format!("inet {address}/32")));
     assert_eq!(sh("hostname; cat /scratch/file; grep -c web /etc/hosts"), "web\nkept\n1\n");
@@ -270,7 +270,7 @@ fn a_pod_of_containerd_is_a_pod_as_any_and_leaves_nothing_behind() {
     what_it_uses_and_may_use(&world);
     users_of_its_own(&world);
 
-    // The agent dies, and the next one finds the very same container.
+    // Kill the agent. Its successor adopts the same container.
     kill_member(&mut world);
     world.start_with(0, "server", None, &["--containerd", &socket]);
     let kept = ["exec", "web", "-c", "web", "--", "cat", "/scratch/file"];
@@ -298,7 +298,8 @@ fn a_pod_of_containerd_is_a_pod_as_any_and_leaves_nothing_behind() {
     }
 }
 
-/// `hostUsers: false`: root inside is somebody else outside, or the pod says that this containerd cannot see to that.
+/// Checks `hostUsers: false`: either root maps to another user on the host, or the pod reports that this containerd
+/// lacks support.
 fn users_of_its_own(world: &World) {
     let mut own = script("own", "busybox", "exec sleep 1000");
     own["spec"]["hostUsers"] = false.into();
@@ -318,12 +319,12 @@ fn users_of_its_own(world: &World) {
     world.phalanx(0, &["delete", "pod", "own"]);
 }
 
-/// `exec -it`: the command has a terminal as large as the client's, also when that changes.
+/// Checks `exec -it`: the command's terminal has the client's size, also after a resize.
 fn a_terminal(world: &World) {
     let (master, process) = terminal::open(Some(TerminalSize { width: 97, height: 31 })).expect("a terminal");
     let until = |size: &str| format!("until [ \"$(stty size)\" = '{size}' ]; do sleep 0.1; done; echo saw {size}");
     let script = format!("{}; {}; exit 3", until("31 97"), until("20 50"));
-    // With the terminal as its own, so that it hears of the change.
+    // Make it the controlling terminal so that the client is notified of the resize.
     let mut command = world.machines[0].command("setsid");
     command.args(["--ctty", "--wait", world::PHALANX, "exec", "-it", "web", "-c", "web", "--", "sh", "-c", &script]);
     command.env("PHALANX_DIR", world.node_dir(0));
@@ -345,7 +346,7 @@ fn a_terminal(world: &World) {
     assert_eq!(client.wait().expect("ended").code(), Some(3), "{said}");
 }
 
-/// `attach`: to the input and the output of the main process, twice, for it goes on when a client leaves.
+/// Checks `attach` to the main process. Attaches twice, because the process must survive a disconnect.
 fn attached(world: &World) {
     for word in ["this", "that"] {
         let mut command = world.machines[0].command(world::PHALANX);
@@ -361,14 +362,14 @@ fn attached(world: &World) {
     world.wait_for("all of it in its log", logged);
 }
 
-/// `top`, and limits that change while the containers run, of the pod as a whole too.
+/// Checks `top`, and in-place resize of the containers and the pod.
 fn what_it_uses_and_may_use(world: &World) {
     let rows = world.phalanx(0, &["top", "pods", "--containers"]);
     let row = rows.lines().find(|row| row.contains("talks")).unwrap_or_else(|| panic!("{rows}"));
     assert!(row.trim_end().ends_with("Mi") && !row.contains("unknown"), "{rows}");
     let known = pod(world, "web");
     let uid = known["metadata"]["uid"].as_str().expect("a uid");
-    // In microseconds of 100 ms, and in MiB: of each container and of the pod.
+    // The limits of each container and of the pod: CPU in microseconds per 100 ms, memory in MiB.
     let limits = || {
         let read = |names: &str, unit: u64| {
             let find = format!("find /sys/fs/cgroup -path '*pod{uid}*' \\( {names} \\) | xargs -r cat");
@@ -411,7 +412,7 @@ fn what_it_uses_and_may_use(world: &World) {
 fn pods_run_on_when_their_containerd_hangs_or_dies_and_exclusive_ones_end_with_their_agent() {
     let Some((mut world, mut containerd)) = with_containerd() else { return };
     start_node(&mut world, &containerd);
-    // What runs twice would show twice.
+    // Unique command lines reveal a container that runs twice.
     let mut steady = script("steady", "busybox", "exec sleep 7654321");
     steady["spec"]["containers"][0]["livenessProbe"] = json!({"exec": {"command": ["true"]}, "periodSeconds": 1});
     let mut only = script("only", "busybox", "exec sleep 8765432");
@@ -428,7 +429,7 @@ fn pods_run_on_when_their_containerd_hangs_or_dies_and_exclusive_ones_end_with_t
     assert_eq!((processes(&world, steadily).len(), processes(&world, once).len()), (1, 1));
     let main = processes(&world, steadily);
 
-    // Who watches over the exclusive pod is watched over.
+    // The guard of the exclusive pod is itself restarted when it dies.
     let guard = processes(&world, "pod-guar[d]");
     assert_eq!(guard.len(), 1, "{guard:?}");
     world.machines[0].must(&format!("kill -KILL {}", guard[0]));
@@ -444,19 +445,19 @@ fn pods_run_on_when_their_containerd_hangs_or_dies_and_exclusive_ones_end_with_t
     };
     world.wait_for("the node says so", |world| told(world, "ContainerRuntimeNotReady", 1));
     assert_eq!((processes(&world, steadily), processes(&world, once).len()), (main.clone(), 1));
-    // Without an agent nobody knows whether it may run, and containerd cannot be asked to end it.
+    // Without an agent, the pod's right to run is unknown, and containerd is not available to stop it.
     kill_member(&mut world);
     world.wait_for("the exclusive pod ends", |world| processes(world, once).is_empty());
     assert_eq!(processes(&world, steadily), main);
 
-    // Both begin anew, and find what runs.
+    // Both restart and find the running containers.
     containerd.signal(Signal::SIGKILL);
     world.start_with(0, "server", None, &["--containerd", &containerd.socket()]);
     containerd.start_again(&world);
     world.wait_for("both are ready again", |world| {
         processes(world, once).len() == 1 && ready(world, "steady") && ready(world, "only")
     });
-    // Beside a living agent.
+    // Kill containerd while the agent is running.
     containerd.signal(Signal::SIGKILL);
     world.wait_for("the node says so again", |world| told(world, "ContainerRuntimeNotReady", 2));
     containerd.start_again(&world);
@@ -467,7 +468,7 @@ fn pods_run_on_when_their_containerd_hangs_or_dies_and_exclusive_ones_end_with_t
     assert_eq!(processes(&world, once).len(), 1);
 }
 
-/// Debian's registry in a machine, at a port that only this machine has, for `me` with the password `secret`.
+/// Debian's registry, on a port private to the test machine. The user is `me` and the password is `secret`.
 struct Registry<'a> {
     world: &'a World,
     holder: Child,
@@ -504,14 +505,14 @@ impl<'a> Registry<'a> {
         Some(registry)
     }
 
-    /// The answer's head and body, if it is no refusal.
+    /// Returns the response headers and body, or `None` for an error status.
     fn curl(&self, args: &str, path: &str) -> Option<String> {
         let at = if path.starts_with('/') { format!("http://{REGISTRY}{path}") } else { path.to_owned() };
         let output = self.world.machines[0].sh(&format!("curl -sfi -m 30 -u me:secret {args} '{at}'"));
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// The descriptor of some bytes, which are there from now on.
+    /// Uploads a blob and returns its descriptor.
     fn blob(&self, kind: &str, bytes: &[u8]) -> Value {
         let digest = digest(bytes);
         let file = self.world.dir().join("upload");
@@ -523,7 +524,7 @@ impl<'a> Registry<'a> {
         json!({"mediaType": kind, "digest": digest, "size": bytes.len()})
     }
 
-    /// An image as cosign signs it: a small text, found by a tag.
+    /// Signs an image as cosign does, with a small payload stored under a tag.
     fn sign(&self, key: &ring::signature::Ed25519KeyPair, image: &str) {
         let text = json!({"critical": {"identity": {"docker-reference": REGISTRY}, "type": "cosign container image signature",
             "image": {"docker-manifest-digest": image}}, "optional": null});
@@ -541,7 +542,7 @@ impl<'a> Registry<'a> {
         self.curl(&put, &format!("/v2/team/web/manifests/{tag}.sig")).expect("signed");
     }
 
-    /// Gives an image of the machine's containerd a tag here, and says which digest that stands for.
+    /// Pushes an image from the machine's containerd under `tag`, and returns its digest.
     fn push(&self, containerd: &Containerd, image: &str, tag: &str) -> String {
         let name = format!("{REGISTRY}/team/web:{tag}");
         for args in [
@@ -602,7 +603,7 @@ fn containerd_fetches_with_credentials_what_the_policy_lets_through_and_removes_
 
     let key = ring::signature::Ed25519KeyPair::generate_pkcs8(&ring::rand::SystemRandom::new()).expect("random");
     let key = ring::signature::Ed25519KeyPair::from_pkcs8(key.as_ref()).expect("a key");
-    // What stands before an Ed25519 key is the same for all.
+    // The DER prefix of every Ed25519 public key.
     let head: &[u8] = &[0x30, 0x2a, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 3, 0x21, 0];
     let pem = BASE64_STANDARD.encode([head, key.public_key().as_ref()].concat());
     let pem = format!("-----BEGIN PUBLIC KEY-----\n{pem}\n-----END PUBLIC KEY-----\n");
@@ -614,14 +615,14 @@ fn containerd_fetches_with_credentials_what_the_policy_lets_through_and_removes_
     waits("unsigned", "SignatureValidationFailed", "it has no signature");
     registry.sign(&key, &signed);
     ready("unsigned");
-    // Somebody moves the tag. What was found good runs on, and is all that may.
+    // Move the tag. The verified image keeps running, and the new one is rejected.
     registry.push(&containerd, SANDBOX_IMAGE, "1");
     run("later", "1", true);
     ready("later");
     run("moved", "2", true);
     waits("moved", "SignatureValidationFailed", "it has no signature");
 
-    // Of a full disk everything goes but what runs, and what sandboxes begin with.
+    // On a full disk, all images are removed except those in use and the sandbox image.
     let unused = world.dir().join("unused");
     world.phalanx(0, &["image", "build-layout", unused.to_str().expect("UTF-8")]);
     with_command(&unused, "phalanx.test/unused:1", &["true"]);

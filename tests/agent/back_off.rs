@@ -1,4 +1,4 @@
-//! Containers that fail again and again wait longer and longer, and say so.
+//! Containers that keep failing restart with a growing back-off, which their status reports.
 use super::*;
 
 #[tokio::test]
@@ -49,7 +49,7 @@ async fn another_image_ends_the_back_off() {
     };
     node.control.container("u1", "CrashLoopBackOff", backs_off).await;
     node.control.apply("crash", "u1", crashing("web:2"));
-    // Its first restart comes at once again.
+    // With the new image, the first restart is immediate again.
     let again = node.control.container("u1", "two runs more", |of| of.restart_count == 3 && backs_off(of)).await;
     assert_eq!(again.image, "web:2");
 }

@@ -1,4 +1,4 @@
-//! A control plane in memory: the whole of the trait, with pods that tests apply, delete and watch.
+//! An in-memory control plane that implements the whole trait. Tests use it to apply, delete and watch pods.
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -56,12 +56,12 @@ impl Control {
         self.state.lock().sessions.retain(|session| session.try_send(event.clone()).is_ok());
     }
 
-    /// Creates or replaces a pod and assigns it. `spec` is the pod's; its first container is named `c` unless named.
+    /// Creates or replaces a pod and assigns it to the node. The first container in `spec` is named `c` by default.
     pub fn apply(&self, name: &str, uid: &str, spec: Value) {
         self.apply_with(name, uid, spec, json!({}));
     }
 
-    /// A pod that must never run twice.
+    /// Applies an exclusive pod, which must never run twice.
     pub fn apply_exclusive(&self, name: &str, uid: &str, spec: Value) {
         self.apply_with(name, uid, spec, json!({"phalanx.dev/exclusive": "true"}));
     }
@@ -79,7 +79,7 @@ impl Control {
         self.send(AssignmentEvent::Applied(Arc::new(pod)));
     }
 
-    /// As `kubectl delete`: the object stays until its node has stopped it.
+    /// Deletes gracefully, like `kubectl delete`: the object stays until the node has stopped the pod.
     pub fn delete(&self, uid: &str, grace: i64) {
         let pod = {
             let mut state = self.state.lock();
@@ -91,14 +91,14 @@ impl Control {
         self.send(AssignmentEvent::Applied(Arc::new(pod)));
     }
 
-    /// Has a finalizer keep the object, or lets go of it.
+    /// Adds or removes a finalizer.
     pub fn hold(&self, uid: &str, hold: bool) {
         let mut state = self.state.lock();
         let pod = state.pods.get_mut(uid).unwrap();
         pod.metadata.finalizers = hold.then(|| vec!["example.org/hold".to_owned()]);
     }
 
-    /// As a forced deletion, or a replacement elsewhere: the object is gone at once.
+    /// Removes the object immediately, like a forced deletion or a replacement on another node.
     pub fn remove(&self, uid: &str, tell: bool) {
         let pod = self.state.lock().pods.remove(uid).unwrap();
         if tell {
@@ -144,18 +144,18 @@ impl Control {
         of.map(|event| event.message.clone()).collect()
     }
 
-    /// The pods that were evicted, in order.
+    /// Returns the evicted pods, in order.
     pub fn evicted(&self) -> Vec<String> {
         let state = self.state.lock();
         state.events.iter().filter(|of| of.reason == "Evicted").map(|of| of.uid.clone()).collect()
     }
 
-    /// As somebody who labels the node.
+    /// Sets a label on the node.
     pub fn label(&self, name: &str, value: &str) {
         self.state.lock().labels.insert(name.into(), value.into());
     }
 
-    /// Waits until `look` finds something; fails with the state of things.
+    /// Waits until the closure returns a value. On timeout, panics with all statuses and events.
     pub async fn until<T>(&self, what: &str, mut look: impl FnMut(&Self) -> Option<T>) -> T {
         let deadline = tokio::time::Instant::now() + PATIENCE;
         loop {
@@ -169,7 +169,7 @@ impl Control {
                     state.pods.iter().map(|(uid, pod)| (uid, serde_json::to_string(&pod.status).unwrap())).collect();
                 panic!("did not happen: {what}\npods: {statuses:#?}\nevents: {:#?}", state.events);
             }
-            // Not everything that tests wait for passes through here.
+            // Also poll, because not every condition that tests wait for triggers a notification.
             let _ = tokio::time::timeout(Duration::from_millis(10), changed).await;
         }
     }

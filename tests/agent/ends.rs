@@ -1,9 +1,9 @@
-//! The end of pods, as a kubelet has it.
+//! Pod termination, which must match the kubelet's.
 use phalanx::node::Layout;
 
 use super::*;
 
-/// Prints its process id once it would notice a signal; then does as the script says on SIGTERM.
+/// Returns a script that prints `up` once its trap is installed, and runs `script` on SIGTERM.
 fn on_term(script: &str) -> String {
     format!("trap '{script}' TERM; echo up; while :; do sleep 0.01; done")
 }
@@ -21,7 +21,7 @@ async fn a_pod_that_others_hold_on_to_is_over_and_its_log_can_be_read() {
     assert_eq!(container.state.as_ref().unwrap().terminated.as_ref().unwrap().exit_code, 3);
     node.printed("web", "bye").await;
 
-    // The next agent knows that, too, and tells nothing else.
+    // A restarted agent reports the same state.
     node.kill_agent();
     let told = node.control.history("u1").len();
     node.boot().await;
@@ -47,7 +47,7 @@ async fn all_pre_stop_hooks_run_at_once_and_sidecars_are_asked_to_end_last() {
     let order = node.dir.path().join("order");
     let says = |what: &str| format!("echo {what} >> {}", order.display());
     let hook = |what: &str| json!({"preStop": {"exec": {"command": ["sh", "-c", says(what)]}}});
-    // It ends when the sidecar's hook has run: not at all, if that waits for it.
+    // The main container exits only after the sidecar's hook has run, so it would hang if the hook waited for it.
     let waits = format!("until grep -q hook {}; do sleep 0.01; done; {}; exit 0", order.display(), says("main"));
     let mut spec = sh(&on_term(&waits));
     let side = on_term(&format!("{}; exit 0", says("side")));
@@ -82,7 +82,7 @@ async fn a_pod_without_grace_is_asked_to_end_and_killed_two_seconds_later() {
         node.printed(pod, "up").await;
     }
     let deaf = node.pid("u2", 0);
-    // It had time, and then somebody loses patience. The two seconds begin with its signal.
+    // The long grace period is cut short by a second deletion. The two seconds count from the signal.
     let begun = Instant::now();
     node.control.delete("u2", 600);
     node.control.event("u2", "Killing").await;
@@ -156,7 +156,7 @@ async fn pods_of_a_node_that_stops_have_their_own_grace_and_run_again_later() {
     }
     node.control.apply("late", "u3", sh(SLEEP));
     node.kill_agent();
-    // As with a runtime that forgets a container with its pod's sandbox.
+    // Simulate a runtime that forgets a container when the pod's sandbox is removed.
     std::fs::remove_file(node.containers().join("u1/c/0").join(protocol::SPEC_FILE)).unwrap();
     node.boot().await;
     node.control.ready("u3").await;
@@ -165,7 +165,7 @@ async fn pods_of_a_node_that_stops_have_their_own_grace_and_run_again_later() {
         let last = again.last_state.unwrap().terminated.unwrap();
         assert_eq!((last.exit_code, last.reason.as_deref()), (code, Some("NodeStopped")), "{uid}");
     }
-    // One that never runs twice has failed, and says that it was not by itself.
+    // An exclusive pod fails, and its status shows that it did not exit on its own.
     let over = node.control.status("u0").unwrap();
     assert_eq!((over.phase.as_deref(), over.reason.as_deref()), (Some("Failed"), Some("NodeStopped")));
     assert!(over.conditions.unwrap().iter().any(|of| of.type_ == "DisruptionTarget" && of.status == "True"));

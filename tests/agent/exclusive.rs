@@ -1,4 +1,4 @@
-//! Pods that must never run twice, on a node whose lease comes and goes.
+//! Exclusive pods on a node that loses and regains its lease.
 use std::path::Path;
 
 use async_trait::async_trait;
@@ -31,7 +31,7 @@ async fn a_pod_whose_object_is_gone_ends_at_once_however_that_is_heard() {
     node.control.apply_exclusive("db", "u1", spec);
     node.control.ready("u1").await;
     let pid = node.pid("u1", 0);
-    // Nobody says so: its next report is answered with that.
+    // The agent is not notified. It learns of the removal from the response to its next status report.
     node.control.remove("u1", false);
     std::fs::remove_file(deaf).unwrap();
     dies(pid).await;
@@ -44,7 +44,7 @@ async fn a_pod_begins_again_on_a_node_that_is_short_of_something_and_takes_no_ot
     node.control.apply_exclusive("db", "u1", sh(SLEEP));
     node.control.ready("u1").await;
     node.kill_agent();
-    // There is never so much, and for an hour nobody has to go for that.
+    // The threshold is always exceeded, but evicts nothing for an hour.
     node.tune = |config| {
         let short = ("memory.available<1Ei", "memory.available=1h");
         config.eviction = eviction::Settings::parse("", short.0, short.1, "", "5m", 0).unwrap();
@@ -129,7 +129,7 @@ async fn a_fence_that_is_lifted_while_the_pod_runs_stops_nothing_any_more() {
     assert!(alive(lifted));
 }
 
-/// The runtime `sim`, but for containers that begin when they may.
+/// Wraps the `sim` runtime so that each container start waits for a permit.
 struct Held {
     sim: SimRuntime,
     begins: Semaphore,
@@ -164,7 +164,7 @@ async fn a_container_that_begins_just_after_the_lease_has_lapsed_is_killed() {
     node.control.apply_exclusive("db", "u1", json!({"containers": [{"command": ["serve"]}]}));
     held.begins.acquire().await.unwrap().forget();
     assert_eq!(sync.ask(Fence).await.unwrap(), 1);
-    // It, and the one that follows when the lease is back.
+    // One permit for this container, and one for its replacement once the lease is back.
     held.may_begin.add_permits(2);
     sync.ask(Unfence).await.unwrap();
     was_cut_off(&node, 1).await;

@@ -1,4 +1,4 @@
-//! The lives of containers, with processes: what waits for whom, what is started again, and what a probe cannot say.
+//! Container lifecycle with real processes: start order, restarts, and probes that cannot run.
 use serde_json::{Value, json};
 
 use super::{Node, SLEEP, policy, sh, sh_with};
@@ -14,7 +14,7 @@ async fn containers_behind_a_post_start_hook_wait_for_its_end() {
     let hook = |script: String| json!({"postStart": {"exec": {"command": ["sh", "-c", script]}}});
     let mut proxy = step("proxy", SLEEP.to_owned());
     proxy["lifecycle"] = hook(format!("touch {dir}/asked; while ! test -e {dir}/go; do sleep 0.01; done"));
-    // One whose hook fails holds nobody back for longer than that.
+    // A failing hook blocks the following containers only until it fails.
     let mut sick = step("sick", format!("echo sick >> {dir}/order; exec sleep 1000"));
     sick["lifecycle"] = hook(format!("test -e {dir}/failed || {{ touch {dir}/failed; exit 1; }}"));
     let app = step("app", format!("test -e {dir}/failed && echo app >> {dir}/order; exec sleep 1000"));

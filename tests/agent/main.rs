@@ -1,4 +1,4 @@
-//! The agent with real processes under real shims, against a control plane in memory.
+//! Tests the agent with real processes and shims against an in-memory control plane.
 mod back_off;
 mod control;
 mod ends;
@@ -28,7 +28,7 @@ use serde_json::{Value, json};
 
 use control::{Control, is_ready};
 
-/// One node; nothing of it is left when the test ends, however it ends.
+/// A test node. Dropping it cleans up everything, even after a panic.
 struct Node {
     dir: tempfile::TempDir,
     control: Arc<Control>,
@@ -71,7 +71,7 @@ impl Node {
         self.begin(Agent::new(config, runtimes, self.control.clone()).unwrap()).await;
     }
 
-    /// As a member does.
+    /// Starts the agent the way a cluster member does.
     async fn begin(&mut self, agent: Arc<Agent>) {
         agent.remove_leftovers();
         let system = System::builder("n1").build().unwrap();
@@ -79,7 +79,7 @@ impl Node {
         self.running = Some((system, agent));
     }
 
-    /// As `kill -9` of the agent's process: no hook runs, containers stay.
+    /// Simulates `kill -9` of the agent: no hooks run and the containers keep running.
     fn kill_agent(&mut self) {
         self.running.take().unwrap().0.kill();
     }
@@ -114,7 +114,7 @@ impl Node {
         String::from_utf8(text).unwrap()
     }
 
-    /// Waits until the log of a pod's only container has a line with this word, and gives the line.
+    /// Waits for a line that contains `word` in the log of the pod's only container, and returns it.
     async fn printed(&self, pod: &str, word: &str) -> String {
         let deadline = Instant::now() + Duration::from_secs(30);
         loop {
@@ -175,7 +175,7 @@ async fn dies(pid: i32) {
 
 const SLEEP: &str = "exec sleep 1000";
 
-/// Asks a script each second, which may take its time: a machine may be busy.
+/// Returns a probe that runs `script` every second, with a generous timeout for busy machines.
 fn probe(script: &str, failures: u32) -> Value {
     let exec = json!({"command": ["sh", "-c", script]});
     json!({"exec": exec, "periodSeconds": 1, "timeoutSeconds": 30, "failureThreshold": failures})
@@ -253,7 +253,7 @@ async fn the_environment_comes_from_everywhere_and_what_is_missing_is_waited_for
                     {"name": "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}},
                 ],
                 "envFrom": [{"secretRef": {"name": "sec"}}],
-                // The control plane adds this one; a runtime without mounts leaves it out.
+                // The control plane adds this mount. A runtime without mount support skips it.
                 "volumeMounts": [{"name": "kube-api-access-x", "readOnly": true,
                                   "mountPath": "/var/run/secrets/kubernetes.io/serviceaccount"}],
             }),
@@ -273,7 +273,7 @@ async fn the_environment_comes_from_everywhere_and_what_is_missing_is_waited_for
     assert_eq!(status.container_statuses.unwrap()[0].restart_count, 0);
     assert_eq!(node.printed("env", "|").await, "hello|hush|127.1.77.1|n1|arg-hello");
 
-    // Of its own secret the container may print what it likes. What the agent writes down of it is never on a disk.
+    // The container may print its own secret, but the agent must never write the secret to disk.
     let mut dirs = vec![node.containers()];
     let mut files = Vec::new();
     while let Some(dir) = dirs.pop() {
@@ -354,7 +354,7 @@ async fn init_containers_run_in_order_and_to_success() {
     ]);
     node.control.apply("web", "u1", spec);
     let status = node.control.ready("u1").await;
-    // Ready means that the process of `web` runs, not how far it has come.
+    // Ready only means that the process of `web` has started. It may not have written its line yet.
     let order = async {
         loop {
             let order = std::fs::read_to_string(format!("{dir}/order")).unwrap();
@@ -381,7 +381,7 @@ async fn init_containers_run_in_order_and_to_success() {
 async fn a_sidecar_runs_beside_the_others_and_ends_after_them() {
     let node = Node::start().await;
     let dir = node.dir.path().display().to_string();
-    // It says that it goes, and it says so after whoever it serves has ended.
+    // The sidecar records its exit, which must come after that of the main container.
     let serve =
         format!("trap 'echo sidecar ends >> {dir}/order; exit 0' TERM; touch {dir}/up; while :; do sleep 0.01; done");
     let work = format!("[ -e {dir}/up ] && echo main >> {dir}/order");
@@ -415,7 +415,7 @@ async fn an_ephemeral_container_joins_a_pod_that_runs_and_runs_once() {
         Some((status.state?.terminated?.exit_code, status.restart_count))
     });
     assert_eq!(ended.await, (3, 0));
-    // A patch that does not say the order puts what is new first.
+    // A patch that does not specify an order puts new entries first.
     spec["ephemeralContainers"] = json!([{"name": "again", "command": ["sh", "-c", "exit 4"]}, look]);
     node.control.apply("web", "u1", spec);
     let ended = node.control.until("both have looked", |control| {
@@ -473,7 +473,7 @@ async fn readiness_gates_ready_and_a_failed_liveness_probe_restarts() {
 #[tokio::test]
 async fn an_http_server_that_starts_late_is_ready_soon_after() {
     let node = Node::start().await;
-    // Its port is ours already, and nobody listens there.
+    // Reserve the port without listening on it yet.
     let server = tokio::net::TcpSocket::new_v4().unwrap();
     server.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let port = server.local_addr().unwrap().port();
@@ -549,7 +549,7 @@ async fn the_pre_stop_hook_runs_before_sigterm() {
 async fn a_container_whose_post_start_hook_fails_ends_by_its_own_signal_and_begins_anew() {
     let node = Node::start().await;
     let dir = node.dir.path().display().to_string();
-    // Each hook waits until its container's program would hear the signal.
+    // Each hook waits until the container has installed its signal handler.
     let hook = format!(
         "runs=1; test -e {dir}/failed && runs=2
         until test \"$(grep -c up {dir}/heard)\" = $runs; do sleep 0.01; done
@@ -597,7 +597,7 @@ async fn an_exclusive_pod_runs_only_while_the_node_holds_its_lease() {
     let told = |control: &Control| control.events("u1", "Started").iter().any(again).then_some(());
     node.control.until("it is told that it runs again", told).await;
 
-    // The shim looks at the lease, too, and may be quicker than the agent.
+    // The shim also checks the lease, and may react before the agent does.
     let lease = node.agent().lease();
     lease.hold_until(1);
     kill(second);
@@ -610,7 +610,7 @@ async fn an_exclusive_pod_runs_only_while_the_node_holds_its_lease() {
     let third = runs_as_another(&node, second).await;
     was_cut_off(&node, 2).await;
 
-    // The agent's process dies: whoever holds the container ends it with the lease, which nobody renews any more.
+    // Kill the agent. The lease is no longer renewed, so the shim kills the container when it expires.
     node.kill_agent();
     lease.hold_until(1);
     dies(third).await;
@@ -622,7 +622,7 @@ async fn an_exclusive_pod_runs_only_while_the_node_holds_its_lease() {
     runs_as_another(&node, third).await;
     node.control.container("u1", "its restarts are still known", |of| of.restart_count == 3 && of.ready).await;
 
-    // Replaced elsewhere while the lease was lost: it stays away.
+    // A pod that was replaced on another node while the lease was lost does not restart.
     assert_eq!(sync.ask(Fence).await.unwrap(), 1);
     node.control.remove("u1", false);
     sync.ask(Unfence).await.unwrap();
@@ -643,7 +643,7 @@ async fn an_exclusive_pod_that_was_over_before_the_lease_lapsed_does_not_run_aga
     let work = format!("echo run >> {}; until [ -e {} ]; do sleep 0.01; done", runs.display(), end.display());
     node.control.apply_exclusive("once", "u1", policy(sh(&work), "Never"));
     node.control.ready("u1").await;
-    // Its end is known to this node alone.
+    // Disconnect, so that only this node knows that the pod has finished.
     node.control.cut();
     std::fs::write(&end, "").unwrap();
     let is_over = |_: &Control| node.agent().layout().is_over("u1").then_some(());
@@ -657,7 +657,7 @@ async fn an_exclusive_pod_that_was_over_before_the_lease_lapsed_does_not_run_aga
     assert_eq!(std::fs::read_to_string(&runs).unwrap(), "run\n");
 }
 
-/// Waits until the container of `u1` runs again, after so many restarts, and looks at what is known of its last end.
+/// Waits until the container of `u1` runs again with this restart count, and checks its last termination state.
 async fn was_cut_off(node: &Node, restarts: i32) {
     let is_back = |of: &ContainerStatus| of.restart_count == restarts && of.ready;
     let last = node.control.container("u1", "it runs again", is_back).await.last_state.unwrap().terminated.unwrap();
@@ -685,7 +685,7 @@ async fn a_removed_pod_is_stopped_and_a_new_one_of_its_name_follows() {
     node.control.apply("web", "u2", sh(SLEEP));
     node.control.ready("u2").await;
     assert!(!alive(old), "never two of one name");
-    // The control plane forgets one without telling: the next report is answered with Gone.
+    // The control plane drops a pod without notifying the agent, and answers the next status report with Gone.
     let forgotten = node.pid("u2", 0);
     node.control.remove("u2", false);
     kill(forgotten);
@@ -697,7 +697,7 @@ async fn a_removed_pod_is_stopped_and_a_new_one_of_its_name_follows() {
 #[tokio::test]
 async fn failing_actors_leave_the_containers_alone() {
     let mut node = Node::stopped();
-    // The container's actor is replaced before its process is: that is its second start.
+    // The container's actor is restarted before the process is, so the process restart is already its second.
     node.crash_loop.step = Duration::from_millis(100);
     node.boot().await;
     node.control.apply("web", "u1", sh(SLEEP));

@@ -1,4 +1,4 @@
-//! Static pods: files say what runs, with and without a control plane.
+//! Static pods, defined by manifest files, with and without a control plane.
 use std::fs;
 
 use phalanx::node::ShutdownGrace;
@@ -19,7 +19,7 @@ impl Node {
         self.dir.path().join("manifests")
     }
 
-    /// The process of a static pod, while it runs.
+    /// Returns the pid of a static pod, if it is running.
     fn process(&self, pod: &str) -> Option<i32> {
         let running = fs::read_dir(self.containers()).into_iter().flatten().flatten();
         running.filter_map(|entry| entry.file_name().into_string().ok()).find_map(|uid| {
@@ -45,7 +45,7 @@ async fn files_say_what_runs_before_there_is_a_control_plane() {
     let other = node.control.until("another one runs", |_| node.process("other-n1")).await;
     assert!(alive(web), "adopted");
 
-    // A file that is broken says nothing; a changed one another pod; one that is gone none.
+    // An invalid file is ignored, a changed file replaces the pod, and a removed file stops it.
     fs::write(node.manifests().join("web.yaml"), "apiVersion: v1\nkind: Pod\n").unwrap();
     fs::remove_file(node.manifests().join("other.json")).unwrap();
     node.control.until("the other one has ended", |_| (!alive(other)).then_some(())).await;
@@ -56,7 +56,7 @@ async fn files_say_what_runs_before_there_is_a_control_plane() {
 
     kill(changed);
     node.control.until("restarted", |_| node.process("web-n1").filter(|pid| *pid != changed)).await;
-    // A control plane that knows nothing of it ends nothing.
+    // A control plane that does not know the pod does not stop it.
     let last = node.process("web-n1").unwrap();
     node.control.heal();
     node.control.until("a session", |control| control.node()).await;

@@ -1,4 +1,4 @@
-//! In-place resize, with processes: what is granted, what waits, what starts anew.
+//! In-place resize with real processes: which resizes are granted, which are deferred, and which restart the container.
 use k8s_openapi::api::core::v1::{ContainerStatus, PodStatus};
 use serde_json::{Value, json};
 
@@ -45,7 +45,7 @@ async fn a_resize_waits_for_room_over_the_death_of_its_agent_and_restarts_only_w
     node.control.apply("web", "u1", asking("2500m", "1Gi"));
     node.control.until("it is deferred", refused("Deferred")).await;
 
-    // What is allocated is on disk, what is wanted comes again.
+    // The allocated resources are persisted. The desired resources arrive from the control plane again.
     node.kill_agent();
     node.boot().await;
     let status = node.control.until("it is deferred still", refused("Deferred")).await;

@@ -1,4 +1,4 @@
-//! Containers while their agent is away, and what the next agent makes of them.
+//! What happens to containers while their agent is down, and how a restarted agent adopts them.
 
 use phalanx::api::kinds::KILLED_WITH;
 use phalanx::runtime::oci::OciRuntime;
@@ -19,7 +19,7 @@ async fn a_new_agent_adopts_running_containers_without_a_sign_in_their_status() 
     node.kill_agent();
     let before = reports(&node);
     node.boot().await;
-    // A pod that comes after them: once it is ready the others have long been taken up.
+    // Once this later pod is ready, the earlier ones have been adopted.
     node.control.until("a session", |control| control.node()).await;
     node.control.apply("new", "u3", sh(SLEEP));
     node.control.ready("u3").await;
@@ -31,7 +31,7 @@ async fn a_new_agent_adopts_running_containers_without_a_sign_in_their_status() 
         assert!(all.iter().skip(before.0.min(before.1)).all(is_ready), "{uid}: {all:#?}");
         assert_eq!(all.last().unwrap().container_statuses.as_ref().unwrap()[0].restart_count, 0);
     }
-    // It still holds them: a kill is seen, a deletion obeyed.
+    // The agent manages the adopted containers: it notices a kill and carries out a deletion.
     kill(first);
     node.control.container("u1", "restarted", |of| of.restart_count == 1 && of.ready).await;
     node.control.delete("u2", 5);
@@ -46,18 +46,18 @@ async fn a_container_that_cannot_be_found_for_a_moment_is_not_started_a_second_t
     node.control.ready("u1").await;
     let first = node.pid("u1", 0);
     node.kill_agent();
-    // No file can be opened in its place, as where too many are open.
+    // Make opening the file fail, as it would with too many open files.
     let (spec, aside) = (node.containers().join("u1/c/0/spec.json"), node.dir.path().join("aside"));
     std::fs::rename(&spec, &aside).unwrap();
     std::fs::create_dir(&spec).unwrap();
     node.boot().await;
-    // A pod that comes after it: once that is ready, the first has been looked for.
+    // Once this later pod is ready, the agent has tried to adopt the first.
     node.control.apply("new", "u2", sh(SLEEP));
     node.control.ready("u2").await;
     assert!(node.state("u1", "c", 1).is_none(), "it runs still");
     std::fs::remove_dir(&spec).unwrap();
     std::fs::rename(&aside, &spec).unwrap();
-    // Only who has found it deletes it.
+    // The deletion succeeds only if the agent has adopted the container.
     node.control.delete("u1", 5);
     node.control.gone("u1").await;
     assert!(!alive(first));
@@ -111,7 +111,7 @@ async fn a_pod_that_is_to_stop_and_whose_container_never_began_goes() {
     let assignment = node.agent().layout().assignment("u1");
     node.kill_agent();
     node.control.delete("u1", 30);
-    // As if the agent had known that, and had ended just before it started the container.
+    // Simulate an agent that recorded this and then died just before it started the container.
     let mut known: Value = serde_json::from_slice(&std::fs::read(&assignment).unwrap()).unwrap();
     known["pod"]["metadata"]["deletionTimestamp"] = "2027-01-01T00:00:00Z".into();
     std::fs::write(&assignment, known.to_string()).unwrap();
@@ -145,7 +145,7 @@ async fn without_a_control_plane_a_node_runs_on_and_the_next_snapshot_decides() 
     assert!(alive(node.pid("u1", 1)));
 }
 
-/// The settings of a node that cannot isolate pods any more.
+/// Returns the configuration of a node that can no longer isolate pods.
 fn refused(node: &Node) -> AgentConfig {
     AgentConfig {
         not_isolated: Some("a route is in the way".to_owned()),
@@ -176,7 +176,7 @@ async fn pods_wait_where_they_cannot_be_isolated_any_more() {
         let told = node.control.event(uid, "FailedCreatePodSandBox").await;
         assert_eq!(told, "Failed to create pod sandbox: a route is in the way");
     }
-    // Nothing here could take it up, and it would run beside the isolated one.
+    // This agent cannot adopt the process, so it kills it. Otherwise it would run alongside the isolated one.
     dies(process).await;
     node.control.apply("host", "u2", json!({"hostNetwork": true, "containers": [{"command": ["true"]}]}));
     assert_eq!(node.control.event("u2", "Failed").await, "Error: a route is in the way");
@@ -200,7 +200,7 @@ async fn plain_processes_run_on_where_new_pods_are_isolated() {
     node.control.event("u2", "FailedCreatePodSandBox").await;
     for (uid, process) in processes {
         assert!(alive(process), "{uid}");
-        // Only who has taken it up starts it again.
+        // The container restarts only if the agent has adopted it.
         kill(process);
         node.control.container(uid, "restarted", |of| of.restart_count == 1 && of.ready).await;
         assert!(alive(node.pid(uid, 1)));
@@ -216,7 +216,7 @@ async fn a_pod_that_is_isolated_no_longer_has_an_address_at_which_it_can_listen(
     let assignment = node.agent().layout().assignment("u1");
     node.kill_agent();
     kill(node.pid("u1", 0));
-    // As an agent left it that isolated its pods.
+    // Simulate the state left by an agent that isolated its pods.
     let mut known: Value = serde_json::from_slice(&std::fs::read(&assignment).unwrap()).unwrap();
     known["ip"] = "10.244.1.5".into();
     std::fs::write(&assignment, known.to_string()).unwrap();

@@ -1,4 +1,4 @@
-//! What an agent does when it runs short, and when a pod is bound to it that it cannot take.
+//! Eviction under resource pressure, and rejection of pods that the node cannot run.
 use phalanx::node::eviction::Settings;
 
 use super::*;
@@ -43,12 +43,12 @@ async fn a_pod_over_its_limit_of_the_disk_is_evicted_within_seconds_and_stays_so
 #[tokio::test]
 async fn short_of_memory_who_uses_more_than_it_asked_for_goes_first_and_nobody_comes() {
     let mut node = Node::stopped();
-    // More than there is.
+    // A threshold above the machine's total memory.
     node.tune = |config| config.eviction = Settings::parse("memory.available<1Ei", "", "", "", "5m", 0).unwrap();
     let asks = |memory: &str| sh_with(SLEEP, json!({"resources": {"requests": {"memory": memory}}}));
     let mut critical = sh(SLEEP);
     critical["priority"] = 2_000_001_000.into();
-    // They come before the agent knows how it is.
+    // These pods arrive before the agent has detected the pressure.
     node.control.apply("modest", "modest", asks("1Gi"));
     node.control.apply("greedy", "greedy", asks("1"));
     node.control.apply("critical", "critical", critical);
@@ -92,7 +92,7 @@ async fn a_pod_that_does_not_fit_is_refused_with_a_kubelets_reason() {
     };
     node.control.apply("done", "done", asks("exit 0", "1500m"));
     node.control.phase("done", "Succeeded").await;
-    // What has ended takes no room.
+    // Finished pods use no capacity.
     node.control.apply("first", "first", asks(SLEEP, "1500m"));
     node.control.ready("first").await;
     node.control.apply("second", "second", asks(SLEEP, "1"));
@@ -107,14 +107,14 @@ async fn a_pod_that_does_not_fit_is_refused_with_a_kubelets_reason() {
         spec["nodeSelector"] = json!({"disk": disk});
         spec
     };
-    // A label that somebody else gave the node.
+    // A label that was added to the node through the API.
     node.control.label("disk", "ssd");
     node.control.apply("tape", "tape", at("tape"));
     assert_eq!(reason(&node.control.phase("tape", "Failed").await).0, "NodeAffinity");
     node.control.apply("ssd", "ssd", at("ssd"));
     node.control.ready("ssd").await;
 
-    // There is room now; who was refused stays refused, also by the next agent.
+    // Capacity is free now, but a rejected pod stays rejected, even after an agent restart.
     node.control.delete("first", 0);
     node.control.gone("first").await;
     node.kill_agent();
@@ -131,7 +131,7 @@ async fn a_pod_that_does_not_fit_is_refused_with_a_kubelets_reason() {
 #[tokio::test]
 async fn a_pod_that_ends_on_a_full_disk_is_over_and_its_status_is_kept_once_there_is_room() {
     let node = Node::start().await;
-    // No file can take its place.
+    // Make writes to this file fail.
     let kept = node.dir.path().join("pods/u1.status.json");
     std::fs::create_dir_all(kept.join("full")).unwrap();
     node.control.apply("fills", "u1", policy(sh("exit 1"), "Never"));
@@ -144,7 +144,7 @@ async fn a_pod_that_ends_on_a_full_disk_is_over_and_its_status_is_kept_once_ther
 #[tokio::test]
 async fn a_pod_that_comes_to_a_full_disk_is_found_by_a_later_agent_once_there_was_room() {
     let mut node = Node::start().await;
-    // No file can take its place.
+    // Make writes to this file fail.
     let kept = node.dir.path().join("pods/u1.json");
     std::fs::create_dir_all(kept.join("full")).unwrap();
     node.control.apply("web", "u1", sh(SLEEP));

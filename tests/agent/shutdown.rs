@@ -1,4 +1,4 @@
-//! The end of the machine, as its agent is told of it.
+//! Graceful node shutdown.
 use phalanx::node::ShutdownGrace;
 
 use super::{Node, SLEEP, alive, sh};
@@ -44,7 +44,7 @@ async fn pods_end_in_the_order_of_their_priority_and_new_ones_are_refused() {
     node.control.apply("late", "u4", sh(SLEEP));
     assert_eq!(node.control.phase("u4", "Failed").await.reason.as_deref(), Some("NodeShutdown"));
 
-    // The machine is back: what had ended stays so, and others come.
+    // After the reboot, terminated pods stay terminated and new pods are admitted.
     node.kill_agent();
     node.boot().await;
     node.control.apply("new", "u5", sh(SLEEP));

@@ -1,4 +1,4 @@
-//! What the trace of a pod tells of its containers.
+//! The container spans in a pod's trace.
 use std::fmt::{Debug, Write};
 use std::sync::{Arc, Mutex};
 
@@ -12,7 +12,7 @@ use super::{Node, SLEEP, sh_with};
 
 const UID: &str = "4bf92f35-77b3-4da6-a3ce-929d0e0e4736";
 
-/// The steps of all traces, each with its fields as a text.
+/// The spans of all traces, each formatted with its fields.
 #[derive(Clone, Default)]
 struct Steps(Arc<Mutex<Vec<String>>>);
 
@@ -48,7 +48,7 @@ impl Subscriber for Steps {
 #[tokio::test]
 async fn the_trace_of_a_pod_tells_how_its_container_became_ready() {
     let steps = Steps::default();
-    // Nobody else here listens.
+    // No other test in this binary sets a subscriber.
     tracing::subscriber::set_global_default(steps.clone()).unwrap();
     let node = Node::start().await;
     let asked = node.dir.path().join("asked").display().to_string();

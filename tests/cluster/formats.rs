@@ -1,5 +1,6 @@
-//! Cluster directories that earlier versions left: each opens whole. Those of the releases lie beside this repository (`../shared/formats`),
-//! the others in `formats/`, where the scripts that begin with `make` make them. Without its directory a test says that it was skipped.
+//! Cluster directories written by earlier versions must open without data loss. The archives from releases are outside
+//! this repository, in `../shared/formats`. The others are in `tests/formats/`, created by the `make*` scripts there. A
+//! test is skipped if its archive is missing.
 
 use std::io::{BufRead, BufReader};
 use std::net::{TcpListener, UdpSocket};
@@ -10,7 +11,7 @@ use serde_json::Value;
 
 use crate::support::{Cluster, PHALANX, is_ready};
 
-/// Format 1, and the store as of commit 9cd00ce: objects of the namespace `shop`, with the uids that they had.
+/// The objects of the namespace `shop` and their uids, in format 1 with the store as of commit 9cd00ce.
 const OBJECTS: [(&str, &str, &str); 8] = [
     ("configmaps", "settings", "fbec4216-5863-4f88-88ea-4e1f10bdd778"),
     ("secrets", "key", "8c41d2d5-b764-4e7f-ac02-ae7f9e290f3b"),
@@ -22,7 +23,7 @@ const OBJECTS: [(&str, &str, &str); 8] = [
     ("persistentvolumeclaims", "data", "d0831903-be45-4222-8693-002996b46ed2"),
 ];
 
-/// What is in an archive, in a directory of its own. `archive`: as seen from this repository.
+/// Unpacks an archive into a temporary directory. `archive` is relative to the repository root.
 fn unpacked(archive: &str) -> Option<Cluster> {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(archive);
     if !archive.exists() {
@@ -44,7 +45,8 @@ fn unpacked(archive: &str) -> Option<Cluster> {
     Some(cluster)
 }
 
-/// Whether nobody else has the ports of a node or of its cluster. The system gives such to whoever asks for any, as other tests do meanwhile.
+/// Returns whether the ports of a node or of its cluster are free. They are ephemeral ports, so concurrent tests may
+/// hold them.
 fn has_its_ports(dir: &Path) -> bool {
     let read = |file: &str| -> Value {
         let text = std::fs::read(dir.join(file)).unwrap_or_default();
@@ -57,13 +59,13 @@ fn has_its_ports(dir: &Path) -> bool {
         && member["transport"].as_str().is_none_or(|at| UdpSocket::bind(at).is_ok())
 }
 
-/// The store's format 2.
+/// Store format 2.
 #[test]
 fn a_cluster_that_encrypts_opens_with_its_key() {
     let Some(cluster) = unpacked("tests/formats/2/cluster.tar.xz") else { return };
     let identity = std::fs::read_to_string(cluster.dir().join("nodes/n1/store/identity.json")).expect("read");
     assert!(identity.contains("\"format\":2"), "{identity}");
-    // It lay elsewhere then.
+    // The key had a different path when the archive was created.
     let key = cluster.dir().join("key");
     cluster.file("encryption.yaml", &format!("keys:\n- file: {}\n", key.display()));
     cluster.must(&["up", "--detach"]);
@@ -75,7 +77,7 @@ fn a_cluster_that_encrypts_opens_with_its_key() {
     assert_eq!(history.lines().count(), 3, "a header and two versions: {history}");
 }
 
-/// The store's format 3.
+/// Store format 3.
 #[test]
 fn a_witness_goes_on_with_its_directory() {
     let Some(witness) = unpacked("tests/formats/3/witness.tar.xz") else { return };
@@ -89,14 +91,14 @@ fn a_witness_goes_on_with_its_directory() {
         .spawn()
         .expect("started");
     let mut said = String::new();
-    // Ends with the process, too.
+    // Also returns if the process exits.
     let read = BufReader::new(process.stdout.take().expect("piped")).read_line(&mut said);
     process.kill().expect("it ran until now");
     process.wait().expect("ended");
     assert!(read.is_ok() && said.contains("\"ready\":true"), "{said}");
 }
 
-/// The store's format 4.
+/// Store format 4.
 #[test]
 fn what_only_the_journal_of_a_killed_server_has_is_there_again() {
     let Some(cluster) = unpacked("tests/formats/4/cluster.tar.xz") else { return };
@@ -133,9 +135,9 @@ fn a_cluster_of_the_first_release_opens_whole() {
         let pods: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         pods["items"].as_array().is_some_and(|pods| pods.iter().filter(|pod| is_ready(pod)).count() == 3)
     });
-    // Roles came later. Its administrator needs none, and everybody else has them now.
+    // This release predates RBAC. Its administrator needs no role, and the default roles now exist for everyone else.
     cluster.must(&["get", "clusterrole", "cluster-admin", "edit", "system:discovery"]);
-    // What is written now joins what was there.
+    // New writes work alongside the existing data.
     cluster.must(&["scale", "deployment/web", "-n", "shop", "--replicas", "4"]);
     assert_eq!(object("deployments", "web")["spec"]["replicas"], 4);
 }

@@ -1,4 +1,4 @@
-//! Images through the command line: from a registry that others have written, and through the death of whoever was busy with them.
+//! The image commands: pulling from a third-party registry, and recovering after a command is killed.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -13,10 +13,10 @@ use oci_client::secrets::RegistryAuth;
 use serde_json::{Value, json};
 
 const PHALANX: &str = env!("CARGO_BIN_EXE_phalanx");
-/// What takes longer than this does not happen.
+/// The timeout for every wait.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A process that ends with the test.
+/// A process that is killed on drop.
 struct Ends(Child);
 
 impl Drop for Ends {
@@ -49,7 +49,7 @@ fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", digits.concat())
 }
 
-/// An archive as `docker save` writes it, of one image, called `web:1`.
+/// Writes a `docker save` archive with the single image `web:1`.
 fn save(archive: &Path, layer: &[u8]) {
     let mut tar = tar::Builder::new(std::fs::File::create(archive).expect("writable"));
     let mut put = |path: &str, bytes: &[u8]| {
@@ -63,7 +63,7 @@ fn save(archive: &Path, layer: &[u8]) {
     tar.into_inner().and_then(|mut file| file.flush()).expect("writable");
 }
 
-/// A layer of this many files, each of this many bytes.
+/// Returns a layer with `files` files of `bytes` bytes each.
 fn layer(files: usize, bytes: usize) -> Vec<u8> {
     let mut tar = tar::Builder::new(vec![]);
     for n in 0..files {
@@ -82,7 +82,7 @@ fn config(layer: &[u8]) -> Vec<u8> {
     json!({"architecture": machine, "os": "linux", "config": {"Cmd": ["/run"]}, "rootfs": rootfs}).to_string().into()
 }
 
-/// Debian's `docker-registry`, on a port of its own. `None`: it is not installed.
+/// Starts Debian's `docker-registry` on a free port. Returns `None` if it is not installed.
 fn registry(dir: &Path) -> Option<(Ends, String)> {
     let file = dir.join("registry.yml");
     let storage = json!({"filesystem": {"rootdirectory": dir.join("registry")}});
@@ -103,7 +103,7 @@ fn registry(dir: &Path) -> Option<(Ends, String)> {
         let (_, after) = line.split_once("listening on ")?;
         Some(after.split(['"', ',', ' ']).next()?.to_owned())
     });
-    // It must not wait for a reader.
+    // Drain the output so that the registry never blocks on it.
     std::thread::spawn(move || lines.for_each(drop));
     Some((process, address.expect("an address")))
 }
@@ -126,7 +126,7 @@ async fn an_image_comes_from_debians_registry() {
     let found: Value = serde_json::from_str(&must(&store, &["inspect", &name])).expect("JSON");
     assert_eq!((&found["unpackedBytes"], &found["config"]["config"]["Cmd"]), (&json!(10_000), &json!(["/run"])));
     assert!(must(&store, &["ls"]).contains("10.0 kB"));
-    // Again, and by digest.
+    // Pull again, by tag and by digest.
     must(&store, &["pull", &name, &format!("{address}/team/web@{}", found["digest"].as_str().expect("text"))]);
     let missing = run(&store, &["pull", &format!("{address}/team/none")]);
     let said = String::from_utf8_lossy(&missing.stderr).into_owned();
@@ -140,8 +140,8 @@ fn entries(dir: &Path) -> usize {
     std::fs::read_dir(dir).map_or(0, |entries| entries.count())
 }
 
-/// Kills what loads the image `web:1` as soon as something is to be seen of it. It stands still while somebody looks, and is no further when it dies.
-/// One that was done before anybody looked begins again.
+/// Loads the image `web:1` and kills the loader as soon as `seen` returns true. The loader is paused during each check,
+/// so it dies in the observed state. If it finishes first, the load is retried.
 fn kill_when(store: &Path, archive: &Path, seen: impl Fn() -> bool) {
     let start = Instant::now();
     loop {
@@ -175,12 +175,12 @@ fn whoever_is_killed_over_an_image_leaves_nothing_that_does_harm_or_stays() {
     save(&archive, &layer);
     must(&store, &["ls"]);
 
-    // While it is read: there is no image, and nothing is left as soon as anybody looks.
+    // Killed while reading: no image exists, and the next command removes the leftovers.
     kill_when(&store, &archive, || entries(&store.join("incoming")) > 0);
     assert_eq!(must(&store, &["ls", "-o", "name"]), "");
     assert_eq!(entries(&store.join("incoming")), 0);
 
-    // While it is unpacked: it has its name, and its layer is unpacked by whoever needs it.
+    // Killed while unpacking: the image is tagged, and its layer is unpacked on demand.
     let unpacking: PathBuf = store.join("layers").join(digest(&layer).trim_start_matches("sha256:"));
     kill_when(&store, &archive, || entries(&unpacking) > 10);
     let inspect = || -> Value { serde_json::from_str(&must(&store, &["inspect", "web:1"])).expect("JSON") };
@@ -189,7 +189,7 @@ fn whoever_is_killed_over_an_image_leaves_nothing_that_does_harm_or_stays() {
     assert_eq!(inspect()["unpackedBytes"], 8_000 * 4_000);
     assert_eq!(entries(&unpacking), 100);
 
-    // Or removed with the image.
+    // The layer can also be removed together with the image.
     must(&store, &["rm", "web:1"]);
     kill_when(&store, &archive, || entries(&unpacking) > 10);
     must(&store, &["rm", "web:1"]);

@@ -1,4 +1,4 @@
-//! Into containers of a real cluster: exec, attach, cp, port-forward, run and debug, with the real kubectl and with this program.
+//! Tests exec, attach, cp, port-forward, run and debug on a real cluster, with both kubectl and `phalanx`.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -17,9 +17,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::support::{Cluster, PHALANX, text};
 
-/// Far more than all buffers on the way hold.
+/// Far more than all buffers on the path can hold.
 const MUCH_BYTES: usize = 50 * 1000 * 1000;
-/// What makes kubectl speak as its older versions do.
+/// Environment variables that make kubectl use the protocols of its older versions.
 const OLD_PROTOCOLS: [(&str, &str); 2] =
     [("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", "false"), ("KUBECTL_PORT_FORWARD_WEBSOCKETS", "false")];
 
@@ -36,7 +36,7 @@ impl Client {
         Client { program: PHALANX, flags, env: Vec::new() }
     }
 
-    /// `None` when there is no kubectl, said aloud; a failure where nothing may be skipped.
+    /// Returns `None` and logs a skip if kubectl is missing. Panics instead if `PHALANX_REQUIRE_ALL=1`.
     fn kubectl(cluster: &Cluster) -> Option<Self> {
         let found = Command::new("kubectl").args(["version", "--client"]).output();
         if found.is_ok_and(|output| output.status.success()) {
@@ -49,7 +49,7 @@ impl Client {
         None
     }
 
-    /// A command line whose words are split at blanks; after `--` comes one more word, if it is not empty.
+    /// Builds a command from `line`, split at spaces. A non-empty `script` is passed as a single argument after `--`.
     fn command(&self, line: &str, script: &str) -> Command {
         let mut command = Command::new(self.program);
         command.args(&self.flags).args(line.split_whitespace()).envs(self.env.iter().copied());
@@ -83,13 +83,13 @@ impl Client {
         let mut stdout = Vec::new();
         child.0.stdout.take().expect("piped").read_to_end(&mut stdout).expect("read");
         let status = child.0.wait().expect("ended");
-        // A command may end before it has read everything.
+        // The command may exit before it has read all input.
         let _ = writer.join().expect("no panic");
         Output { status, stdout, stderr: complaints.join().expect("no panic").expect("read") }
     }
 }
 
-/// A program that does not outlive the test.
+/// A process that is killed on drop.
 struct Running(Child);
 
 impl Drop for Running {
@@ -99,14 +99,14 @@ impl Drop for Running {
     }
 }
 
-/// A cluster of a server and an agent, which has a pod.
+/// Starts a cluster with one server and one agent that runs a pod.
 fn with_pod() -> Cluster {
     let cluster = Cluster::with_nodes(2, 1);
     let spec = json!({
         "runtimeClassName": "process",
         "terminationGracePeriodSeconds": 1,
         "nodeSelector": {"kubernetes.io/hostname": "n2"},
-        // It stays when a machine under load has its node declared lost for a moment.
+        // Keep the pod if its node is briefly declared lost on a busy machine.
         "tolerations": [{"operator": "Exists"}],
         "containers": [
             {"name": "side", "image": "x", "command": ["sleep", "1000"]},
@@ -120,7 +120,7 @@ fn with_pod() -> Cluster {
     cluster
 }
 
-/// Whether a command line with this word runs on the machine.
+/// Returns whether any process on the machine has `word` in its command line.
 fn runs(word: &str) -> bool {
     processes::table()
         .into_values()
@@ -138,7 +138,7 @@ fn exit_codes_and_streams(client: &Client) {
 }
 
 fn much_both_ways(client: &Client) {
-    // Four bytes at a time: to make them one by one takes a development build seconds.
+    // Generate four bytes at a time: byte by byte takes seconds in a debug build.
     let mut much = vec![0_u8; MUCH_BYTES];
     for (number, four) in (0_u32..).zip(much.as_chunks_mut::<4>().0) {
         *four = number.wrapping_mul(2_654_435_761).to_le_bytes();
@@ -150,14 +150,14 @@ fn much_both_ways(client: &Client) {
 
 fn a_terminal(client: &Client) {
     let (mut master, process) = terminal::open(Some(TerminalSize { width: 97, height: 31 })).expect("a terminal");
-    // On a machine with much else to do, the command hears of the size when it runs already.
+    // On a busy machine, the terminal size may arrive after the command has started.
     let script = "n=0; until stty size | grep '31 97' || [ $((n += 1)) = 600 ]; do sleep 0.1; done; exit 3";
     let mut command = client.command("exec -it web", script);
     command.stdin(process.try_clone().expect("cloned")).stdout(process.try_clone().expect("cloned")).stderr(process);
     let mut child = Running(command.spawn().expect("run"));
     drop(command);
     let status = child.0.wait().expect("ended");
-    // In as many pieces as it comes. Then nobody is there any more, which is an error.
+    // Read the output in chunks. The read fails once the other end is closed.
     let mut said = Vec::new();
     let _ = master.read_to_end(&mut said);
     let said = String::from_utf8_lossy(&said).into_owned();
@@ -179,7 +179,7 @@ fn copies(client: &Client, cluster: &Cluster) {
     std::fs::remove_dir_all(here).expect("removed");
 }
 
-/// An echo at the pod's address, which containers of the runtime `process` share with this very process.
+/// Starts an echo server at the pod's address. Containers of the `process` runtime share the test's network.
 fn echo(cluster: &Cluster) -> SocketAddr {
     let pods = cluster.listed("pods");
     let pod = pods.iter().find(|pod| pod["metadata"]["name"] == "web").expect("there");
@@ -211,7 +211,7 @@ fn forwarded_ports(client: &Client, echo: SocketAddr) {
                 let (mut speaker, said) = (connection.try_clone().expect("cloned"), sent.clone());
                 let speaking = std::thread::spawn(move || {
                     speaker.write_all(&said).expect("sent");
-                    // The echo ends when it has heard the end.
+                    // The echo server closes the connection after it reads EOF.
                     speaker.shutdown(Shutdown::Write).expect("half closed");
                 });
                 let mut heard = Vec::new();
@@ -224,9 +224,9 @@ fn forwarded_ports(client: &Client, echo: SocketAddr) {
     clients.into_iter().for_each(|client| client.join().expect("echoed"));
 }
 
-/// With the older protocol, which clients in other languages speak.
+/// Uses the older protocol, as client libraries in other languages do.
 async fn a_library_forwards_a_port(cluster: &Cluster, echo: SocketAddr) {
-    // Fails where another test has done it.
+    // Fails if another test has already installed the provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let file = Kubeconfig::read_from(cluster.dir().join("kubeconfig")).expect("a kubeconfig");
     let config = kube::Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await.expect("usable");
@@ -252,10 +252,10 @@ fn attached(client: &Client) {
 
 fn a_killed_client_leaves_nothing(client: &Client, cluster: &Cluster) {
     static BEGUN: AtomicU32 = AtomicU32::new(0);
-    // A number that nobody else sleeps for.
+    // A unique duration that identifies the process.
     let seconds = format!("{}{}", 7_000_000 + std::process::id(), BEGUN.fetch_add(1, Ordering::Relaxed));
     let mut command = client.command(&format!("exec -i web -- sleep {seconds}"), "");
-    // More than it will ever read: what waits on the way must not hide the client's end.
+    // Send more input than the command ever reads: buffered data must not hide the client's disconnect.
     let endless = File::open("/dev/zero").expect("zeros");
     let child = Running(command.stdin(endless).stdout(Stdio::null()).spawn().expect("run"));
     cluster.wait_for("the command runs", || runs(&seconds));
@@ -266,12 +266,13 @@ fn a_killed_client_leaves_nothing(client: &Client, cluster: &Cluster) {
 fn a_stalled_reader_stalls_itself(client: &Client) {
     let mut command = client.command("exec web -- cat /dev/zero", "");
     let mut stalled = Running(command.stdout(Stdio::piped()).spawn().expect("run"));
-    // It has begun, and then nobody reads on.
+    // Read the start of the output, then stop reading.
     stalled.0.stdout.as_mut().expect("piped").read_exact(&mut [0; 100_000]).expect("zeros");
     assert_eq!(client.must("exec web -- echo free", ""), "free\n");
 }
 
-/// One that writes and fails, in a pod of its own: all of it is said once, and its exit code is the client's.
+/// Runs a failing command in a new pod. Its output must appear exactly once, and the client must exit with its exit
+/// code.
 fn runs_once(client: &Client) {
     let overrides = r#"--overrides={"spec":{"runtimeClassName":"process","tolerations":[{"operator":"Exists"}]}}"#;
     let line = format!("run once -i --rm --quiet --restart=Never --image=x {overrides} --command");
@@ -282,7 +283,7 @@ fn runs_once(client: &Client) {
     assert_eq!(once.status.code(), Some(3), "{said}{complaints}");
 }
 
-/// With a container of its own in the pod that runs, and with another one when that has ended.
+/// Adds a debug container to the running pod, and a second one after the first has exited.
 fn looks_beside(client: &Client) {
     for name in ["look", "again"] {
         let line = format!("debug web -i --image x -c {name}");
@@ -292,7 +293,7 @@ fn looks_beside(client: &Client) {
     }
 }
 
-/// Attached to a container until that ends: its exit code is this program's.
+/// Attaches to a container until it exits. The client must exit with the container's exit code.
 fn ends_alike(client: &Client, cluster: &Cluster) {
     let end = cluster.dir().join("end");
     let script = format!("until [ -e {} ]; do echo waits; sleep 0.1; done; exit 4", end.display());
@@ -312,7 +313,7 @@ fn kubectl_gets_into_containers() {
     let Some(kubectl) = Client::kubectl(cluster) else { return };
     let older = Client { program: kubectl.program, flags: kubectl.flags.clone(), env: OLD_PROTOCOLS.to_vec() };
     let echo = echo(cluster);
-    // Each mostly waits, and none is in another's way.
+    // The checks are independent and mostly wait, so run them in parallel.
     std::thread::scope(|scope| {
         scope.spawn(|| {
             a_terminal(&kubectl);

@@ -1,6 +1,6 @@
-//! Real clusters of processes, real `kill -9`: what `phalanx up` promises.
+//! Tests the guarantees of `phalanx up` on real multi-process clusters, with real `kill -9`.
 //!
-//! Each test starts its own cluster. They share one test program because each program links all of Phalanx.
+//! Each test starts its own cluster. They share one test binary because each binary links all of Phalanx.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Output, Stdio};
@@ -31,10 +31,11 @@ mod support;
 use support::ask::connect;
 use support::{Cluster, PHALANX, is_ready, node_of, processes_in, state, text};
 
-/// No command waits longer for a node that does not answer, on a machine with much else to do. One that waits for its answer takes a minute.
+/// The longest that an unresponsive node may delay a command on a busy machine. A command that waited for the node
+/// would take a minute.
 const HELD_UP_MAX: Duration = Duration::from_secs(30);
 
-/// A node's process that is frozen until this is dropped, also by a test that fails.
+/// Keeps a node's process frozen until dropped, even if the test panics.
 struct Frozen {
     pid: i32,
     start_ticks: u64,
@@ -66,7 +67,7 @@ impl Drop for Frozen {
     }
 }
 
-/// Runs a command that a frozen node must not hold up.
+/// Runs a command that a frozen node must not delay.
 fn at_once(cluster: &Cluster, args: &[&str]) -> Output {
     let begun = Instant::now();
     let output = cluster.run(args);
@@ -85,12 +86,12 @@ fn a_killed_node_is_lost_a_killed_leader_is_replaced_and_both_return() {
     cluster.must(&["chaos", "kill", &first]);
     cluster.until("a new leader", |s| s["leader"].as_str().is_some_and(|l| l != first));
     cluster.until("the old leader lost", |s| state(s, &first) == "Lost");
-    // Who was lost under the old leader is known to the new one.
+    // The new leader knows which nodes were lost under the old leader.
     assert_eq!(state(&cluster.status(), "n5"), "Lost");
 
     cluster.must(&["chaos", "start", "n5"]);
     cluster.must(&["chaos", "start", &first]);
-    // Who leads then is not promised: a machine under load may elect another.
+    // The leader is not checked, because a busy machine may trigger another election.
     cluster.all_ready();
     cluster.until("a leader", |s| s["leader"].is_string());
 }
@@ -117,7 +118,7 @@ fn a_leader_cut_off_is_replaced_by_the_majority() {
     let first = cluster.all_ready()["leader"].as_str().expect("a leader").to_owned();
     cluster.must(&["chaos", "partition", &first]);
     cluster.until("a new leader", |s| s["leader"].as_str().is_some_and(|l| l != first) && state(s, &first) == "Lost");
-    // It would say that there is no majority.
+    // Otherwise the error would be about a missing majority.
     let refused = cluster.refused(&["server", "promote", &first]);
     assert!(refused.contains(&format!("{first} is not running")), "{refused}");
     cluster.must(&["chaos", "heal", &first]);
@@ -156,7 +157,7 @@ fn a_stopped_cluster_resumes_with_its_members() {
     cluster.must(&["config", "set-context", "annas", "--user", "anna"]);
     cluster.must(&["down"]);
     assert_eq!(processes_in(cluster.dir()), Vec::<String>::new());
-    // What is asked now is not what was made then: the directory counts.
+    // The existing directory takes precedence over the flags.
     cluster.must(&["up", "--detach", "--nodes", "1"]);
     let contexts = cluster.must(&["config", "get-contexts"]);
     assert!(contexts.contains("annas"), "what people have written into the kubeconfig stays: {contexts}");
@@ -176,7 +177,7 @@ fn a_frozen_server_holds_up_no_command_and_is_shown_as_such() {
     let runs = || cluster.running().contains_key(&frozen);
     cluster.wait_for("its exclusive pod runs", runs);
     let process = Frozen::new(cluster, &frozen);
-    // Another one may be running elsewhere soon. The agent cannot end it, and does not give back its lock.
+    // A replacement may soon run elsewhere. The frozen agent can neither stop this pod nor release its lock.
     cluster.wait_for("its exclusive pod has ended", || !runs());
     assert!(process.is_there());
 
@@ -195,7 +196,7 @@ fn a_frozen_server_holds_up_no_command_and_is_shown_as_such() {
         assert_eq!(shown, node["node"] != frozen.as_str(), "{}: {}", node["node"], node["error"]);
     }
     assert!(at_once(cluster, &["token", "create"]).status.success());
-    // What comes to its socket of the address that all servers share is taken by the others.
+    // The other servers take over connections to the frozen server's socket on the shared address.
     for _ in 0..6 {
         let listed = at_once(cluster, &["get", "nodes"]);
         assert!(listed.status.success(), "{}", String::from_utf8_lossy(&listed.stderr));
@@ -203,7 +204,7 @@ fn a_frozen_server_holds_up_no_command_and_is_shown_as_such() {
     let refused = at_once(cluster, &["chaos", "delay", &frozen]);
     assert!(String::from_utf8_lossy(&refused.stderr).contains("did not answer: nothing within 1 s"));
 
-    // One that is told to stop goes on for long enough to do so, and so does one in a cluster that is stopped.
+    // A frozen node is resumed so that it can shut down, both when it is stopped alone and when the cluster is stopped.
     cluster.must(&["chaos", "stop", &frozen]);
     assert!(!process.is_there());
     cluster.until("lost", |s| state(s, &frozen) == "Lost");
@@ -220,7 +221,7 @@ fn servers_are_restarted_one_after_the_other_and_no_request_fails() {
     cluster.all_ready();
     let (kubeconfig, over) = (cluster.dir().join("kubeconfig"), Arc::new(AtomicBool::new(false)));
     let ends = Arc::clone(&over);
-    // Knows the address that all servers share, as kubectl does, and asks each thing once.
+    // Like kubectl, this client uses the address that all servers share. It never retries.
     let client = std::thread::spawn(move || {
         let runtime = tokio::runtime::Runtime::new().expect("runtime");
         runtime.block_on(async {
@@ -275,10 +276,10 @@ fn what_waits_at_a_server_that_is_killed_goes_on_at_another_one() {
     let mut watches = start(&["get", "configmaps", "-l", "seen=here", "-o", "name", "-w"]);
     let mut seen = BufReader::new(watches.stdout.take().expect("stdout")).lines().map(|line| line.expect("UTF-8"));
     assert_eq!(seen.next().as_deref(), Some("configmap/early"));
-    // Commands ask it first.
+    // Commands try n1 first.
     cluster.must(&["chaos", "kill", "n1"]);
     make("late");
-    // Nothing comes twice, and nothing is left out.
+    // No event is duplicated or missed.
     assert_eq!(seen.next().as_deref(), Some("configmap/late"));
     assert!(waits.wait().expect("ended").success());
     watches.kill().expect("killed");
@@ -299,7 +300,8 @@ fn who_waits_since_nobody_leads_is_told_so() {
     assert!(said.any(|line| line.starts_with("no leader: 1 of 3 servers is responding")), "it says nothing of that");
     get.kill().expect("killed");
     get.wait().expect("reaped");
-    // So is who knows the address that all servers share, as kubectl does. The first answer comes long after the last server has noticed.
+    // A client of the shared address, such as kubectl, gets the same error. The first response arrives long after the
+    // last server has noticed the loss.
     let runtime = tokio::runtime::Runtime::new().expect("runtime");
     let refused_after = |path: &str| {
         let begun = Instant::now();
@@ -320,7 +322,7 @@ fn who_waits_since_nobody_leads_is_told_so() {
     let path = "/api/v1/namespaces/default";
     refused_after(path);
     refused_after("/readyz");
-    // While the server still looked for a leader, each time took five seconds.
+    // Each request would take five seconds if the server still waited for a leader.
     cluster.wait_for("a refusal without a long look", || refused_after(path) < Duration::from_secs(3));
     for node in ["n2", "n3"] {
         cluster.must(&["chaos", "start", node]);
@@ -357,12 +359,12 @@ fn a_server_without_its_store_is_refused_and_the_others_go_on() {
         assert!(refused.contains("replace it, see `phalanx node remove --help`"), "{refused}");
         assert_eq!(refused.contains("`phalanx chaos start NODE`"), args[0] == "up", "{refused}");
     }
-    // As the message says.
+    // Follow the advice in the error message.
     cluster.must(&["chaos", "start", "n1"]);
     cluster.must(&["chaos", "start", "n3"]);
     cluster.wait_for("what was acknowledged", || cluster.run(&["get", "configmap", "kept"]).status.success());
 
-    // A wiped server does not get its place in Raft back, under its name or without one.
+    // A wiped server cannot reclaim its Raft membership, with or without its name.
     let wiped = cluster.dir().join("wiped");
     let token = cluster.must(&["token", "create", "--role", "server"]);
     let mut again = Command::new(PHALANX);
@@ -381,7 +383,7 @@ fn a_server_that_was_killed_while_it_joined_gets_its_vote_at_its_next_start() {
     let cluster = Cluster::up(1, 1);
     let first = cluster.dir().join("nodes/n1");
     let token = cluster.must(&["token", "create", "--role", "server"]);
-    // Who is cut off lets machines in over HTTPS, and into Raft nobody.
+    // A partitioned server still accepts joins over HTTPS, but cannot add a Raft member.
     cluster.must(&["chaos", "partition", "n1"]);
     let dir = cluster.dir().join("nodes/late");
     let server = || {
@@ -407,7 +409,7 @@ fn a_server_that_was_killed_while_it_joined_gets_its_vote_at_its_next_start() {
 }
 
 fn a_server_from_elsewhere_that_leads_speaks_for_all(cluster: &Cluster, server: &str) {
-    // Then nobody else can lead.
+    // This leaves no other server that can become leader.
     cluster.wait_for("n1 without a vote", || cluster.run(&["server", "demote", "n1"]).status.success());
     let status = cluster.until("led from elsewhere", |s| s["leader"] == server && state(s, "n1") == "Ready");
     assert_eq!(status["elsewhere"][0]["name"], server, "{status:#}");
@@ -421,7 +423,7 @@ fn a_server_that_was_killed_while_it_began_its_cluster_goes_on_with_it() {
     let start = || {
         let mut command = Command::new(PHALANX);
         command.args(["server", "--runtime", "process", "--name", "one", "--dir"]).arg(&dir);
-        // Nothing depends on a line of its log, which finds no room here.
+        // Nothing may depend on writing the log, which fails here for lack of space.
         let full = std::fs::File::options().write(true).open("/dev/full").expect("Linux has it");
         command.stdout(Stdio::null()).stderr(full).spawn().expect("spawned")
     };
@@ -479,7 +481,7 @@ fn a_cluster_that_lost_all_its_servers_is_restored_and_runs_its_pods_again() {
     let restored = run(&["restore", file.to_str().expect("UTF-8")]);
     assert!(restored.status.success(), "{}", String::from_utf8_lossy(&restored.stderr));
     let mut server = Command::new(PHALANX);
-    // However full this machine's disk is.
+    // Avoid evictions, however full this machine's disk is.
     server.args(["server", "--eviction-hard", "memory.available<1Mi", "--runtime", "process", "--name", "n1", "--dir"]);
     let mut server = server.arg(&dir).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("spawned");
     let mut line = String::new();
@@ -510,7 +512,7 @@ fn the_tree_shows_the_actors_of_every_node() {
         let actors = tree["nodes"][node]["actors"].as_array().expect("actors");
         actors.iter().filter_map(|a| a["path"].as_str().map(str::to_owned)).collect()
     };
-    // A node's actor begins with its first lease.
+    // A node's actor starts with the node's first lease.
     cluster.wait_for("both nodes in the tree", || paths(0).iter().any(|p| p.ends_with("control/nodes/n2")));
     let (server, agent) = (paths(0), paths(1));
     for both in ["member", "member/membership", "agent", "agent/pods", "agent/sync"] {
@@ -598,7 +600,7 @@ fn bad_input_gets_one_clear_line() {
     );
     cluster.must(&["down"]);
 
-    // A directory of another node, of a newer version, and a damaged one.
+    // A directory of another node, one of a newer version, and a corrupt one.
     let file = cluster.dir().join("nodes/n1/node.json");
     let original = std::fs::read_to_string(&file).expect("node.json");
     std::fs::write(&file, original.replace("\"n1\"", "\"n7\"")).expect("written");
@@ -609,7 +611,7 @@ fn bad_input_gets_one_clear_line() {
     assert!(cluster.refused(&["up", "--detach"]).contains("is damaged"));
     std::fs::write(&file, &original).expect("written");
 
-    // A port that somebody else took meanwhile.
+    // A port that another process has taken in the meantime.
     let member: Value = serde_json::from_str(&original).expect("JSON");
     let address = member["member"]["transport"].as_str().expect("address");
     let taken = std::net::UdpSocket::bind(address).expect("free while it is down");

@@ -1,4 +1,4 @@
-//! A node that is started with a low limit of open files, as services are.
+//! A node started with a low open file limit, as system services are.
 
 use std::net::TcpStream;
 use std::process::Command;

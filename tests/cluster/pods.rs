@@ -1,5 +1,5 @@
-//! Pods on real clusters of processes: what runs where, before and after `kill -9`, as the API and as the process table
-//! see it.
+//! Pod placement on real multi-process clusters before and after `kill -9`, checked against both the API and the
+//! process table.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
@@ -14,7 +14,7 @@ mod console;
 
 use crate::support::{self, Cluster, PHALANX, is_ready, processes_in, state, text};
 
-/// A Deployment whose containers end at once when they are asked to, and say that they began.
+/// Returns a Deployment whose containers log their start and exit promptly on SIGTERM.
 fn deployment(replicas: u32) -> String {
     json!({
         "apiVersion": "apps/v1",
@@ -51,7 +51,7 @@ fn pod(name: &str, spec: Value) -> String {
     pod.to_string()
 }
 
-/// A node that runs pods and is none of the servers, which come first.
+/// Returns an agent node that runs pods. The first `servers` nodes are servers.
 fn an_agent_of(placement: &support::Placement, servers: u32) -> String {
     let mut agents = placement.keys().filter(|node| **node > format!("n{servers}"));
     agents.next().expect("pods are spread over all nodes").clone()
@@ -77,10 +77,10 @@ fn pods_of_a_killed_node_are_replaced_on_the_others() {
         };
         told("Node") && told("Pod")
     });
-    // The Deployment knows it for longer than its pods' events last.
+    // The Deployment keeps this information longer than the events of its pods are kept.
     let remembered = "was removed because the node was lost";
     cluster.wait_for("remembered", || cluster.must(&["why", "deploy/web"]).contains(remembered));
-    // Whoever removed the node would lose it for good.
+    // Removing the node would be permanent.
     let (node, back) = (format!("node/{victim}"), format!("`phalanx chaos start {victim}`"));
     cluster.wait_for("how it comes back", || cluster.must(&["why", &node]).contains(&back));
     assert!(cluster.must(&["status"]).contains(&back));
@@ -92,7 +92,7 @@ fn a_node_that_comes_back_keeps_its_pods_unless_they_were_removed() {
     cluster.apply(&deployment(6));
     let before = cluster.settled(6);
     let victim = an_agent_of(&before, 1);
-    // Its containers go on without it: to the others it looks as if the machine had died.
+    // The containers keep running, but to the other nodes the machine appears dead.
     cluster.kill_process(&victim);
     stand_ins_are_ready(cluster, &victim, 6);
     assert_eq!(cluster.running()[&victim], before[&victim], "nobody was there to stop them");
@@ -129,7 +129,7 @@ fn a_node_cut_off_and_healed_ends_up_with_exactly_its_pods() {
     cluster.must(&["chaos", "partition", &victim]);
     stand_ins_are_ready(cluster, &victim, 6);
     assert_eq!(cluster.running()[&victim], before[&victim], "what is not exclusive goes on");
-    // More for it to do when it is back, and less.
+    // Give the node both pods to start and pods to stop when it returns.
     cluster.apply(&deployment(3));
     cluster.must(&["chaos", "heal", &victim]);
     cluster.all_ready();
@@ -142,7 +142,7 @@ fn a_node_cut_off_and_healed_ends_up_with_exactly_its_pods() {
 #[test]
 fn a_killed_agent_process_adopts_its_containers() {
     let cluster = &Cluster::with_nodes(2, 1);
-    // It stays even when the node is declared lost meanwhile: a slow machine may take that long to start the agent.
+    // Keep the pod even if the node is declared lost: a slow machine may take that long to restart the agent.
     cluster.apply(&pod(
         "pinned",
         json!({
@@ -162,7 +162,7 @@ fn a_killed_agent_process_adopts_its_containers() {
     assert_eq!(cluster.pids(&uid), pids, "the same processes");
     let pods = cluster.listed("pods");
     assert_eq!(pods[0]["status"]["containerStatuses"][0]["restartCount"], 0);
-    // A node that ends in order has time to be back, also for pods that do not bear its loss.
+    // A node that stops gracefully gets time to return, even for pods that do not tolerate its loss.
     cluster.apply(&pod("plain", json!({"nodeSelector": {"kubernetes.io/hostname": "n2"}})));
     let before = cluster.settled(2);
     cluster.end_process("n2", nix::sys::signal::Signal::SIGTERM);
@@ -170,7 +170,7 @@ fn a_killed_agent_process_adopts_its_containers() {
     cluster.until("back", |s| state(s, "n2") == "Ready" && support::node_of(s, "n2")["incarnation"] == 3);
     assert_eq!(cluster.settled(2), before);
     assert_eq!(cluster.pids(&uid), pids, "the same processes");
-    // It is watched over as before.
+    // The adopted containers are still supervised.
     cluster.must(&["delete", "pod", "pinned", "plain"]);
     cluster.settled(0);
 }
@@ -179,7 +179,7 @@ fn a_killed_agent_process_adopts_its_containers() {
 fn no_acknowledged_write_is_lost_when_the_leader_is_killed() {
     let cluster = &Cluster::up(3, 3);
     let leader = text(&cluster.all_ready()["leader"]);
-    // Away from the cluster's directory, which would tell of other servers: the address in it must do.
+    // Copy it out of the cluster's directory, which lists the other servers: the address in the file must be enough.
     let elsewhere = tempfile::tempdir().expect("tempdir");
     let kubeconfig = elsewhere.path().join("kubeconfig");
     std::fs::copy(cluster.dir().join("kubeconfig"), &kubeconfig).expect("copied");
@@ -214,13 +214,15 @@ fn no_acknowledged_write_is_lost_when_the_leader_is_killed() {
     assert!(acknowledged.is_subset(&there), "lost: {:?}", acknowledged.difference(&there).collect::<Vec<_>>());
 }
 
-/// As another user, who may look at the directory. Is told so at once, and nothing ends.
+/// Tries to stop the cluster as another user who can read its directory. The command must fail immediately and stop
+/// nothing.
 fn nobody_may_stop(cluster: &Cluster) {
     const NOBODY: u32 = 65_534;
     let dir = cluster.dir();
     std::fs::set_permissions(dir, PermissionsExt::from_mode(0o755)).expect("opened");
     let program = dir.join("phalanx");
-    // By another process: a child of another test may hold open what this one writes, and nobody could run it.
+    // Copy in a child process. Otherwise another test's child could inherit the open file and make it unexecutable
+    // (ETXTBSY).
     assert!(Command::new("cp").arg(PHALANX).arg(&program).status().expect("run").success());
     let refused = |args: &[&str], why: &str| {
         let mut command = Command::new(&program);
@@ -247,7 +249,7 @@ fn down_stops_every_container_and_up_runs_them_again() {
     let cluster = &Cluster::with_nodes(3, 1);
     cluster.apply(&deployment(5));
     let before = cluster.settled(5);
-    // More pods than may fail by its backoffLimit.
+    // More pods than the Job's backoffLimit allows to fail.
     let container = json!({"name": "c", "image": "x", "command": ["sleep", "1000"]});
     let spec = json!({"parallelism": 8, "template": {"spec": {"restartPolicy": "Never", "containers": [container]}}});
     let job = json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "sum"}, "spec": spec});
@@ -299,7 +301,7 @@ fn a_pod_that_fits_nowhere_says_why_and_is_placed_when_it_fits() {
 struct Kubectl(PathBuf);
 
 impl Kubectl {
-    /// `None` when there is no kubectl, said aloud; a failure where nothing may be skipped.
+    /// Returns `None` and logs a skip if kubectl is missing. Panics instead if `PHALANX_REQUIRE_ALL=1`.
     fn of(cluster: &Cluster) -> Option<Kubectl> {
         let found = Command::new("kubectl").args(["version", "--client"]).output();
         if found.is_ok_and(|output| output.status.success()) {
@@ -317,7 +319,7 @@ impl Kubectl {
         command
     }
 
-    /// Runs a command that must succeed; words are split at blanks.
+    /// Runs a command, split at spaces, and asserts that it succeeds.
     fn run(&self, line: &str) -> String {
         let output = self.command(line).output().expect("run");
         assert!(output.status.success(), "kubectl {line}: {}", String::from_utf8_lossy(&output.stderr));
@@ -336,7 +338,7 @@ fn a_deployment_is_rolled_out_undone_restarted_scaled_and_read_with_kubectl() {
         assert!(said.contains("successfully rolled out"), "{said}");
     };
     rolled_out();
-    // They are ready as soon as they run, and may say something later.
+    // The pods are ready as soon as they run, so their output may come later.
     let says = || kubectl.command("logs deploy/web").output().expect("run").stdout == b"it begins\n";
     cluster.wait_for("its first words", says);
 
@@ -354,7 +356,7 @@ fn a_deployment_is_rolled_out_undone_restarted_scaled_and_read_with_kubectl() {
     rolled_out();
     cluster.settled(5);
 
-    // A node goes in order, and nothing comes back to it before it is let.
+    // Drain a node. No pod returns to it until it is uncordoned.
     kubectl.run("drain n3 --ignore-daemonsets --timeout=60s");
     assert!(!cluster.settled(5).contains_key("n3"));
     assert!(kubectl.run("get nodes").contains("Ready,SchedulingDisabled"));
@@ -367,7 +369,7 @@ fn a_deployment_is_rolled_out_undone_restarted_scaled_and_read_with_kubectl() {
 #[test]
 fn a_look_at_the_top_shows_what_nodes_and_containers_use() {
     let cluster = &Cluster::with_nodes(2, 1);
-    // One that works as much as it may, and one that sleeps.
+    // One pod that uses all the CPU it can get, and one that sleeps.
     let busy = json!({"nodeSelector": {"kubernetes.io/hostname": "n2"}, "containers": [
         {"name": "busy", "image": "x", "command": ["sh", "-c", "while :; do :; done"]},
         {"name": "idle", "image": "x", "command": ["sleep", "1000"]},
@@ -410,7 +412,7 @@ fn a_look_at_the_top_shows_what_nodes_and_containers_use() {
             ],
         ),
     ] {
-        // Some are there when something has happened, and a lease may be lost for a moment.
+        // Some metrics appear only after an event, and a lease may be lost briefly.
         cluster.wait_for(&format!("{path} has all of {names:?}"), || {
             let text = kubectl.run(&format!("get --raw {path}"));
             names.iter().all(|name| text.contains(&format!("\n{name}")))
@@ -425,7 +427,7 @@ fn a_look_at_the_top_shows_what_nodes_and_containers_use() {
     assert!(millicores(&theirs, "n2") > 0, "{theirs}");
     assert_eq!(columns(&theirs), columns(&nodes));
 
-    // Who does not answer keeps nobody from seeing the others.
+    // An unresponsive node does not hide the others.
     cluster.must(&["chaos", "kill", "n2"]);
     let left = cluster.must(&["top", "nodes"]);
     assert!(millicores(&left, "n1") > 0 && left.contains("<unknown>"), "{left}");
@@ -456,14 +458,14 @@ fn a_static_pod_needs_no_control_plane_and_is_only_shown_by_it() {
     exec.arg("--dir").arg(cluster.dir()).args(["exec", "web-n2", "--", "echo", "inside"]);
     assert_eq!(exec.output().expect("run").stdout, b"inside\n");
 
-    // Who deletes its image in the API ends nothing.
+    // Deleting the mirror pod does not stop the static pod.
     cluster.must(&["delete", "pod", "web-n2"]);
     cluster.wait_for("shown again", || {
         shown(cluster).is_some_and(|pod| pod["metadata"]["uid"] != mirror["metadata"]["uid"])
     });
     assert_eq!(cluster.pids(&hash), before);
 
-    // The power is cut everywhere, and only this node comes back.
+    // Simulate a power failure after which only this node returns.
     cluster.must(&["chaos", "kill", "n2"]);
     cluster.must(&["chaos", "kill", "n1"]);
     assert!(cluster.pids(&hash).is_empty());

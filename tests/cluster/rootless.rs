@@ -1,6 +1,6 @@
-//! A cluster of an ordinary user, who is nobody on his machine: real containers, addresses, services and names all the same.
+//! A cluster run by an unprivileged user still has real containers, pod addresses, Services and DNS.
 //!
-//! Needs root, to become that user, and `busybox-static`. All that the cluster has of a network ends with its last process.
+//! Requires root, to switch to that user, and `busybox-static`. The cluster's network disappears with its last process.
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -14,17 +14,17 @@ use crate::support::ask::Asker;
 
 const USER: u32 = 54_322;
 const BUSYBOX: &str = "/bin/busybox";
-/// What takes longer than this does not happen.
+/// The timeout for every wait.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// His cluster.
+/// The unprivileged user's cluster.
 struct Cluster {
     dir: tempfile::TempDir,
     asker: Asker,
 }
 
 impl Cluster {
-    /// `None`, said aloud, where nobody can become another user.
+    /// Returns `None` and logs a skip if the test cannot switch users.
     fn new() -> Option<Self> {
         let missing = [("root", !nix::unistd::geteuid().is_root()), ("busybox-static", !Path::new(BUSYBOX).exists())];
         if let Some((what, _)) = missing.into_iter().find(|(_, missing)| *missing) {
@@ -33,13 +33,14 @@ impl Cluster {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
-        // As root: who asks is the same to the cluster.
+        // Query as root: the local user makes no difference to the cluster.
         let asker = Asker::new(dir.path().join("home/cluster/kubeconfig"), None);
         let cluster = Self { dir, asker };
         std::fs::set_permissions(cluster.dir.path(), PermissionsExt::from_mode(0o755)).unwrap();
         std::fs::create_dir(cluster.home()).unwrap();
         chown(cluster.home(), Some(USER), Some(USER)).unwrap();
-        // Where he may run it. By another process: a child of another test may hold open what this one writes, and nobody could run it.
+        // Copy the binary to where the user can run it. Use a child process, or another test's child could inherit the
+        // open file and make it unexecutable (ETXTBSY).
         let copied = Command::new("cp").arg(env!("CARGO_BIN_EXE_phalanx")).arg(cluster.dir.path()).status();
         assert!(copied.unwrap().success());
         Some(cluster)
@@ -61,7 +62,7 @@ impl Cluster {
         command.output().unwrap()
     }
 
-    /// Starts one node, in his control group.
+    /// Starts one node in the user's cgroup.
     fn up_in(&self, group: &Delegated) {
         let output = self.output(group.program(&self.dir.path().join("phalanx")), &["up", "--detach", "--nodes", "1"]);
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -79,7 +80,7 @@ impl Cluster {
         self.must(&["apply", "-f", file.to_str().unwrap()]);
     }
 
-    /// All objects of a resource, as soon as a server answers.
+    /// Lists all objects of a resource, retrying until a server responds.
     fn list(&self, resource: &str) -> Vec<Value> {
         let mut found = None;
         self.wait_for("a list", || {
@@ -89,7 +90,7 @@ impl Cluster {
         found.unwrap_or_default()
     }
 
-    /// Name and node of each pod of the service that is ready.
+    /// Returns the name and node of each ready pod of the Service.
     fn ready(&self) -> Vec<(String, String)> {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let pods = self.list("pods").into_iter().filter(|pod| {
@@ -128,15 +129,15 @@ impl Drop for Cluster {
     }
 }
 
-/// A control group that is his, as systemd delegates one.
+/// A cgroup delegated to the user, as systemd would do it.
 struct Delegated {
-    /// Root's, which says what controllers there are for him.
+    /// The parent cgroup, owned by root, which determines the user's controllers.
     above: PathBuf,
 }
 
 impl Delegated {
-    /// `None`, said aloud, where the machine has control groups of version 1: nobody can delegate those. So it is on the machine of
-    /// `.ci/run`; `tests/vm/run` has another.
+    /// Returns `None` and logs a skip on cgroup v1, which cannot be delegated. The machine of `.ci/run` has v1, and
+    /// `tests/vm/run` provides v2.
     fn new(controllers: &str) -> Option<Self> {
         let root = Path::new("/sys/fs/cgroup");
         if !nix::unistd::geteuid().is_root() || !root.join("cgroup.controllers").exists() {
@@ -162,9 +163,9 @@ impl Delegated {
         std::fs::write(self.above.join("cgroup.subtree_control"), controllers).unwrap();
     }
 
-    /// A program that he starts in it.
+    /// Returns a command that runs as the user in this cgroup.
     fn program(&self, program: &Path) -> Command {
-        // Nodes that were there before have left it for one below, where others must go, too.
+        // Earlier nodes have moved to a child cgroup, and new processes must then join that one.
         let enter = r#"echo $$ > "$0/cgroup.procs" || echo $$ > "$0/phalanx-nodes/cgroup.procs"
             exec setpriv --clear-groups --reuid "$1" --regid "$1" "${@:2}""#;
         let mut command = Command::new("bash");
@@ -175,7 +176,7 @@ impl Delegated {
 
 impl Drop for Delegated {
     fn drop(&mut self) {
-        // Whoever held his pods' network ends when he sees that nobody needs it.
+        // The process that holds the pod network exits only after it notices that the network is unused.
         let (start, groups) = (Instant::now(), [self.his().join("phalanx-nodes"), self.his(), self.above.clone()]);
         for group in groups.iter().filter(|group| group.exists()) {
             while let Err(error) = std::fs::remove_dir(group) {
@@ -246,12 +247,12 @@ fn an_ordinary_user_has_pods_with_addresses_services_and_names() {
         let asked = || ask(&pods[from].0, &by_name("web", 80)).contains(&pods[to].0);
         cluster.wait_for("an answer from the pod on the other node", asked);
     }
-    // The servers listen on the machine's loopback interface, and say that this is no TLS.
+    // The servers listen on the machine's loopback interface, and reject this request because it is not TLS.
     cluster.wait_for("the API server is reached", || {
         let said = ask(&pods[0].0, &format!("{} | od -t x1", by_name("kubernetes", 443)));
         said.starts_with("0000000 15 03")
     });
-    // From outside of the pods' network.
+    // From outside the pod network.
     let services = cluster.list("services");
     let service = services.iter().find(|service| service["metadata"]["name"] == "web").expect("it was made");
     let node_port = u16::try_from(service["spec"]["ports"][0]["nodePort"].as_u64().unwrap()).unwrap();
@@ -279,7 +280,7 @@ fn an_ordinary_user_has_pods_with_addresses_services_and_names() {
         });
     }
 
-    // One of them is lost with its node. The server stays, to tell of it.
+    // Lose one pod with its node. Keep the server running to report it.
     let victim = pods.iter().map(|(_, node)| node).find(|node| *node != "n1").expect("one of two is not the server");
     cluster.must(&["chaos", "kill", victim]);
     cluster.wait_for("both on the others", || {
@@ -299,7 +300,7 @@ fn an_ordinary_user_has_pods_with_addresses_services_and_names() {
 
 #[test]
 fn limits_hold_for_an_ordinary_user_as_far_as_they_were_delegated_to_him() {
-    // Gone after the cluster.
+    // Declared first so that it is dropped after the cluster.
     let Some(group) = Delegated::new("+memory +pids") else { return };
     let Some(cluster) = Cluster::new() else { return };
     let limited = || cluster.list("nodes").first().and_then(|node| condition(node, "PodsLimited").cloned());
@@ -334,7 +335,7 @@ fn limits_hold_for_an_ordinary_user_as_far_as_they_were_delegated_to_him() {
     assert_eq!([read("memory.max"), read("cpu.max")], [(32 << 20).to_string(), String::new()]);
     cluster.must(&["down"]);
 
-    // The machine has changed its mind.
+    // Delegate one more controller.
     group.give("+cpu");
     cluster.up_in(&group);
     cluster.wait_for("nothing is missing", || !cluster.list("nodes").is_empty() && limited().is_none());
@@ -343,12 +344,12 @@ fn limits_hold_for_an_ordinary_user_as_far_as_they_were_delegated_to_him() {
     cluster.wait_for("nothing left", || cluster.processes().is_empty());
 }
 
-/// Below those that the system gives to whoever asks for any.
+/// Returns a free port below the ephemeral range.
 fn free_port() -> u16 {
     (20_000..30_000).find(|port| std::net::TcpListener::bind(("0.0.0.0", *port)).is_ok()).expect("one is free")
 }
 
-/// Asks a service by its name. The static busybox resolves names with `nslookup` alone.
+/// Returns a script that connects to a Service by name. The static busybox can resolve names only with `nslookup`.
 fn by_name(service: &str, port: u16) -> String {
     let address = format!("nslookup {service}.default.svc.cluster.local | sed -n 's/^Address: *//p' | tail -n 1");
     format!("printf 'GET / HTTP/1.0\\r\\n\\r\\n' | nc -w 3 $({address}) {port}")

@@ -1,4 +1,5 @@
-//! Services on real clusters of processes, without any privilege: found by their variables, and answering throughout.
+//! Services on unprivileged multi-process clusters: discovery through environment variables, and availability during
+//! changes.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -11,10 +12,10 @@ use serde_json::{Value, json};
 
 use crate::support::{Cluster, PHALANX, is_ready, text};
 
-/// Clients that ask one after the other, without a pause.
+/// The number of clients, each of which sends requests back to back.
 const CLIENTS: usize = 4;
 
-/// A Deployment of the small HTTP server. `version` makes its pods other ones.
+/// Returns a Deployment of the small HTTP server. Changing `version` replaces its pods.
 fn web(replicas: u32, version: &str) -> String {
     let field = |name: &str, path: &str| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}});
     json!({
@@ -51,7 +52,7 @@ fn service() -> String {
     .to_string()
 }
 
-/// Where the pods of each node find the service: what a container's environment says.
+/// Returns the Service's address on each node, read from a container's environment.
 fn addresses(cluster: &Cluster, nodes: u32) -> Vec<SocketAddr> {
     for node in 1..=nodes {
         let pod = json!({
@@ -84,7 +85,7 @@ fn addresses(cluster: &Cluster, nodes: u32) -> Vec<SocketAddr> {
     (1..=nodes).map(address).collect()
 }
 
-/// The body of the answer, on a connection of its own.
+/// Sends a request on a new connection and returns the response body.
 fn get(at: SocketAddr) -> std::io::Result<String> {
     get_within(at, Duration::from_secs(60))
 }
@@ -101,7 +102,7 @@ fn get_within(at: SocketAddr, limit: Duration) -> std::io::Result<String> {
     }
 }
 
-/// Asks until there is an answer. A failure says what came instead.
+/// Retries until a request succeeds. On timeout, panics with the error.
 fn wait_for_answer(cluster: &Cluster, what: &str, at: SocketAddr) {
     let mut last = String::new();
     cluster.wait_for(what, || {
@@ -115,7 +116,7 @@ fn wait_for_answer(cluster: &Cluster, what: &str, at: SocketAddr) {
     });
 }
 
-/// Whether an agent's file of services has an endpoint for connections to this one.
+/// Returns whether an agent's services file lists a usable endpoint for `service`.
 fn has_endpoint(file: &Path, service: &str) -> bool {
     let text = std::fs::read(file).unwrap_or_default();
     let known: Value = serde_json::from_slice(&text).unwrap_or_default();
@@ -132,7 +133,7 @@ fn pods_of(cluster: &Cluster, version: &str) -> Vec<Value> {
     pods.into_iter().filter(|pod| pod["metadata"]["labels"]["version"] == *version).collect()
 }
 
-/// Has threads end that look at it, also when the test fails.
+/// Sets a stop flag for threads on drop, even if the test panics.
 struct Stops(Arc<AtomicBool>);
 
 impl Drop for Stops {
@@ -191,7 +192,7 @@ fn a_rolling_update_under_load_drops_no_request() {
     the_last_pod_serves_to_its_end(&cluster, &addresses);
 }
 
-/// It goes when a file is there; until then nobody else answers.
+/// Checks that the last pod keeps serving while it terminates. Its hook blocks until a file appears.
 fn the_last_pod_serves_to_its_end(cluster: &Cluster, addresses: &[SocketAddr]) {
     let go = cluster.dir().join("go");
     let begun = cluster.dir().join("begun");
@@ -208,7 +209,7 @@ fn the_last_pod_serves_to_its_end(cluster: &Cluster, addresses: &[SocketAddr]) {
     let is_last = |pod: &Value| pod["metadata"]["labels"]["version"] == "last" && is_ready(pod);
     cluster.wait_for("one pod", || matches!(&web()[..], [pod] if is_last(pod)));
     cluster.must(&["delete", "deployment", "web", "--wait=false"]);
-    // By then all nodes have heard that it goes.
+    // By then, all nodes know that the pod is terminating.
     cluster.wait_for("its end has begun", || begun.exists());
     for at in addresses {
         get(*at).expect("it serves until it has ended");
@@ -232,12 +233,12 @@ fn services_are_reached_and_found_without_any_server() {
     });
     let at = addresses(&cluster, 3)[1];
     wait_for_answer(&cluster, "an answer", at);
-    // What an agent knows is on disk a moment after it has changed.
+    // An agent persists its state shortly after a change.
     let kept = cluster.dir().join("nodes/n2/agent/services.json");
     cluster.wait_for("kept", || has_endpoint(&kept, "web"));
     cluster.kill_process("n1");
     get(at).expect("nothing changes without a server");
-    // Not even for an agent that starts without one.
+    // The same holds for an agent that starts without a server.
     cluster.kill_process("n2");
     cluster.must(&["chaos", "start", "n2"]);
     wait_for_answer(&cluster, "the same address again", at);

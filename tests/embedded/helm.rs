@@ -1,4 +1,5 @@
-//! Helm, through the whole life of a chart of many kinds with a hook, which lies in `tests/clients/shop`. `.ci/run` brings the program.
+//! Runs Helm through the lifecycle of the chart in `tests/clients/shop`, which has many kinds and a hook. `.ci/run`
+//! installs Helm.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -11,7 +12,7 @@ use super::*;
 
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/shop");
 
-/// Runs a command of helm: whether it succeeded, and what it said. `None` where there is no helm.
+/// Runs helm and returns whether it succeeded, and its output. Returns `None` if helm is missing.
 async fn helm(home: &Path, line: &str) -> Option<(bool, String)> {
     let mut command = Command::new("helm");
     command.args(line.split_whitespace()).env("HOME", home).env("KUBECONFIG", home.join("kubeconfig"));

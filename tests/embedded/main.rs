@@ -1,4 +1,4 @@
-//! A cluster inside a program, through its public interface only.
+//! Tests a cluster embedded in a program, using only the public API.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +16,7 @@ mod released;
 mod types;
 mod why;
 
-/// Nothing here takes a tenth of it on an idle machine.
+/// The timeout for every wait. On an idle machine, nothing takes a tenth of it.
 const WITHIN: Duration = Duration::from_secs(60);
 
 fn config_map(name: &str, data: &[(&str, &str)]) -> ConfigMap {
@@ -55,7 +55,7 @@ async fn serve(context: TaskContext) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether the cluster did not make it itself: every namespace has a ConfigMap for its pods.
+/// Returns whether the test created the object. The cluster creates a ConfigMap in every namespace.
 fn is_ours<K: Metadata<Ty = ObjectMeta>>(object: &K) -> bool {
     object.metadata().name.as_deref() != Some("kube-root-ca.crt")
 }
@@ -124,7 +124,7 @@ async fn bad_requests_get_one_clear_line() {
     assert!(cluster.get::<ConfigMap>(None, "good").await.is_ok(), "the document before it was applied");
 
     let never = |_: &ConfigMap| false;
-    // For as long as it takes to hear of it at all.
+    // Increase the timeout until it is long enough to observe the object.
     let mut patience = Duration::from_millis(200);
     let error = loop {
         let error = cluster.wait_for(None, "good", never, patience).await.expect_err("never").to_string();
@@ -156,7 +156,7 @@ async fn nothing_acknowledged_is_lost_when_the_leader_is_killed() {
     let mut told = BTreeSet::new();
     for round in 0..3 {
         let leader = cluster.leader().await.expect("a leader");
-        // Writes that are under way when it dies, and writes after it.
+        // Cover writes in flight when the leader dies, and writes after that.
         let writes = async {
             for i in 0..10 {
                 cluster.apply(&config_map(&format!("m{round}-{i}"), &[])).await.expect("applied");
@@ -181,7 +181,7 @@ async fn nothing_acknowledged_is_lost_when_the_leader_is_killed() {
 
 #[tokio::test]
 async fn two_clusters_in_one_process_know_nothing_of_each_other() {
-    // On tasks of their own, as a program might do it.
+    // Start each cluster in its own task, as a program might.
     let start = || tokio::spawn(async { Cluster::builder().nodes(2).start().await.expect("started") });
     let (a, b) = tokio::join!(start(), start());
     let (a, b) = (a.expect("no panic"), b.expect("no panic"));
@@ -217,7 +217,7 @@ async fn a_cluster_with_a_directory_is_resumed() {
     cluster.shutdown().await.expect("shut down");
 }
 
-/// Takes all the time that its node has for its end.
+/// A task that uses up its node's entire shutdown period.
 async fn linger(_: TaskContext) -> Result<(), String> {
     std::future::pending().await
 }
@@ -249,7 +249,7 @@ async fn a_client_reaches_it_as_any_kubernetes() {
     let secrets = secrets.list(&Default::default()).await.expect("listed").items;
     assert!(secrets.iter().all(|secret| secret.metadata.namespace.as_deref() == Some("kube-system")), "{secrets:?}");
 
-    // A definition and an object of its kind in one manifest; then the object alone.
+    // Apply a CRD and a custom object in one manifest, then the object alone.
     let definition = "{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: pots.example.org}, \
                       spec: {group: example.org, scope: Namespaced, names: {plural: pots, singular: pot, kind: Pot}, \
                       versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object, \
@@ -262,35 +262,35 @@ async fn a_client_reaches_it_as_any_kubernetes() {
     cluster.shutdown().await.expect("shut down");
 }
 
-/// Recorded answers that another cluster does not give, each with the status that it has here and there; all others must be the same. Wherever only a
-/// part differs, unit tests hold the rest against the recording.
+/// The recorded responses that are expected to differ, each with the actual and the recorded status. All others must
+/// match. If only part of a response differs, unit tests compare the rest with the recording.
 const OWN_ANSWERS: &[&str] = &[
-    // These nine no other cluster of the same version would give again, either.
-    // They hold the uid of an object: jobs have it in their labels.
+    // No other cluster of the same version would reproduce these nine either.
+    // They contain an object's uid, which Jobs put in their labels.
     "job-indexed.json 201 ",
     "job-min.json 201 ",
     "delete bad precondition 409 not 409 ",
-    // It says when its phase last changed.
+    // Contains the time of the last phase change.
     "pv.json 201 ",
-    // It names the store's revision.
+    // Contains the store's revision.
     "future resourceVersion 504 not 504 ",
-    // The recorded server was built for OpenShift: its ConfigMap is in the volume with each pod's token, and in that of no other Kubernetes. And no pod
-    // waits here for 300 s on a node that is lost.
+    // The recorded server was built for OpenShift, which adds its own ConfigMap to each pod's token volume. Also, pods
+    // here do not wait 300 s on a lost node.
     "pod-full.json 201 ",
     "pod-hostnet.json 201 ",
     "pod-latest.json 201 ",
     "pod-min.json 201 ",
-    // These are Phalanx' own.
-    // The recorded ones quote a source file and a type of Kubernetes' own program.
+    // These differences are specific to Phalanx.
+    // The recorded responses quote a source file and a Go type of Kubernetes.
     "pod wrong apiVersion 400 not 400 ",
     "put pod image ok field change 422 not 422 ",
-    // The Deployment's controller may have written its status between two requests; the recorded one was slower.
+    // The Deployment controller may write the status between two requests. The recorded one was slower.
     "merge patch then managed 200 not 200 ",
 ];
 
-/// Manifests that Kubernetes refuses, too; all others must be taken.
+/// Manifests that Kubernetes also rejects. All others must be accepted.
 const FAULTY_MANIFESTS: &[&str] = &[
-    // A value that its field does not take: `exact`, `tcp`, a group with its version, a number as text.
+    // Invalid field values: `exact`, `tcp`, a group with a version, a number as a string.
     "Ingress/fanout.yaml Ingress ",
     "Ingress/nohost.yaml Ingress ",
     "Ingress/tls.yaml Ingress ",
@@ -299,29 +299,29 @@ const FAULTY_MANIFESTS: &[&str] = &[
     "_archived/volumes/aws_ebs/aws-ebs-web.yaml Pod ",
     "_archived/volumes/cinder/cinder-web.yaml Pod ",
     "_archived/volumes/fibre_channel/fc.yaml Pod ",
-    // Fields that do not exist.
+    // Unknown fields.
     "cloud-providers/gcp/https-ready-alb/https-ready-alb.yaml Ingress ",
     "_archived/volumes/rbd/rbd.yaml Pod ",
     "_archived/volumes/scaleio/pod.yaml Pod ",
     "_archived/volumes/storageos/storageos-pod.yaml Pod ",
     "_archived/volumes/storageos/storageos-pv.yaml PersistentVolume ",
-    // Parts of objects, for Kustomize to put together.
+    // Partial objects meant for Kustomize.
     "manifests/base/deployment.yaml Deployment ",
     "manifests/components/autoscale/patch.yaml Deployment ",
     "manifests/components/high-availability/patch.yaml Deployment ",
-    // Neither a selector nor labels from which one could follow.
+    // No selector, and no labels to derive one from.
     "_archived/sysdig-cloud/sysdig-rc.yaml ReplicationController ",
-    // Its account is in the same file, of which nothing is stored.
+    // The pod's ServiceAccount is in the same file, and the dry run does not store it.
     "ServiceAccount/service-account-pod.yaml Pod ",
 ];
 
-/// Whether a line of a tool tells of a difference or a refusal, and does not count them.
+/// Returns whether a line of tool output reports a difference or a rejection, as opposed to a summary.
 fn is_finding(line: &str) -> bool {
     line.starts_with("DIFF ") || line.starts_with("MISSING ") || (line.contains(" | ") && !line.starts_with(' '))
 }
 
-/// What a real Kubernetes answered, and manifests as people write them, lie beside this repository (`../shared`) with the tools that compare. They
-/// are no part of it: without them this test says that it was skipped.
+/// The recorded Kubernetes responses, real-world manifests and comparison tools are outside this repository, in
+/// `../shared`. The test is skipped without them.
 #[tokio::test]
 async fn it_answers_as_a_real_kubernetes_and_takes_real_manifests() {
     let shared = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared");
@@ -330,22 +330,22 @@ async fn it_answers_as_a_real_kubernetes_and_takes_real_manifests() {
     if !shared.join("tools").exists() || !has_yaml {
         return eprintln!("SKIPPED: {} or Python's yaml is not there", shared.join("tools").display());
     }
-    // With the recorded server's range, as one of the answers names it.
+    // Use the recorded server's Service range, because one response contains it.
     let cluster = Cluster::builder().service_cidr("10.0.0.0/24").start().await.expect("started");
     let dir = tempfile::tempdir().expect("tempdir");
     let kubeconfig = dir.path().join("kubeconfig");
     std::fs::write(&kubeconfig, cluster.kubeconfig().await.expect("credentials")).expect("written");
-    // All but the largest, which take longer than all others together.
+    // Skip the largest collections, which take longer than all others together.
     let collections =
         ["boutique", "csol", "ingressnginx", "kexamples", "localpath", "metallb", "metricsserver", "voting"];
     let manifests = collections.map(|name| shared.join("manifests").join(name));
-    // Manifests are only tried, but what is recorded is made, a LimitRange too: it would decide about them if it came first.
+    // Run the manifests (dry run) first: replaying the recording creates a LimitRange that would affect them.
     for (tool, of, known) in
         [("apply-real-manifests", &manifests[..], FAULTY_MANIFESTS), ("oracle-compare", &[][..], OWN_ANSWERS)]
     {
         let mut compare = python();
         compare.arg(shared.join("tools").join(tool)).arg(&kubeconfig).args(of);
-        // They shall name each finding, and leave it to this test how many there may be.
+        // Make the tools print every finding. This test decides which are acceptable.
         compare.env("TMPDIR", dir.path()).env("WHY", "1").env("MIN", "0");
         let output = compare.kill_on_drop(true).output().await.expect("run");
         let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
@@ -392,7 +392,7 @@ async fn pods_of_a_killed_node_move_and_their_tasks_die_with_it() {
     let pods = cluster.select::<Pod>("default", "app=web").await.expect("listed");
     assert!(on(&pods, "n4") > 0, "spread over all nodes");
     let name = pods[0].metadata.name.clone().expect("named");
-    // It is ready as soon as it runs, and may say something later.
+    // The pod is ready as soon as it runs, so its output may come later.
     let log = loop {
         let log = cluster.logs("default", &name, &LogOptions::default()).await.expect("its log");
         if !log.is_empty() {
@@ -453,7 +453,7 @@ async fn a_task_that_panics_is_restarted_and_counted() {
 async fn a_watch_leaves_a_server_that_is_cut_off() {
     let cluster = Cluster::builder().nodes(3).start().await.expect("started");
     let mut changes = cluster.watch::<ConfigMap>("default").await.expect("watched");
-    // Whichever it began at, each is cut off once.
+    // Partition each server once, since the watch may have started at any of them.
     for node in ["n1", "n2", "n3"] {
         cluster.partition_node(node).expect("cut");
         cluster.apply(&config_map(node, &[])).await.expect("the others are a majority");
@@ -461,14 +461,14 @@ async fn a_watch_leaves_a_server_that_is_cut_off() {
             matches!(next(&mut changes).await, WatchEvent::Added(map) if map.metadata.name.as_deref() == Some(node))
         );
         cluster.heal_node(node).expect("healed");
-        // Back before the next one goes: two of three are needed.
+        // Wait for recovery before the next partition: the quorum is two of three.
         cluster.wait_for::<Node>(None, node, is_ready, WITHIN).await.expect("back");
     }
     cluster.shutdown().await.expect("shut down");
 }
 
-/// Dropped without a word, inside a runtime of one thread, with a watch that is still held. In a process of its own, whose
-/// threads and files are all its own.
+/// Drops the cluster without a shutdown, in a single-threaded runtime, with a watch still open. Runs in a separate
+/// process so that threads and files can be counted.
 #[tokio::test]
 async fn a_dropped_cluster_leaves_no_thread_and_no_file_behind() {
     const ALONE: &str = "PHALANX_TEST_ALONE";
@@ -499,7 +499,7 @@ async fn a_dropped_cluster_leaves_no_thread_and_no_file_behind() {
     }
 }
 
-/// Among the first by its name: it waits for long, and at the end nobody would be left to work meanwhile.
+/// Keep a name that sorts early: this test mostly waits, and should overlap with the others.
 #[tokio::test]
 async fn a_cluster_without_a_majority_refuses_in_time_and_recovers() {
     let cluster = Cluster::builder().nodes(3).start().await.expect("started");
@@ -510,7 +510,7 @@ async fn a_cluster_without_a_majority_refuses_in_time_and_recovers() {
         let error = cluster.apply(&config_map("lost", &[])).await.expect_err("one of three").to_string();
         assert!(error.starts_with("the cluster did not complete the request within 10 s: "), "{error}");
     };
-    // The processor has nothing to do with this one meanwhile.
+    // This check mostly waits, so run another one concurrently.
     tokio::join!(refused, a_watch_leaves_a_server_that_is_cut_off());
     cluster.start_node("n2").await.expect("started again");
     cluster.get::<ConfigMap>(None, "kept").await.expect("kept");
@@ -522,7 +522,7 @@ async fn a_cluster_without_a_majority_refuses_in_time_and_recovers() {
 async fn processes_die_with_their_node_and_with_their_cluster() {
     let phalanx = env!("CARGO_BIN_EXE_phalanx");
     let cluster = Cluster::builder().processes(phalanx).start().await.expect("started");
-    // Kubernetes makes one dollar of two.
+    // Kubernetes expands `$$` to `$`.
     let pid_of = async |name: &str| {
         let pod = format!(
             "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{runtimeClassName: process, \
@@ -539,7 +539,7 @@ async fn processes_die_with_their_node_and_with_their_cluster() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    // What has died and waits for init to notice has no command line.
+    // A zombie has an empty command line.
     let exists = |pid: &str| std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty());
     let first = pid_of("first").await;
     assert!(exists(&first));
@@ -552,7 +552,8 @@ async fn processes_die_with_their_node_and_with_their_cluster() {
     assert!(!exists(&second), "it ended with its cluster");
 }
 
-/// A node starts the program that is to hold a container. One whose `main` does not see to that would start a cluster for each, with containers, too.
+/// A node runs the current executable as the shim of each container. If its `main` does not handle that, each shim
+/// would start another cluster, recursively.
 #[tokio::test]
 async fn a_program_that_was_started_to_hold_a_container_starts_no_cluster() {
     const ALONE: &str = "PHALANX_TEST_ALONE";
@@ -597,7 +598,8 @@ async fn a_runtime_class_leads_to_the_runtime_that_is_its_handler() {
     let fast = cluster.wait_for::<Pod>(None, "fast", running, WITHIN).await.expect("running");
     let id = container(&fast).and_then(|c| c.container_id.clone()).expect("an id");
     assert!(id.starts_with("process://"), "{id}");
-    // No node has it: its pods have a node all the same, as in Kubernetes, and that says what it lacks.
+    // No node has this handler. As in Kubernetes, the pods are still scheduled, and the node reports the missing
+    // runtime.
     for pod in ["nowhere", "forced"] {
         let mut events = cluster.watch::<Event>(None).await.expect("watched");
         loop {
@@ -631,7 +633,7 @@ async fn pods_go_where_a_function_of_the_program_says() {
         let placed = cluster.wait_for::<Pod>(None, name, |pod| node(pod).is_some(), WITHIN).await.expect("placed");
         assert_eq!(node(&placed).as_deref(), Some("n2"));
     }
-    // Nobody answers for this one before there is a profile for it.
+    // This pod stays unscheduled until its scheduler profile exists.
     let later = cluster.get::<Pod>(None, "later").await.expect("read");
     assert_eq!(node(&later), None);
     let profiles = "{apiVersion: v1, kind: ConfigMap, metadata: {name: scheduler-profiles, namespace: kube-system}, \

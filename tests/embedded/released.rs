@@ -1,6 +1,6 @@
 //! Every item that a release exported still resolves at its path. If this file stops compiling, add a deprecated alias.
 //!
-//! Long because it lists them all.
+//! This file is long because it lists every item.
 #![allow(deprecated, unused_imports)]
 
 #[rustfmt::skip]

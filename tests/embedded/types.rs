@@ -1,4 +1,4 @@
-//! A type that the program brings for a kind of its own, and an object as programs in Go write it.
+//! User-defined types for custom kinds, and objects as Go programs serialize them.
 
 use phalanx::k8s_openapi::api::core::v1::Service;
 use phalanx::k8s_openapi::{NamespaceResourceScope, Resource};
@@ -25,7 +25,7 @@ spec:
 {apiVersion: example.org/v1, kind: Boat, metadata: {name: a}, sails: 1}
 ";
 
-/// Its JSON is derived, and does not say of which kind it is.
+/// A type whose derived JSON has no `kind` field.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Boat {
     metadata: ObjectMeta,
@@ -67,7 +67,7 @@ async fn objects_of_a_programs_own_type_and_of_other_programs_are_written_and_re
     cluster.apply_yaml(service).await.expect("applied");
     let client = cluster.client().await.expect("client");
     let services: Api<DynamicObject> = Api::namespaced_with(client, "default", &ApiResource::erase::<Service>(&()));
-    // Without a time, for which the types of `k8s-openapi` have no room.
+    // The time is null, which the `k8s-openapi` types cannot represent.
     let undated =
         json!({"type": "Fine", "status": "True", "reason": "Test", "message": "it is", "lastTransitionTime": null});
     let status = Patch::Merge(json!({"status": {"conditions": [undated]}}));

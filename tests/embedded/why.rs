@@ -1,4 +1,4 @@
-//! What `why` says in a cluster in which much has gone wrong on purpose.
+//! The explanations that `why` gives in a cluster with many deliberate problems.
 
 use std::time::Instant;
 
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::*;
 
-/// One trouble a document, or several that belong together.
+/// Each problem is one document, or a group of related documents.
 const TROUBLES: &str = "
 {apiVersion: v1, kind: Namespace, metadata: {name: held}}
 ---
@@ -158,7 +158,7 @@ metadata: {name: web}
 spec: {maxReplicas: 3, scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: absent}}
 ";
 
-/// The objects, and what is said of each.
+/// Object paths and the text expected in their explanations.
 const SENTENCES: [(&str, &str); 26] = [
     (
         "/api/v1/namespaces/default/pods/big",
@@ -218,14 +218,14 @@ const SENTENCES: [(&str, &str); 26] = [
     ),
 ];
 
-/// Asks until this is said.
+/// Polls until the explanation contains `expected`.
 async fn says(client: &Client, path: &str, expected: &str) {
     let deadline = Instant::now() + WITHIN;
     loop {
         let request = Request::get(format!("/phalanx/v1/why{path}")).body(Vec::new()).expect("a request");
         let told =
             client.request::<Value>(request).await.map_or_else(|error| error.to_string(), |told| told.to_string());
-        // As it stands within JSON.
+        // Escape the text as it appears in JSON.
         if told.contains(&expected.replace('"', "\\\"")) {
             return;
         }
@@ -260,7 +260,7 @@ async fn each_trouble_that_is_made_on_purpose_is_explained() {
     says(&client, "/api/v1/nodes/n2", "It is lost: Node stopped renewing its lease.").await;
     let moved = "It no longer exists. Pod mover on node n2 was removed because the node was lost.";
     says(&client, "/api/v1/namespaces/default/pods/mover", moved).await;
-    // Its pods stay until they are counted.
+    // The node's pods stay until they have been counted.
     let lost = "on node n2 was removed because the node was lost";
     says(&client, "/apis/batch/v1/namespaces/default/jobs/forever", lost).await;
 

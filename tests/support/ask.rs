@@ -1,5 +1,5 @@
-//! Asks a cluster's API from within the test, over a connection that stays open: a program started for each look costs more processor than all that
-//! it asks, and takes it from the cluster that is looked at.
+//! Queries a cluster's API from the test process over a persistent connection. Spawning a process for each poll would
+//! use more CPU than the requests, and starve the cluster under test.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -10,26 +10,28 @@ use phalanx::kube::config::{KubeConfigOptions, Kubeconfig};
 use phalanx::kube::{Client, Config};
 use serde_json::Value;
 
-/// A server that has not answered by then counts as one that does not. It has twice as long each time until one answers: all may be slow.
+/// The initial request timeout. It doubles until a server responds, because all servers may be slow.
 const DEADLINE: Duration = Duration::from_secs(1);
 const DEADLINE_MAX: Duration = Duration::from_secs(30);
-/// The first connection may be one that the server has closed meanwhile.
+/// The server may have closed the existing connection, so allow one retry.
 const ATTEMPTS: usize = 2;
 
 type Question = (String, Sender<Option<Value>>);
 
-/// Somebody who asks. His thread ends with him.
+/// An API client with its own thread, which exits when the client is dropped.
 pub struct Asker(Sender<Question>);
 
 impl Asker {
-    /// With the rights that `kubeconfig` gives, which may not be there yet. `network`: a process in whose network the cluster is, if that is not ours.
+    /// Creates a client for `kubeconfig`, which need not exist yet. If `network` is set, the client joins the network
+    /// namespace of that pid.
     pub fn new(kubeconfig: PathBuf, network: Option<i32>) -> Self {
         let (questions, asked) = channel();
         std::thread::spawn(move || answer_all(&kubeconfig, network, &asked));
         Self(questions)
     }
 
-    /// All objects of a resource, in the default namespace where it has any; `plural.group` but for the core's. `None`: no server answers just now.
+    /// Lists all objects of a resource, in the default namespace if it is namespaced. Use `plural.group` outside the
+    /// core group. Returns `None` if no server responds.
     pub fn list(&self, resource: &str) -> Option<Vec<Value>> {
         let path = match resource.split_once('.') {
             None if resource == "nodes" => "/api/v1/nodes".to_owned(),
@@ -48,7 +50,7 @@ impl Asker {
 fn answer_all(kubeconfig: &Path, network: Option<i32>, asked: &Receiver<Question>) {
     if let Some(pid) = network {
         let network = std::fs::File::open(format!("/proc/{pid}/ns/net")).expect("a process");
-        // Of this thread alone.
+        // Affects only this thread.
         setns(network, CloneFlags::CLONE_NEWNET).expect("root");
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -73,12 +75,12 @@ fn answer_all(kubeconfig: &Path, network: Option<i32>, asked: &Receiver<Question
             }
             None
         });
-        // Who asked may have gone.
+        // The caller may be gone.
         let _ = answer.send(found);
     }
 }
 
-/// Each request is sent once.
+/// Creates a client that never retries.
 pub async fn connect(kubeconfig: &Path) -> Option<Client> {
     let kubeconfig = Kubeconfig::read_from(kubeconfig).ok()?;
     let mut config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await.ok()?;

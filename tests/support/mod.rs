@@ -1,4 +1,4 @@
-//! A cluster of real processes in a directory of its own, for tests. Nothing of it is left when a test ends, however it ends.
+//! A multi-process test cluster in a temporary directory. Dropping it cleans up everything, even after a panic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -15,18 +15,18 @@ pub mod ask;
 use ask::Asker;
 
 pub const PHALANX: &str = env!("CARGO_BIN_EXE_phalanx");
-/// What takes longer than this does not happen.
+/// The timeout for every wait.
 pub const PATIENCE: Duration = Duration::from_secs(60);
-/// The pause between two looks at what is waited for.
+/// The polling interval.
 const LOOK: Duration = Duration::from_millis(50);
 
 pub struct Cluster(tempfile::TempDir, Asker, Runtime);
 
-/// What runs or shall run: the pods' uids by node.
+/// Pod uids by node, either actual or desired.
 pub type Placement = BTreeMap<String, BTreeSet<String>>;
 
 impl Cluster {
-    /// The directory for one.
+    /// Creates the directory without starting a cluster.
     pub fn empty() -> Self {
         let dir = tempfile::tempdir().expect("tempdir");
         let asker = Asker::new(dir.path().join("kubeconfig"), None);
@@ -54,7 +54,7 @@ impl Cluster {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// The one line that a refused command says.
+    /// Asserts that a command fails, and returns its single error line.
     pub fn refused(&self, args: &[&str]) -> String {
         let output = self.run(args);
         assert_eq!(output.status.code(), Some(1), "{args:?} was not refused");
@@ -65,20 +65,20 @@ impl Cluster {
         errors[0].to_owned()
     }
 
-    /// Also when a node does not answer, which is a failure of the command.
+    /// Returns the status even if a node does not respond, which makes the command fail.
     pub fn status(&self) -> Value {
         let output = self.run(&["status", "-o", "json"]);
         let said = String::from_utf8_lossy(&output.stderr);
         serde_json::from_slice(&output.stdout).unwrap_or_else(|e| panic!("no status ({e}): {said}"))
     }
 
-    /// What `status` would say, asked from here: see [`ask`].
+    /// Returns the same as `status` without spawning a process. See [`ask`].
     fn glance(&self) -> Value {
         let cluster = LocalCluster::open(self.dir()).expect("a cluster");
         self.2.block_on(cluster.status())
     }
 
-    /// Waits until the status is as wanted, also as the program says it.
+    /// Waits until the status satisfies `wanted`, and confirms that with the `status` command.
     pub fn until(&self, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         let start = Instant::now();
         loop {
@@ -95,18 +95,18 @@ impl Cluster {
 
     pub fn all_ready(&self) -> Value {
         let ready = |s: &Value| s["nodes"].as_array().is_some_and(|n| n.iter().all(|n| n["state"] == "Ready"));
-        // A new leader knows the others before it knows that they follow it.
+        // A new leader knows the other nodes before it knows that they follow it.
         self.until("all ready", |s| ready(s) && s["leader"].is_string())
     }
 
-    /// A new cluster whose nodes take pods, all of them.
+    /// Starts a cluster and waits until all nodes are schedulable.
     pub fn with_nodes(nodes: u32, servers: u32) -> Self {
         let cluster = Cluster::up(nodes, servers);
         cluster.take_pods(nodes);
         cluster
     }
 
-    /// Waits until so many nodes take pods.
+    /// Waits until this many nodes are schedulable.
     pub fn take_pods(&self, nodes: u32) {
         self.wait_for("all nodes registered and ready", || {
             let known = self.list("nodes").unwrap_or_default();
@@ -115,14 +115,14 @@ impl Cluster {
         });
     }
 
-    /// A file beside the cluster's own.
+    /// Writes a file next to the cluster's own files.
     pub fn file(&self, name: &str, text: &str) -> PathBuf {
         let path = self.dir().join(name);
         std::fs::write(&path, text).expect("written");
         path
     }
 
-    /// Applies a manifest, for as long as nobody leads.
+    /// Applies a manifest, retrying while there is no leader.
     pub fn apply(&self, manifest: &str) {
         let file = self.file("manifest.yaml", manifest);
         let file = file.to_str().expect("UTF-8");
@@ -142,12 +142,13 @@ impl Cluster {
         format!("\n{}{}", said(&["status"]), said(&["get", "pods", "-o", "wide"]))
     }
 
-    /// All objects of a resource. `None` when no server answers just now.
+    /// Lists all objects of a resource. Returns `None` if no server responds.
     pub fn list(&self, resource: &str) -> Option<Vec<Value>> {
         self.1.list(resource)
     }
 
-    /// All objects of a resource, as soon as a server answers: a machine under load may elect a leader at any time.
+    /// Lists all objects of a resource, retrying until a server responds. A busy machine can trigger an election at any
+    /// time.
     pub fn listed(&self, resource: &str) -> Vec<Value> {
         let mut found = None;
         self.wait_for("a list", || {
@@ -157,7 +158,7 @@ impl Cluster {
         found.unwrap_or_default()
     }
 
-    /// Waits until `replicas` pods are ready and their containers, and no others, run on their nodes.
+    /// Waits until `replicas` pods are ready and exactly their containers run on their nodes.
     pub fn settled(&self, replicas: usize) -> Placement {
         let mut found = Placement::new();
         self.wait_for("as many containers as pods, each on its node", || {
@@ -173,7 +174,7 @@ impl Cluster {
         found
     }
 
-    /// The containers that the process table knows.
+    /// Returns the placement according to the process table.
     pub fn running(&self) -> Placement {
         let mut running = Placement::new();
         for (node, uid, _) in self.shims() {
@@ -182,14 +183,15 @@ impl Cluster {
         running
     }
 
-    /// The processes of the containers of a pod: children of their shims.
+    /// Returns the pids of a pod's containers, which are the children of their shims.
     pub fn pids(&self, uid: &str) -> BTreeSet<i32> {
         let shims: BTreeSet<i32> =
             self.shims().into_iter().filter(|(_, of, _)| of == uid).map(|(_, _, pid)| pid).collect();
         processes::table().into_values().filter(|p| shims.contains(&p.parent)).map(|p| p.pid).collect()
     }
 
-    /// Node, pod and process id of each: the path of its container is `nodes/NODE/agent/containers/UID/NAME/ATTEMPT`.
+    /// Returns the node, pod uid and pid of each shim, parsed from its path
+    /// `nodes/NODE/agent/containers/UID/NAME/ATTEMPT`.
     fn shims(&self) -> Vec<(String, String, i32)> {
         let nodes = self.dir().join("nodes");
         let shims = processes::table().into_values().filter(|p| p.args.get(1).is_some_and(|a| a == "shim"));
@@ -202,12 +204,12 @@ impl Cluster {
             .collect()
     }
 
-    /// SIGKILL to a node's own process, and to nothing that it runs.
+    /// Sends SIGKILL to the node's process only, not to its containers.
     pub fn kill_process(&self, node: &str) {
         self.end_process(node, nix::sys::signal::Signal::SIGKILL);
     }
 
-    /// The same with another signal.
+    /// Sends `signal` to the node's process only.
     pub fn end_process(&self, node: &str, signal: nix::sys::signal::Signal) {
         let status = self.status();
         let pid = node_of(&status, node)["pid"].as_i64().and_then(|pid| i32::try_from(pid).ok()).expect("it runs");
@@ -223,7 +225,7 @@ impl Drop for Cluster {
         for node in std::fs::read_dir(self.dir().join("nodes")).into_iter().flatten().flatten() {
             processes::kill_node(None, &node.path());
         }
-        // Commands that a test had begun when it failed.
+        // Kill the commands that a failed test left running.
         for process in processes::table().into_values().filter(|process| names(process, self.dir())) {
             let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(process.pid), nix::sys::signal::Signal::SIGKILL);
         }
@@ -233,7 +235,7 @@ impl Drop for Cluster {
     }
 }
 
-/// Command lines that name the directory.
+/// Returns the command lines that contain `dir`.
 pub fn processes_in(dir: &Path) -> Vec<String> {
     processes::table()
         .into_values()
@@ -255,7 +257,7 @@ pub fn state<'a>(status: &'a Value, node: &str) -> &'a Value {
     &node_of(status, node)["state"]
 }
 
-/// Whether a pod or a node is.
+/// Returns whether a pod or node is Ready.
 pub fn is_ready(object: &Value) -> bool {
     let conditions = object["status"]["conditions"].as_array();
     let ready = conditions.is_some_and(|all| all.iter().any(|c| c["type"] == "Ready" && c["status"] == "True"));

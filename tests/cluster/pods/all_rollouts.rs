@@ -1,4 +1,4 @@
-//! Every kind of workload in the middle of its update, or of its run, when a node dies.
+//! A node dies while every kind of workload is being updated or is running.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use super::support::{Cluster, is_ready, text};
 const NODES: usize = 4;
 const INDEXES: usize = 6;
 
-/// A workload whose pods are called by its name in a label, and tell their version by the image.
+/// Returns a workload whose pods carry its name as a label and its version in the image.
 fn workload(kind: &str, name: &str, version: u32, command: &str, more: &Value) -> String {
     let own_name = json!({"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}});
     let container =
@@ -44,7 +44,8 @@ fn of<'a>(pods: &'a [Value], app: &'a str) -> impl Iterator<Item = &'a Value> {
     pods.iter().filter(move |pod| pod["metadata"]["labels"]["app"] == app)
 }
 
-/// Whether so many pods of each workload are ready in a version, and no others are left but where nobody hears of them.
+/// Returns whether each workload has the wanted number of ready pods at `version`, and no other pods except on the lost
+/// node.
 fn run(pods: &[Value], version: u32, wanted: &[(&str, usize)], lost: &str) -> bool {
     let image = format!("x:{version}");
     wanted.iter().all(|(app, count)| {
@@ -60,7 +61,7 @@ fn a_node_that_dies_in_the_middle_of_all_rollouts_holds_none_up_and_nothing_excl
     let locks = cluster.dir().join("locks");
     std::fs::create_dir(&locks).expect("made");
     let locks = locks.display();
-    // A lock lasts for as long as the program that a pod is.
+    // Each pod holds a lock for as long as its process runs.
     let exclusive =
         format!("exec 9>>{locks}/$POD; flock -n 9 || echo $POD >>{locks}/twice; echo >>{locks}/began; exec sleep 1000");
     let all = |version| {
@@ -81,18 +82,18 @@ fn a_node_that_dies_in_the_middle_of_all_rollouts_holds_none_up_and_nothing_excl
     let mut victim = String::new();
     cluster.wait_for("the updates have begun", || {
         let pods = cluster.list("pods").unwrap_or_default();
-        // The server has to live. The first of them is the last to be updated.
+        // The server must survive. The first of these pods is updated last.
         let mut stateful: Vec<_> = of(&pods, "db").filter(|pod| pod["spec"]["nodeName"] != "n1").collect();
         stateful.sort_by_key(|pod| text(&pod["metadata"]["name"]));
         victim = stateful.first().map(|pod| text(&pod["spec"]["nodeName"])).unwrap_or_default();
         !victim.is_empty() && pods.iter().any(|pod| pod["spec"]["containers"][0]["image"] == "x:2")
     });
-    // What it runs is left alone: only what is exclusive ends with it.
+    // Kill only the node's process. Its containers keep running, except for exclusive ones.
     cluster.kill_process(&victim);
     let left = [("web", 4), ("db", 3), ("eye", NODES - 1)];
     cluster
         .wait_for("all are updated without it", || run(&cluster.list("pods").unwrap_or_default(), 2, &left, &victim));
-    // A Job's pod may still run there, so it is not started again before somebody vouches that it does not.
+    // A Job's pod may still be running there, so it is replaced only after the node is marked out of service.
     let taint = "node.kubernetes.io/out-of-service:NoSchedule";
     cluster.must(&["taint", "node", &victim, taint]);
     cluster.wait_for("the job is complete", || {
@@ -109,7 +110,7 @@ fn a_node_that_dies_in_the_middle_of_all_rollouts_holds_none_up_and_nothing_excl
         succeeded.map(|pod| text(&pod["metadata"]["labels"]["batch.kubernetes.io/job-completion-index"])).collect();
     assert_eq!((indexes.len(), indexes.iter().collect::<BTreeSet<_>>().len()), (INDEXES, INDEXES), "{indexes:?}");
 
-    // It comes back with what it had, which is replaced or ends.
+    // The node returns with its old pods, which are replaced or stopped.
     cluster.must(&["taint", "node", &victim, &format!("{taint}-")]);
     cluster.must(&["chaos", "start", &victim]);
     cluster.must(&["delete", "job", "sum"]);

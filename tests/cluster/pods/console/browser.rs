@@ -1,4 +1,5 @@
-//! Debian's Chromium, as far as tests need it. It is driven over the pipes of its DevTools, so there is no port that others could use.
+//! A minimal driver for Debian's Chromium. It uses the DevTools pipes, so it opens no port that other processes could
+//! use.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -19,7 +20,7 @@ use tempfile::TempDir;
 use crate::support::{PATIENCE, text};
 
 const CHROMIUM: &str = "/usr/bin/chromium";
-/// It takes commands from descriptor 3, and answers on 4.
+/// Chromium reads commands from descriptor 3 and responds on descriptor 4.
 const START: &str = r#"exec "$0" "$@" 3<&0 4>&1 </dev/null >/dev/null"#;
 const FLAGS: [&str; 17] = [
     "--headless",
@@ -32,7 +33,7 @@ const FLAGS: [&str; 17] = [
     "--disable-breakpad",
     "--disable-crash-reporter",
     "--password-store=basic",
-    // It asks this machine, and nobody else.
+    // Connect only to this machine.
     "--no-proxy-server",
     "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1",
     "--disable-background-networking",
@@ -41,39 +42,40 @@ const FLAGS: [&str; 17] = [
     "--disable-sync",
     "--disable-features=DialMediaRouteProvider,MediaRouter,OptimizationHints,Translate",
 ];
-/// Longer than a page waits for anything: it then says what it shows instead.
+/// Longer than any wait inside the page, so that the page times out first and reports its contents.
 const SILENCE_MAX: Duration = PATIENCE.saturating_add(Duration::from_secs(10));
-/// What a picture shows: the width of a page in pixels.
+/// The page width of screenshots, in pixels.
 pub const WIDTH: u32 = 1_280;
 const HEIGHT: u32 = 800;
-/// What people use, in the words of the accessibility tree.
+/// The accessibility roles of interactive elements.
 const CONTROLS: [&str; 7] = ["button", "checkbox", "combobox", "link", "searchbox", "spinbutton", "textbox"];
-/// Answers that break off the first time, as when a network comes or goes on the machine.
+/// Paths whose first response is aborted, as happens when the machine's network changes.
 pub const LOST: [&str; 4] = ["/console/all.js", "/console/session", "/console/style.css", "/version"];
-/// Where pictures go that are asked for by `PHALANX_PICTURES=1`.
+/// The directory for screenshots, which `PHALANX_PICTURES=1` enables.
 const PICTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/images");
-/// Between two tries to remove its profile: its own processes end a moment after it, and write until then.
+/// The delay between attempts to remove the profile. Chromium's child processes keep writing to it briefly after it
+/// exits.
 const REMOVAL_PAUSE: Duration = Duration::from_millis(10);
 
-/// One browser with one page, and all that it has written. Ends when it is dropped.
+/// A browser with one page. Dropping it kills the browser and removes its files.
 pub struct Browser {
     process: Child,
     to: ChildStdin,
     from: Receiver<Value>,
     profile: TempDir,
-    /// Of the page, as soon as there is one.
+    /// The DevTools session of the page, once one is open.
     session: Option<String>,
     calls: u64,
-    /// Documents that have been read.
+    /// Documents that have been loaded.
     documents: BTreeSet<String>,
-    /// All that pages asked for.
+    /// All URLs that pages have requested.
     pub addresses: Vec<String>,
-    /// Addresses whose answer has broken off.
+    /// URLs whose response was aborted.
     pub lost: BTreeSet<String>,
 }
 
 impl Browser {
-    /// `None` when there is none, said aloud; a failure where nothing may be skipped.
+    /// Returns `None` and logs a skip if Chromium is missing. Panics instead if `PHALANX_REQUIRE_ALL=1`.
     pub fn start() -> Option<Self> {
         if !Path::new(CHROMIUM).exists() {
             let required = std::env::var_os("PHALANX_REQUIRE_ALL").is_some_and(|all| all == "1");
@@ -86,7 +88,7 @@ impl Browser {
         let mut command = Command::new("sh");
         command.args(["-c", START, CHROMIUM]).args(FLAGS).arg(format!("--user-data-dir={}", profile.path().display()));
         if geteuid().is_root() {
-            // Its sandbox is for ordinary users.
+            // Chromium's sandbox does not work as root.
             command.arg("--no-sandbox");
         }
         command.env("HOME", profile.path()).env("TMPDIR", profile.path());
@@ -109,7 +111,7 @@ impl Browser {
         Some(Self { process, to, from: hears, profile, session: None, calls: 0, documents, addresses, lost })
     }
 
-    /// Opens a page that nobody has been on before.
+    /// Opens `url` in a fresh page.
     pub fn open(&mut self, url: &str) {
         let context = self.call("Target.createBrowserContext", json!({}));
         let blank = json!({"url": "about:blank", "browserContextId": context["browserContextId"]});
@@ -134,14 +136,14 @@ impl Browser {
         }
     }
 
-    /// Shows pages so many pixels wide, to somebody who wants `light` colours or `dark` ones.
+    /// Sets the viewport width and the preferred color scheme, `light` or `dark`.
     pub fn look(&mut self, width: u32, colours: &str) {
         self.call("Emulation.setDeviceMetricsOverride", screen(width));
         let wanted = json!([{"name": "prefers-color-scheme", "value": colours}]);
         self.call("Emulation.setEmulatedMedia", json!({"features": wanted}));
     }
 
-    /// What a screen reader finds on the page that can be used, and has no name.
+    /// Returns the interactive elements that have no accessible name.
     pub fn nameless(&mut self) -> Vec<Value> {
         let tree = self.call("Accessibility.getFullAXTree", json!({}));
         let nodes = tree["nodes"].as_array().expect("a tree").iter();
@@ -153,12 +155,12 @@ impl Browser {
         used.filter(|node| node["name"]["value"].as_str().is_none_or(|name| name.trim().is_empty())).cloned().collect()
     }
 
-    /// Goes to another place of the page.
+    /// Navigates to a URL fragment.
     pub fn go(&mut self, hash: &str) {
         self.evaluate(&format!("location.hash = {}", json!(hash)));
     }
 
-    /// What an expression is, in the end. `page.js` has words for it.
+    /// Evaluates an expression and awaits its result. The helpers in `page.js` are in scope.
     pub fn evaluate(&mut self, expression: &str) -> Value {
         let asked = json!({"expression": expression, "awaitPromise": true, "returnByValue": true});
         let mut answer = self.call("Runtime.evaluate", asked);
@@ -168,17 +170,17 @@ impl Browser {
         answer["result"]["value"].take()
     }
 
-    /// Waits until an expression is true, or something; gives what it is then.
+    /// Waits until an expression is truthy, and returns its value.
     pub fn until(&mut self, what: &str, expression: &str) -> Value {
         self.evaluate(&format!("until({}, () => {expression})", json!(what)))
     }
 
-    /// Waits until the page has these words.
+    /// Waits until the page contains `words`.
     pub fn shows(&mut self, words: &str) {
         self.until(words, &format!("shows({})", json!(words)));
     }
 
-    /// Clicks what has this name.
+    /// Clicks the control with this name.
     pub fn click(&mut self, name: &str) {
         let at = self.evaluate(&format!("place({})", json!(name)));
         for kind in ["mouseMoved", "mousePressed", "mouseReleased"] {
@@ -190,7 +192,7 @@ impl Browser {
         }
     }
 
-    /// Uses what has this name by the keyboard alone.
+    /// Activates the control with this name using only the keyboard.
     pub fn press(&mut self, name: &str) {
         self.until(name, &format!("hold({})", json!(name)));
         for kind in ["keyDown", "keyUp"] {
@@ -202,18 +204,18 @@ impl Browser {
         }
     }
 
-    /// Writes over the first such words in what is being edited.
+    /// Replaces the first occurrence of `old` in the focused editor with `new`.
     pub fn write(&mut self, old: &str, new: &str) {
         self.until(old, &format!("select({})", json!(old)));
         self.call("Input.insertText", json!({"text": new}));
     }
 
-    /// Puts a picture of the page into the manual, if somebody has asked for that.
+    /// Saves a screenshot for the manual if `PHALANX_PICTURES=1`.
     pub fn picture(&mut self, name: &str) {
         if std::env::var_os("PHALANX_PICTURES").is_none_or(|asked| asked != "1") {
             return;
         }
-        // From the top, where the menu hides nothing.
+        // Capture from the top, where the menu covers nothing.
         let height =
             self.evaluate("(scrollTo(0, 0), document.getElementById('page').getBoundingClientRect().bottom + scrollY)");
         let clip = json!({"x": 0, "y": 0, "width": WIDTH, "height": height, "scale": 1});
@@ -234,14 +236,14 @@ impl Browser {
         }
     }
 
-    /// Sends a command, whose answer has this number.
+    /// Sends a command and returns its id.
     fn tell(&mut self, method: &str, parameters: Value) -> u64 {
         self.calls += 1;
         let mut message = json!({"id": self.calls, "method": method, "params": parameters});
         if let Some(session) = &self.session {
             message["sessionId"] = session.as_str().into();
         }
-        // When it has gone, that is heard later, with what it complained of.
+        // If the browser has exited, a later read reports that, along with its error output.
         let _ = self.to.write_all(format!("{message}\0").as_bytes());
         self.calls
     }
@@ -275,14 +277,14 @@ impl Browser {
     }
 }
 
-/// A screen of so many pixels side by side.
+/// Returns the settings for a screen of this width.
 fn screen(width: u32) -> Value {
     json!({"width": width, "height": HEIGHT, "deviceScaleFactor": 1, "mobile": false})
 }
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // Its own processes are in its group.
+        // Chromium's child processes are in its process group.
         if let Ok(group) = i32::try_from(self.process.id()) {
             let _ = killpg(Pid::from_raw(group), Signal::SIGKILL);
         }

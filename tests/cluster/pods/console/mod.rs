@@ -1,7 +1,8 @@
-//! The console in a real browser, on a real cluster. What needs no browser is tried in `src/console/pages_test.mjs`, for less.
+//! Tests the console in a real browser on a real cluster. Cheaper tests that need no browser are in
+//! `src/console/pages_test.mjs`.
 //!
-//! With `PHALANX_PICTURES=1` the pictures in the manual are made anew. With `PHALANX_FRAMES=1` and `--nocapture` it shows how long a wall of 1,000
-//! machines takes, and how smoothly it moves with 50,000 pods.
+//! `PHALANX_PICTURES=1` regenerates the screenshots in the manual. `PHALANX_FRAMES=1` with `--nocapture` prints the
+//! load time of a wall of 1,000 machines and its frame rate with 50,000 pods.
 
 mod browser;
 
@@ -13,22 +14,22 @@ use serde_json::{Value, json};
 use self::browser::{Browser, LOST, WIDTH};
 use crate::support::{Cluster, PHALANX, text};
 
-/// What somebody may write wherever he may write.
+/// Markup that a user could put into any text field.
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 const MACHINES: u32 = 5;
-/// Panels are small from 48 machines on (`MANY` in `wall.js`), and with so many most of their rows are far below the screen. `pages_test.mjs` tries lists
-/// that come in pages.
+/// Enough machines for small panels (48 or more, see `MANY` in `wall.js`) and for most rows to be off screen.
+/// `pages_test.mjs` tests paginated lists.
 const SIMULATED: u32 = 200;
-/// Pixels side by side on a small phone.
+/// The screen width of a small phone, in pixels.
 const PHONE_WIDTH: u32 = 360;
-/// Text is read by people with weak eyes from this contrast on (WCAG 2.2, 1.4.3).
+/// The minimum text contrast for readers with low vision (WCAG 2.2, 1.4.3).
 const CONTRAST_MIN: f64 = 4.5;
 
-/// `phalanx console`, for as long as a test wants it.
+/// A running `phalanx console`, stopped on drop.
 struct Console(Child);
 
 impl Console {
-    /// It, and the address that opens it.
+    /// Starts the console and returns it with its URL.
     fn of(cluster: &Cluster) -> (Self, String) {
         let mut command = Command::new(PHALANX);
         command.args(["console", "-o", "json", "--dir"]).arg(cluster.dir());
@@ -73,10 +74,10 @@ fn a_browser_shows_what_happens_to_a_cluster_and_what_users_wrote_stays_text() {
     assert_eq!(elsewhere.collect::<Vec<_>>(), Vec::<&String>::new(), "asked of others");
     assert!(browser.addresses.iter().any(|asked| asked.starts_with(&own[1])), "the pages follow nothing");
     assert_eq!(browser.evaluate("forbidden"), json!([]));
-    // It would have been heard of.
+    // Check that a violation would have been detected.
     assert_eq!(browser.evaluate("trespass().then(() => forbidden.length)"), 1);
     if std::env::var_os("PHALANX_FRAMES").is_some_and(|asked| asked == "1") {
-        // The computer shall do nothing else meanwhile. The page has all that it needs.
+        // Stop the console to free the CPU. The page has already loaded everything it needs.
         drop(console);
         drop(cluster);
         browser.evaluate(include_str!("smoothness.js"));
@@ -108,7 +109,7 @@ fn a_machine_dies_by_a_click(browser: &mut Browser) {
     );
     let heard = text(&browser.evaluate("document.querySelector('#page [role=status]').textContent"));
     assert!(heard.starts_with("n4 was killed with") && heard.contains(clock), "{heard}");
-    // Who uses the keyboard goes on from there.
+    // Keyboard focus moves to the next action.
     browser.until("the way back", "document.activeElement.getAttribute('aria-label') === 'Start n4'");
     browser.picture("wall-healed");
 }
@@ -161,7 +162,7 @@ fn a_terminal_answers_what_is_typed(browser: &mut Browser) {
     browser.press("Open a terminal");
     browser.until("a prompt", "terminal().trim()");
     browser.write("", "echo \"answer-$((6 * 7)) rows-$(stty size)\"\n");
-    // The program knows the size of the screen that people see.
+    // The process sees the size of the displayed terminal.
     browser.until("an answer", "terminal().includes(`answer-42 rows-${terminalRows()} `)");
     browser.write("", "exit\n");
     browser.until(
@@ -218,6 +219,6 @@ fn many_machines_are_drawn(browser: &mut Browser) {
     let drawn = browser.evaluate(&format!("drawn({SIMULATED} + {MACHINES})"));
     let told = browser.evaluate("told('newcomer')");
     println!("a wall of {SIMULATED} machines: there after {drawn} ms, one more after {told} ms");
-    // Small panels tell of trouble alone.
+    // Small panels show only problems.
     browser.until("a link that is missing", "machine('n1').textContent.includes('none to n4')");
 }
