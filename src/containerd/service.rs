@@ -5,10 +5,12 @@
 //! probes wait, and containers that must die are killed through their cgroup.
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
+use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use hyper_util::rt::TokioIo;
 use k8s_cri::v1::image_service_client::ImageServiceClient;
 use k8s_cri::v1::runtime_service_client::RuntimeServiceClient;
@@ -106,8 +108,9 @@ impl Service {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 let Some(service) = of.upgrade() else { return };
                 // Keep polling while containerd is unavailable, to report when it recovers.
-                if service.running.receiver_count() > 0 || service.trouble.borrow().is_some() {
-                    service.refresh().await;
+                let needed = service.running.receiver_count() > 0 || service.trouble.borrow().is_some();
+                if needed && AssertUnwindSafe(service.refresh()).catch_unwind().await.is_err() {
+                    tracing::error!("polling containerd panicked; retrying");
                 }
             }
         });

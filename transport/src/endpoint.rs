@@ -18,6 +18,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures::FutureExt;
 use parking_lot::{Mutex, RwLock};
 use phalanx_actors::AnyRef;
 use quinn::{Connection, ConnectionError, Endpoint};
@@ -49,6 +50,9 @@ use crate::{
     tls::{Side, Tls},
     watch,
 };
+
+/// Keeps a dial loop that panics every time from spinning.
+const DIAL_RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// How many refusals are logged per second. Further ones are only counted.
 const REFUSALS_LOGGED_PER_SECOND: u32 = 20;
@@ -215,7 +219,14 @@ impl Node {
     pub(crate) fn ensure_dialing(self: &Arc<Self>, slot: &Arc<PeerSlot>, state: &mut SlotState) {
         if !state.dialing && self.is_running() {
             state.dialing = true;
-            self.driver.spawn(dial_loop(self.clone(), slot.clone()));
+            let (node, slot) = (self.clone(), slot.clone());
+            self.driver.spawn(async move {
+                // Otherwise a panic would leave this peer unreachable for good.
+                while AssertUnwindSafe(dial_loop(node.clone(), slot.clone())).catch_unwind().await.is_err() {
+                    tracing::error!("a dial loop panicked; restarting it");
+                    tokio::time::sleep(DIAL_RESTART_DELAY).await;
+                }
+            });
         }
         slot.wake.notify_one();
     }
